@@ -1,4 +1,4 @@
-//! Clients: what they ask, and what the answers must be.
+//! Simulated clients: their requests, and the checks of their responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,41 +37,42 @@ mod writes;
 use self::answers::{is_ok, outcome, refusal};
 pub(crate) use self::writes::Queued;
 
-/// How much later than its deadline an answer may come: housekeeping's interval and what lies around it.
+/// The time by which a response may miss its deadline: the housekeeping interval plus a margin.
 const GRACE: u64 = 400 * MS;
 
-/// All clients, and what they know.
+/// The state of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     issued: u64,
     /// The reply to the checker's last own request.
     pub(crate) last_reply: Option<ClientReply>,
-    /// Requests handed to shards.
+    /// The number of requests sent to shards.
     pub(crate) asked: u64,
-    /// Requests that shards have reported as over.
+    /// The number of requests that shards have reported as finished.
     pub(crate) reported: u64,
-    /// Requests whose node ended before it answered.
+    /// The number of requests whose node exited before it responded.
     pub(crate) lost: u64,
     waiting: BTreeMap<RequestId, Op>,
     next: u64,
-    /// By key: what completed operations have shown.
+    /// By key: the versions that completed operations have shown to be stored.
     floors: BTreeMap<u64, Arc<Floor>>,
-    /// Key of each write.
+    /// The key of each write.
     pub(crate) writes: Lookup<u64, u64>,
-    /// Writes that were said to have had no effect.
-    void: BTreeSet<u64>,
-    /// Which write an exchange between nodes belongs to.
+    /// The writes that were reported to have had no effect.
+    not_written: BTreeSet<u64>,
+    /// The write that each exchange between nodes belongs to.
     pub(crate) exchanges: Lookup<(usize, u32, OpId), Version>,
-    /// By key: the greatest acknowledged version.
+    /// By key: the highest acknowledged version.
     acknowledged: BTreeMap<u64, Version>,
-    /// The same of those that stand-ins may have counted for, as long as no node has lost what it kept for others.
-    stood_in: BTreeMap<(u64, Scope), Version>,
+    /// The highest acknowledged version that fallback replicas may have counted for. Cleared when any node loses its
+    /// hints.
+    fallback_writes: BTreeMap<(u64, Scope), Version>,
     /// Bytes that are added to the values of the checker's own writes.
     pub(crate) padding: usize,
-    /// The cluster is healthy, but for a region that the checker may cut off.
+    /// Whether the cluster is healthy, except for a region that the checker may cut off.
     pub(crate) is_rehearsing: bool,
     /// By key and version: when each value with a time to live expires, and 0 for each tombstone.
-    mortal: BTreeMap<(u64, Version), u64>,
+    collectable: BTreeMap<(u64, Version), u64>,
     frozen: Option<read_only::Frozen>,
     registers: registers::Registers,
     siblings: siblings::Siblings,
@@ -81,27 +82,28 @@ pub(crate) struct Clients {
     consumers: Vec<consumers::Consumer>,
 }
 
-/// A request that has no answer yet.
+/// A request in flight.
 #[derive(Clone, Debug)]
 struct Op {
     /// `None` for the checker's own requests at the end, and for writes that come from a queue.
     client: Option<usize>,
     node: usize,
-    /// Whether that node served when it began.
+    /// Whether the node was serving when the request began.
     was_serving: bool,
     begun: u64,
     deadline: u64,
-    /// The config that its shard went by when it began.
+    /// The config version of its shard when it began.
     since: ConfigVersion,
-    /// The ring of its shard when it began, for a watch or a page of changes, which may answer with what it read then.
+    /// For a watch or a page of changes: the ring version of its shard when it began. The response may contain data
+    /// read at that time.
     watched: Option<RingVersion>,
     what: What,
-    /// What was known when it began of the keys that it is about, in order.
+    /// The known versions of the request's keys when it began, in order.
     floors: Vec<(u64, Arc<Floor>)>,
 }
 
 impl Op {
-    /// What was known of that key when it began.
+    /// Returns the known versions of this key when the request began.
     fn floor(&self, key: u64) -> Arc<Floor> {
         let known = self.floors.iter().find(|(of, _)| *of == key);
         known
@@ -113,7 +115,7 @@ impl Op {
 #[derive(Clone, Debug)]
 enum What {
     Write(Written),
-    /// A write gets its version, and is stored later.
+    /// A write that gets its version now and is stored later.
     Prepare(Written),
     Read {
         key: u64,
@@ -126,13 +128,13 @@ enum What {
     /// A wait for the `read_only` setting of this config.
     Quiesce(ConfigVersion),
     MultiStep(Box<MultiStepOp>),
-    /// By its index among the transactions on registers.
+    /// A transaction, by its index among the transactions on registers.
     Transaction(usize),
-    Bank(bank::Request),
-    Consume(consumers::Consuming),
+    Bank(bank::BankRequest),
+    Consume(consumers::ConsumerRequest),
 }
 
-/// A write, with what its author chose.
+/// A write and the options that its client chose.
 #[derive(Clone, Copy, Debug)]
 struct Written {
     write: u64,
@@ -141,26 +143,26 @@ struct Written {
     sloppy: Option<bool>,
     fsync: bool,
     context: Option<Version>,
-    /// It has waited in a queue, and may be stored more than once.
+    /// Whether it has waited in a queue, and so may be stored more than once.
     queued: bool,
 }
 
-/// A list of a partition, page by page.
+/// A paginated listing of a partition.
 #[derive(Clone, Debug)]
 struct Listing {
     partition: u16,
     limit: usize,
-    /// What the pages so far have named.
+    /// The keys and versions on the pages so far.
     listed: BTreeMap<u64, Version>,
 }
 
 impl Clients {
-    /// Whether every operation has been asked for and answered.
+    /// Returns whether every operation has been issued and has completed.
     pub(crate) fn finished(&self, plan: &Plan) -> bool {
         self.issued >= plan.ops && self.waiting.is_empty()
     }
 
-    /// Operations begun by clients.
+    /// Returns the number of operations that clients have issued.
     pub(crate) fn issued(&self) -> u64 {
         self.issued
     }
@@ -173,17 +175,19 @@ impl Clients {
         self.acknowledged.get(&key).copied()
     }
 
-    /// By key and scope: what is on a majority of the owners when all hints are delivered.
-    pub(crate) fn stood_in(&self) -> impl Iterator<Item = ((u64, Scope), Version)> + '_ {
-        self.stood_in.iter().map(|(&key, &version)| (key, version))
+    /// Returns, by key and scope, the version that must be on a majority of the replicas once all hints are delivered.
+    pub(crate) fn fallback_writes(&self) -> impl Iterator<Item = ((u64, Scope), Version)> + '_ {
+        self.fallback_writes
+            .iter()
+            .map(|(&key, &version)| (key, version))
     }
 
-    /// A node has lost what it had stored: it may have stood in for others.
-    pub(crate) fn forget_stand_ins(&mut self) {
-        self.stood_in.clear();
+    /// Forgets the writes that fallback replicas counted for, because a node that may have been one has lost its data.
+    pub(crate) fn forget_fallback_writes(&mut self) {
+        self.fallback_writes.clear();
     }
 
-    /// Lowers everything that is known of where versions are, after a loss.
+    /// Applies a data loss to everything that is known about where versions are stored.
     pub(crate) fn forget(&mut self, lose: impl Fn(&mut Floor)) {
         let waiting = self.waiting.values_mut().flat_map(|op| &mut op.floors);
         let floors = self
@@ -196,7 +200,7 @@ impl Clients {
             .for_each(lose);
     }
 
-    /// Returns a value that names its write.
+    /// Returns a value that identifies its write.
     fn value_of(&self, write: u64) -> Bytes {
         let mut bytes = write.to_be_bytes().to_vec();
         bytes.resize(8 + self.padding, 7);
@@ -209,14 +213,14 @@ impl Clients {
 }
 
 impl World {
-    /// A client asks for something.
+    /// Sends a client's next request.
     pub(crate) fn client_turn(&mut self, client: usize) {
         if self.clients.issued >= self.plan.ops {
             return;
         }
         let mut node = self.rng.below(self.nodes.len() as u64) as usize;
         if !self.nodes[node].serving && self.rng.chance(800) {
-            // Most clients know who serves.
+            // Most clients know which nodes are serving.
             let serving = (0..self.nodes.len()).filter(|at| self.nodes[*at].serving);
             let serving: Vec<usize> = serving.collect();
             if !serving.is_empty() {
@@ -266,7 +270,7 @@ impl World {
         }
     }
 
-    /// A key that a client of that node might use; some are of a bucket that comes and goes.
+    /// Returns a random key for a client of that node. Some keys belong to a temporary bucket.
     fn some_key(&mut self, node: usize) -> u64 {
         let others = self.nodes[node].latest().map_or(&[][..], |c| &c.buckets);
         let other = others.iter().map(|b| b.id).rfind(|id| *id != BUCKET);
@@ -306,7 +310,7 @@ impl World {
         self.ask(Some(client), node, op, What::Read { key, r: own });
     }
 
-    /// What some client might know of a key.
+    /// Returns a digest that some client might know for a key.
     fn stored_digest(&self, node: usize, key: u64) -> Option<Digest> {
         let stored = self.nodes[node]
             .disk
@@ -319,8 +323,8 @@ impl World {
     fn ask_write(&mut self, client: usize, node: usize, key: u64, delete: bool) {
         let write = self.clients.next;
         let padding = self.rng.below(40) as usize;
-        // Only of the bucket that stays it is known how far it has been collected.
-        let mortal = self.plan.floor_interval == 0 || bucket_of(key) == BUCKET;
+        // Collection is tracked only for the permanent bucket.
+        let is_collectable = self.plan.floor_interval == 0 || bucket_of(key) == BUCKET;
         let mut bytes = BytesMut::with_capacity(8 + padding);
         bytes.put_u64(write);
         bytes.put_bytes(7, padding);
@@ -328,12 +332,12 @@ impl World {
             bytes: bytes.freeze(),
             content_type: Bytes::new(),
             expires_ms: None,
-            ttl_ms: (mortal && self.plan.ttl && self.rng.chance(300))
+            ttl_ms: (is_collectable && self.plan.ttl && self.rng.chance(300))
                 .then(|| self.rng.between(1, 3_000)),
         };
-        let value = (!(delete && mortal)).then_some(value);
+        let value = (!(delete && is_collectable)).then_some(value);
         let context = if self.rng.chance(200) {
-            // What its author saw was read anywhere.
+            // The client may have read its context from any node.
             let seen_at = self.rng.below(self.nodes.len() as u64) as usize;
             self.stored_digest(seen_at, key).map(|d| d.version)
         } else {
@@ -344,7 +348,7 @@ impl World {
             write,
             key,
             w: self.own_quorum(),
-            // Some leave it to the bucket.
+            // Some writes use the bucket's setting.
             sloppy: (!self.rng.chance(200)).then_some(sloppy),
             fsync: self.rng.chance(50),
             context,
@@ -407,14 +411,14 @@ impl World {
             5 * SECOND
         };
         let wan = if patience >= SECOND {
-            self.plan.wan_patience()
+            self.plan.wan_allowance()
         } else {
             0
         };
         self.submit(client, node, op, what, self.now + patience + wan)
     }
 
-    /// Records a request and hands it to its shard.
+    /// Records a request and sends it to its shard.
     fn submit(
         &mut self,
         client: Option<usize>,
@@ -482,7 +486,7 @@ impl World {
         id
     }
 
-    /// The node of these requests is gone; nobody will ever know.
+    /// Drops the requests of a node that has exited. Their outcomes stay unknown.
     pub(crate) fn clients_lost(&mut self, node: usize) {
         let lost: Vec<RequestId> = self
             .clients
@@ -512,7 +516,7 @@ impl World {
         }
     }
 
-    /// A node answers.
+    /// Checks a node's response.
     pub(crate) fn on_reply(&mut self, at: Place, id: RequestId, reply: &ClientReply) {
         if self.is_traced() {
             let what = format!("{reply:?}");
@@ -521,7 +525,7 @@ impl World {
         let Some(op) = self.clients.waiting.remove(&id) else {
             self.fail(Violation::new(
                 Invariant::Books,
-                format!("{id:?} was answered twice, or never asked"),
+                format!("{id:?} got two responses, or was never sent"),
             ));
             return;
         };
@@ -532,7 +536,7 @@ impl World {
             let late = self.now - op.deadline;
             self.fail(Violation::new(
                 Invariant::Bounded,
-                format!("{id:?} was answered {late} us too late"),
+                format!("{id:?} got its response {late} us too late"),
             ));
         }
         self.count(outcome(&op.what, reply));
@@ -541,7 +545,7 @@ impl World {
         if let ClientReply::Failed(error) = reply {
             let id = self.nodes[at.node].member.id;
             let latest = self.agreed.latest();
-            // Who has left and does not know it yet is on its way out: clients are sent elsewhere.
+            // A node that has left but does not know it yet is about to exit, and clients are sent elsewhere.
             let stays = latest.is_some_and(|config| config.member(id).is_some());
             self.count(if stays {
                 refusal(*error)
@@ -594,7 +598,7 @@ impl World {
             (what, reply) => {
                 self.fail(Violation::new(
                     Invariant::Genuine,
-                    format!("{what:?} was answered with {reply:?}"),
+                    format!("{what:?} got the response {reply:?}"),
                 ));
             }
         }
@@ -604,14 +608,14 @@ impl World {
         }
     }
 
-    /// The ring version that the shard of that partition goes by.
+    /// Returns the ring version that the partition's shard uses.
     fn ring_at(&self, node: usize, partition: u16) -> RingVersion {
         let slots = &self.nodes[node].slots;
         let slot = slots.get(usize::from(partition) % slots.len().max(1));
         slot.map_or(RingVersion(0), Slot::ring)
     }
 
-    /// What the shard goes by.
+    /// Returns the config and placement that the shard uses.
     pub(crate) fn placed_at(&self, at: Place) -> Option<Arc<Placed>> {
         let slot = self.nodes[at.node].slots.get(usize::from(at.shard))?;
         slot.placed.clone()
@@ -622,27 +626,30 @@ impl World {
         Arc::make_mut(floor).raise(on, version);
     }
 
-    /// Whether the bucket of that key is deleted: some owners may have nothing any more, others may not know it yet.
+    /// Returns whether the key's bucket is deleted. Some replicas may have dropped its data while others do not know
+    /// yet.
     fn is_deleted(&self, key: u64) -> bool {
         let latest = self.agreed.latest();
         latest.is_some_and(|config| config.bucket_by_id(bucket_of(key)).is_none())
     }
 
-    /// A record is on its way to a disk.
+    /// Records that a record is being written to a disk.
     pub(crate) fn saw(&mut self, key: &RecordKey, record: &Record) {
         if self.has_registers() {
             return self.saw_register(key, record);
         }
         if record.dead_at().is_some() {
             let at = (number_of_bytes(&key.key), record.version());
-            self.clients.mortal.insert(at, record.expiry().unwrap_or(0));
+            self.clients
+                .collectable
+                .insert(at, record.expiry().unwrap_or(0));
         }
         self.clients.newest.saw(number_of_bytes(&key.key), record);
         self.deleted.saw(record);
     }
 }
 
-/// The client's operation that made this record; tombstones do not tell.
+/// Returns the client operation that wrote this record. Tombstones do not identify theirs.
 pub(crate) fn write_of(record: &Record) -> Option<u64> {
     if record.kind() != Kind::Value {
         return None;

@@ -1,4 +1,4 @@
-//! Which owners hold what, as far as the clients' checks count them.
+//! Counts the replicas that hold a version, for the clients' checks.
 
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::RecordKey;
@@ -10,9 +10,9 @@ use crate::place::Set;
 use crate::world::{BUCKET, Fate, Node, World, number_of_bytes, place_of};
 
 impl World {
-    /// All present owners of the key hold that version or a later one, or have dropped it with its floor. (Those
-    /// of a ring to come get it before that ring holds.)
-    pub(crate) fn everywhere(&mut self, node: usize, key: &RecordKey, version: Version) {
+    /// Records that all current replicas of the key hold this version or a later one, or have collected it. The
+    /// replicas of a target ring receive it before the switch.
+    pub(crate) fn note_on_all_replicas(&mut self, node: usize, key: &RecordKey, version: Version) {
         let mut slots = self.nodes[node].slots.iter();
         let Some(placed) = slots.find_map(|slot| slot.placed.clone()) else {
             return;
@@ -33,9 +33,9 @@ impl World {
         self.raise(number_of_bytes(&key.key), &all, version);
     }
 
-    /// Owners of a set, and stand-ins if they count, that have that state or a later one, fsynced if that was asked
-    /// for. Owners whose data is lost may have had it, and so may those that know a later config by which they are
-    /// none.
+    /// Counts the replicas of a set that hold this state or a later one. Includes fallback replicas if `sloppy`, and
+    /// only fsynced data if `fsync`. A replica also counts if it may have had the state: it has lost its data, or knows
+    /// a later config in which it is not a replica.
     pub(crate) fn copies(
         &self,
         key: &RecordKey,
@@ -64,7 +64,7 @@ impl World {
         if !sloppy {
             return owners;
         }
-        let stands_in = |node: &&Node| {
+        let is_fallback = |node: &&Node| {
             let region = self.plan.region_of(place_of(node.member.id));
             !set.nodes.contains(&node.member.id)
                 && set.region().is_none_or(|own| own == region)
@@ -75,18 +75,18 @@ impl World {
                     .values()
                     .any(|hint| hint.key == *key && hint.record.digest() >= digest)
         };
-        owners + self.nodes.iter().filter(stands_in).count()
+        owners + self.nodes.iter().filter(is_fallback).count()
     }
 
-    /// A node has lost a file, and its copy of that partition has not been rebuilt since: its floor fell with the file.
+    /// Returns whether a node has lost a file, which reset its floor, and has not rebuilt this partition since.
     pub(crate) fn awaits_rebuild(&self, at: usize, partition: PartitionId) -> bool {
         let node = &self.nodes[at];
         node.relics && node.disk.visible.floor(BUCKET, partition) == Hlc(0)
     }
 
-    /// The same parts as they are known now, of an operation that began at that time: of few copies one may
-    /// have been lost since.
-    pub(crate) fn shaken(&self, begun: u64, mut parts: Vec<Part>) -> Vec<Part> {
+    /// Adjusts the replica counts of an operation that began at `begun`. If a power cut has happened since, a version
+    /// on at most half of a set may have lost one copy.
+    pub(crate) fn after_power_cuts(&self, begun: u64, mut parts: Vec<Part>) -> Vec<Part> {
         if self.cut_at.is_some_and(|at| at >= begun) {
             for part in &mut parts {
                 part.count -= usize::from(2 * part.count <= part.of && part.count > 0);
@@ -95,7 +95,7 @@ impl World {
         parts
     }
 
-    /// What a read has asked of owners that have not lost a file.
+    /// Reduces a read's replica counts to the replicas that have not lost a file.
     pub(crate) fn whole(&self, mut asked: Vec<Part>, sets: &[Set<'_>]) -> Vec<Part> {
         for (part, set) in asked.iter_mut().zip(sets) {
             let of = |node: &&Node| node.relics && set.nodes.contains(&node.member.id);

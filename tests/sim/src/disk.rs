@@ -1,4 +1,4 @@
-//! A disk: what is visible, what would survive a crash, and the group of commits that is being written.
+//! A simulated disk: the visible data, the data that would survive a crash, and the group commit in progress.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::{Deref, DerefMut};
@@ -20,12 +20,12 @@ use torc_ring::{BucketId, ConfigVersion, PartitionId, Token};
 
 use crate::rng::Rng;
 
-/// What is stored.
+/// The stored data.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Store {
     tables: Tables,
-    /// Values that were deleted: an old file may still hold them.
-    graves: BTreeMap<RecordKey, Record>,
+    /// Deleted values, which an old file may still hold.
+    deleted_values: BTreeMap<RecordKey, Record>,
 }
 
 impl Deref for Store {
@@ -42,29 +42,29 @@ impl DerefMut for Store {
     }
 }
 
-/// One shard's commit on its way.
+/// One shard's commit in flight.
 pub(crate) type Commit = (u8, CommitId, Batch);
 
-/// How a commit ended.
+/// The outcome of a commit.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct CommitOutcome {
     pub(crate) shard: u8,
     pub(crate) id: CommitId,
     pub(crate) result: Result<(), StoreError>,
-    /// It waits for an fsync of its own, and others overtake it.
-    pub(crate) apart: bool,
+    /// Whether it waits for its own fsync, so that other commits overtake it.
+    pub(crate) awaits_fsync: bool,
 }
 
-/// What a group of commits came to.
+/// The results of a group commit.
 #[derive(Debug, Default)]
-pub(crate) struct Done {
-    pub(crate) outcomes: Vec<Ended>,
-    /// Hints that are gone.
+pub(crate) struct GroupResult {
+    pub(crate) outcomes: Vec<CommitOutcome>,
+    /// The hints that were removed.
     pub(crate) removed: Vec<(HintKey, Hint)>,
-    /// Node state that is there.
+    /// The node state that was written.
     pub(crate) states: Vec<Write>,
-    /// What was deleted or would have expired, and has given way to something newer.
-    pub(crate) outdone: Vec<(RecordKey, Version)>,
+    /// The tombstones and expiring values that newer versions replaced.
+    pub(crate) superseded: Vec<(RecordKey, Version)>,
 }
 
 /// The disk of one node.
@@ -73,22 +73,22 @@ pub(crate) struct Disk {
     /// Whether every commit is fsynced.
     fsync: bool,
     pub(crate) visible: Store,
-    /// What survives a crash; kept apart only where commits are not fsynced.
+    /// The data that survives a crash. It is tracked separately only if commits are not fsynced.
     durable: Store,
-    /// Whole batches: each is there after a crash, or is not.
+    /// The batches that are not synced yet. Each survives a crash entirely or not at all.
     unsynced: Vec<Vec<Write>>,
-    /// Commits that wait for an fsync of their own.
+    /// The commits that wait for their own fsync.
     syncing: BTreeSet<(u8, CommitId)>,
-    /// The power was cut while there were some.
+    /// Whether the power was cut while a commit waited for its fsync.
     pub(crate) cut_short: bool,
     queue: VecDeque<Commit>,
     group: Vec<Commit>,
     pub(crate) full: bool,
-    /// Commits for which there was no room.
+    /// The number of commits refused for lack of disk space.
     pub(crate) refused: u64,
-    /// Keys with even tokens, or those with odd ones, cannot be read any more.
-    pub(crate) rotten: Option<u64>,
-    /// The power was cut, and what that cost has not come back yet; the store knows.
+    /// The parity of the tokens whose keys can no longer be read.
+    pub(crate) corrupt_parity: Option<u64>,
+    /// Whether a power cut lost data that has not been recovered yet. The store is aware of the loss.
     pub(crate) lost: bool,
     mutant: Option<Mutant>,
 }
@@ -106,13 +106,13 @@ impl Disk {
             group: Vec::new(),
             full: false,
             refused: 0,
-            rotten: None,
+            corrupt_parity: None,
             lost: false,
             mutant,
         }
     }
 
-    /// What would be there after a crash now.
+    /// Returns the data that would survive a crash now.
     pub(crate) fn durable(&self) -> &Store {
         if self.fsync {
             &self.visible
@@ -121,25 +121,25 @@ impl Disk {
         }
     }
 
-    /// Takes a commit; answers whether the disk was idle, so that a group may begin.
+    /// Queues a commit. Returns whether the disk was idle, so that a group commit may begin.
     pub(crate) fn push(&mut self, commit: Commit) -> bool {
         self.queue.push_back(commit);
         self.group.is_empty()
     }
 
-    /// Everything that waits becomes the group that is being written; answers whether there is one.
+    /// Starts a group commit of all queued commits. Returns whether there were any.
     pub(crate) fn begin(&mut self) -> bool {
         self.group = self.queue.drain(..).collect();
         !self.group.is_empty()
     }
 
-    /// Whether such a state is in the group that is being written.
-    pub(crate) fn writes(&self, is_such: impl Fn(&StateKey) -> bool) -> bool {
+    /// Returns whether the group commit in progress writes a matching state key.
+    pub(crate) fn writes(&self, predicate: impl Fn(&StateKey) -> bool) -> bool {
         let mut writes = self.group.iter().flat_map(|(_, _, batch)| &batch.writes);
-        writes.any(|write| matches!(write, Write::StatePut { key, .. } if is_such(key)))
+        writes.any(|write| matches!(write, Write::StatePut { key, .. } if predicate(key)))
     }
 
-    /// Whether the group that is being written holds a register that no acceptor wrote.
+    /// Returns whether the group commit in progress holds a register that no acceptor wrote.
     pub(crate) fn copies_register(&self) -> bool {
         let batches = self.group.iter().map(|(_, _, batch)| batch);
         let mut writes = batches
@@ -150,19 +150,19 @@ impl Disk {
         )
     }
 
-    /// The group is written: it is visible, and durable as far as somebody asked for that. `refuse` says
-    /// of each commit whether there is no room even for what has a reserve.
-    pub(crate) fn end(&mut self, mut refuse: impl FnMut() -> bool) -> Done {
+    /// Completes the group commit. Its writes become visible, and durable if that was requested. `refuse` decides for
+    /// each commit whether even the reserved disk space is exhausted.
+    pub(crate) fn end(&mut self, mut refuse: impl FnMut() -> bool) -> GroupResult {
         let group = std::mem::take(&mut self.group);
-        let mut done = Done::default();
+        let mut done = GroupResult::default();
         for (shard, id, batch) in group {
-            let ended = |result| Ended {
+            let ended = |result| CommitOutcome {
                 shard,
                 id,
                 result,
-                apart: !self.fsync && batch.sync == Sync::Fsync && result.is_ok(),
+                awaits_fsync: !self.fsync && batch.sync == Sync::Fsync && result.is_ok(),
             };
-            if refuse() || (self.full && batch.writes.iter().any(needs_room)) {
+            if refuse() || (self.full && batch.writes.iter().any(needs_space)) {
                 self.refused += 1;
                 done.outcomes.push(ended(Err(StoreError::Full)));
                 continue;
@@ -180,8 +180,9 @@ impl Disk {
                     }
                     Write::StatePut { .. } => done.states.push(write.clone()),
                     Write::Merge { key, record, .. } => {
-                        self.visible.bury(key, record);
-                        done.outdone.extend(self.visible.outdone_by(key, record));
+                        self.visible.remember_deleted(key, record);
+                        done.superseded
+                            .extend(self.visible.superseded_by(key, record));
                     }
                     _ => {}
                 }
@@ -189,20 +190,20 @@ impl Disk {
             }
             done.outcomes.push(outcome);
         }
-        let apart = done.outcomes.iter().filter(|ended| ended.apart);
+        let awaits_fsync = done.outcomes.iter().filter(|ended| ended.awaits_fsync);
         self.syncing
-            .extend(apart.map(|ended| (ended.shard, ended.id)));
+            .extend(awaits_fsync.map(|ended| (ended.shard, ended.id)));
         done
     }
 
-    /// That commit is answered now: if it waited for an fsync, this is over.
-    pub(crate) fn answer(&mut self, shard: u8, id: CommitId) {
+    /// Acknowledges a commit, and completes its fsync if it waited for one.
+    pub(crate) fn acknowledge(&mut self, shard: u8, id: CommitId) {
         if self.syncing.remove(&(shard, id)) {
             self.sync();
         }
     }
 
-    /// Puts a record in the place of another, past all merges.
+    /// Replaces a record directly, without merging.
     pub(crate) fn replace(&mut self, key: &RecordKey, record: &Record) {
         for store in [&mut self.visible, &mut self.durable] {
             if store.records.contains_key(key) {
@@ -211,9 +212,9 @@ impl Disk {
         }
     }
 
-    /// Whether an answer to this has to touch what cannot be read any more.
-    pub(crate) fn is_rotten(&self, query: &Query) -> bool {
-        let Some(parity) = self.rotten else {
+    /// Returns whether the query has to read corrupt data.
+    pub(crate) fn is_corrupt(&self, query: &Query) -> bool {
+        let Some(parity) = self.corrupt_parity else {
             return false;
         };
         let bad = |token: Token| token.0 & 1 == parity;
@@ -233,23 +234,22 @@ impl Disk {
         }
     }
 
-    /// Puts something there before the node's first life.
+    /// Stores a write before the node first starts.
     pub(crate) fn plant(&mut self, write: Write) {
         self.durable.apply(write.clone(), self.mutant);
         self.visible.apply(write, self.mutant);
     }
 
-    /// A file is lost, an older one comes to light in its place: deleted values whose tombstones were
-    /// collected are there again. The store has noticed, and the floors fall to 0 with the data. Answers how
-    /// many came back.
+    /// Loses a file and exposes an older one, so deleted values whose tombstones were collected reappear. The store
+    /// detects this and resets its floors to 0. Returns the number of values that reappeared.
     pub(crate) fn lose_file(&mut self) -> usize {
         self.take_trees();
-        let mut back = 0;
+        let mut reappeared = 0;
         let keeps = self.mutant == Some(Mutant::LostFileKeepsFloor);
         for store in [&mut self.visible, &mut self.durable] {
-            for (key, record) in store.graves.clone() {
+            for (key, record) in store.deleted_values.clone() {
                 if !store.records.contains_key(&key) {
-                    back += 1;
+                    reappeared += 1;
                     store.index.insert((key.bucket, key.key.clone()), key.token);
                     store.records.insert(key, record);
                 }
@@ -262,19 +262,19 @@ impl Disk {
                 }
             }
         }
-        back
+        reappeared
     }
 
-    /// Whether [`Self::lose_file`] would bring anything back.
-    pub(crate) fn has_relics(&self) -> bool {
+    /// Returns whether [`Self::lose_file`] would bring any value back.
+    pub(crate) fn has_collected_values(&self) -> bool {
         let store = self.durable();
         store
-            .graves
+            .deleted_values
             .keys()
             .any(|key| !store.records.contains_key(key))
     }
 
-    /// What the disk holds now, as an image of it would.
+    /// Returns an image of the disk's current contents.
     pub(crate) fn image(&self) -> Self {
         let mut image = Self::new(self.fsync, self.mutant);
         image.visible = self.durable().clone();
@@ -282,15 +282,15 @@ impl Disk {
         image
     }
 
-    /// Everything visible becomes durable.
+    /// Makes all visible data durable.
     pub(crate) fn sync(&mut self) {
         for write in std::mem::take(&mut self.unsynced).into_iter().flatten() {
             self.durable.apply(write, self.mutant);
         }
     }
 
-    /// The process ends, and its machine goes on: what was written stays, and of the group that was being written
-    /// some commits may be there.
+    /// Simulates a process crash on a machine that keeps running. Written data remains, and part of the group commit in
+    /// progress may be applied.
     pub(crate) fn kill(&mut self, rng: &mut Rng) {
         self.syncing.clear();
         let group = std::mem::take(&mut self.group);
@@ -309,13 +309,13 @@ impl Disk {
         }
     }
 
-    /// The process ends in order: everything is synced. Of what nobody waits for any more some may be missing.
+    /// Simulates a graceful shutdown, which syncs everything. Some commits that are no longer awaited may be missing.
     pub(crate) fn close(&mut self, rng: &mut Rng) {
         self.kill(rng);
         self.sync();
     }
 
-    /// Takes the hash trees away that the last life wrote down.
+    /// Removes and returns the Merkle trees that the previous process saved.
     pub(crate) fn take_trees(&mut self) -> Vec<(StateKey, Bytes)> {
         let is_tree = |key: &StateKey| matches!(key, StateKey::Tree(..));
         let trees = self.visible.states.iter().filter(|(key, _)| is_tree(key));
@@ -326,8 +326,8 @@ impl Disk {
         trees
     }
 
-    /// The machine stops: what was not synced survives only up to some point, and of the group that was
-    /// being written some commits may be there though nobody was told.
+    /// Simulates a machine crash. Only a prefix of the unsynced writes survives, and part of the group commit in
+    /// progress may be applied without being acknowledged.
     pub(crate) fn crash(&mut self, rng: &mut Rng) {
         self.cut_short |= !std::mem::take(&mut self.syncing).is_empty();
         let group = std::mem::take(&mut self.group);
@@ -357,18 +357,18 @@ impl Disk {
     }
 }
 
-/// Deliberate bug 27 of the store's merge: of two equal versions the first one stays.
+/// Deliberate bug 27 in the store's merge: of two equal versions, the first one wins.
 fn keeps_wrongly(mutant: Option<Mutant>, old: &Record, new: &Record) -> bool {
     mutant == Some(Mutant::TieByArrival) && old.version() == new.version()
 }
 
-/// Deliberate bug 38 of the store's merge: within a millisecond the last one stays.
+/// Deliberate bug 38 in the store's merge: within a millisecond, the last write wins.
 fn takes_wrongly(mutant: Option<Mutant>, old: &Record, new: &Record) -> bool {
     let millis = |record: &Record| record.version().hlc.micros() / 1_000;
     mutant == Some(Mutant::MergeByMillisecond) && millis(old) == millis(new)
 }
 
-/// Deliberate bug 24 of the store's merge: what expires later stays.
+/// Deliberate bug 24 in the store's merge: the value that expires later wins.
 fn keeps_by_expiry(mutant: Option<Mutant>, old: &Record, new: &Record) -> bool {
     let expiry = |record: &Record| record.expiry().unwrap_or(0);
     mutant == Some(Mutant::MergeByExpiry)
@@ -378,8 +378,8 @@ fn keeps_by_expiry(mutant: Option<Mutant>, old: &Record, new: &Record) -> bool {
         && expiry(old) > expiry(new)
 }
 
-/// A full disk keeps room for the protocol's own state and for deletions.
-fn needs_room(write: &Write) -> bool {
+/// Returns whether a full disk refuses this write. Space is reserved for the protocol's own state and for deletions.
+fn needs_space(write: &Write) -> bool {
     matches!(write, Write::Merge { .. } | Write::HintPut { .. })
 }
 
@@ -398,7 +398,7 @@ impl Store {
                     *newest |= takes_wrongly(mutant, old, record);
                 }
             }
-            Write::Drop(range) => self.graves.retain(|key, _| {
+            Write::Drop(range) => self.deleted_values.retain(|key, _| {
                 key.bucket != range.bucket || !(range.first..=range.last).contains(&key.token)
             }),
             _ => {}
@@ -410,19 +410,19 @@ impl Store {
         self.query(query, PageLimits::SIMULATED)
     }
 
-    /// A tombstone takes the place of a value.
-    fn bury(&mut self, key: &RecordKey, record: &Record) {
+    /// Remembers the value that a tombstone replaces.
+    fn remember_deleted(&mut self, key: &RecordKey, record: &Record) {
         if let Some(old) = self.records.get(key)
             && !old.is_deletion()
             && record.is_deletion()
             && record.version() > old.version()
         {
-            self.graves.insert(key.clone(), old.clone());
+            self.deleted_values.insert(key.clone(), old.clone());
         }
     }
 
-    /// The mortal record of that key that this one outdoes.
-    fn outdone_by(&self, key: &RecordKey, record: &Record) -> Option<(RecordKey, Version)> {
+    /// Returns the tombstone or expiring value of this key that `record` supersedes.
+    fn superseded_by(&self, key: &RecordKey, record: &Record) -> Option<(RecordKey, Version)> {
         let old = self
             .records
             .get(key)
@@ -430,7 +430,7 @@ impl Store {
         (record.version() > old.version()).then(|| (key.clone(), old.version()))
     }
 
-    /// What is stored of floors.
+    /// Returns the stored floor marks.
     pub(crate) fn floors(&self) -> impl Iterator<Item = (BucketId, PartitionId, &Bytes)> {
         let first = StateKey::Floor(BucketId(0), PartitionId(0));
         let floors = self.states.range(first..);
@@ -440,17 +440,17 @@ impl Store {
         })
     }
 
-    /// The floor of a bucket's partition.
+    /// Returns the floor of a bucket's partition.
     pub(crate) fn floor(&self, bucket: BucketId, partition: PartitionId) -> Hlc {
         self.mark(bucket, partition).floor
     }
 
-    /// How far a bucket's partition is closed.
+    /// Returns the time up to which a bucket's partition is closed.
     pub(crate) fn close(&self, bucket: BucketId, partition: PartitionId) -> Hlc {
         self.mark(bucket, partition).close
     }
 
-    /// Up to where no hint that counts is taken of a bucket's partition.
+    /// Returns the time up to which the node accepts no counted hint for a bucket's partition.
     pub(crate) fn promise(&self, bucket: BucketId, partition: PartitionId) -> Hlc {
         self.mark(bucket, partition).promise
     }
@@ -465,7 +465,7 @@ impl Store {
         HintCounter::count(&self.hints)
     }
 
-    /// The highest clock bound of any shard that this node ever had.
+    /// Returns the highest clock bound of any shard that this node ever had.
     pub(crate) fn shards_bound(&self) -> Hlc {
         let shards = StateKey::HlcBound(0)..StateKey::HlcBound(CLUSTER_BOUND);
         let bounds = self.states.range(shards);
@@ -473,20 +473,20 @@ impl Store {
         Hlc(bounds.max().unwrap_or(0))
     }
 
-    /// The highest bound of stored versions of any shard that this node ever had.
+    /// Returns the highest bound on stored versions of any shard that this node ever had.
     pub(crate) fn newest_bound(&self) -> Option<Hlc> {
         let shards = StateKey::NewestBound(0)..=StateKey::NewestBound(u8::MAX);
         let bounds = self.states.range(shards);
         bounds.filter_map(|(_, value)| number(value)).max().map(Hlc)
     }
 
-    /// The clock bound of the cluster machine.
+    /// Returns the clock bound of the cluster machine.
     pub(crate) fn cluster_bound(&self) -> Hlc {
         let bound = self.states.get(&StateKey::HlcBound(CLUSTER_BOUND));
         Hlc(bound.and_then(number).unwrap_or(0))
     }
 
-    /// The newest config version known to be decided; 0 for none.
+    /// Returns the newest config version known to be decided, or 0 if there is none.
     pub(crate) fn decided(&self) -> u64 {
         let all = StateKey::Decided(ConfigVersion(0))..=StateKey::Decided(ConfigVersion(u64::MAX));
         match self.states.range(all).next_back() {
@@ -495,7 +495,7 @@ impl Store {
         }
     }
 
-    /// The config version applied last; 0 for none.
+    /// Returns the last applied config version, or 0 if there is none.
     pub(crate) fn applied(&self) -> u64 {
         let applied = self.states.get(&StateKey::Applied);
         applied.and_then(number).unwrap_or(0)
@@ -512,7 +512,7 @@ mod tests {
 
     use super::*;
 
-    /// What takes effect together is there together after a crash.
+    /// A batch is atomic across a crash.
     #[test]
     fn a_crash_keeps_whole_batches_only() {
         for seed in 0..100 {

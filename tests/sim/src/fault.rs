@@ -1,22 +1,22 @@
-//! What goes wrong, and when it ends.
+//! Injects faults and ends them.
 
 use torc_protocol::record::{Kind, Parts, Record};
 use torc_protocol::store::StateKey;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{Bucket, Config, ConfigVersion};
 
-use crate::world::{EPOCH, Ev, Fate, Mend, Node, World};
+use crate::world::{EPOCH, Ev, Fate, FaultEnd, Node, World};
 
-/// Members whose data may be lost for good without the loss of anything that was acknowledged by a
-/// majority of a key's owners, nor of the majority of members that decides: of two owners one may go.
+/// Returns how many members may lose their data permanently without losing a write that a majority of its replicas
+/// acknowledged, or the majority that decides configs. Of two replicas, one may be lost.
 fn losses_max(config: &Config) -> usize {
     let target = config.target.as_ref().unwrap_or(&config.current);
     let members = config.current.len().min(target.len());
-    (owners_min(config) / 2).min(members.saturating_sub(1) / 2)
+    (replicas_min(config) / 2).min(members.saturating_sub(1) / 2)
 }
 
-/// The least number of owners that a key has, in either ring.
-fn owners_min(config: &Config) -> usize {
+/// Returns the minimum number of replicas of any key, in either ring.
+fn replicas_min(config: &Config) -> usize {
     let replicas = |bucket: &Bucket| usize::from(bucket.n.min(config.target_replicas(bucket)));
     let target = config.target.as_ref().unwrap_or(&config.current);
     let members = config.current.len().min(target.len());
@@ -25,7 +25,7 @@ fn owners_min(config: &Config) -> usize {
 }
 
 impl World {
-    /// One fault of the kinds that this run has, and the time of the next. A new kind gets a weight in
+    /// Injects one fault of a kind that this run enables, and schedules the next. A new kind needs a weight in
     /// [`crate::plan::Faults`] and an arm here.
     pub(crate) fn fault(&mut self) {
         let faults = &self.faults;
@@ -74,9 +74,9 @@ impl World {
                 3 => self.fill_disk(node),
                 4 => self.jump(node),
                 5 => self.new_configs(node),
-                6 => self.threaten_power(node),
+                6 => self.prepare_power_cut(node),
                 7 => self.lose_data(node),
-                8 => self.set_back(node),
+                8 => self.take_or_restore_image(node),
                 9 => self.rot(node),
                 10 => self.slow_link(node),
                 11 => self.twin(node),
@@ -107,13 +107,13 @@ impl World {
         self.note(format_args!("n{node} disk full"));
         self.nodes[node].disk.full = true;
         let span = self.rng.tailed(500 * MS);
-        // One in twenty is seen to late: the ring changes and floors rise meanwhile.
+        // One full disk in twenty is fixed late, so the ring changes and floors rise meanwhile.
         let span = if span.is_multiple_of(20) {
             20 * span
         } else {
             span
         };
-        self.schedule(span, Ev::Mend(Mend::Full(node)));
+        self.schedule(span, Ev::EndFault(FaultEnd::Full(node)));
     }
 
     /// Cuts one node off from some of the others, in one direction or in both.
@@ -131,21 +131,21 @@ impl World {
             if directions != 1 {
                 self.cuts.insert((other, node));
             }
-            self.schedule(span, Ev::Mend(Mend::Cut(node, other)));
+            self.schedule(span, Ev::EndFault(FaultEnd::Cut(node, other)));
         }
         self.note(format_args!(
             "links of n{node} are cut, ways {directions}, for {span}"
         ));
     }
 
-    /// Nothing reaches a node for a while.
-    pub(crate) fn deafen(&mut self, node: usize) {
+    /// Cuts all links into a node for a while.
+    pub(crate) fn cut_incoming(&mut self, node: usize) {
         let span = self.rng.tailed(500 * MS);
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             self.cuts.insert((other, node));
-            self.schedule(span, Ev::Mend(Mend::Cut(node, other)));
+            self.schedule(span, Ev::EndFault(FaultEnd::Cut(node, other)));
         }
-        self.note(format_args!("n{node} hears nothing for {span}"));
+        self.note(format_args!("n{node} receives nothing for {span}"));
     }
 
     /// Kills one node, sometimes all of them.
@@ -157,7 +157,7 @@ impl World {
                 self.crash(victim);
                 let down = self.rng.tailed(200 * MS);
                 self.schedule(down, Ev::Restart { node: victim });
-                // Clocks are set while a machine starts.
+                // A machine's clock may be set while it boots.
                 if self.faults.jumps > 0 && self.rng.chance(300) {
                     self.jump(victim);
                 }
@@ -165,10 +165,9 @@ impl World {
         }
     }
 
-    /// A machine is about to lose its power. Often that happens in the moment in which it has answered a client,
-    /// while another node hears nothing: of what it had not synced the third owner has the only copy, and nobody
-    /// a hint.
-    fn threaten_power(&mut self, node: usize) {
+    /// Prepares a power cut. It often comes just after the node has responded to a client, while another node receives
+    /// nothing. The third replica then has the only copy of the unsynced writes, and no node has a hint.
+    fn prepare_power_cut(&mut self, node: usize) {
         if self.rng.chance(300) {
             self.cut_power(node);
             return;
@@ -178,25 +177,25 @@ impl World {
             self.confine_to_neighbour(node);
         } else if !others.is_empty() {
             let other = self.rng.pick(&others);
-            self.deafen(other);
+            self.cut_incoming(other);
         }
         self.doomed = Some(node);
     }
 
-    /// A machine loses its power: what was not synced is gone. One at a time, until it has got it back from the
-    /// others: what two of three have lost nobody can bring back.
+    /// Cuts a machine's power, which loses its unsynced data. Only one node at a time may be missing such data, because
+    /// writes that two of three replicas have lost cannot be recovered.
     pub(crate) fn cut_power(&mut self, node: usize) {
         let Some(latest) = self.agreed.latest() else {
             return;
         };
         let id = self.nodes[node].member.id;
         let mut others = self.nodes.iter().filter(|other| other.member.id != id);
-        let whole = others
+        let are_others_intact = others
             .all(|other| !other.disk.lost && !other.relics && !latest.recovers(other.member.id));
         if self.faults.power == 0
-            || !whole
+            || !are_others_intact
             || !self.nodes[node].is_up()
-            || owners_min(latest) < 2
+            || replicas_min(latest) < 2
             || self.regional_losses_max(node) == 0
         {
             return;
@@ -222,10 +221,10 @@ impl World {
         self.ahead_max = self.ahead_max.max(u64::try_from(offset).unwrap_or(0));
         self.set_clock(node, offset);
         let span = self.rng.tailed(2 * SECOND);
-        self.schedule(span, Ev::Mend(Mend::Clock(node)));
+        self.schedule(span, Ev::EndFault(FaultEnd::Clock(node)));
     }
 
-    /// Members that have not heard of the newest config need a majority of the one before.
+    /// Returns whether all members know the newest config. Those that do not still need a majority of the previous one.
     pub(crate) fn all_know(&self, latest: &Config) -> bool {
         latest.all_members().all(|member| {
             self.index_of(member.id)
@@ -233,15 +232,15 @@ impl World {
         })
     }
 
-    /// Whether one more member may lose its data for good.
+    /// Returns whether one more member may lose its data permanently.
     pub(crate) fn may_lose(&self, node: usize) -> bool {
         let Some(latest) = self.agreed.latest() else {
             return false;
         };
-        // A joiner may be a member by a decision that nobody has stored yet.
+        // A joining node may be a member through a decision that no node has stored yet.
         let is_member = latest.member(self.nodes[node].member.id).is_some();
-        // What one has lost with a file the others still have to have.
-        let with_relics = (0..self.nodes.len())
+        // The other nodes must still have whatever one node has lost with a file.
+        let with_lost_files = (0..self.nodes.len())
             .filter(|&at| at != node && self.nodes[at].relics && self.has_its_data(at))
             .count();
         is_member
@@ -249,10 +248,10 @@ impl World {
             && self.region_may_lose(node)
             && self.has_its_data(node)
             && !self.nodes[node].doomed
-            && self.lost_members() + with_relics < losses_max(latest)
+            && self.lost_members() + with_lost_files < losses_max(latest)
     }
 
-    /// A node's data directory is lost; it comes back as a new node.
+    /// Wipes a node's data directory, if the cluster can tolerate that. It returns as a new node.
     pub(crate) fn lose_data(&mut self, node: usize) {
         if !self.may_lose(node) {
             return;
@@ -260,7 +259,7 @@ impl World {
         self.replace(node);
     }
 
-    /// A node's data is gone, and it comes back as a new one.
+    /// Wipes a node's data and restarts it as a new node.
     fn replace(&mut self, node: usize) {
         self.count("fault: data lost");
         if self.nodes[node].is_up() {
@@ -271,7 +270,7 @@ impl World {
         self.schedule(down, Ev::Restart { node });
     }
 
-    /// Once faults have ended, operators empty nodes that cannot catch up by themselves, as these say.
+    /// Wipes the nodes that report that they cannot catch up, as operators would once faults have ended.
     pub(crate) fn replace_stranded(&mut self) {
         for node in 0..self.nodes.len() {
             if self.is_stranded(node) {
@@ -281,8 +280,8 @@ impl World {
         }
     }
 
-    /// A node lacks a config which nobody keeps any more; or it is no member any more, and all others that it knows are
-    /// gone, so that nobody will tell it.
+    /// Returns whether a node lacks a config that no node keeps any more, or is no longer a member and cannot learn
+    /// that, because all the nodes that it knows are gone.
     fn is_stranded(&self, node: usize) -> bool {
         let this = &self.nodes[node];
         let (Some(newest), Some(latest)) = (self.agreed.latest(), this.latest()) else {
@@ -295,12 +294,12 @@ impl World {
         let keeps = |other: &Node| other.disk.visible.states.contains_key(&next);
         let mut others = latest.all_members().filter(|m| m.id != this.member.id);
         let knows_any = others.any(|member| self.index_of(member.id).is_some());
-        let is_told = knows_any || newest.member(this.member.id).is_some();
-        !is_told || !self.nodes.iter().any(keeps)
+        let can_learn = knows_any || newest.member(this.member.id).is_some();
+        !can_learn || !self.nodes.iter().any(keeps)
     }
 
-    /// Takes an image of a disk, or brings one back.
-    fn set_back(&mut self, node: usize) {
+    /// Takes an image of a disk, or restores one.
+    fn take_or_restore_image(&mut self, node: usize) {
         if self.plan.rolls_back_unnoticed() && self.rng.chance(900) {
             return self.take_snapshot(node);
         }
@@ -318,14 +317,14 @@ impl World {
             return;
         };
         if image.visible.cluster_bound() == this.disk.visible.cluster_bound() {
-            // Nothing in it tells that it is old; `rollback.rs` covers that.
+            // Nothing in this image shows that it is old. `rollback.rs` covers that case.
             this.image = Some(image);
         } else {
             this.disk = image;
             this.fate = Fate::SetBack;
             let id = this.member.id;
             self.marks.forget(id);
-            self.forget_stand_ins();
+            self.forget_fallback_writes();
             self.count("fault: disk set back");
             self.note(format_args!("the disk of n{node} is an old image now"));
         }
@@ -333,23 +332,23 @@ impl World {
         self.schedule(down, Ev::Restart { node });
     }
 
-    /// Some of a node's keys cannot be read any more; after a while somebody replaces the node.
+    /// Makes some of a node's keys unreadable. An operator replaces the node later.
     fn rot(&mut self, node: usize) {
         if !self.may_lose(node) {
             return;
         }
         self.count("fault: disk corrupt");
         let parity = self.rng.below(2);
-        self.nodes[node].disk.rotten = Some(parity);
+        self.nodes[node].disk.corrupt_parity = Some(parity);
         self.note(format_args!(
             "n{node} cannot read half of its keys any more"
         ));
         let span = self.rng.tailed(500 * MS);
-        self.schedule(span, Ev::Mend(Mend::Rot(node)));
+        self.schedule(span, Ev::EndFault(FaultEnd::Rot(node)));
     }
 
-    pub(crate) fn replace_rotten(&mut self, node: usize) {
-        if self.nodes[node].disk.rotten.is_none() {
+    pub(crate) fn replace_corrupt(&mut self, node: usize) {
+        if self.nodes[node].disk.corrupt_parity.is_none() {
             return;
         }
         let id = self.nodes[node].member.id;
@@ -358,9 +357,9 @@ impl World {
             latest.member(id).is_some() && self.lost_members() > losses_max(latest)
         });
         if needed {
-            // The ring has become smaller since: nobody gives up a disk that the cluster cannot do without.
+            // The ring has shrunk since, and an operator would not discard a disk that the cluster needs.
             self.count("rare: disk repaired");
-            self.nodes[node].disk.rotten = None;
+            self.nodes[node].disk.corrupt_parity = None;
         } else {
             self.replace(node);
         }
@@ -377,10 +376,10 @@ impl World {
         self.lags.insert((node, other), lag);
         self.note(format_args!("n{node} reaches n{other} {lag} later"));
         let span = self.rng.tailed(500 * MS);
-        self.schedule(span, Ev::Mend(Mend::Lag(node, other)));
+        self.schedule(span, Ev::EndFault(FaultEnd::Lag(node, other)));
     }
 
-    /// One node holds another value under the same version: no rule can make that, only a fault.
+    /// Gives one node another value under the same version. The protocol cannot cause this; only a fault can.
     fn twin(&mut self, node: usize) {
         let key = self.rng.below(self.plan.keys);
         let key = self.record_key(key);
@@ -398,7 +397,7 @@ impl World {
             content_type: old.content_type(),
             value: &value,
         });
-        // The lesser one would lose against what is stored already.
+        // A twin with a lower digest would lose to the stored record.
         if twin.digest() > old.digest() {
             self.count("fault: equal versions");
             self.mint.twin(twin.version());
@@ -406,11 +405,11 @@ impl World {
         }
     }
 
-    /// A node comes back from a crash with an older file in the place of a newer one. One node of a run, so
-    /// that a majority of the others has everything.
+    /// Restarts a crashed node with an older file in place of a newer one. This happens to at most one node per run, so
+    /// that a majority of the others has all data.
     fn lose_file(&mut self, node: usize) {
         let taken = self.nodes.iter().any(|other| other.relics);
-        if taken || !self.may_lose(node) || !self.nodes[node].disk.has_relics() {
+        if taken || !self.may_lose(node) || !self.nodes[node].disk.has_collected_values() {
             return;
         }
         self.count("fault: file lost");
@@ -420,46 +419,46 @@ impl World {
         let this = &mut self.nodes[node];
         this.image = None;
         this.relics = true;
-        let back = this.disk.lose_file();
+        let reappeared = this.disk.lose_file();
         let id = this.member.id;
         self.marks.forget(id);
         self.note(format_args!(
-            "n{node} has lost a file, {back} old values are back"
+            "n{node} has lost a file, {reappeared} old values are back"
         ));
         let down = self.rng.tailed(200 * MS);
         self.schedule(down, Ev::Restart { node });
     }
 
-    /// Clocks of this run are fast or slow.
+    /// Gives each clock a random drift rate.
     pub(crate) fn set_rates(&mut self) {
-        let most = self.plan.faults.drift_ppm;
+        let ppm_max = self.plan.faults.drift_ppm;
         for node in 0..self.nodes.len() {
-            let rate = self.rng.between(0, 2 * most);
+            let rate = self.rng.between(0, 2 * ppm_max);
             self.nodes[node].rate =
-                i64::try_from(rate).unwrap_or(0) - i64::try_from(most).unwrap_or(0);
+                i64::try_from(rate).unwrap_or(0) - i64::try_from(ppm_max).unwrap_or(0);
         }
     }
 
-    /// How far the fastest clock is ahead by now, in microseconds.
+    /// Returns the current lead of the fastest clock, in microseconds.
     pub(crate) fn drifted_max(&self) -> u64 {
         let ahead = |at: usize| (self.clock(at).wall.0).saturating_sub(EPOCH + self.now);
         (0..self.nodes.len()).map(ahead).max().unwrap_or(0)
     }
 
-    pub(crate) fn mend(&mut self, mend: Mend) {
-        match mend {
-            Mend::Cut(a, b) => {
+    pub(crate) fn end_fault(&mut self, end_fault: FaultEnd) {
+        match end_fault {
+            FaultEnd::Cut(a, b) => {
                 self.cuts.remove(&(a, b));
                 self.cuts.remove(&(b, a));
             }
-            Mend::Full(node) => self.nodes[node].disk.full = false,
-            Mend::Clock(node) => self.set_clock(node, 0),
-            Mend::Lag(a, b) => {
+            FaultEnd::Full(node) => self.nodes[node].disk.full = false,
+            FaultEnd::Clock(node) => self.set_clock(node, 0),
+            FaultEnd::Lag(a, b) => {
                 self.lags.remove(&(a, b));
             }
-            Mend::Regions => self.wan.heal(),
-            Mend::Rot(node) => self.replace_rotten(node),
-            Mend::Snapshot(node) => self.restore_snapshot(node),
+            FaultEnd::Regions => self.wan.heal(),
+            FaultEnd::Rot(node) => self.replace_corrupt(node),
+            FaultEnd::Snapshot(node) => self.restore_snapshot(node),
         }
     }
 }

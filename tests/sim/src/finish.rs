@@ -1,4 +1,4 @@
-//! The liveness phase: faults end, and everything that was promised for then is looked at.
+//! The liveness phase: ends all faults, and checks everything that must hold afterwards.
 
 use std::fmt::Write as _;
 
@@ -14,28 +14,28 @@ use torc_ring::{BucketId, Feature, NodeId, Quorum};
 use crate::check::{Invariant, Violation, books, converge};
 use crate::world::{BUCKET, EPOCH, Ev, Fate, Node, Stopping, World};
 
-/// Virtual time until hints must have gone, in microseconds.
+/// The virtual time within which all hints must be delivered, in microseconds.
 const DRAIN_MAX: u64 = 120 * SECOND;
-/// Virtual time until the members have to serve under one config, in microseconds.
+/// The virtual time within which the members must serve under one config, in microseconds.
 const FORM_MAX: u64 = 120 * SECOND;
-/// Clocks that were not further ahead than this are waited for, in microseconds.
-const AHEAD_WAITED: u64 = 30 * SECOND;
-/// Operators look at the ring this often, in microseconds.
+/// The checker waits for time to catch up with clocks that were at most this far ahead, in microseconds.
+const LEAD_AWAITED_MAX: u64 = 30 * SECOND;
+/// The interval at which operators inspect the ring, in microseconds.
 const TIDY_EVERY: u64 = 3 * SECOND;
-/// No message or disk operation takes longer, in microseconds.
-const SLOWEST: u64 = 10 * SECOND;
-/// Virtual time until owners that compare their copies have to be equal, in microseconds.
+/// The maximum duration of a message or disk operation, in microseconds.
+const LATENCY_MAX: u64 = 10 * SECOND;
+/// The virtual time within which anti-entropy must make replicas equal, in microseconds.
 const COMPARE_MAX: u64 = 240 * SECOND;
-/// Virtual time until old tombstones have to be gone, in microseconds.
+/// The virtual time within which old tombstones must be collected, in microseconds.
 const COLLECT_MAX: u64 = 180 * SECOND;
-/// Virtual time until a node that is stopped has ended, in microseconds.
+/// The virtual time within which a stopping node must exit, in microseconds.
 const STOP_MAX: u64 = 30 * SECOND;
-/// Virtual time until the members have settled all transactions, in microseconds.
+/// The virtual time within which the members must settle all transactions, in microseconds.
 const SETTLE_MAX: u64 = 10 * SECOND;
-/// Tries of a read at all owners.
-const TRIES: usize = 3;
+/// The maximum number of attempts for a read from all replicas.
+const ATTEMPTS_MAX: usize = 3;
 
-/// Owners of a key, and what each has.
+/// The replicas of a key, each with its record.
 type States = Vec<(usize, Option<Record>)>;
 
 impl World {
@@ -48,27 +48,27 @@ impl World {
             .map(|node| node.paused_until)
             .max()
             .unwrap_or(0);
-        self.pass(pauses.saturating_sub(self.now) + SLOWEST + 2 * SECOND);
-        self.form_again();
+        self.pass(pauses.saturating_sub(self.now) + LATENCY_MAX + 2 * SECOND);
+        self.wait_until_formed();
         self.check_settled();
         self.check_buckets();
         self.change_config();
         if self.plan.toggles_read_only() {
             self.end_read_only(FORM_MAX);
-            self.form_again();
+            self.wait_until_formed();
         }
         self.drain_hints();
         if self.goes_on() {
-            self.check_books();
+            self.check_accounting();
             self.check_rings();
-            self.check_stood_in();
+            self.check_fallback_writes();
         }
         if self.goes_on() && self.loses_no_hint() {
-            self.check_handed_over();
+            self.check_hints_delivered();
         }
         self.converge_by_comparison();
         self.check_mirrors();
-        // Where an owner is gone for good, all of them cannot be asked.
+        // A quorum of all replicas is impossible if one is permanently lost.
         let quorum = if self.lost_members() == 0 {
             Quorum::All
         } else {
@@ -85,9 +85,12 @@ impl World {
             .agreed
             .latest()
             .is_some_and(|config| config.supports(Feature::ClockOffset));
-        if can_recover || self.ahead_max < AHEAD_WAITED {
+        if can_recover || self.ahead_max < LEAD_AWAITED_MAX {
             // Floors may be ahead by the allowed drift: the simulator's margins are smaller than a node's.
-            self.pass(self.ahead_max.min(self.plan.drift_max.max(AHEAD_WAITED)));
+            self.pass(
+                self.ahead_max
+                    .min(self.plan.drift_max.max(LEAD_AWAITED_MAX)),
+            );
             for node in 0..self.nodes.len() {
                 if self.goes_on() && self.nodes[node].serving {
                     let key = self.rng.below(self.plan.keys);
@@ -100,7 +103,7 @@ impl World {
         self.rehearse_regions();
         self.pass(5 * SECOND);
         if self.has_siblings() {
-            // Some owners merged the last writes into a dead set that others had collected.
+            // Some replicas merged the last writes into a dead set that others had collected.
             self.read_all(quorum);
             self.pass(SECOND);
         }
@@ -116,7 +119,7 @@ impl World {
         self.stop_all();
     }
 
-    /// Members settle what transactions have left, although no client touches those keys.
+    /// Checks that members settle the remains of transactions, even though no client touches those keys.
     pub(crate) fn check_settled(&mut self) {
         let end = self.now + SETTLE_MAX;
         while self.goes_on()
@@ -150,7 +153,7 @@ impl World {
         })
     }
 
-    /// Indexes are complete, serve scans, and keep no entries of dropped partitions.
+    /// Checks that indexes are complete, serve scans, and keep no entries of dropped partitions.
     fn check_indexes(&mut self, quorum: Quorum) {
         let end = self.now + FORM_MAX;
         while self.goes_on()
@@ -182,7 +185,7 @@ impl World {
         }
     }
 
-    /// All nodes can be stopped in order, and what they then write down of their copies is looked at.
+    /// Checks that all nodes can shut down gracefully, and checks the Merkle trees that they save.
     fn stop_all(&mut self) {
         for node in 0..self.nodes.len() {
             self.stop(node);
@@ -191,14 +194,14 @@ impl World {
         let stops = |node: &Node| node.stopping != Stopping::No;
         while self.goes_on() && self.nodes.iter().any(stops) {
             if self.now > end {
-                let what = "a node that is stopped waits for something that never comes";
+                let what = "a stopping node never exits";
                 self.fail(Violation::new(Invariant::Progress, what));
             }
             self.step();
         }
     }
 
-    /// Tombstones and expired values that are old enough are gone from the disks of all owners.
+    /// Checks that sufficiently old tombstones and expired values are removed from the disks of all replicas.
     pub(crate) fn check_collected(&mut self) {
         if self.plan.floor_interval == 0 || self.lost_members() > 0 {
             return;
@@ -223,7 +226,7 @@ impl World {
         }
     }
 
-    /// A dead record on a disk that should be gone.
+    /// Returns a dead record that should have been collected.
     fn uncollected(&self, oldest: Hlc) -> Option<(usize, String)> {
         let latest = self.agreed.latest()?;
         self.nodes
@@ -253,20 +256,20 @@ impl World {
             (this.rate, this.disk.full) = (0, false);
             this.slow_until = 0;
             this.doomed = false;
-            self.replace_rotten(node);
+            self.replace_corrupt(node);
             self.schedule(0, Ev::Restart { node });
         }
     }
 
-    /// All members serve under the newest config again.
-    fn form_again(&mut self) {
+    /// Waits until all members serve under the newest config again.
+    fn wait_until_formed(&mut self) {
         let end = self.now + FORM_MAX;
         let mut tidy_at = self.now + TIDY_EVERY;
         while self.goes_on() && !(self.is_formed() && self.is_tidy()) {
             if self.now > end {
                 let what = format!(
                     "the members do not serve under one config long after faults have ended: {}",
-                    self.standing()
+                    self.describe_state()
                 );
                 self.fail(Violation::new(Invariant::Progress, what));
                 return;
@@ -279,8 +282,8 @@ impl World {
         }
     }
 
-    /// Where the cluster stands, for whoever has to find out why it does not go on.
-    pub(crate) fn standing(&self) -> String {
+    /// Describes the cluster's state, to help diagnose why it is stuck.
+    pub(crate) fn describe_state(&self) -> String {
         let latest = self.agreed.latest();
         let mut text = latest.map_or_else(String::new, |config| {
             let (moves, recovering) = (config.target.is_some(), &config.recovering);
@@ -303,12 +306,12 @@ impl World {
         text
     }
 
-    /// Nobody is a member who is gone for good: operators take them out.
+    /// Returns whether operators have removed all permanently lost members.
     fn is_tidy(&self) -> bool {
         self.lost_members() == 0
     }
 
-    /// The members can still agree on something, and apply it.
+    /// Checks that the members can still agree on a config and apply it.
     fn change_config(&mut self) {
         let version = |world: &Self| world.agreed.latest().map(|config| config.version);
         let before = version(self);
@@ -323,12 +326,12 @@ impl World {
             self.new_config(node);
             self.pass(SECOND);
         }
-        self.form_again();
+        self.wait_until_formed();
         if self.goes_on() && self.plan.faults.changes > 0 {
             let node = self.any_serving();
             self.last_change(node);
             self.pass(SECOND);
-            self.form_again();
+            self.wait_until_formed();
         }
     }
 
@@ -349,7 +352,7 @@ impl World {
         }
     }
 
-    /// Hints that wait. Those for a node that is gone go to the present owners.
+    /// Returns the number of waiting hints. Hints for a removed node go to the current replicas.
     fn hints_on_disk(&self) -> usize {
         let hints = |node: &Node| node.disk.visible.hints.len();
         self.nodes.iter().map(hints).sum()
@@ -369,21 +372,22 @@ impl World {
         self.pass(100 * MS);
     }
 
-    /// Hints stored = delivered + dropped + waiting; requests = answered + lost with their nodes.
-    fn check_books(&mut self) {
+    /// Checks the accounting: hints stored = delivered + dropped + waiting, and requests = completed + lost with their
+    /// nodes.
+    fn check_accounting(&mut self) {
         let clients = &self.clients;
         let requests = books::requests(clients.asked, clients.reported, clients.lost);
         self.check(requests);
         for at in 0..self.nodes.len() {
             let node = &self.nodes[at];
-            let told: u64 = node
+            let reported: u64 = node
                 .slots
                 .iter()
                 .flat_map(|slot| slot.waiting.values())
                 .sum();
             let stored = node.disk.visible.hints.len() as u64;
-            let lives_ended = self.plan.faults.end_lives();
-            let balance = node.books.balance(stored, told, lives_ended);
+            let has_crashed = self.plan.faults.can_crash();
+            let balance = node.books.balance(stored, reported, has_crashed);
             self.check(balance.map_err(|violation| Violation {
                 what: format!("n{at}: {}", violation.what),
                 ..violation
@@ -395,7 +399,7 @@ impl World {
             {
                 self.fail(Violation::new(
                     Invariant::Bounded,
-                    format!("n{at} holds requests that nobody waits for"),
+                    format!("n{at} holds requests that no client waits for"),
                 ));
             }
         }
@@ -409,7 +413,7 @@ impl World {
             }
             let slots = &self.nodes[at].slots;
             if slots.iter().any(|slot| Some(slot.drained) != ring) {
-                let what = format!("n{at} never said that it has drained for ring {ring:?}");
+                let what = format!("n{at} never reported that it has drained for ring {ring:?}");
                 self.fail(Violation::new(Invariant::Progress, what));
             }
         }
@@ -421,15 +425,15 @@ impl World {
             .nodes
             .iter()
             .any(|node| node.books.dropped + node.books.refused > 0);
-        // Who leaves takes the hints along that it kept for others.
+        // A node that leaves takes its hints with it.
         let dropped = dropped || self.counts.of("rare: left") > 0;
-        !faults.end_lives()
+        !faults.can_crash()
             && faults.full + faults.full_at_close == 0
             && faults.refusals == 0
             && !dropped
     }
 
-    /// Of buckets that were deleted nothing is left, though writes were on their way just then.
+    /// Checks that nothing remains of deleted buckets, even if writes were in flight during the deletion.
     fn check_buckets(&mut self) {
         let Some(latest) = self.agreed.latest().cloned() else {
             return;
@@ -440,14 +444,14 @@ impl World {
         let left = members.find_map(|(at, node)| {
             let store = &node.disk.visible;
             let mut records = store.records.keys().map(|key| key.bucket);
-            // Where a disk has refused to drop a mark, the next start does.
+            // If a disk refused to drop a mark, the next start drops it.
             let refuses = self.plan.faults.refusals > 0;
             let marks = store.floors().filter(|_| !refuses);
             let mut marks = marks.map(|(bucket, ..)| bucket);
             let left = records.find(|b| is_gone(*b));
             let left = left.or_else(|| marks.find(|b| is_gone(*b)))?;
             Some(format!(
-                "n{at} still holds something of {left:?}, which is deleted"
+                "n{at} still holds data of {left:?}, which is deleted"
             ))
         });
         if let Some(what) = left {
@@ -455,11 +459,11 @@ impl World {
         }
     }
 
-    /// What stand-ins counted for is on a majority of the owners, as any other write is, once they keep nothing more
-    /// for others.
-    fn check_stood_in(&mut self) {
-        let all: Vec<_> = self.clients.stood_in().collect();
-        for ((key, scope), must) in all {
+    /// Checks that writes that fallback replicas counted for are on a majority of the replicas once all hints are
+    /// delivered.
+    fn check_fallback_writes(&mut self) {
+        let all: Vec<_> = self.clients.fallback_writes().collect();
+        for ((key, scope), required) in all {
             let record_key = self.record_key(key);
             let mut owners = self.owned(key);
             let is_in_scope = |(at, _): &(usize, _)| scope == Some(self.plan.region_of(*at));
@@ -467,32 +471,35 @@ impl World {
                 owners.retain(is_in_scope);
             }
             let has = |(at, found): &&(usize, Option<Record>)| {
-                found.as_ref().is_some_and(|found| found.version() >= must)
-                    || self.is_collected(*at, &record_key, must)
+                found
+                    .as_ref()
+                    .is_some_and(|found| found.version() >= required)
+                    || self.is_collected(*at, &record_key, required)
             };
             let copies = owners.iter().filter(has).count();
             if 2 * copies <= owners.len() && !owners.is_empty() {
                 let of = owners.len();
                 let what = format!(
-                    "{copies} of {of} owners of key {key} have {must}, which is acknowledged, when no hint is left"
+                    "{copies} of {of} replicas of key {key} have {required}, which is acknowledged, when no hint is left"
                 );
                 self.fail(Violation::new(Invariant::Durable, what));
             }
         }
     }
 
-    /// Where no coordinator crashed and no hint was dropped, every owner has every acknowledged write
-    /// before anybody reads.
-    fn check_handed_over(&mut self) {
+    /// Checks that every replica has every acknowledged write before any read. This holds if no coordinator crashed and
+    /// no hint was dropped.
+    fn check_hints_delivered(&mut self) {
         for key in 0..self.plan.keys {
-            let must = self.clients.acknowledged(key);
+            let required = self.clients.acknowledged(key);
             for (owner, found) in self.owned(key) {
                 let found = found.as_ref().map(Record::version);
                 let record_key = self.record_key(key);
-                let gone = must.is_some_and(|must| self.is_collected(owner, &record_key, must));
-                if found < must && !(gone && found.is_none()) {
+                let gone = required
+                    .is_some_and(|required| self.is_collected(owner, &record_key, required));
+                if found < required && !(gone && found.is_none()) {
                     let what = format!(
-                        "n{owner} lacks {must:?} of key {key} after all hints were delivered"
+                        "n{owner} lacks {required:?} of key {key} after all hints were delivered"
                     );
                     self.fail(Violation::new(Invariant::Converge, what));
                 }
@@ -500,9 +507,9 @@ impl World {
         }
     }
 
-    /// Where owners compare their copies, these become equal although nobody reads and no hint is left.
+    /// Checks that anti-entropy makes replicas equal without reads or hints.
     pub(crate) fn converge_by_comparison(&mut self) {
-        // A second value under an equal version hides from the trees until everything is read again.
+        // The Merkle trees miss a second value under the same version until the next full disk scan.
         let hidden = self.plan.faults.twins > 0;
         if !self.plan.antientropy || hidden || self.lost_members() > 0 {
             return;
@@ -511,14 +518,14 @@ impl World {
         self.pass(if self.plan.regions.is_some() {
             SECOND
         } else {
-            SLOWEST
+            LATENCY_MAX
         });
         let end = self.now + COMPARE_MAX;
         while self.goes_on() && self.differing().is_some() {
             if self.now > end {
                 if let Some((key, states)) = self.differing() {
                     let what = format!(
-                        "owners of key {key} differ long after faults have ended, although they compare their copies: {states:?}"
+                        "replicas of key {key} differ long after faults have ended, despite anti-entropy: {states:?}"
                     );
                     self.fail(Violation::new(Invariant::Converge, what));
                 }
@@ -528,14 +535,14 @@ impl World {
         }
     }
 
-    /// A key of which owners have different states.
+    /// Returns a key whose replicas differ.
     fn differing(&mut self) -> Option<(u64, States)> {
         (0..self.plan.keys)
             .map(|key| (key, self.owned(key)))
             .find(|(_, states)| states.windows(2).any(|pair| pair[0].1 != pair[1].1))
     }
 
-    /// The owners of a key that are there, by the newest config, and what each has.
+    /// Returns the existing replicas of a key under the newest config, each with its record.
     pub(crate) fn owned(&mut self, key: u64) -> States {
         let record_key = self.record_key(key);
         let Some(placed) = self.newest() else {
@@ -546,8 +553,8 @@ impl World {
             .iter()
             .flat_map(|set| set.nodes.iter().copied())
             .collect();
-        let there = ids.into_iter().filter_map(|id| self.index_of(id));
-        there
+        let existing = ids.into_iter().filter_map(|id| self.index_of(id));
+        existing
             .filter(|at| self.nodes[*at].fate == Fate::Stays)
             .map(|at| {
                 let store = &self.nodes[at].disk.visible;
@@ -567,14 +574,14 @@ impl World {
             .any(|node| node.disk.visible.records.contains_key(&key))
     }
 
-    /// A request must succeed now, at least when it is repeated.
+    /// Checks that a request succeeds now, at least after retries.
     pub(crate) fn succeed(
         &mut self,
         what: &str,
         node: usize,
         ask: impl Fn(&mut Self, usize) -> RequestId,
     ) {
-        let oks = |world: &Self| {
+        let successes = |world: &Self| {
             [
                 "op: read ok",
                 "op: write ok",
@@ -586,14 +593,14 @@ impl World {
             .map(|name| world.counts.of(name))
             .sum::<u64>()
         };
-        for _ in 0..TRIES {
-            let before = oks(self);
+        for _ in 0..ATTEMPTS_MAX {
+            let before = successes(self);
             let id = ask(self, node);
-            let end = self.now + 6 * SECOND + self.plan.wan_patience();
+            let end = self.now + 6 * SECOND + self.plan.wan_allowance();
             while self.goes_on() && self.clients.is_waiting(id) && self.now < end {
                 self.step();
             }
-            if !self.goes_on() || oks(self) > before {
+            if !self.goes_on() || successes(self) > before {
                 return;
             }
             // A node that has just found its clock set distrusts it for ten seconds.

@@ -1,4 +1,4 @@
-//! What comes to disks about floors: what must hold of it, and what goes wrong just then.
+//! Checks the floor marks that reach disks, and injects faults at those moments.
 
 use std::collections::BTreeMap;
 
@@ -14,18 +14,18 @@ use torc_ring::{BucketId, Config, ConfigVersion, NodeId, PartitionId, RingVersio
 
 use crate::check::floors;
 use crate::moves::Act;
-use crate::world::{BUCKET, Ev, Mend, Place, World, number_of_bytes};
+use crate::world::{BUCKET, Ev, FaultEnd, Place, World, number_of_bytes};
 
-/// What a mark says that the one before it on that disk did not.
+/// The change in a mark since the previous one on the same disk.
 #[derive(Clone, Copy, Debug)]
-enum News {
+enum MarkChange {
     None,
     Closed,
     Raised,
 }
 
 impl World {
-    /// A mark is on a disk. The first owner that raises its floor shows what all owners have by then.
+    /// Handles a stored mark. The first replica that raises its floor shows what all replicas hold by then.
     pub(crate) fn note_mark(&mut self, node: usize, write: &Write) {
         let Write::StatePut {
             key: StateKey::Floor(bucket, partition),
@@ -38,14 +38,15 @@ impl World {
         if *bucket == BUCKET {
             let mark = Mark::decode(value).unwrap_or_default();
             match self.mark_on_disk(node, *partition, mark) {
-                News::None => {}
-                News::Closed => self.aim_at_mark(node, self.faults.halfway),
-                News::Raised => self.aim_at_mark(node, 3 * self.faults.halfway),
+                MarkChange::None => {}
+                MarkChange::Closed => self.inject_fault_at_mark(node, self.faults.halfway),
+                MarkChange::Raised => self.inject_fault_at_mark(node, 3 * self.faults.halfway),
             }
         }
     }
 
-    /// What a node finds as it starts: a crash may have come between the disk and the news of it.
+    /// Handles the marks that a node finds at startup. It may have crashed after storing a mark and before the checker
+    /// saw it.
     pub(crate) fn note_marks_found(&mut self, node: usize) {
         let found: Vec<(PartitionId, Mark)> = self.nodes[node]
             .disk
@@ -63,38 +64,38 @@ impl World {
         }
     }
 
-    fn mark_on_disk(&mut self, node: usize, partition: PartitionId, mark: Mark) -> News {
+    fn mark_on_disk(&mut self, node: usize, partition: PartitionId, mark: Mark) -> MarkChange {
         let place = (self.nodes[node].member.id, partition.0);
         let version = self.version_at(node, partition);
         let before = self.marks.of(place);
-        // It may have been on its way since the config before.
+        // The mark may have been in flight since the previous config.
         let since = ConfigVersion(before.map_or(0, |(_, since)| since.saturating_sub(2)));
-        // Where records may be gone, so is what the floor said of them.
+        // If records may be lost, so is the floor that covered them.
         let lost = self.nodes[node].disk.lost;
-        let let_go = lost || self.has_let_go(node, BUCKET, partition, since);
+        let was_dropped = lost || self.has_dropped(node, BUCKET, partition, since);
         let risen = self.marks.stored(
             self.nodes[node].member.id,
             partition.0,
             mark,
             version,
-            let_go,
+            was_dropped,
         );
         let before = before.unwrap_or_default().0;
         match risen {
             Ok(true) => {
                 self.floor_on_disk(node, partition, mark.floor);
-                News::Raised
+                MarkChange::Raised
             }
-            Ok(false) if mark.close > before.close => News::Closed,
-            Ok(false) => News::None,
+            Ok(false) if mark.close > before.close => MarkChange::Closed,
+            Ok(false) => MarkChange::None,
             Err(violation) => {
                 self.fail(violation);
-                News::None
+                MarkChange::None
             }
         }
     }
 
-    /// The config version that the shard of that partition goes by; 0 while there is none.
+    /// Returns the config version that the partition's shard uses, or 0 if it has none.
     pub(crate) fn version_at(&self, node: usize, partition: PartitionId) -> u64 {
         let slots = &self.nodes[node].slots;
         let slot = slots.get(usize::from(partition.0) % slots.len().max(1));
@@ -102,8 +103,8 @@ impl World {
         placed.map_or(0, |placed| placed.view.config.version.0)
     }
 
-    /// Whether a node knows a config after that version by which it does not own the partition.
-    pub(crate) fn has_let_go(
+    /// Returns whether a node knows a config after this version in which it does not own the partition.
+    pub(crate) fn has_dropped(
         &self,
         node: usize,
         bucket: BucketId,
@@ -118,8 +119,8 @@ impl World {
         })
     }
 
-    /// A node has a higher floor than before: what it holds is whole up to there, and so is what those hold that
-    /// have such a floor, too.
+    /// Handles a raised floor. The node's data must be complete up to it, as must that of other nodes with such a
+    /// floor.
     fn floor_on_disk(&mut self, node: usize, partition: PartitionId, floor: Hlc) {
         let first = self.deleted.raised(partition.0, floor);
         for (key, record) in self.records_of(node, partition) {
@@ -131,7 +132,7 @@ impl World {
             self.deleted.bury(number, version);
             if first {
                 self.count("rare: tombstone below the floor");
-                self.everywhere(node, &key, version);
+                self.note_on_all_replicas(node, &key, version);
             }
             for other in 0..self.nodes.len() {
                 let theirs = self.nodes[other].disk.visible.floor(BUCKET, partition);
@@ -156,7 +157,7 @@ impl World {
             .collect()
     }
 
-    /// What a node holds of a key was not deleted as far as its floor goes.
+    /// Checks that a node's record of a key was not deleted at or below its floor.
     fn check_alive(&mut self, node: usize, key: &RecordKey, floor: Hlc) {
         let disk = &self.nodes[node].disk;
         let Some(record) = disk.visible.records.get(key).filter(|_| !disk.lost) else {
@@ -171,7 +172,7 @@ impl World {
         self.check(alive);
     }
 
-    /// The first owner has raised its floor: the others have closed, and all of them hold the same up to there.
+    /// Checks the first raise of a floor: the other replicas have closed, and all hold the same data up to it.
     fn check_raised(&mut self, node: usize, partition: PartitionId, floor: Hlc) {
         let version = ConfigVersion(self.version_at(node, partition));
         let Some(placed) = self.places.at(version) else {
@@ -181,12 +182,12 @@ impl World {
             return;
         };
         let owners = placed.view.ring.owners_of(bucket, partition);
-        let whole = |at: usize| {
+        let is_intact = |at: usize| {
             self.has_its_data(at)
                 && !self.nodes[at].disk.lost
                 && !self.awaits_rebuild(at, partition)
         };
-        if owners.target.is_some() || !whole(node) {
+        if owners.target.is_some() || !is_intact(node) {
             return;
         }
         let since = ConfigVersion(version.0.saturating_sub(1));
@@ -194,8 +195,8 @@ impl World {
             .current
             .iter()
             .filter_map(|&id| self.index_of(id))
-            .filter(|&at| at != node && whole(at))
-            .filter(|&at| !self.has_let_go(at, BUCKET, partition, since))
+            .filter(|&at| at != node && is_intact(at))
+            .filter(|&at| !self.has_dropped(at, BUCKET, partition, since))
             .collect();
         for other in others {
             let close = self.nodes[other].disk.visible.close(BUCKET, partition);
@@ -208,25 +209,25 @@ impl World {
         }
     }
 
-    /// What one owner holds up to a floor, the other holds, too.
+    /// Checks that the other replica holds everything that one holds up to the floor.
     fn check_compared(&mut self, one: usize, other: usize, partition: PartitionId, floor: Hlc) {
         let id = self.nodes[other].member.id;
         for (key, record) in self.records_of(one, partition) {
-            let must = record.version();
-            if must.hlc > floor || self.is_collected(other, &key, must) {
+            let required = record.version();
+            if required.hlc > floor || self.is_collected(other, &key, required) {
                 continue;
             }
             let has = self.nodes[other].disk.visible.records.get(&key);
             let has = has.map(Record::version);
-            let equal = floors::compared(id, number_of_bytes(&key.key), must, has);
+            let equal = floors::compared(id, number_of_bytes(&key.key), required, has);
             self.check(equal);
         }
     }
 
-    // ---- ring changes and stand-ins
+    // ---- ring changes and fallback replicas
 
-    /// How far the present owners of each moving partition have closed it: so many of them that every majority
-    /// knows.
+    /// Returns, for each moving partition, the close that enough current replicas have stored for every majority to
+    /// know it.
     pub(crate) fn closes_of(&mut self, joint: &Config) -> BTreeMap<u16, Hlc> {
         let placed = self.placed(joint);
         let Some(bucket) = joint.bucket_by_id(BUCKET) else {
@@ -243,7 +244,7 @@ impl World {
                 let disk = self.index_of(*id).map(|at| &self.nodes[at].disk.visible);
                 disk.map_or(Hlc(0), |disk| disk.close(BUCKET, partition))
             };
-            // Every majority has one of those from the middle of the order on.
+            // Every majority includes a replica at or above the median.
             let median = |owners: &[NodeId]| {
                 let mut closes: Vec<Hlc> = owners.iter().map(close).collect();
                 closes.sort_unstable();
@@ -257,7 +258,7 @@ impl World {
         all
     }
 
-    /// A shard says that all it gains in a ring change is there: the closes, too.
+    /// Checks that a shard that reports having all the data it gains in a ring change also has the closes.
     pub(crate) fn check_inherited(&mut self, at: Place, ring: RingVersion) {
         let Some(moving) = self.moving.as_ref().filter(|moving| moving.ring == ring) else {
             return;
@@ -278,18 +279,18 @@ impl World {
         let inherited = moving
             .closes
             .iter()
-            .map(|(&partition, &must)| (PartitionId(partition), must))
+            .map(|(&partition, &required)| (PartitionId(partition), required))
             .filter(|(partition, _)| usize::from(partition.0) % shards == usize::from(at.shard))
             .filter(|(partition, _)| gains(*partition))
-            .try_for_each(|(partition, must)| {
+            .try_for_each(|(partition, required)| {
                 let close = this.disk.visible.close(BUCKET, partition);
-                floors::inherited(id, partition.0, must, close)
+                floors::inherited(id, partition.0, required, close)
             });
         self.check(inherited);
     }
 
-    /// A node is about to keep a hint: when it counts, the node has promised the floors that others have.
-    pub(crate) fn check_stand_in(&mut self, node: usize, write: &Write) {
+    /// Checks that a node that is about to keep a counted hint has promised the floors of the other nodes.
+    pub(crate) fn check_fallback_promise(&mut self, node: usize, write: &Write) {
         let Write::HintPut { hint, .. } = write else {
             return;
         };
@@ -303,33 +304,33 @@ impl World {
         self.check(promised);
     }
 
-    // ---- what goes wrong just then
+    // ---- faults at these moments
 
-    /// A close or a floor has come to a disk: now and then there is no room left for what others lack, or the
-    /// ring changes before the raise has ended.
-    fn aim_at_mark(&mut self, node: usize, halfway: u64) {
+    /// After a close or a floor is stored, sometimes fills the disk, so that it cannot store missing data, or changes
+    /// the ring before the raise finishes.
+    fn inject_fault_at_mark(&mut self, node: usize, halfway: u64) {
         let full = self.faults.full_at_close;
         if full > 0 && self.rng.chance(full) {
             self.count("fault: disk full at a close");
             self.note(format_args!("n{node} disk full"));
             self.nodes[node].disk.full = true;
             let span = self.rng.tailed(100 * MS);
-            self.schedule(span, Ev::Mend(Mend::Full(node)));
+            self.schedule(span, Ev::EndFault(FaultEnd::Full(node)));
         }
-        let rests = self.agreed.latest().is_some_and(|c| c.target.is_none());
-        if halfway > 0 && rests && self.rng.chance(halfway) {
+        let is_ring_stable = self.agreed.latest().is_some_and(|c| c.target.is_none());
+        if halfway > 0 && is_ring_stable && self.rng.chance(halfway) {
             self.count("fault: ring changed while a floor rises");
             let by = self.rng.below(self.nodes.len() as u64) as usize;
-            self.schedule(0, Ev::Operate(Act::Others(by)));
+            self.schedule(0, Ev::Operate(Act::ReplaceMembers(by)));
         }
     }
 
-    /// Whether that message is lost because of what it says: of a floor, a write, or a read's question again.
+    /// Returns whether a message is lost because of its kind: a floor message, a write, or a repeated read request.
     pub(crate) fn loses(&mut self, node: usize, to: NodeId, message: &PeerMessage) -> bool {
         let permille = match &message.body {
             PeerBody::Floor(message) => {
-                // The last step of a raise, so that some owners have the floor and others have not; and what
-                // others have closed, of which only a majority has to come.
+                // Prefer to lose the last step of a raise, so that only some replicas have the floor, and messages
+                // about inherited closes, of which only a majority must arrive.
                 let late = matches!(
                     message.body,
                     FloorBody::Ask(FloorAsk::Inherit | FloorAsk::Raise { .. })
@@ -363,7 +364,7 @@ impl World {
         permille > 0 && self.rng.chance(permille)
     }
 
-    /// A node that clients turn to because it has just begun to take over partitions, if there is one.
+    /// Returns a node that has just begun to take over partitions, if there is one, so that clients can target it.
     pub(crate) fn newcomer(&mut self) -> Option<usize> {
         if self.faults.again == 0 || !self.rng.chance(300) {
             return None;
@@ -372,7 +373,7 @@ impl World {
             .find(|&at| self.nodes[at].serving && self.nodes[at].slow_until > self.now)
     }
 
-    /// The disk of a node that begins to take over partitions is slow now and then.
+    /// Sometimes slows the disk of a node that begins to take over partitions.
     pub(crate) fn slow_while_it_gains(&mut self, node: usize) {
         let permille = self.faults.slow_gain;
         if permille > 0 && self.rng.chance(permille) {

@@ -1,4 +1,4 @@
-//! What gossip tells each node: late, partly, differently, and now and then wrongly.
+//! Simulated gossip. Its information is late, partial, inconsistent between nodes, and sometimes wrong.
 
 use torc_protocol::cluster_io::ClusterInput;
 use torc_protocol::shard_io::Input;
@@ -8,7 +8,7 @@ use torc_ring::NodeId;
 use crate::world::{Ev, World};
 
 impl World {
-    /// A node looks at what gossip tells it: who is alive, and who knows which config.
+    /// Updates a node's view of which nodes are alive, and which configs they know.
     pub(crate) fn gossip(&mut self, node: usize) {
         let after = self.rng.between(50 * MS, 150 * MS);
         self.schedule(after, Ev::Gossip { node });
@@ -22,15 +22,15 @@ impl World {
             return;
         }
         if !self.nodes[node].serving && self.rng.chance(50) {
-            // The nodes that it is started with may be others than those that it remembers.
+            // Its join addresses may differ from the members that it remembers.
             self.name_contacts(node);
         }
         self.gossip_addresses(node);
-        self.look_who_lives(node);
-        self.look_at_news(node);
+        self.update_liveness(node);
+        self.gossip_config_version(node);
     }
 
-    fn look_who_lives(&mut self, node: usize) {
+    fn update_liveness(&mut self, node: usize) {
         let members: Vec<NodeId> = self.nodes[node]
             .latest()
             .into_iter()
@@ -64,7 +64,7 @@ impl World {
         }
     }
 
-    fn look_at_news(&mut self, node: usize) {
+    fn gossip_config_version(&mut self, node: usize) {
         let other = self.rng.below(self.nodes.len() as u64) as usize;
         let known = self.nodes[node].latest().map(|config| config.version);
         let theirs = self.nodes[other].latest().map(|config| config.version);

@@ -1,9 +1,9 @@
-//! The simulator: torc's production protocol core under virtual time, with a network, disks, clocks and a
-//! failure detector that misbehave, all drawn from one seed.
+//! The simulator: torc's production protocol core under virtual time, with a faulty network, disks, clocks and failure
+//! detector, all derived from one seed.
 //!
-//! Invariant: a run is a pure function of its [`Plan`]; the same plan gives the same trace hash on every
-//! machine. Source of the approach: FoundationDB's simulation (Zhou et al., 2021).
-//! What it does not do: it knows nothing of QUIC, RocksDB or processes; those are tested for real.
+//! Invariant: a run is a pure function of its [`Plan`]; the same plan gives the same trace hash on every machine.
+//! Source of the approach: FoundationDB's simulation (Zhou et al., 2021). It does not cover QUIC, RocksDB or processes,
+//! which other tests run for real.
 
 pub mod check;
 mod client;

@@ -1,13 +1,13 @@
-//! A table to look things up in: it cannot be gone through, so that no order comes from it into a run.
+//! A hash map without iteration, so that its order cannot affect a run.
 
 use std::fmt;
 use std::hash::{BuildHasherDefault, Hash, Hasher};
 
-// Its hashes are the same in every run, and nobody can iterate over what holds it.
+// The hasher is deterministic, and the wrapper does not allow iteration.
 #[allow(clippy::disallowed_types)]
 type Map<K, V> = std::collections::HashMap<K, V, BuildHasherDefault<Mixer>>;
 
-/// What is known by a key.
+/// A map that supports only access by key.
 #[derive(Clone)]
 pub(crate) struct Lookup<K, V>(Map<K, V>);
 
@@ -36,13 +36,13 @@ impl<K: Hash + Eq, V> Lookup<K, V> {
         self.0.remove(key)
     }
 
-    /// What is there, or what `first` makes if nothing is.
+    /// Returns the key's value, after inserting the result of `first` if it has none.
     pub(crate) fn or_insert_with(&mut self, key: K, first: impl FnOnce() -> V) -> &mut V {
         self.0.entry(key).or_insert_with(first)
     }
 }
 
-/// Multiplies and turns word by word: enough for numbers that nobody chose to collide.
+/// A rotate-and-multiply hasher, which is sufficient for keys that are not adversarial.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mixer(u64);
 
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_put_last_is_found_and_what_was_removed_is_not() {
+    fn lookup_inserts_overwrites_and_removes() {
         let mut lookup = Lookup::default();
         for number in 0..1_000_u64 {
             lookup.insert((number % 7, number), number);

@@ -1,4 +1,4 @@
-//! `torc-sim`: one seed with its trace, or many seeds and what they found.
+//! `torc-sim`: runs one seed and prints its trace, or runs many seeds and reports their failures.
 #![allow(clippy::print_stdout)]
 
 use std::collections::BTreeSet;
@@ -16,14 +16,14 @@ use torc_sim::plan::NAMES;
 use torc_sim::swarm::{Summary, swarm};
 use torc_sim::{Outcome, Plan, run};
 
-/// Runs of the search for a smaller failing run.
+/// The maximum number of runs in the search for a smaller failing run.
 const SHRINK_RUNS_MAX: u32 = 400;
-/// Failing seeds of a swarm that are made smaller.
+/// The maximum number of failing seeds that a swarm minimises.
 const SHRUNK_MAX: u32 = 2;
-/// Lines of a smaller run's trace that are printed in a swarm.
+/// The number of trace lines that a swarm prints for a minimised run.
 const TRACE_LINES: usize = 80;
 
-/// Runs torc's protocol core in a simulated world that fails in every way, all drawn from a seed.
+/// Runs torc's protocol core in a simulated world with faults, all derived from a seed.
 #[derive(Debug, Parser)]
 #[command(version)]
 struct Args {
@@ -33,31 +33,31 @@ struct Args {
     /// Run these seeds, on all cores.
     #[arg(long, value_name = "A..B", default_value = "0..1000")]
     seeds: Seeds,
-    /// Operations of each run.
+    /// Number of operations in each run.
     #[arg(long, default_value_t = 2_000)]
     ops: u64,
-    /// Nodes, whatever the seed draws.
+    /// Number of nodes, overriding the seed.
     #[arg(long)]
     nodes: Option<u64>,
-    /// Change what the seed draws: a name of the plan and a number, such as `crashes=0`. May be repeated.
+    /// Override a number in the seed's plan, such as `crashes=0`. May be repeated.
     #[arg(long, value_name = "NAME=NUMBER", value_parser = setting)]
     set: Vec<(&'static str, u64)>,
-    /// Leave these faults out, by their numbers in the trace: `3,5-9`.
+    /// Skip these faults, by their numbers in the trace: `3,5-9`.
     #[arg(long, value_name = "NUMBERS", default_value = "")]
     skip: Numbers,
-    /// Print what happens, with --seed.
+    /// Print the trace, with --seed.
     #[arg(long)]
     trace: bool,
     /// Do not look for a smaller run that fails in the same way.
     #[arg(long)]
     whole: bool,
-    /// Stop after so many failing seeds.
+    /// Stop after this many failing seeds.
     #[arg(long, default_value_t = 10)]
     failures: usize,
-    /// A deliberate bug to be found, by name.
+    /// Enable a deliberate bug, by name.
     #[arg(long, value_parser = mutant)]
     mutant: Option<Mutant>,
-    /// Threads; all cores if 0.
+    /// Number of threads; 0 uses all cores.
     #[arg(long, default_value_t = 0)]
     threads: usize,
 }
@@ -107,7 +107,7 @@ fn mutant(name: &str) -> Result<Mutant, String> {
 }
 
 impl Args {
-    /// What a seed draws, changed as the flags say.
+    /// Returns the seed's plan, with the overrides from the flags.
     fn plan(&self, seed: u64) -> Plan {
         let mut plan = Plan {
             mutant: self.mutant,
@@ -116,13 +116,13 @@ impl Args {
         };
         let nodes = self.nodes.map(|nodes| ("nodes", nodes));
         for (name, value) in nodes.into_iter().chain(self.set.iter().copied()) {
-            // The name was looked up when it was parsed.
+            // The name was validated during parsing.
             let _ = plan.set(name, value);
         }
         plan
     }
 
-    /// The command that runs a seed again, with further changes.
+    /// Returns the command that replays a seed with further overrides.
     fn replay(&self, seed: u64, set: &[(&'static str, u64)], skip: &BTreeSet<u64>) -> String {
         let mut command = format!("cargo run --release -p torc-sim -- --seed {seed}");
         let ops = set.iter().find(|(name, _)| *name == "ops");
@@ -148,8 +148,8 @@ impl Args {
 fn main() -> ExitCode {
     let args = Args::parse();
     let failed = match args.seed {
-        Some(seed) => one(seed, &args),
-        None => many(&args),
+        Some(seed) => run_one(seed, &args),
+        None => run_many(&args),
     };
     if failed {
         ExitCode::FAILURE
@@ -158,7 +158,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn one(seed: u64, args: &Args) -> bool {
+fn run_one(seed: u64, args: &Args) -> bool {
     let plan = args.plan(seed);
     println!("{plan:#?}");
     let outcome = run(&plan, args.trace);
@@ -204,7 +204,7 @@ fn shrink(seed: u64, args: &Args, plan: &Plan, outcome: Outcome) {
     );
 }
 
-fn many(args: &Args) -> bool {
+fn run_many(args: &Args) -> bool {
     let threads = match args.threads {
         0 => std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         given => given,
@@ -214,7 +214,7 @@ fn many(args: &Args) -> bool {
     let style = "{wide_bar} {pos}/{len} seeds, {per_sec}, {eta} left {msg}";
     bar.set_style(ProgressStyle::with_template(style).unwrap_or(ProgressStyle::default_bar()));
     let shrunk = AtomicU32::new(0);
-    let tell = |seed, plan: &Plan, outcome: Outcome| {
+    let on_outcome = |seed, plan: &Plan, outcome: Outcome| {
         bar.inc(1);
         let Some((at, violation)) = outcome.violation.clone() else {
             return;
@@ -227,20 +227,20 @@ fn many(args: &Args) -> bool {
             bar.suspend(|| shrink(seed, args, plan, outcome));
         }
     };
-    // How fast it is concerns the one who waits, not what happens in the worlds.
+    // Real time is used only to report the speed, and does not affect the simulation.
     #[allow(clippy::disallowed_methods, clippy::disallowed_types)]
     let begun = std::time::Instant::now();
     let summary = swarm(
         seeds,
         |seed| args.plan(seed),
         (threads, args.failures),
-        tell,
+        on_outcome,
     );
     #[allow(clippy::disallowed_methods)]
-    let took = begun.elapsed().as_secs_f64();
+    let seconds = begun.elapsed().as_secs_f64();
     bar.finish_and_clear();
     report(&summary);
-    speed(&summary, took, threads);
+    report_speed(&summary, seconds, threads);
     if let Some(mutant) = args.mutant {
         println!("{mutant:?} has to be found by one of {:?}", broken(mutant));
     }
@@ -265,10 +265,10 @@ fn report(summary: &Summary) {
     );
 }
 
-fn speed(summary: &Summary, took: f64, threads: usize) {
-    let core_s = took * threads as f64;
+fn report_speed(summary: &Summary, seconds: f64, threads: usize) {
+    let core_s = seconds * threads as f64;
     println!(
-        "{took:.1} s on {threads} threads: for each, {:.0} x real time and {:.0} operations a second",
+        "{seconds:.1} s on {threads} threads: for each, {:.0} x real time and {:.0} operations a second",
         summary.micros as f64 / 1e6 / core_s,
         summary.operations() as f64 / core_s
     );

@@ -1,17 +1,16 @@
-//! Makes a failing run smaller: fewer operations, kinds of faults, single faults, nodes, clients and keys,
-//! as long as the same invariant breaks.
+//! Shrinks a failing run to fewer operations, kinds of faults, individual faults, nodes, clients and keys, as long as
+//! the same invariant breaks.
 //!
-//! Source: Zeller, Hildebrandt, "Simplifying and Isolating Failure-Inducing Input" (2002). What is left is
-//! no minimum: leaving something out shifts everything that is drawn after it, so each attempt is made in a
-//! few variants.
+//! Source: Zeller, Hildebrandt, "Simplifying and Isolating Failure-Inducing Input" (2002). The result is not minimal:
+//! removing something shifts all later random draws, so each attempt runs in a few variants.
 
 use crate::check::Invariant;
 use crate::plan::NAMES;
 use crate::{Outcome, Plan, run};
 
-/// Variants in which each attempt is made.
+/// The number of variants of each attempt.
 const VARIANTS: u64 = 3;
-/// The first name of [`NAMES`] that is a kind of fault: it and those after it may be 0.
+/// The first kind of fault in [`NAMES`]. It and all later names may be set to 0.
 const FIRST_FAULT: &str = "loss";
 
 /// A smaller failing run.
@@ -19,9 +18,9 @@ const FIRST_FAULT: &str = "loss";
 pub struct Shrunk {
     /// Its plan.
     pub plan: Plan,
-    /// What was changed, by name.
+    /// The overridden numbers, by name.
     pub set: Vec<(&'static str, u64)>,
-    /// How it ends.
+    /// Its outcome.
     pub outcome: Outcome,
 }
 
@@ -31,7 +30,7 @@ struct Search {
     runs_left: u32,
 }
 
-/// Shrinks a plan whose run ended in `outcome`, with so many runs at most. `None` when it did not fail.
+/// Shrinks a plan whose run ended in `outcome`, using at most `runs_max` runs. Returns `None` if the run did not fail.
 #[must_use]
 pub fn minimise(plan: &Plan, outcome: Outcome, runs_max: u32) -> Option<Shrunk> {
     let invariant = outcome.violation.as_ref()?.1.invariant;
@@ -84,7 +83,7 @@ impl Search {
         }
     }
 
-    /// Keeps a plan if it fails in the same way. Answers whether it does.
+    /// Keeps a plan if it fails in the same way, and returns whether it does.
     fn attempt(&mut self, plan: &Plan, set: Option<(&'static str, u64)>) -> bool {
         for variant in 0..VARIANTS {
             if self.runs_left == 0 {
@@ -126,7 +125,7 @@ impl Search {
         known.is_ok() && before != format!("{plan:?}") && self.attempt(&plan, Some((name, value)))
     }
 
-    /// As few operations as it takes: first those that were begun, then half of them, and so on.
+    /// Reduces the number of operations: first to those that were issued, then to half of them, and so on.
     fn fewer_operations(&mut self) {
         let issued = self.best.outcome.issued.max(1);
         if issued < self.best.plan.ops {
@@ -146,7 +145,7 @@ impl Search {
         }
     }
 
-    /// Leaves single faults out, in smaller and smaller groups.
+    /// Skips individual faults, in smaller and smaller groups.
     fn skip_faults(&mut self) {
         let mut size = self.best.outcome.faults;
         while size > 0 && self.runs_left > 0 {

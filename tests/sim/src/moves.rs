@@ -1,7 +1,7 @@
-//! What operators do to the ring while clients work: nodes join, leave, take another's place, are removed by
-//! force and get other shares; changes are taken back, and some replace all members at once.
+//! Ring changes that operators make while clients run. Nodes join, leave, replace each other, are removed by force and
+//! change weight. Some changes are aborted, and some replace all members at once.
 //!
-//! A wish may be refused, or come to nothing because its node is busy: then nothing happens.
+//! A request may be refused, or dropped because its node is busy. It then has no effect.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,57 +23,57 @@ use crate::place::Set;
 use crate::plan::Region;
 use crate::world::{Ev, Fate, World};
 
-/// A node that is to be removed by force is down for longer than the members take it to be alive, in
-/// microseconds.
+/// The downtime before a node is removed by force, in microseconds. It exceeds the time for which members consider the
+/// node alive.
 pub(crate) const DEAD_AFTER: u64 = 6 * SECOND;
-/// Chance that a node crashes at a step of a change, in thousandths.
+/// The chance that a node crashes at a step of a change, in thousandths.
 const CRASH_AT_STEP: u64 = 40;
-/// The same as it begins to take over partitions.
+/// The chance that a node crashes as it begins to take over partitions, in thousandths.
 const CRASH_AS_IT_GAINS: u64 = 200;
-/// The same when a close, a promise or a floor is on its disk.
+/// The chance that a node crashes after storing a close, a promise or a floor, in thousandths.
 const CRASH_AT_FLOOR: u64 = 8;
 
-/// What operators want of the ring later.
+/// A scheduled operator action.
 #[derive(Clone, Debug)]
 pub(crate) enum Act {
-    /// Take that member out: it is dead.
+    /// Remove this dead member.
     Remove(NodeId),
-    /// Take out the members of that region: it is destroyed.
+    /// Remove the members of this destroyed region.
     RemoveRegion(Region),
-    /// Take the running change back, by way of that node.
+    /// Abort the running change through this node.
     Abort(usize),
-    /// Wish for something else, by way of that node.
-    Again(usize),
-    /// Let others be members, by way of that node.
-    Others(usize),
-    /// That node is away for long.
-    Away(usize),
+    /// Request another change through this node.
+    AnotherChange(usize),
+    /// Replace members through this node.
+    ReplaceMembers(usize),
+    /// Take this node down for a long time.
+    TakeDown(usize),
 }
 
-/// By key: what completed operations have shown.
+/// By key: the versions that completed operations have shown to be stored.
 type Acknowledged = BTreeMap<u64, Arc<Floor>>;
 
-/// What was acknowledged before the change that runs.
+/// The state at the start of the running ring change.
 #[derive(Clone, Debug)]
 pub(crate) struct Moving {
     pub(crate) ring: RingVersion,
     pub(crate) version: ConfigVersion,
-    must: Acknowledged,
-    /// Of each node: commits for which there had been no room by then.
+    required: Acknowledged,
+    /// By node: the number of commits refused for lack of disk space until then.
     refused: Vec<u64>,
-    /// By partition: how far its owners had closed it.
+    /// By partition: the time up to which its replicas had closed it.
     pub(crate) closes: BTreeMap<u16, Hlc>,
 }
 
-/// What was acknowledged before a member began to recover what it had lost.
+/// The writes that were acknowledged before a member began to recover its lost data.
 #[derive(Clone, Debug)]
 pub(crate) struct Recovery {
     began: Config,
-    must: Acknowledged,
+    required: Acknowledged,
 }
 
 impl World {
-    /// An operator changes the ring, by way of that node if it can be.
+    /// Makes a random ring change, through this node if possible.
     pub(crate) fn change_ring(&mut self, node: usize) {
         if self.plan.regions.is_some() && self.rng.chance(750) {
             return self.change_regions(node);
@@ -81,31 +81,31 @@ impl World {
         let most = if self.plan.orderly { 8 } else { 16 };
         match self.rng.below(most) {
             0 | 1 => self.wake_spares(),
-            2 | 3 => self.some_leave(node),
+            2 | 3 => self.decommission_some(node),
             4 if self.faults.force > 0 => self.remove_by_force(node),
             5 if self.faults.force > 0 => self.lose_data(node),
-            6 => self.other_share(node),
-            7 => self.other_replicas(node),
+            6 => self.change_weight_or_zone(node),
+            7 => self.change_replica_count(node),
             8 => self.abort(node),
-            9 => self.go_away(node),
-            _ if self.plan.orderly => self.some_leave(node),
-            _ => self.other_members(node),
+            9 => self.take_down_for_long(node),
+            _ if self.plan.orderly => self.decommission_some(node),
+            _ => self.replace_members(node),
         }
     }
 
-    /// Asks a node's cluster machine what an operator would.
-    pub(crate) fn wish(&mut self, node: usize, request: AdminRequest) {
-        self.next_wish += 1;
-        let id = AdminId(self.next_wish);
+    /// Sends an operator's request to a node's cluster machine.
+    pub(crate) fn admin_request(&mut self, node: usize, request: AdminRequest) {
+        self.last_admin_id += 1;
+        let id = AdminId(self.last_admin_id);
         self.cluster_input(node, ClusterInput::Admin(id, request));
     }
 
     pub(crate) fn commit_changes(&mut self, node: usize, changes: Vec<RingChange>) {
         let version = None;
-        self.wish(node, AdminRequest::Commit { changes, version });
+        self.admin_request(node, AdminRequest::Commit { changes, version });
     }
 
-    /// Nodes that have not been started so far are, several at once.
+    /// Starts several spare nodes at once.
     pub(crate) fn wake_spares(&mut self) {
         let spares: Vec<usize> = self.spares().collect();
         for spare in spares {
@@ -126,7 +126,7 @@ impl World {
         self.schedule(after, Ev::Restart { node });
     }
 
-    fn some_leave(&mut self, node: usize) {
+    fn decommission_some(&mut self, node: usize) {
         let Some(latest) = self.nodes[node].latest().cloned() else {
             return;
         };
@@ -143,7 +143,7 @@ impl World {
         }
     }
 
-    /// A member dies, and is taken out before it comes back, if it ever does.
+    /// Kills a member and removes it before it restarts, if it ever does.
     fn remove_by_force(&mut self, node: usize) {
         if !self.may_lose(node) {
             return;
@@ -177,17 +177,17 @@ impl World {
             }
             Act::RemoveRegion(region) => self.remove_region(*region),
             Act::Abort(node) => self.abort(*node),
-            Act::Others(node) => self.other_members(*node),
-            Act::Away(node) => self.go_away(*node),
-            Act::Again(node) => match self.rng.below(3) {
-                0 => self.some_leave(*node),
-                1 => self.other_share(*node),
-                _ => self.other_members(*node),
+            Act::ReplaceMembers(node) => self.replace_members(*node),
+            Act::TakeDown(node) => self.take_down_for_long(*node),
+            Act::AnotherChange(node) => match self.rng.below(3) {
+                0 => self.decommission_some(*node),
+                1 => self.change_weight_or_zone(*node),
+                _ => self.replace_members(*node),
             },
         }
     }
 
-    fn other_share(&mut self, node: usize) {
+    fn change_weight_or_zone(&mut self, node: usize) {
         let Some(latest) = self.nodes[node].latest().cloned() else {
             return;
         };
@@ -208,7 +208,7 @@ impl World {
         self.commit_changes(node, vec![change]);
     }
 
-    fn other_replicas(&mut self, node: usize) {
+    fn change_replica_count(&mut self, node: usize) {
         if self.plan.regions.is_some() {
             return self.change_regions(node);
         }
@@ -222,12 +222,12 @@ impl World {
         let running = self.agreed.latest().is_some_and(|c| c.target.is_some());
         if running {
             self.count("fault: change taken back");
-            self.wish(node, AdminRequest::Abort);
+            self.admin_request(node, AdminRequest::Abort);
         }
     }
 
-    /// A node is away for long: several versions are decided without it.
-    fn go_away(&mut self, node: usize) {
+    /// Takes a node down for so long that several versions are decided without it.
+    fn take_down_for_long(&mut self, node: usize) {
         if self.nodes[node].is_up() && self.faults.crashes > 0 {
             self.count("fault: crash");
             self.crash(node);
@@ -236,8 +236,8 @@ impl World {
         }
     }
 
-    /// Other members, many at once: two go and two come, all go, one is left.
-    fn other_members(&mut self, node: usize) {
+    /// Replaces several members at once: two leave and two join, all leave, or only one remains.
+    fn replace_members(&mut self, node: usize) {
         let Some(latest) = self.nodes[node]
             .latest()
             .cloned()
@@ -245,34 +245,34 @@ impl World {
         else {
             return;
         };
-        let here: Vec<NodeId> = latest.current.iter().map(|m| m.id).collect();
-        let coming: Vec<usize> = (0..self.nodes.len())
+        let members: Vec<NodeId> = latest.current.iter().map(|m| m.id).collect();
+        let candidates: Vec<usize> = (0..self.nodes.len())
             .filter(|at| {
                 let other = &self.nodes[*at];
                 let id = other.member.id;
-                // One on its way out does not ask to be taken in.
+                // A node that is leaving does not ask to join.
                 latest.member(id).is_none()
                     && !self.agreed.was_member(id)
                     && other.fate == Fate::Stays
             })
             .collect();
         let one = self.faults.halfway > 0 && self.rng.chance(500);
-        let (go, come) = match self.rng.below(6) {
-            _ if one => (1, 1.min(coming.len())),
-            0 | 1 => (2.min(here.len()), 2.min(coming.len())),
-            2 => (here.len(), coming.len()),
-            3 | 4 => (here.len() - 1, 0),
-            _ => (here.len() - 1, 1.min(coming.len())),
+        let (leaving, joining) = match self.rng.below(6) {
+            _ if one => (1, 1.min(candidates.len())),
+            0 | 1 => (2.min(members.len()), 2.min(candidates.len())),
+            2 => (members.len(), candidates.len()),
+            3 | 4 => (members.len() - 1, 0),
+            _ => (members.len() - 1, 1.min(candidates.len())),
         };
-        let come = self.some_of(&coming, come);
-        let go = if come.is_empty() {
-            go.min(here.len() - 1)
+        let joining = self.some_of(&candidates, joining);
+        let leaving = if joining.is_empty() {
+            leaving.min(members.len() - 1)
         } else {
-            go
+            leaving
         };
-        let go = self.some_of(&here, go);
-        let leave = go.iter().map(|&node| RingChange::Leave { node });
-        let joiners: BTreeMap<NodeId, Member> = come
+        let leaving = self.some_of(&members, leaving);
+        let leave = leaving.iter().map(|&node| RingChange::Leave { node });
+        let joiners: BTreeMap<NodeId, Member> = joining
             .iter()
             .map(|at| (self.nodes[*at].member.id, self.nodes[*at].member.clone()))
             .collect();
@@ -282,7 +282,7 @@ impl World {
             return;
         };
         self.count("fault: other members");
-        for at in come {
+        for at in joining {
             if self.nodes[at].dormant {
                 self.wake(at);
             }
@@ -300,8 +300,8 @@ impl World {
         some
     }
 
-    /// A node has left, was removed or is not taken in: it is emptied, and may come as another one later. Now
-    /// and then it is started with its old data first.
+    /// Wipes a node that has left, was removed or was refused. It may join later as a new node. Sometimes it is first
+    /// restarted with its old data.
     pub(crate) fn retire(&mut self, node: usize) {
         self.crash(node);
         let again = !self.plan.orderly && self.rng.chance(300);
@@ -316,13 +316,13 @@ impl World {
         self.nodes[node].dormant = true;
     }
 
-    /// A step of a change is reached at a node: now and then that is when it crashes.
+    /// Sometimes crashes a node that has reached a step of a change.
     pub(crate) fn crash_at_step(&mut self, node: usize) {
         self.cut_region_at_step(node, 10);
         self.crash_with_chance(node, CRASH_AT_STEP);
     }
 
-    /// The same of a step of a floor, of which there are more.
+    /// Sometimes crashes a node at a step of a floor raise. The chance is lower, because these steps are more frequent.
     pub(crate) fn crash_at_floor(&mut self, node: usize) {
         self.cut_region_at_step(node, 2);
         self.crash_with_chance(node, CRASH_AT_FLOOR);
@@ -336,8 +336,8 @@ impl World {
         }
     }
 
-    /// A node begins to serve partitions that it gains: now and then it crashes before it has stored that it has applied
-    /// the config. Answers how long it has until then.
+    /// Sometimes crashes a node that begins to serve gained partitions, before it has stored the config as applied.
+    /// Returns the time until the crash.
     pub(crate) fn crash_as_it_gains(&mut self, node: usize) -> u64 {
         if self.faults.crashes == 0 || !self.rng.chance(CRASH_AS_IT_GAINS) {
             return 0;
@@ -348,9 +348,9 @@ impl World {
         after
     }
 
-    /// A ring is about to be switched to: now and then one member that stays does not hear of it for a while,
-    /// and those that leave are all that could tell it.
-    pub(crate) fn keep_from_one(&mut self, node: usize) {
+    /// Just before a ring switch, sometimes keeps one remaining member from hearing of it for a while. Only the leaving
+    /// members could tell it.
+    pub(crate) fn hide_switch_from_one(&mut self, node: usize) {
         if self.faults.changes == 0 || self.plan.orderly || !self.rng.chance(300) {
             return;
         }
@@ -359,13 +359,13 @@ impl World {
         };
         let stays: Vec<NodeId> = target.iter().map(|member| member.id).collect();
         let id = self.rng.pick(&stays);
-        if let Some(deaf) = self.index_of(id) {
+        if let Some(isolated) = self.index_of(id) {
             self.count("fault: switch not heard of");
-            self.deafen(deaf);
+            self.cut_incoming(isolated);
         }
     }
 
-    /// The node of that life crashes, if it is still there.
+    /// Crashes the node if it is still in this life.
     pub(crate) fn crash_now(&mut self, node: usize, life: u32) {
         if self.nodes[node].life == life && self.nodes[node].is_up() {
             self.count("fault: crash at a step of a change");
@@ -375,26 +375,26 @@ impl World {
         }
     }
 
-    /// A config is known to be decided for the first time.
+    /// Handles a config that is first known to be decided.
     pub(crate) fn newly_decided(&mut self, config: &Config) {
         self.check_recoveries(config);
         if config.target.is_some() {
             if config.ring_version.0 < config.version.0 {
-                // A bucket comes or goes meanwhile.
+                // A bucket was created or deleted during the change.
                 return;
             }
             self.count("ring change begun");
             let closes = self.closes_of(config);
-            let must = self.acknowledged();
+            let required = self.acknowledged();
             let refused = self.nodes.iter().map(|node| node.disk.refused).collect();
             self.moving = Some(Moving {
                 ring: config.ring_version,
                 version: config.version,
-                must,
+                required,
                 refused,
                 closes,
             });
-            self.change_mind();
+            self.maybe_abort_and_retry();
             return;
         }
         let Some(last) = config.last_change else {
@@ -407,7 +407,7 @@ impl World {
                 ChangeEnd::NoTargetQuorum => "rare: target lost",
             });
             if last.end == ChangeEnd::Switched {
-                self.go_after_switch();
+                self.take_down_after_switch();
             }
             if last.end == ChangeEnd::Switched && !self.plan.forgets() {
                 self.check_complete(&moving);
@@ -423,20 +423,20 @@ impl World {
     /// Excuses the loss of what only a destroyed region held.
     pub(crate) fn forget_region(&mut self, region: Region) {
         self.clients.forget(|floor| floor.lose_region(region));
-        let moving = self.moving.iter_mut().map(|it| &mut it.must);
-        let all = moving.chain(self.recoveries.values_mut().map(|it| &mut it.must));
-        for floor in all.flat_map(|must| must.values_mut()) {
+        let moving = self.moving.iter_mut().map(|it| &mut it.required);
+        let all = moving.chain(self.recoveries.values_mut().map(|it| &mut it.required));
+        for floor in all.flat_map(|required| required.values_mut()) {
             Arc::make_mut(floor).lose_region(region);
         }
     }
 
-    /// A member that counts again has what was acknowledged before it began to recover. (Not what lay with
-    /// stand-ins then: that comes with their hints.)
+    /// Checks that a recovered member has everything that was acknowledged before its recovery began. Writes that
+    /// fallback replicas held then are exempt, because they arrive as hints.
     fn check_recoveries(&mut self, config: &Config) {
         for &node in &config.recovering {
             if !self.recoveries.contains_key(&node) {
-                let (began, must) = (config.clone(), self.acknowledged());
-                self.recoveries.insert(node, Recovery { began, must });
+                let (began, required) = (config.clone(), self.acknowledged());
+                self.recoveries.insert(node, Recovery { began, required });
             }
         }
         let is_over = |node: &NodeId| !config.recovers(*node);
@@ -447,7 +447,7 @@ impl World {
             let (Some(recovery), Some(at)) = (recovery, at) else {
                 continue;
             };
-            // Owners of another ring are looked at when it is switched to.
+            // The replicas of another ring are checked at its switch.
             let began = &recovery.began;
             let same = began.current == config.current && began.buckets == config.buckets;
             let moves = began.target.is_some() || config.target.is_some();
@@ -456,25 +456,33 @@ impl World {
             }
             self.count("rare: recovery looked at");
             let placed = self.placed(config);
-            for (key, floor) in recovery.must {
+            for (key, floor) in recovery.required {
                 let record_key = self.record_key(key);
                 let groups = placed.groups(&record_key);
                 let own = groups.iter().filter(|set| set.nodes.contains(&node));
-                let Some(must) = own.filter_map(|set| floor.majority(set.id.scope)).max() else {
+                let Some(required) = own.filter_map(|set| floor.majority(set.id.scope)).max()
+                else {
                     continue;
                 };
-                // One that recovered once more after a crash has not taken over the floor yet. That of another
-                // owner says as much of what is gone: floors rise when all have confirmed.
+                // A member that recovered again after a crash has not inherited the floor yet. Another replica's floor
+                // equally shows what is collected, because floors rise only after all replicas confirm.
                 let mut nodes = 0..self.nodes.len();
-                let is_gone = nodes.any(|node| self.is_collected(node, &record_key, must));
-                self.check_holds(at, key, must, false, is_gone);
+                let is_gone = nodes.any(|node| self.is_collected(node, &record_key, required));
+                self.check_holds(at, key, required, false, is_gone);
             }
         }
     }
 
-    /// That node holds what was acknowledged of a key, durably or not, or nothing where that is gone by a floor. One
-    /// that has lost a file may hold what it had deleted.
-    fn check_holds(&mut self, at: usize, key: u64, must: Version, durably: bool, is_gone: bool) {
+    /// Checks that a node holds the acknowledged version of a key, on durable storage if `durably`. It may hold nothing
+    /// if a floor has collected that version. A node that has lost a file may hold a deleted value.
+    fn check_holds(
+        &mut self,
+        at: usize,
+        key: u64,
+        required: Version,
+        durably: bool,
+        is_gone: bool,
+    ) {
         let record_key = self.record_key(key);
         let disk = &self.nodes[at].disk;
         let store = if durably {
@@ -487,23 +495,23 @@ impl World {
         let partition = record_key.token.partition(self.plan.bits);
         if (has.is_some() || !is_gone) && !self.awaits_rebuild(at, partition) {
             let owner = self.nodes[at].member.id;
-            let complete = covered::complete(owner, key, Some(must), has);
+            let complete = covered::complete(owner, key, Some(required), has);
             self.check(complete);
         }
     }
 
-    /// Where raises are stopped halfway, now and then a node goes away as soon as others have come: these have
-    /// promised nothing, and no floor rises until it is back.
-    fn go_after_switch(&mut self) {
+    /// In runs that interrupt raises, sometimes takes a node down just after others have joined. The new nodes have
+    /// promised nothing, and no floor rises until it returns.
+    fn take_down_after_switch(&mut self) {
         if self.faults.halfway > 0 && self.rng.chance(400) {
             let node = self.rng.below(self.nodes.len() as u64) as usize;
             let after = self.rng.below(200 * MS);
-            self.schedule(after, Ev::Operate(Act::Away(node)));
+            self.schedule(after, Ev::Operate(Act::TakeDown(node)));
         }
     }
 
-    /// Now and then an operator takes a change back while it moves data, and wants something else at once.
-    fn change_mind(&mut self) {
+    /// Sometimes aborts a change while it moves data, and immediately requests another.
+    fn maybe_abort_and_retry(&mut self) {
         if self.faults.changes == 0 || self.plan.orderly || !self.rng.chance(250) {
             return;
         }
@@ -512,12 +520,12 @@ impl World {
         self.schedule(after, Ev::Operate(Act::Abort(node)));
         for _ in 0..4 {
             after += self.rng.below(20 * MS);
-            self.schedule(after, Ev::Operate(Act::Again(node)));
+            self.schedule(after, Ev::Operate(Act::AnotherChange(node)));
         }
     }
 
-    /// Every owner of the new ring has what was acknowledged before the change began. One that stays in a ring of as
-    /// many owners or more may lack it if its disk was full, as long as most have it.
+    /// Checks that every replica of the new ring has the writes acknowledged before the change began. If the replica
+    /// count does not shrink, a remaining replica whose disk was full may lack a write, as long as a majority has it.
     fn check_complete(&mut self, moving: &Moving) {
         let Some(joint) = self.agreed.at(moving.version.0).cloned() else {
             return;
@@ -537,17 +545,17 @@ impl World {
                 return;
             }
         }
-        for (&key, floor) in &moving.must {
-            for (scope, must) in scopes().filter_map(|it| Some((it, floor.majority(it)?))) {
+        for (&key, floor) in &moving.required {
+            for (scope, required) in scopes().filter_map(|it| Some((it, floor.majority(it)?))) {
                 let mut sets = placed.groups(&self.record_key(key));
                 sets.retain(|set| set.id.scope == scope);
-                self.check_target(moving, key, must, &sets);
+                self.check_target(moving, key, required, &sets);
             }
         }
     }
 
-    /// The same of one key in one scope.
-    fn check_target(&mut self, moving: &Moving, key: u64, must: Version, sets: &[Set<'_>]) {
+    /// Checks the target replicas of one key in one scope.
+    fn check_target(&mut self, moving: &Moving, key: u64, required: Version, sets: &[Set<'_>]) {
         let record_key = self.record_key(key);
         let stays = |owner: NodeId| {
             let mut current = sets.iter().filter(|set| !set.id.target);
@@ -555,7 +563,7 @@ impl World {
         };
         let current = sets.iter().filter(|set| !set.id.target);
         let current: usize = current.map(|set| set.nodes.len()).sum();
-        let mut without = 0;
+        let mut lacking = 0;
         let target: Vec<NodeId> = sets
             .iter()
             .filter(|set| set.id.target)
@@ -566,34 +574,34 @@ impl World {
             let Some(at) = self.index_of(owner).filter(|at| self.has_its_data(*at)) else {
                 continue;
             };
-            // An owner that stays need not have synced what it got in the ordinary way, and when it has lost
-            // that it recovers after the change.
+            // A remaining replica need not have synced its ordinary writes. If it has lost them, it recovers after the
+            // change.
             let durably = self.plan.faults.power == 0 || !stays(owner);
             if !durably && self.nodes[at].disk.lost {
                 continue;
             }
-            // A copy with a floor need not hold what is dead by it.
-            let is_gone = self.is_collected(at, &record_key, must);
+            // A replica need not hold versions that are dead at its floor.
+            let is_gone = self.is_collected(at, &record_key, required);
             let was_full =
                 self.nodes[at].disk.refused > moving.refused.get(at).copied().unwrap_or(0);
             let found = self.nodes[at].disk.visible.records.get(&record_key);
-            let lacks = found.is_none_or(|record| record.version() < must);
+            let lacks = found.is_none_or(|record| record.version() < required);
             if lacks
                 && !is_gone
                 && stays(owner)
                 && was_full
                 && of >= current
-                && 2 * (without + 1) < of
+                && 2 * (lacking + 1) < of
             {
                 self.count("rare: covered without room");
-                without += 1;
+                lacking += 1;
                 continue;
             }
-            self.check_holds(at, key, must, durably, is_gone);
+            self.check_holds(at, key, required, durably, is_gone);
         }
     }
 
-    /// A node calls that config applied: what it does not own by it is gone.
+    /// Checks that a node that has applied this config keeps only the data that the config assigns to it.
     pub(crate) fn check_cleaned(&mut self, node: usize, version: u64) {
         let Some(config) = self.agreed.at(version).cloned() else {
             return;
@@ -608,14 +616,15 @@ impl World {
             .keys()
             .try_for_each(|key| {
                 let partition: PartitionId = key.token.partition(bits);
-                // A write to a bucket that goes while the ring changes may be on its way until that ends.
-                let goes = config.target.is_some() && config.bucket_by_id(key.bucket).is_none();
-                covered::kept(id, key, goes || view.keeps(id, key.bucket, partition))
+                // A write to a bucket that is deleted during a ring change may be in flight until the change ends.
+                let is_deleted =
+                    config.target.is_some() && config.bucket_by_id(key.bucket).is_none();
+                covered::kept(id, key, is_deleted || view.keeps(id, key.bucket, partition))
             });
         self.check(cleaned);
     }
 
-    /// Whether a node knows a config after that version by which it does not own the key.
+    /// Returns whether a node knows a config after this version in which it does not own the key.
     pub(crate) fn may_have_dropped(
         &self,
         node: usize,
@@ -623,11 +632,11 @@ impl World {
         version: ConfigVersion,
     ) -> bool {
         let partition = key.token.partition(self.plan.bits);
-        self.has_let_go(node, key.bucket, partition, version)
+        self.has_dropped(node, key.bucket, partition, version)
     }
 
-    /// Once faults have ended, operators take out who is gone for good, and take back a change that waits for
-    /// somebody who will never come.
+    /// Acts as operators do once faults have ended: removes permanently lost members, and aborts a change that waits
+    /// for such a member.
     pub(crate) fn tidy_ring(&mut self) {
         self.replace_stranded();
         let Some(latest) = self.agreed.latest().cloned() else {
@@ -641,7 +650,7 @@ impl World {
             return;
         }
         let target = latest.target.iter().flatten();
-        let waits_in_vain = target.into_iter().any(|member| gone(member.id))
+        let is_stuck = target.into_iter().any(|member| gone(member.id))
             || latest.target.as_ref().is_some_and(|_| {
                 latest
                     .current
@@ -653,19 +662,19 @@ impl World {
             .map(|member| RingChange::Remove { node: member.id })
             .collect();
         let node = self.rng.pick(&serving);
-        if waits_in_vain {
-            self.wish(node, AdminRequest::Abort);
+        if is_stuck {
+            self.admin_request(node, AdminRequest::Abort);
         } else if latest.target.is_none() && !dead.is_empty() {
             self.commit_changes(node, dead);
         }
     }
 
-    /// One more change of the ring, which has to end.
+    /// Starts one more ring change, which must finish.
     pub(crate) fn last_change(&mut self, node: usize) {
         match self.rng.below(3) {
             0 => self.wake_spares(),
-            1 => self.some_leave(node),
-            _ => self.other_share(node),
+            1 => self.decommission_some(node),
+            _ => self.change_weight_or_zone(node),
         }
     }
 }

@@ -1,10 +1,10 @@
-//! Which invariant has to find which deliberate bug.
+//! The invariants that must detect each deliberate bug.
 
 use torc_protocol::mutant::Mutant;
 
 use crate::check::Invariant;
 
-/// Invariants of which a mutant breaks one first.
+/// Returns the invariants of which a mutant must break one first.
 // size: one table row per mutant
 #[must_use]
 pub fn broken(mutant: Mutant) -> &'static [Invariant] {
@@ -23,7 +23,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         }
         Mutant::DuplicateAckCounts => &[I::Durable, I::OneRing],
         Mutant::HintDroppedSilently => &[I::Books, I::Converge],
-        // What earlier owners have acked need not be on the disk of any of the new ones.
+        // A write that former replicas acked need not be on the disk of any new replica.
         Mutant::AcksKeptAcrossRings => &[I::OneRing, I::Durable],
         Mutant::ServesAcrossRings | Mutant::DrainSkipped | Mutant::AppliedUndrained => {
             &[I::OneRing]
@@ -33,7 +33,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::VoteBeforeStartCheck
         | Mutant::VersionSkipped
         | Mutant::LatePromiseBlamed => &[I::Agreed],
-        // Of these two the first that shows depends on how many nodes have the wrong idea.
+        // Which of the two breaks first depends on how many nodes are misled.
         Mutant::ProposalOnUndecided | Mutant::AcceptorsFromTarget => &[I::Agreed, I::Progress],
         Mutant::BallotReused => &[I::Agreed, I::Mint],
         Mutant::ContextUnheard
@@ -41,7 +41,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::BlindWriteReplaces
         | Mutant::EpochSurvivesRestart => &[I::Causal],
         Mutant::DigestOfVersion => &[I::Converge, I::Durable],
-        // Reads notice that replicas disagree before the end does.
+        // Reads may detect that replicas disagree before the final check does.
         Mutant::TieByArrival | Mutant::MergeByMillisecond => &[I::Converge, I::Order, I::Durable],
         Mutant::DoubtForgotten => &[I::Genuine],
         Mutant::SupersededUntold
@@ -58,10 +58,10 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ArchiveReadsLastReply
         | Mutant::ExpiryWithoutConsensus => &[I::Order],
         Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => &[I::ReadOnly],
-        // What a comparison overlooks, a ring change does not bring either.
+        // A ring change does not transfer what a comparison misses either.
         Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],
-        // A copy that was left out may differ for ever before anybody reads what is wrong in it.
-        // Or it is never made equal to the others', and the change of the ring waits for it.
+        // A skipped replica may differ permanently before any read returns its wrong data. Or it never converges, and a
+        // ring change waits for it.
         Mutant::FloorSkipsOwner => &[
             I::Floors,
             I::Deleted,
@@ -71,7 +71,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
             I::Progress,
         ],
         Mutant::FloorSkipsHints => &[I::Floors, I::Progress, I::Readable, I::Order, I::Durable],
-        // A value that comes back stands at the switch where a newer tombstone was collected, or in a list.
+        // A resurrected value shows at a ring switch, in place of a newer collected tombstone, or in a listing.
         Mutant::LowerFloorTrusted => &[I::Floors, I::Deleted, I::Covered, I::Order],
         Mutant::SessionCountedEarly | Mutant::FloorSkipsRegion => &[I::Floors, I::Deleted],
         Mutant::LostFileKeepsFloor => &[I::Deleted, I::Readable],
@@ -89,7 +89,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
             &[I::Progress]
         }
         Mutant::CoveredAtLowerFloor => &[I::Covered, I::Deleted, I::Readable, I::Order],
-        // Books: a floor that rises over a hint on its way has it taken for delivered where nothing is kept of it.
+        // `Books`: if a floor rises over a hint in flight, the hint counts as delivered although nothing of it is
+        // stored.
         Mutant::FloorBeforeCloses => &[
             I::Floors,
             I::Deleted,
@@ -103,7 +104,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::ReadIgnoresFloor => &[I::Deleted, I::Order],
         Mutant::RecoveringCounts => &[I::Readable, I::Order, I::Durable, I::Covered],
         Mutant::RebuildRaisesFirst => &[I::Deleted],
-        // What is on a disk is wrong before any value is lost by it.
+        // The mark on disk is wrong before it causes any loss.
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
         | Mutant::RoleWithoutCloses

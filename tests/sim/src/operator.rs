@@ -1,5 +1,5 @@
-//! What operators do to a cluster while it runs. Each act goes to one node, which may be down, cut off or
-//! busy: then nothing comes of it.
+//! Operator actions on a running cluster. Each goes to one node, and has no effect if that node is down, cut off or
+//! busy.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::plan::LARGE_LOG;
 use crate::world::{BUCKET, World};
 
 impl World {
-    /// A new config with the same members: a new ring version, or other buckets.
+    /// Requests a new config with the same members: a new ring version, or a bucket change.
     pub(crate) fn new_config(&mut self, node: usize) {
         let this = &self.nodes[node];
         let Some(latest) = this.latest().filter(|_| this.serving).cloned() else {
@@ -54,19 +54,19 @@ impl World {
             }
         } else if self.rng.chance(300) {
             self.count("fault: other settings");
-            self.other_settings(first)
+            self.change_settings(first)
         } else {
-            self.other_buckets(&latest, first)
+            self.create_or_delete_bucket(&latest, first)
         };
-        self.wish(node, AdminRequest::Bucket(change));
+        self.admin_request(node, AdminRequest::Bucket(change));
     }
 
-    /// The bucket that stays gets other settings, but for those that move data.
-    fn other_settings(&mut self, bucket: &Bucket) -> BucketChange {
-        let (one, most, all) = (Quorum::One, Quorum::Quorum, Quorum::All);
+    /// Changes the settings of the permanent bucket, except those that move data.
+    fn change_settings(&mut self, bucket: &Bucket) -> BucketChange {
+        let (one, majority, all) = (Quorum::One, Quorum::Quorum, Quorum::All);
         let (mut r, mut w) = self.rng.pick(&[
-            (most, most),
-            (most, most),
+            (majority, majority),
+            (majority, majority),
             (one, all),
             (all, one),
             (one, one),
@@ -81,7 +81,7 @@ impl World {
                 (local, all),
                 (one, local),
             ]);
-            // Consumers are promised an order only while the quorum of their reads stays.
+            // Consumers are guaranteed an order only while their read quorum is unchanged.
             if self.plan.follows_changes() {
                 r = bucket.r;
             }
@@ -99,8 +99,8 @@ impl World {
         }
     }
 
-    /// A bucket comes or goes. Those that come have names of earlier ones now and then.
-    fn other_buckets(&mut self, latest: &Config, first: &Bucket) -> BucketChange {
+    /// Creates or deletes a bucket. New buckets sometimes reuse the names of earlier ones.
+    fn create_or_delete_bucket(&mut self, latest: &Config, first: &Bucket) -> BucketChange {
         let others: Vec<&Bucket> = latest.buckets.iter().filter(|b| b.id != first.id).collect();
         if !others.is_empty() && self.rng.chance(300 + 300 * others.len() as u64) {
             self.count("fault: bucket deleted");
@@ -110,7 +110,7 @@ impl World {
         self.count("fault: new bucket");
         BucketChange::Put {
             name: format!("x{}", self.rng.below(5)),
-            // With fewer owners it could be without a majority from the start, where members are lost.
+            // With fewer replicas, the bucket could lack a majority from the start if members are lost.
             settings: BucketSettings {
                 ttl_ms: None,
                 changes: (self.plan.follows_changes() && self.rng.chance(500)).then_some(LARGE_LOG),
@@ -120,7 +120,7 @@ impl World {
         }
     }
 
-    /// Several operators want something else at the same time, each of another node.
+    /// Sends competing config changes to several nodes at the same time.
     pub(crate) fn new_configs(&mut self, node: usize) {
         self.new_config(node);
         for other in 0..self.nodes.len() {

@@ -1,4 +1,4 @@
-//! Which nodes own a key, by the config that a node goes by.
+//! The replicas of a key under the config that a node uses.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use crate::check::order::SetId;
 use crate::plan::{Plan, REGIONS, Region};
 use crate::world::place_of;
 
-/// A config, its ring, and since when each partition of each bucket has had its present owners.
+/// A config, its ring, and the version since which each partition of each bucket has had its current replicas.
 #[derive(Debug)]
 pub(crate) struct Placed {
     pub(crate) view: Arc<View>,
@@ -21,35 +21,35 @@ pub(crate) struct Placed {
     regions: Arc<[Region]>,
 }
 
-/// By partition: since which version these are the owners, in each ring.
+/// By partition: the version since which it has had its replicas, in each ring.
 #[derive(Debug, Default)]
 struct Since {
     current: Vec<ConfigVersion>,
     target: Vec<ConfigVersion>,
 }
 
-/// One set of owners of a key.
+/// One replica set of a key.
 #[derive(Clone, Debug)]
 pub(crate) struct Set<'a> {
     pub(crate) id: SetId,
     pub(crate) nodes: Cow<'a, [NodeId]>,
-    /// The number of owners that its ring has in each region.
+    /// The number of replicas that its ring has in each region.
     pub(crate) shape: [usize; REGIONS.len()],
 }
 
 impl Set<'_> {
-    /// Returns the region that all these owners are in by the set's scope.
+    /// Returns the region that the set's scope confines these replicas to.
     pub(crate) fn region(&self) -> Option<Region> {
         self.id.scope.filter(|&region| self.shape[region] > 0)
     }
 
-    /// Returns how many of these owners a quorum has at least, if its coordinator is in the region `home`.
+    /// Returns the minimum number of these replicas in a quorum whose coordinator is in the region `home`.
     pub(crate) fn required(&self, quorum: Quorum, home: Region) -> usize {
         self.share(quorum, home, |_, required| required)
     }
 
-    /// The same, where `count` turns the size of each group that the quorum counts, and the quorum's size in it,
-    /// into the number that is wanted of that group.
+    /// Generalises [`Self::required`]. `count` maps the size of each group that the quorum counts, and the quorum's
+    /// size in that group, to the number to sum.
     pub(crate) fn share(
         &self,
         quorum: Quorum,
@@ -77,7 +77,7 @@ impl Set<'_> {
 }
 
 impl Placed {
-    /// `before` is the version before, when it is known.
+    /// Creates the placement. `before` is that of the previous version, if it is known.
     fn new(config: Config, before: Option<&Self>, regions: Arc<[Region]>) -> Self {
         let view = View::new(config);
         let buckets = view.config.buckets.iter();
@@ -93,7 +93,7 @@ impl Placed {
         self.regions.get(place_of(node)).copied().unwrap_or(0)
     }
 
-    /// The sets of a key, followed by each region's share of them.
+    /// Returns the replica sets of a key, followed by each region's share of them.
     pub(crate) fn groups(&self, key: &RecordKey) -> Vec<Set<'_>> {
         let mut groups = self.sets(key);
         let rings = if self.regions.is_empty() {
@@ -117,7 +117,7 @@ impl Placed {
         groups
     }
 
-    /// The owners of a key: those of the current ring and, while the key's partition moves, those of the
+    /// Returns the replica sets of a key: that of the current ring and, while the key's partition moves, that of the
     /// target ring.
     pub(crate) fn sets(&self, key: &RecordKey) -> Vec<Set<'_>> {
         let part = key.token.partition(self.view.config.partition_bits);
@@ -179,7 +179,7 @@ impl Since {
     }
 }
 
-/// All configs that nodes have gone by.
+/// The placements of all configs that nodes have used.
 #[derive(Debug)]
 pub(crate) struct Places {
     configs: BTreeMap<ConfigVersion, Arc<Placed>>,
@@ -195,12 +195,12 @@ impl Places {
         }
     }
 
-    /// The tables of that version, if any node has gone by them.
+    /// Returns the placement of this version, if any node has used it.
     pub(crate) fn at(&self, version: ConfigVersion) -> Option<&Arc<Placed>> {
         self.configs.get(&version)
     }
 
-    /// The tables of that config, computed once.
+    /// Returns the placement of this config, which is computed once.
     pub(crate) fn of(&mut self, config: &Config) -> Arc<Placed> {
         if let Some(known) = self.configs.get(&config.version)
             && known.view.config == *config
@@ -211,7 +211,7 @@ impl Places {
         let before = before.and_then(|version| self.configs.get(&version));
         let regions = Arc::clone(&self.regions);
         let placed = Arc::new(Placed::new(config.clone(), before.map(|b| &**b), regions));
-        // Of two configs with one version, which another checker reports, the first one stays.
+        // If two configs have the same version, which another checker reports, the first one is kept.
         self.configs
             .entry(config.version)
             .or_insert_with(|| Arc::clone(&placed));

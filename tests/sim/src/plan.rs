@@ -1,7 +1,7 @@
-//! What one seed draws: the cluster, the workload, and which faults there are.
+//! The parameters that a seed determines: the cluster, the workload and the faults.
 //!
-//! Each run has only some of the kinds of faults, at its own rates: rare mixes are found sooner that way
-//! (Groce et al., "Swarm Testing", 2012).
+//! Each run enables only some kinds of faults, at its own rates, which finds rare combinations sooner (Groce et al.,
+//! "Swarm Testing", 2012).
 
 use std::collections::BTreeSet;
 
@@ -33,29 +33,29 @@ pub use self::transactions::TRANSACTION_SEEDS;
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
 pub const CLOCK_SEEDS: std::ops::Range<u64> = 3_000_000_000_000..4_000_000_000_000;
 
-/// r and w of a bucket by default.
+/// The default r and w of a bucket.
 const MAJORITIES: (Quorum, Quorum) = (Quorum::Quorum, Quorum::Quorum);
 
 /// Everything that is drawn before a run begins.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Where all else comes from.
+    /// The seed that everything else is derived from.
     pub seed: u64,
-    /// Operations of clients.
+    /// The number of client operations.
     pub ops: u64,
-    /// Nodes that make up the cluster at first, 1..=7.
+    /// The initial number of nodes, 1..=7.
     pub nodes: usize,
-    /// Further nodes, which begin when an operator starts them.
+    /// The number of spare nodes, which run only once an operator starts them.
     pub spares: usize,
-    /// Operators change the ring only as `torc` lets them when nothing is wrong: nodes join by asking, leave, and
-    /// get other shares and numbers of replicas. Clients have time, and shards hear at once what their node
-    /// hears.
+    /// Whether operators change the ring only as `torc` allows on a healthy cluster: nodes ask to join, leave, and
+    /// change weights and replica counts. Clients also have long deadlines, and shards get their node's messages
+    /// without delay.
     pub orderly: bool,
-    /// How they become a cluster.
+    /// How the nodes form a cluster.
     pub formation: Formation,
-    /// Clients do not wait until the cluster is complete.
+    /// Whether clients start before the cluster is complete.
     pub early: bool,
-    /// Partitions as a power of two.
+    /// The base-2 logarithm of the number of partitions.
     pub bits: u8,
     /// The bucket's conflict mode.
     pub conflict: ConflictMode,
@@ -69,15 +69,15 @@ pub struct Plan {
     pub own_quorums: bool,
     /// The bucket's read repair.
     pub repair: ReadRepair,
-    /// Whether some writes may use stand-ins.
+    /// Whether some writes may use fallback replicas.
     pub sloppy: bool,
     /// Whether commits are fsynced before they count.
     pub fsync: bool,
-    /// Keys.
+    /// The number of keys.
     pub keys: u64,
-    /// Clients, each with one operation at a time.
+    /// The number of clients. Each has one operation in flight at a time.
     pub clients: u64,
-    /// Reads, writes, deletes, watches, lists: relative weights.
+    /// The relative weights of reads, writes, deletes, watches and listings.
     pub mix: [u64; 5],
     /// Whether some values have a time to live.
     pub ttl: bool,
@@ -85,28 +85,28 @@ pub struct Plan {
     pub think: u64,
     /// Allowed clock drift, in microseconds.
     pub drift_max: u64,
-    /// Bound of a shard's hints per target, in bytes.
+    /// The maximum size of a shard's hints per target, in bytes.
     pub hint_bytes_max: u64,
-    /// Greatest age of hints, in microseconds.
+    /// The maximum age of hints, in microseconds.
     pub hint_age_max: u64,
-    /// Requests that a shard works on at a time.
+    /// The maximum number of requests in flight on a shard.
     pub ops_max: usize,
-    /// Answered writes that a shard remembers.
+    /// The maximum number of acknowledged writes that a shard remembers.
     pub lingering_max: usize,
-    /// What goes wrong.
+    /// The fault rates.
     pub faults: Faults,
-    /// Whether owners compare their copies.
+    /// Whether replicas run anti-entropy.
     pub antientropy: bool,
-    /// How often floors are raised at most, on average, in microseconds; 0 for never.
+    /// The average minimum interval between floor raises, in microseconds; 0 disables them.
     pub floor_interval: u64,
-    /// How old tombstones have to be before they are collected, in microseconds: far less than a node takes,
-    /// so that what may never be late is late often.
+    /// The minimum age of a tombstone for collection, in microseconds. It is far lower than on a real node, so that
+    /// messages often arrive after it.
     pub floor_margin: u64,
     /// A deliberate bug in all nodes.
     pub mutant: Option<Mutant>,
-    /// Tells runs of the same plan apart.
+    /// Distinguishes runs of the same plan.
     pub run: u64,
-    /// Faults that are left out, by their number in the run.
+    /// The faults to skip, by their number in the run.
     pub skip: BTreeSet<u64>,
     /// The regions, if there are several.
     pub regions: Option<Regions>,
@@ -114,7 +114,7 @@ pub struct Plan {
     pub majority_lost: bool,
 }
 
-/// Numbers of a plan that can be set by name; those from `loss` on are rates of faults, 0 for none.
+/// The names of a plan's settable numbers. Those from `loss` on are fault rates, where 0 disables the fault.
 pub const NAMES: [&str; 57] = [
     "nodes",
     "ops",
@@ -175,14 +175,14 @@ pub const NAMES: [&str; 57] = [
     "region_losses",
 ];
 
-/// Nothing in a plan is called so.
+/// The error for a name that is not in [`NAMES`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoSuchName;
 
-/// How the nodes of a run become a cluster.
+/// How the nodes of a run form a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Formation {
-    /// The first config, with all of them in it, is on their disks.
+    /// All nodes start with a config on disk that lists all of them.
     Formed,
     /// The first config names one node, the others join it.
     Joined,
@@ -190,7 +190,7 @@ pub enum Formation {
     Bootstrapped,
 }
 
-/// Rates of faults; 0 where a run has none of a kind.
+/// The fault rates. 0 disables a kind of fault.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
     /// Mean interval of the events below, in microseconds.
@@ -203,7 +203,7 @@ pub struct Faults {
     pub slow: u64,
     /// Failed reads, permille.
     pub read_errors: u64,
-    /// Wrong beliefs about who is alive, permille per look.
+    /// Wrong failure detector verdicts, permille per check.
     pub lies: u64,
     /// Weight of cut links, one-way or both ways.
     pub cuts: u64,
@@ -217,62 +217,62 @@ pub struct Faults {
     pub jumps: u64,
     /// Weight of new ring versions with the same members.
     pub configs: u64,
-    /// Weight of power cuts, where commits are not fsynced: what was not synced is gone, and the node comes back
-    /// under its id. Lives that end otherwise lose nothing there.
+    /// Weight of power cuts, in runs without fsync. Unsynced data is lost, and the node returns under the same ID. In
+    /// such runs, other crashes lose nothing.
     pub power: u64,
     /// Weight of lost data directories: the node comes back as a new one.
     pub wipes: u64,
-    /// Weight of disks that are set back to an older image.
+    /// Weight of disks that are restored to an older image.
     pub images: u64,
-    /// Commits that are refused as if even the reserve were gone, permille.
+    /// Commits that are refused as if even the reserved disk space were exhausted, permille.
     pub refusals: u64,
-    /// Weight of disks that go bad: some keys cannot be read any more, until the node is replaced.
+    /// Weight of corrupt disks: some keys are unreadable until the node is replaced.
     pub rot: u64,
     /// Weight of slow links, one-way.
     pub lags: u64,
-    /// Weight of records with an equal version and another value, which nothing can make but a fault.
+    /// Weight of records with the same version and another value, which only a fault can create.
     pub twins: u64,
-    /// How fast or slow clocks may be, in millionths.
+    /// The maximum clock drift, in parts per million.
     pub drift_ppm: u64,
-    /// Weight of lost files in whose place older ones come to light.
+    /// Weight of lost files that expose older ones.
     pub relics: u64,
-    /// Weight of operators who change the ring.
+    /// Weight of ring changes by operators.
     pub changes: u64,
-    /// Whether operators give up nodes that have died, and what these have: 0 or 1.
+    /// Whether operators remove dead nodes by force, and abandon their data: 0 or 1.
     pub force: u64,
     /// Lost messages about floors, permille.
     pub floor_loss: u64,
-    /// The same of the last step of a raise alone, on top of that.
+    /// Additional loss of the last step of a raise, permille.
     pub raise_loss: u64,
-    /// Writes that are lost on their way to an owner, permille.
+    /// Writes that are lost in transit to a replica, permille.
     pub write_loss: u64,
-    /// Closes and floors on disks at which an operator lets others be members, permille.
+    /// Stored closes and floors that trigger a replacement of members, permille.
     pub halfway: u64,
-    /// Lost questions of reads that were put to the same node before, permille.
+    /// Lost read requests among those repeated to the same node, permille.
     pub again: u64,
     /// Nodes whose disks are slow when they begin to take over partitions, permille.
     pub slow_gain: u64,
     /// Commits of floors, closes and promises that take very long, permille.
     pub slow_marks: u64,
-    /// Commits of ring configs that take long, permille: others serve under them already.
+    /// Slow commits of ring configs, permille. Other nodes already serve under the config meanwhile.
     pub slow_configs: u64,
-    /// Commits of copied registers from which on the disk is slow for a while, permille.
+    /// Commits of copied registers that slow the disk for a while, permille.
     pub slow_copies: u64,
-    /// Closes and floors on disks that are full from then on, permille.
+    /// Stored closes and floors after which the disk is full, permille.
     pub full_at_close: u64,
-    /// Weight of nodes that are stopped in order, and started again.
+    /// Weight of graceful restarts.
     pub stops: u64,
     /// Weight of restarts at new addresses.
     pub addresses: u64,
     /// Whether a majority is destroyed after the clients have finished: 0 or 1.
     pub disaster: u64,
-    /// Whether clocks, a majority too, jump by up to years and stay wrong for long: 0 or 1.
+    /// Whether clocks, even a majority of them, jump by up to years and stay wrong for a long time: 0 or 1.
     pub long_jumps: u64,
     /// Requests of transactions that are late, and arrive again up to seconds later, permille.
     pub late_steps: u64,
     /// Weight of regions that are cut off.
     pub region_cuts: u64,
-    /// How often a step of a ring change or floor raise is when a region is cut off; 0 for never.
+    /// The relative rate at which a region is cut off at a step of a ring change or floor raise; 0 disables it.
     pub cuts_at_steps: u64,
     /// The longest time for which a region is cut off, in microseconds.
     pub outage: u64,
@@ -285,13 +285,13 @@ pub struct Faults {
 }
 
 impl Plan {
-    /// What `seed` draws, for a run of `ops` operations.
+    /// Returns the plan that `seed` draws for a run of `ops` operations.
     #[must_use]
     pub fn draw(seed: u64, ops: u64) -> Self {
         Self::draw_world(seed, ops, true)
     }
 
-    /// The same where no floor is raised, whatever the seed says, so that partitions may move.
+    /// Works like [`Self::draw`], but never raises floors, whatever the seed, so that partitions may move.
     #[must_use]
     pub fn draw_without_floors(seed: u64, ops: u64) -> Self {
         Self::draw_world(seed, ops, false)
@@ -300,7 +300,7 @@ impl Plan {
     fn draw_world(seed: u64, ops: u64, floors: bool) -> Self {
         let mut plan = Self::draw_all(seed, ops, floors);
         plan.draw_power();
-        // A sequence of its own: the rest of a seed stays as it was.
+        // A separate random sequence, so that the seed's other draws are unchanged.
         let mut rng = Rng::new(seed ^ 0x0057_0b5e);
         if rng.chance(300) {
             plan.faults.stops = rng.pick(&[1, 3]);
@@ -346,7 +346,7 @@ impl Plan {
         let nodes = rng.pick(&[1, 2, 3, 3, 3, 4, 5, 5, 6, 7]);
         let n = rng.pick(&[1, 2, 3, 3, 3, 3, 3, 4, 5]);
         let count = |count: u64| Quorum::Count(count as u8);
-        // Those that are named stay what they are when n changes.
+        // Named quorums keep their meaning when n changes.
         let (r, w) = match rng.below(8) {
             0 => (
                 count(rng.between(1, u64::from(n))),
@@ -428,7 +428,7 @@ impl Plan {
             majority_lost: false,
         };
         if gentle {
-            plan.faults.spare_hints();
+            plan.faults.keep_all_hints();
         }
         let storms = rng.chance(60);
         if storms {
@@ -451,18 +451,18 @@ impl Plan {
             plan.leave_gaps();
         }
         if !moves && !storms {
-            plan.sharpen();
+            plan.focus_faults();
         }
         plan
     }
 
-    /// Sets one number by its name: those of [`NAMES`].
+    /// Sets one number by its name in [`NAMES`].
     ///
     /// # Errors
     /// When there is no such name.
     pub fn set(&mut self, name: &str, value: u64) -> Result<(), NoSuchName> {
         let faults = &mut self.faults;
-        let place = match name {
+        let field = match name {
             "nodes" => {
                 // A layout of regions names its nodes.
                 if self.regions.is_none() {
@@ -470,7 +470,7 @@ impl Plan {
                 }
                 return Ok(());
             }
-            // At no distance at all the first fault would be followed by others for ever.
+            // With an interval of 0, faults would follow each other forever.
             "every" => {
                 faults.every = value.max(1);
                 return Ok(());
@@ -481,7 +481,7 @@ impl Plan {
             "clients" => &mut self.clients,
             "think" => &mut self.think,
             "floor_interval" => {
-                // No floor rises unless owners compare their copies.
+                // Floors rise only with anti-entropy.
                 self.antientropy |= value > 0;
                 &mut self.floor_interval
             }
@@ -536,14 +536,14 @@ impl Plan {
             "disaster" => &mut faults.disaster,
             _ => return Err(NoSuchName),
         };
-        *place = value;
+        *field = value;
         Ok(())
     }
 
-    /// Whether data that was reported committed may be gone later.
+    /// Returns whether data that was reported as committed may be lost later.
     #[must_use]
     pub fn forgets(&self) -> bool {
-        self.majority_lost || (!self.fsync && self.faults.end_lives() && self.faults.power == 0)
+        self.majority_lost || (!self.fsync && self.faults.can_crash() && self.faults.power == 0)
     }
 }
 
@@ -582,14 +582,14 @@ impl Faults {
         }
     }
 
-    /// Without anything that excuses a missing hint.
-    fn spare_hints(&mut self) {
+    /// Disables every fault that excuses a missing hint.
+    fn keep_all_hints(&mut self) {
         (self.crashes, self.wipes, self.images, self.rot) = (0, 0, 0, 0);
         (self.full, self.refusals, self.power) = (0, 0, 0);
     }
 
-    /// Whether lives of nodes end without a warning.
-    pub(crate) fn end_lives(&self) -> bool {
+    /// Returns whether nodes can crash.
+    pub(crate) fn can_crash(&self) -> bool {
         let faults =
             self.crashes > 0 || self.power > 0 || self.wipes > 0 || self.images > 0 || self.rot > 0;
         faults
@@ -599,7 +599,7 @@ impl Faults {
             || self.disaster > 0
     }
 
-    /// The same without anything that goes wrong by itself.
+    /// Disables all faults, and keeps only their interval.
     pub(crate) fn calm(&mut self) {
         let every = self.every;
         *self = Self {
@@ -614,7 +614,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn floors_that_are_asked_for_can_rise() {
+    fn setting_floor_interval_enables_anti_entropy() {
         let mut plan = Plan {
             antientropy: false,
             ..Plan::draw_without_floors(0, 500)

@@ -1,16 +1,16 @@
-//! What is going to happen, in order of time.
+//! The queue of future events, in order of time.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// When something happens, and its number: of two at one moment the one with the lower number comes first.
+/// An event's time and sequence number. At equal times, the lower number comes first.
 pub(crate) type Due = (u64, u64);
 
-/// Only small keys are put in order; what happens lies still until then.
+/// A priority queue. The heap holds only small keys, and the events stay in their slots until they are due.
 #[derive(Debug)]
 pub(crate) struct Queue<T> {
     order: BinaryHeap<Reverse<(Due, usize)>>,
-    places: Vec<Option<T>>,
+    slots: Vec<Option<T>>,
     free: Vec<usize>,
 }
 
@@ -18,26 +18,26 @@ impl<T> Queue<T> {
     pub(crate) fn new() -> Self {
         Self {
             order: BinaryHeap::new(),
-            places: Vec::new(),
+            slots: Vec::new(),
             free: Vec::new(),
         }
     }
 
-    /// No two have the same `due`.
-    pub(crate) fn push(&mut self, due: Due, what: T) {
-        let place = self.free.pop().unwrap_or_else(|| {
-            self.places.push(None);
-            self.places.len() - 1
+    /// Adds an event. Each `due` must be unique.
+    pub(crate) fn push(&mut self, due: Due, event: T) {
+        let slot = self.free.pop().unwrap_or_else(|| {
+            self.slots.push(None);
+            self.slots.len() - 1
         });
-        self.places[place] = Some(what);
-        self.order.push(Reverse((due, place)));
+        self.slots[slot] = Some(event);
+        self.order.push(Reverse((due, slot)));
     }
 
-    /// The first of all.
+    /// Removes and returns the earliest event.
     pub(crate) fn pop(&mut self) -> Option<(Due, T)> {
-        let Reverse((due, place)) = self.order.pop()?;
-        self.free.push(place);
-        Some((due, self.places[place].take()?))
+        let Reverse((due, slot)) = self.order.pop()?;
+        self.free.push(slot);
+        Some((due, self.slots[slot].take()?))
     }
 }
 
@@ -46,10 +46,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_due_first_comes_first_and_at_one_moment_what_was_asked_for_first() {
+    fn events_pop_by_time_then_sequence_number() {
         let mut queue = Queue::new();
-        for (due, what) in [((5, 1), 'c'), ((3, 2), 'a'), ((5, 0), 'b')] {
-            queue.push(due, what);
+        for (due, event) in [((5, 1), 'c'), ((3, 2), 'a'), ((5, 0), 'b')] {
+            queue.push(due, event);
         }
         assert_eq!(queue.pop(), Some(((3, 2), 'a')));
         queue.push((4, 9), 'x');

@@ -1,4 +1,4 @@
-//! Regions are added, removed and destroyed, and a bucket stays within its own.
+//! Adds, removes and destroys regions, and checks that a bucket's data stays within its regions.
 
 use std::sync::Arc;
 
@@ -41,7 +41,7 @@ fn shapes(config: &Config) -> Vec<[usize; REGIONS.len()]> {
 }
 
 impl World {
-    /// An operator changes which nodes or replicas a region has, by way of that node.
+    /// Changes the nodes or replicas of a region, through this node.
     pub(crate) fn change_regions(&mut self, node: usize) {
         let Some(latest) = self.nodes[node]
             .latest()
@@ -68,7 +68,7 @@ impl World {
             6 => counts[region] = self.rng.between(1, members.min(4)) as u8,
             _ => counts[region] = members.min(3) as u8,
         }
-        // Consumers are promised an order only while the quorum of their reads stays.
+        // Consumers are guaranteed an order only while their read quorum is unchanged.
         let r = self.plan.follows_changes().then_some(self.plan.r);
         let first = self.rng.below(REGIONS.len() as u64) as usize;
         let (bucket, replicas) = (DEFAULT_BUCKET.to_owned(), replicas(counts, first));
@@ -93,7 +93,7 @@ impl World {
         }
     }
 
-    /// Spares take the places of members of their region.
+    /// Replaces members of a region with its spares.
     fn swap_members(&mut self, node: usize, latest: &Config, region: Region) {
         let mut spares = self.nodes_of(region);
         spares.retain(|&at| self.nodes[at].dormant);
@@ -114,7 +114,7 @@ impl World {
         }
     }
 
-    /// Counts what a ring change that has switched did to the bucket's regions.
+    /// Counts the changes that a completed ring change made to the bucket's regions.
     pub(crate) fn count_region_changes(&mut self, joint: &Config) {
         let bucket = joint.bucket_by_id(BUCKET).expect("it stays");
         let (before, after) = (joint.placement(bucket), joint.target_placement(bucket));
@@ -136,7 +136,7 @@ impl World {
         let region = self.plan.region_of(node);
         let is_minority =
             |members: &Vec<Member>| 2 * in_region(members, region).count() < members.len();
-        // Registers need a majority to go on.
+        // Registers need a majority to stay available.
         let spare = usize::from(self.has_registers());
         let is_replicated = shapes(&latest)
             .iter()
@@ -199,7 +199,7 @@ impl World {
             .map_or(usize::MAX, |count| count / 2)
     }
 
-    /// Whether one more member of that node's region may lose its data.
+    /// Returns whether one more member of that node's region may lose its data.
     pub(crate) fn region_may_lose(&self, node: usize) -> bool {
         let is_lost = |member: &&Member| {
             let at = self.index_of(member.id).filter(|&at| self.has_its_data(at));
@@ -214,8 +214,8 @@ impl World {
         members.filter(is_lost).count() < self.regional_losses_max(node)
     }
 
-    /// Neither records nor hints go to the disk of a node outside the bucket's regions, and a stand-in is in the
-    /// region of its replica.
+    /// Checks that no record or hint is stored outside the bucket's regions, and that a fallback replica is in the same
+    /// region as the replica that it replaces.
     pub(crate) fn check_residency(&mut self, at: Place, writes: &[Write]) {
         let Some(placed) = self.placed_at(at).filter(|_| self.plan.regions.is_some()) else {
             return;
@@ -227,8 +227,10 @@ impl World {
                 Write::HintPut { at: to, hint }
                     if hint.counted && self.plan.round_trip(at.node, place_of(to.target)) > 0 =>
                 {
-                    let what =
-                        format!("n{} stands in for {} of another region", at.node, to.target);
+                    let what = format!(
+                        "n{} is a fallback replica for {} of another region",
+                        at.node, to.target
+                    );
                     return self.fail(Violation::new(Invariant::Confined, what));
                 }
                 Write::HintPut { hint, .. } => &hint.key,

@@ -1,5 +1,5 @@
-//! What a healthy cluster of several regions promises: a value crosses into each region once, and requests go on
-//! while a region is cut off.
+//! Checks the guarantees of a healthy multi-region cluster: a value crosses into each region once, and requests
+//! continue while a region is cut off.
 
 use torc_protocol::client::{ClientReply, RequestId};
 use torc_protocol::register::{Action, Update};
@@ -11,13 +11,13 @@ use crate::plan::{REGIONS, Region};
 use crate::world::World;
 
 const VALUE_BYTES: usize = 16 << 10;
-/// The protocol's timers expect this many bytes a second. On a slower link, a value may be resent.
+/// The bandwidth that the protocol's timers expect, in bytes per second. On a slower link, a value may be resent.
 const EXPECTED_BANDWIDTH: u64 = 1 << 20;
-/// Time for a write to end everywhere, and for hints that it has left to be sent, in microseconds.
-const WRITE_ENDS: u64 = 4 * SECOND;
-/// Time for a node to serve after a restart, with members that do not answer, in microseconds.
+/// The time for a write to finish everywhere and for its hints to be sent, in microseconds.
+const WRITE_SETTLE_TIME: u64 = 4 * SECOND;
+/// The time for a node to serve after a restart while some members do not respond, in microseconds.
 const RESTART_MAX: u64 = 12 * SECOND;
-/// Requests during the outage use so many of the clients' keys.
+/// The number of the clients' keys that requests use during the outage.
 const USED_KEYS: u64 = 3;
 /// The number of a key that nothing else uses.
 const FRESH_KEY: u64 = 3_000;
@@ -31,9 +31,9 @@ impl World {
         // Cuts that began before the faults ended have their ends scheduled.
         self.pass(
             self.wan
-                .rests_until
+                .next_cut_at
                 .saturating_sub(self.now)
-                .max(WRITE_ENDS),
+                .max(WRITE_SETTLE_TIME),
         );
         self.clients.is_rehearsing = true;
         let node = self.any_serving();
@@ -44,11 +44,11 @@ impl World {
         if self.has_registers() {
             self.lose_acceptors(region);
         } else {
-            self.work_apart(region);
+            self.check_local_requests_during_cut(region);
         }
         self.wan.heal();
         self.clients.is_rehearsing = false;
-        self.pass(WRITE_ENDS);
+        self.pass(WRITE_SETTLE_TIME);
         self.check_settled();
         self.drain_hints();
         self.converge_by_comparison();
@@ -95,16 +95,17 @@ impl World {
         };
         self.clients.padding = 0;
         self.must_succeed(write, "a large write");
-        self.pass(WRITE_ENDS);
+        self.pass(WRITE_SETTLE_TIME);
         for (region, name) in REGIONS.iter().enumerate() {
             // A register's coordinator passes the value to a proposer, which may be in any of its regions.
-            let most = usize::from(shape[region] > 0 && (region != home || self.has_registers()));
-            let least = usize::from(shape[region] > 0 && region != home);
+            let maximum =
+                usize::from(shape[region] > 0 && (region != home || self.has_registers()));
+            let minimum = usize::from(shape[region] > 0 && region != home);
             let crossings = self.wan.received[region] / VALUE_BYTES;
             let what =
                 format!("a value written through n{node} crosses into {name} {crossings} times");
             self.require(
-                (least..=most).contains(&crossings),
+                (minimum..=maximum).contains(&crossings),
                 Invariant::Confined,
                 &what,
             );
@@ -122,8 +123,8 @@ impl World {
         }
     }
 
-    /// Both sides of a cut serve `local` requests: before they notice it, and after a restart.
-    fn work_apart(&mut self, region: Region) {
+    /// Checks that both sides of a cut serve `local` requests, before they detect it and after a restart.
+    fn check_local_requests_during_cut(&mut self, region: Region) {
         let ways = self.rng.pick(&[(true, true), (true, false), (false, true)]);
         self.isolate(region, ways);
         self.use_every_node();
@@ -183,7 +184,8 @@ impl World {
             .contains(&self.nodes[other].member.id)
     }
 
-    /// The other regions finish or undo what a lost one was doing, if they have a majority of the replicas.
+    /// Checks that the other regions finish or undo a lost region's operations, if they have a majority of the
+    /// replicas.
     fn lose_acceptors(&mut self, region: Region) {
         let shape = self.shape();
         if 2 * shape[region] >= shape.iter().sum() {
@@ -206,7 +208,7 @@ impl World {
             .into_iter()
             .map(|node| update(self, node))
             .collect();
-        let after = self.rng.below(self.plan.wan_patience() / 2);
+        let after = self.rng.below(self.plan.wan_allowance() / 2);
         self.pass(after);
         self.isolate(region, (true, true));
         for id in interrupted {

@@ -1,22 +1,22 @@
-//! Many seeds on all cores.
+//! Runs many seeds in parallel.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use crate::{Counts, Outcome, Plan, run};
 
-/// What many runs came to.
+/// The combined results of many runs.
 #[derive(Debug, Default)]
 pub struct Summary {
-    /// Runs.
+    /// The number of runs.
     pub runs: u64,
     /// Sums of all counts.
     pub counts: Counts,
     /// Virtual time of all runs in microseconds.
     pub micros: u64,
-    /// Seeds that failed, with what they found, in order of seeds.
+    /// The failing seeds and their violations, sorted by seed.
     pub failures: Vec<(u64, String)>,
-    /// Runs that reached each count at least once.
+    /// The number of runs that reached each count at least once.
     pub reached: Counts,
 }
 
@@ -42,19 +42,19 @@ impl Summary {
         named.map(|(_, count)| count).sum()
     }
 
-    /// Operations of clients, whatever came of them.
+    /// Returns the number of client operations, whatever their outcome.
     #[must_use]
     pub fn operations(&self) -> u64 {
         self.sum("op: ")
     }
 
-    /// Faults of all kinds.
+    /// Returns the number of faults of all kinds.
     #[must_use]
     pub fn faults(&self) -> u64 {
         self.sum("fault: ")
     }
 
-    /// The share of seeds that reached that count, in percent.
+    /// Returns the percentage of seeds that reached this count.
     #[must_use]
     pub fn percent(&self, name: &str) -> f64 {
         let reached = self.reached.get(name).copied().unwrap_or(0);
@@ -62,14 +62,14 @@ impl Summary {
     }
 }
 
-/// Runs all seeds of `seeds` as `plan` says, on `threads` threads; stops early after `failures_max`
-/// failures. `tell` hears of each run as it ends.
+/// Runs the `plan` of each seed on `threads` threads, and stops early after `failures_max` failures. Calls `on_outcome`
+/// after each run.
 #[must_use]
 pub fn swarm(
     seeds: std::ops::Range<u64>,
     plan: impl Fn(u64) -> Plan + Sync,
     (threads, failures_max): (usize, usize),
-    tell: impl Fn(u64, &Plan, Outcome) + Sync,
+    on_outcome: impl Fn(u64, &Plan, Outcome) + Sync,
 ) -> Summary {
     let next = AtomicU64::new(seeds.start);
     let stop = AtomicBool::new(false);
@@ -90,10 +90,10 @@ pub fn swarm(
                 stop.store(true, Ordering::Relaxed);
             }
             drop(so_far);
-            tell(seed, &plan, outcome);
+            on_outcome(seed, &plan, outcome);
         }
     };
-    // The worlds know no threads; each of these runs whole worlds of its own.
+    // A simulation is single-threaded. Each thread runs complete simulations on its own.
     #[allow(clippy::disallowed_methods)]
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {

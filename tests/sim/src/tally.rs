@@ -1,8 +1,8 @@
-//! Counts by name, while a run goes on.
+//! Named counters for a run in progress.
 
 use crate::Counts;
 
-/// What is counted often stands in front, and names are compared by where they lie: one name may stand here twice.
+/// The counters. Frequent names move to the front. Names are compared by address, so one name may appear twice.
 #[derive(Debug, Default)]
 pub(crate) struct Tally(Vec<(&'static str, u64)>);
 
@@ -21,13 +21,13 @@ impl Tally {
         }
     }
 
-    /// How often that was counted.
+    /// Returns the count for this name.
     pub(crate) fn of(&self, name: &str) -> u64 {
         let named = self.0.iter().filter(|(known, _)| *known == name);
         named.map(|(_, count)| count).sum()
     }
 
-    /// All of them, by name.
+    /// Returns all counts by name.
     pub(crate) fn into_counts(self) -> Counts {
         let mut counts = Counts::new();
         for (name, count) in self.0 {
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_one_wherever_they_lie() {
+    fn equal_names_at_different_addresses_share_a_count() {
         let mut tally = Tally::default();
         let other: &'static str = &"xab"[1..];
         for name in ["c", "ab", "ab", "d", "c"] {

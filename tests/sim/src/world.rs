@@ -52,28 +52,28 @@ mod trees;
 mod votes;
 mod wan;
 
-/// The bucket that is there all the time.
+/// The permanent bucket, which exists throughout a run.
 pub(crate) const BUCKET: BucketId = BucketId(1);
-/// Virtual time in which a cluster usually forms, in microseconds; clients do not wait for longer.
+/// The virtual time within which a cluster usually forms, in microseconds. Clients wait no longer.
 const FORMING_MAX: u64 = 60 * SECOND;
-/// Bytes that are set aside for messages at a time.
+/// The size of each allocation for encoded messages, in bytes.
 const BUFFER: usize = 1 << 14;
-/// Configs that are known by their bytes.
+/// The number of recent encoded configs that are cached.
 const HEARD_MAX: usize = 4;
-/// Lines of trace that are kept.
+/// The maximum number of trace lines to keep.
 const TRACE_MAX: usize = 200_000;
-/// Events after which a run is taken to be stuck in a loop.
+/// The number of events per operation after which a run is considered stuck in a loop.
 const EVENTS_PER_OP_MAX: u64 = 20_000;
-/// The same for each second of the longest outage of a region.
+/// The additional events allowed for each second of the longest region outage.
 const EVENTS_PER_SECOND_MAX: u64 = 5_000;
 
-/// What is counted, by name.
+/// Counters by name.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 /// How a run ended.
 #[derive(Debug)]
 pub struct Outcome {
-    /// What went wrong first, and when, in microseconds.
+    /// The time of the first violation, in microseconds, and the violation.
     pub violation: Option<(u64, Violation)>,
     /// Hash of everything that happened.
     pub hash: u64,
@@ -81,11 +81,11 @@ pub struct Outcome {
     pub counts: Counts,
     /// Virtual time of the run in microseconds.
     pub micros: u64,
-    /// Operations that were begun.
+    /// The number of operations issued.
     pub issued: u64,
-    /// Faults that were drawn.
+    /// The number of faults drawn.
     pub faults: u64,
-    /// What happened, if that was asked for.
+    /// The trace, if it was requested.
     pub trace: VecDeque<String>,
 }
 
@@ -93,7 +93,7 @@ pub struct Outcome {
 #[must_use]
 pub fn run(plan: &Plan, trace: bool) -> Outcome {
     let mut world = World::new(plan, trace);
-    let lived = catch_unwind(AssertUnwindSafe(|| {
+    let result = catch_unwind(AssertUnwindSafe(|| {
         world.form();
         world.live();
         world.check_registers();
@@ -105,7 +105,7 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
             world.check_registers();
         }
     }));
-    if let Err(panic) = lived {
+    if let Err(panic) = result {
         let what = panic
             .downcast_ref::<String>()
             .cloned()
@@ -130,7 +130,7 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
     }
 }
 
-/// What can happen next.
+/// A scheduled event.
 #[derive(Debug)]
 pub(crate) enum Ev {
     /// A message arrives.
@@ -143,17 +143,17 @@ pub(crate) enum Ev {
     Tick { at: Place },
     /// The cluster machine's timer.
     ClusterTick { node: usize, life: u32 },
-    /// Something within a node reaches one of its shards.
+    /// A message from within a node reaches one of its shards.
     Mail { at: Place, input: Input },
-    /// Something within a node reaches its cluster machine.
+    /// A message from within a node reaches its cluster machine.
     ClusterMail {
         node: usize,
         life: u32,
         input: ClusterInput,
     },
-    /// The disk looks something up.
+    /// The disk executes a read.
     ReadRun { at: Place, id: ReadId, query: Query },
-    /// The disk answers.
+    /// The result of a read reaches its shard.
     ReadDone {
         at: Place,
         id: ReadId,
@@ -161,15 +161,15 @@ pub(crate) enum Ev {
     },
     /// The disk has written a group of commits.
     Flushed { node: usize, life: u32 },
-    /// The outcome of a commit reaches whoever asked for it.
+    /// The outcome of a commit reaches its caller.
     Committed {
         at: Place,
         id: CommitId,
         result: Result<(), StoreError>,
     },
-    /// The disk syncs by itself, where commits are not fsynced.
+    /// The disk syncs periodically, in runs without fsync.
     Sync { node: usize, life: u32 },
-    /// A node looks at what gossip tells it.
+    /// A node processes gossip.
     Gossip { node: usize },
     /// A node starts.
     Restart { node: usize },
@@ -179,23 +179,23 @@ pub(crate) enum Ev {
     Stop { node: usize, life: u32 },
     /// A machine loses its power.
     PowerCut { node: usize },
-    /// An operator does what was planned for now.
+    /// An operator performs a scheduled action.
     Operate(Act),
-    /// Something goes wrong.
+    /// A fault is injected.
     Fault,
     /// A fault ends.
-    Mend(Mend),
-    /// A client asks for something.
+    EndFault(FaultEnd),
+    /// A client sends its next request.
     Client { client: usize },
     /// A consumer of the change stream sends its next request.
     Consumer { consumer: usize },
-    /// A queue hands a write over.
+    /// The queue delivers a write.
     Store(Box<Queued>),
 }
 
 /// The end of a fault.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Mend {
+pub(crate) enum FaultEnd {
     Cut(usize, usize),
     Full(usize),
     Clock(usize),
@@ -207,7 +207,7 @@ pub(crate) enum Mend {
 
 pub(crate) struct World {
     pub(crate) plan: Plan,
-    /// Faults as they are now: those of the plan, or none.
+    /// The current fault rates: those of the plan, or none once faults have ended.
     pub(crate) faults: Faults,
     pub(crate) rng: Rng,
     pub(crate) now: u64,
@@ -222,29 +222,29 @@ pub(crate) struct World {
     pub(crate) cuts: BTreeSet<(usize, usize)>,
     /// The address that one node has heard of another.
     gossiped: BTreeMap<(usize, usize), String>,
-    /// Links that are slow, and by how much.
+    /// The slow links and their added delays.
     pub(crate) lags: BTreeMap<(usize, usize), u64>,
     pub(crate) wan: wan::Wan,
     /// Number of the next fault.
     pub(crate) next_fault: u64,
     /// Number of the operators' last request.
-    pub(crate) next_wish: u64,
-    /// The change of the ring that runs.
+    pub(crate) last_admin_id: u64,
+    /// The running ring change.
     pub(crate) moving: Option<Moving>,
     pub(crate) recoveries: BTreeMap<NodeId, Recovery>,
-    /// The node that loses its power once it has acknowledged a write to a key of its own.
+    /// The node that will lose power once it has acknowledged a write to a key that it owns.
     pub(crate) doomed: Option<usize>,
     pub(crate) clients: Clients,
-    /// When a machine lost its power last.
+    /// The time of the last power cut.
     pub(crate) cut_at: Option<u64>,
-    /// When a node lost what it had stored last; 0 for never.
+    /// The last time that a node lost stored data; 0 for never.
     pub(crate) lost_at: u64,
     pub(crate) agreed: Agreed,
     pub(crate) mint: Mint,
     pub(crate) deleted: Deleted,
     pub(crate) marks: Marks,
     pub(crate) logs: logs::Logs,
-    /// Questions of reads that were put, where the same one may be lost the second time.
+    /// The read requests sent so far, so that a repeated one can be lost.
     pub(crate) asked: BTreeSet<(usize, u32, OpId, NodeId)>,
     pub(crate) rounds: Rounds,
     pub(crate) exchanges: Exchanges,
@@ -254,15 +254,15 @@ pub(crate) struct World {
     retired: BTreeSet<(usize, torc_protocol::version::Digest)>,
     pub(crate) counts: Tally,
     pub(crate) violation: Option<(u64, Violation)>,
-    /// Something has happened that is outside the fault model: what follows says nothing.
+    /// Whether something outside the fault model has happened, which makes the rest of the run meaningless.
     pub(crate) void: bool,
-    /// The furthest that any clock ever was ahead of time, in microseconds.
+    /// The maximum lead that any clock has had, in microseconds.
     pub(crate) ahead_max: u64,
     pub(crate) credible: CredibleClocks,
     hash: u64,
-    /// Messages are encoded here, one behind the other.
+    /// The buffer that messages are encoded into, one after another.
     buffer: BytesMut,
-    /// Bytes of the configs that were heard of last.
+    /// The most recently seen encoded configs.
     heard: VecDeque<Bytes>,
     messages: u64,
     tracing: bool,
@@ -295,7 +295,7 @@ impl World {
             lags: BTreeMap::new(),
             wan: wan::Wan::default(),
             next_fault: 0,
-            next_wish: 0,
+            last_admin_id: 0,
             moving: None,
             recoveries: BTreeMap::new(),
             doomed: None,
@@ -337,7 +337,7 @@ impl World {
         world
     }
 
-    /// Before the clients come: until all nodes are members and serve, or for as long as one would wait.
+    /// Runs until all nodes are serving members, or until a timeout, and then starts the clients.
     fn form(&mut self) {
         let end = self.now + FORMING_MAX;
         while self.goes_on() && self.now < end && !self.is_formed() {
@@ -353,14 +353,14 @@ impl World {
         self.start_consumers();
     }
 
-    /// The safety phase: until the clients have had all their operations.
+    /// Runs the safety phase, until the clients have completed all their operations.
     fn live(&mut self) {
         while self.goes_on() && !self.clients.finished(&self.plan) {
             self.step();
         }
     }
 
-    /// Nothing has been found, and there is still something to be found.
+    /// Returns whether the run continues: it has no violation, and is still within the fault model.
     pub(crate) fn goes_on(&self) -> bool {
         self.violation.is_none() && !self.void
     }
@@ -395,7 +395,7 @@ impl World {
         }
     }
 
-    /// Whether anybody wants to read what happens.
+    /// Returns whether tracing is enabled.
     pub(crate) fn is_traced(&self) -> bool {
         self.tracing
     }
@@ -416,7 +416,7 @@ impl World {
         }
     }
 
-    /// Lets the next event happen.
+    /// Processes the next event.
     pub(crate) fn step(&mut self) {
         let Some(((at, seq), event)) = self.queue.pop() else {
             return;
@@ -425,7 +425,10 @@ impl World {
         self.events += 1;
         let idle = self.plan.faults.outage / SECOND * EVENTS_PER_SECOND_MAX;
         if self.events > EVENTS_PER_OP_MAX * (self.plan.ops + 100) + idle {
-            self.fail(Violation::new(Invariant::Progress, "events without end"));
+            self.fail(Violation::new(
+                Invariant::Progress,
+                "the run exceeds its event limit",
+            ));
         }
         if let Some(node) = self.subject(&event)
             && self.nodes[node].paused_until > at
@@ -434,10 +437,10 @@ impl World {
             return;
         }
         self.mix(at);
-        self.happen(event);
+        self.dispatch(event);
     }
 
-    fn happen(&mut self, event: Ev) {
+    fn dispatch(&mut self, event: Ev) {
         match event {
             Ev::Deliver { from, to, frame } => self.deliver(from, to, &frame),
             Ev::Tick { at } => self.tick(at),
@@ -456,18 +459,18 @@ impl World {
             Ev::Gossip { node } => self.gossip(node),
             Ev::Restart { node } => self.start(node),
             Ev::Crash { node, life } => self.crash_now(node, life),
-            Ev::Stop { node, life } => self.go_on_stopping(node, life),
+            Ev::Stop { node, life } => self.continue_shutdown(node, life),
             Ev::PowerCut { node } => self.cut_power(node),
             Ev::Operate(act) => self.operate(&act),
             Ev::Fault => self.fault(),
-            Ev::Mend(mend) => self.mend(mend),
+            Ev::EndFault(end_fault) => self.end_fault(end_fault),
             Ev::Client { client } => self.client_turn(client),
             Ev::Consumer { consumer } => self.consumer_turn(consumer),
             Ev::Store(queued) => self.store_queued(*queued),
         }
     }
 
-    /// The node whose pause holds an event up.
+    /// Returns the node whose pause delays this event.
     fn subject(&self, event: &Ev) -> Option<usize> {
         match event {
             Ev::Deliver { to, .. } => self.index_of(*to),
@@ -487,14 +490,14 @@ impl World {
             | Ev::PowerCut { .. }
             | Ev::Operate(_)
             | Ev::Fault
-            | Ev::Mend(_)
+            | Ev::EndFault(_)
             | Ev::Client { .. }
             | Ev::Consumer { .. }
             | Ev::Store(_) => None,
         }
     }
 
-    /// Where the node of that identity lives; nowhere once it has lost its data.
+    /// Returns the index of the node with this ID, or `None` once it has lost its data.
     pub(crate) fn index_of(&self, id: NodeId) -> Option<usize> {
         self.nodes.iter().position(|node| node.member.id == id)
     }
@@ -504,34 +507,34 @@ impl World {
         known.unwrap_or_else(|| record_key(self.token_seed, number))
     }
 
-    /// The partition of a key.
+    /// Returns the partition of a key.
     pub(crate) fn partition_of(&self, number: u64) -> u16 {
         let known = self.keys.get(number as usize).map(|key| key.token);
         let token = known.unwrap_or_else(|| record_key(self.token_seed, number).token);
         token.partition(self.plan.bits).0
     }
 
-    /// The tables of a config.
+    /// Returns the placement of a config.
     pub(crate) fn placed(&mut self, config: &Config) -> Arc<Placed> {
         self.places.of(config)
     }
 
-    /// Somebody says that this config is decided.
+    /// Records that a node reports this config as decided.
     pub(crate) fn decided(&mut self, config: Config) {
-        let news = self
+        let newly_decided_config = self
             .agreed
             .at(config.version.0)
             .is_none()
             .then(|| config.clone());
         let decided = self.agreed.decided(config);
         self.check(decided);
-        if let Some(config) = news {
+        if let Some(config) = newly_decided_config {
             self.note_log_config(&config);
             self.newly_decided(&config);
         }
     }
 
-    /// The same of a config as it stands on a disk or in a message.
+    /// Records an encoded config, from a disk or a message, as decided.
     fn heard_decided(&mut self, bytes: &Bytes) -> Result<(), WireError> {
         if !self.heard.contains(bytes) {
             self.decided(wire::decode_config(bytes)?);
@@ -541,7 +544,7 @@ impl World {
         Ok(())
     }
 
-    /// The tables of the newest decided config, if there is any.
+    /// Returns the placement of the newest decided config, if there is one.
     pub(crate) fn newest(&mut self) -> Option<Arc<Placed>> {
         let latest = self.agreed.latest()?;
         Some(self.places.of(latest))
@@ -555,12 +558,12 @@ fn record_key(token_seed: u64, number: u64) -> RecordKey {
     RecordKey { bucket, token, key }
 }
 
-/// Keys of buckets that come and go have that bucket's id in their number, so that all numbers differ.
+/// Returns the number of a key in a temporary bucket. It includes the bucket's ID, so that all numbers are distinct.
 pub(crate) fn number_in(bucket: BucketId, key: u64) -> u64 {
     (u64::from(bucket.0) << 32) | key
 }
 
-/// The bucket of the key of that number.
+/// Returns the bucket of the key with this number.
 pub(crate) fn bucket_of(number: u64) -> BucketId {
     match (number >> 32) as u32 {
         0 => BUCKET,

@@ -1,4 +1,4 @@
-//! I6: one config per version, none skipped, and a vote is on disk before anybody hears of it; I7 for
+//! I6: each version has one config, no version is skipped, and a vote is durable before it is sent. Also I7 for
 //! ballots.
 
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use torc_ring::{Config, ConfigVersion, NodeId};
 
 use super::{Invariant, Violation};
 
-/// What was decided in one cluster, and who used which ballot.
+/// The decided configs of one cluster, and the node and life that used each ballot.
 #[derive(Clone, Debug, Default)]
 pub struct Agreed {
     decided: BTreeMap<ConfigVersion, Arc<Config>>,
@@ -17,10 +17,10 @@ pub struct Agreed {
 }
 
 impl Agreed {
-    /// Somebody says that this config is decided.
+    /// Records that a node reports this config as decided.
     ///
     /// # Errors
-    /// When another one was decided under that version.
+    /// When another config was decided under that version.
     pub fn decided(&mut self, config: Config) -> Result<(), Violation> {
         let version = config.version;
         match self.decided.get(&version) {
@@ -41,29 +41,29 @@ impl Agreed {
         self.decided.retain(|&known, _| known <= version);
     }
 
-    /// The config decided under that version.
+    /// Returns the config decided under that version.
     #[must_use]
     pub fn at(&self, version: u64) -> Option<&Arc<Config>> {
         self.decided.get(&ConfigVersion(version))
     }
 
-    /// The newest decided config.
+    /// Returns the newest decided config.
     #[must_use]
     pub fn latest(&self) -> Option<&Arc<Config>> {
         self.decided.values().next_back()
     }
 
-    /// Whether that node ever was a member: who leaves the ring never comes back under the same id.
+    /// Returns whether the node was ever a member. A node that leaves the ring never returns under the same ID.
     #[must_use]
     pub fn was_member(&self, node: NodeId) -> bool {
         self.decided.values().any(|config| config.is_current(node))
     }
 
-    /// A node that has `stored` as the version applied last, and in this life was handed `before`, is
-    /// handed `version`.
+    /// Checks that a node applies `version` in sequence. `stored` is the last applied version on its disk, and `before`
+    /// the previous one in this life.
     ///
     /// # Errors
-    /// When one is skipped.
+    /// When a version is skipped.
     pub fn applied(
         node: NodeId,
         stored: u64,
@@ -71,7 +71,7 @@ impl Agreed {
         version: ConfigVersion,
     ) -> Result<(), Violation> {
         let expected = before.map_or(stored, |last| last.0 + 1);
-        // A node that has never applied any begins where it was taken in.
+        // A node that has never applied a config starts at the version at which it joined.
         if version.0 == expected || (before.is_none() && stored == 0) {
             return Ok(());
         }
@@ -79,7 +79,7 @@ impl Agreed {
         Err(Violation::new(Invariant::Agreed, what))
     }
 
-    /// That life of a node begins a round.
+    /// Records that the node and life in `of` begin a round with `ballot`.
     ///
     /// # Errors
     /// When another life, or another node, has used the ballot.
@@ -95,38 +95,38 @@ impl Agreed {
         Err(Violation::new(Invariant::Mint, what))
     }
 
-    /// A node whose disk holds `stored` for this instance answers that it has promised, or accepted in,
-    /// `ballot`.
+    /// Checks a node's reply that it has promised or accepted `ballot`. `stored` is the acceptor state on its disk for
+    /// this instance.
     ///
     /// # Errors
-    /// When a crash now would make it forget that.
+    /// When a crash at this point would lose the vote.
     pub fn votes(
         node: NodeId,
         stored: Option<&Acceptor>,
         ballot: Ballot,
         accepts: bool,
     ) -> Result<(), Violation> {
-        let kept = stored.is_some_and(|acceptor| {
+        let is_durable = stored.is_some_and(|acceptor| {
             let below = Ballot {
                 node: NodeId(ballot.node.0.saturating_sub(1)),
                 ..ballot
             };
-            let value_kept = acceptor
+            let is_value_durable = acceptor
                 .accepted()
                 .is_some_and(|(accepted, _)| *accepted >= ballot);
-            acceptor.clone().prepare(below).is_err() && (value_kept || !accepts)
+            acceptor.clone().prepare(below).is_err() && (is_value_durable || !accepts)
         });
-        if kept {
+        if is_durable {
             return Ok(());
         }
-        let what = format!("{node} votes in {ballot:?} before that is on its disk");
+        let what = format!("{node} votes in {ballot:?} before the vote is durable");
         Err(Violation::new(Invariant::Agreed, what))
     }
 
-    /// A node whose newest decided version on disk is `decided` proposes `version`.
+    /// Checks a proposal of `version` by a node whose newest decided version on disk is `decided`.
     ///
     /// # Errors
-    /// When the one before is not decided as far as it knows.
+    /// When the node does not know the previous version to be decided.
     pub fn proposes(
         node: NodeId,
         decided: ConfigVersion,
@@ -142,10 +142,10 @@ impl Agreed {
         Err(Violation::new(Invariant::Agreed, what))
     }
 
-    /// A node whose start check has (not) passed votes or proposes.
+    /// Checks a node that votes or proposes. `serving` is whether its start check has passed.
     ///
     /// # Errors
-    /// When it has not.
+    /// When the start check has not passed.
     pub fn takes_part(node: NodeId, serving: bool) -> Result<(), Violation> {
         if serving {
             return Ok(());

@@ -1,5 +1,5 @@
-//! I4 in advance: acceptors keep their promises, and a ballot stays within one ring version. Breaking
-//! either rule shows in a history only when several other faults follow.
+//! An early check of I4: acceptors keep their promises, and a ballot stays within one ring version. Breaking either
+//! rule shows in a history only when several other faults follow.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,20 @@ use torc_ring::{NodeId, RingVersion};
 use super::exchanges::Exchange;
 use super::{Invariant, Violation};
 
-/// What proposers and acceptors have told each other.
+/// The messages that proposers and acceptors have exchanged.
 #[derive(Debug, Default)]
 pub struct Ballots {
     /// The key of each request, and its ballot if it writes.
     requests: BTreeMap<Exchange, (RecordKey, Option<Version>)>,
-    /// By ring version, because a node may drop a partition and gain it again.
+    /// The highest promise of each acceptor. The key includes the ring version, because a node may drop a partition and
+    /// gain it again.
     promised: BTreeMap<(NodeId, RingVersion, RecordKey), Version>,
     /// The ring version of the round before each ballot.
     rings: BTreeMap<(RecordKey, Version), RingVersion>,
 }
 
 impl Ballots {
-    /// Notes a request to an acceptor.
+    /// Records a request to an acceptor.
     ///
     /// # Errors
     /// When it continues a ballot of another ring version.
@@ -78,17 +79,17 @@ impl Ballots {
         let Some((key, asked)) = self.requests.get(&exchange) else {
             return Ok(());
         };
-        let place = (exchange.0, exchange.3, key.clone());
+        let acceptor = (exchange.0, exchange.3, key.clone());
         let (vote, promised) = match (reply, *asked) {
             (RegisterReply::Vote { ballot, .. }, _) => (
                 *ballot,
                 self.promised
-                    .get(&place)
+                    .get(&acceptor)
                     .copied()
                     .filter(|promised| promised.hlc > close(key)),
             ),
             (RegisterReply::Promised(_) | RegisterReply::Accepted, Some(ballot)) => {
-                (Some(ballot), self.promised.insert(place, ballot))
+                (Some(ballot), self.promised.insert(acceptor, ballot))
             }
             _ => return Ok(()),
         };

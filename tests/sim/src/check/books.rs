@@ -1,13 +1,13 @@
-//! I10: the books balance. I13: what is bounded keeps its bound.
+//! I10: every hint and request is accounted for. I13: every bounded resource stays within its bound.
 
 use super::{Invariant, Violation};
 
-/// Hints of one node over all of its lives.
+/// The hint counts of one node, across all its restarts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hints {
     /// Removed from disk while the target had the record.
     pub handed_over: u64,
-    /// Removed while it had not.
+    /// Removed from disk while the target lacked the record.
     pub given_up: u64,
     /// Reported as delivered.
     pub delivered: u64,
@@ -18,28 +18,27 @@ pub struct Hints {
 }
 
 impl Hints {
-    /// At rest `stored` hints are on disk, and the node says that `told` wait. Where lives have ended
-    /// without a warning, what was removed before it could be told is in nobody's books.
+    /// Checks the counts of an idle node that has `stored` hints on disk and reports `reported` as waiting. If it has
+    /// crashed (`has_crashed`), some removals may never have been reported.
     ///
     /// # Errors
-    /// When something was counted that did not happen, or happened and was not counted.
-    pub fn balance(&self, stored: u64, told: u64, lives_ended: bool) -> Result<(), Violation> {
+    /// When a reported event did not happen, or an event was not reported.
+    pub fn balance(&self, stored: u64, reported: u64, has_crashed: bool) -> Result<(), Violation> {
         let removed = self.handed_over + self.given_up;
-        let told_removed = self.delivered + self.dropped;
-        let wrong = told != stored
-            || told_removed > removed
-            || (!lives_ended && told_removed != removed)
-            || (!lives_ended && self.given_up > self.dropped);
-        if !wrong {
+        let reported_removed = self.delivered + self.dropped;
+        let is_unbalanced = reported != stored
+            || reported_removed > removed
+            || (!has_crashed && reported_removed != removed)
+            || (!has_crashed && self.given_up > self.dropped);
+        if !is_unbalanced {
             return Ok(());
         }
-        let what = format!("{stored} hints on disk, {told} in the books, {self:?}");
+        let what = format!("{stored} hints on disk, {reported} reported, {self:?}");
         Err(Violation::new(Invariant::Books, what))
     }
 }
 
-/// So many requests were handed to shards, of which so many were reported as over, and so many were lost
-/// with their node.
+/// Checks that each request sent to a shard (`asked`) was either reported as finished or lost with its node.
 ///
 /// # Errors
 /// When some are missing, or were counted twice.
@@ -48,19 +47,19 @@ pub fn requests(asked: u64, reported: u64, lost: u64) -> Result<(), Violation> {
         return Ok(());
     }
     let what =
-        format!("{asked} requests, {reported} reported as over, {lost} lost with their nodes");
+        format!("{asked} requests, {reported} reported as finished, {lost} lost with their nodes");
     Err(Violation::new(Invariant::Books, what))
 }
 
-/// Something holds `now`, and may hold `most`.
+/// Checks that a `current` size does not exceed `maximum`.
 ///
 /// # Errors
-/// When it holds more.
-pub fn bound(what: &str, now: u64, most: u64) -> Result<(), Violation> {
-    if now <= most {
+/// When it exceeds the bound.
+pub fn bound(what: &str, current: u64, maximum: u64) -> Result<(), Violation> {
+    if current <= maximum {
         return Ok(());
     }
-    let what = format!("{what}: {now}, and the bound is {most}");
+    let what = format!("{what}: {current}, and the bound is {maximum}");
     Err(Violation::new(Invariant::Bounded, what))
 }
 
@@ -69,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn books_that_do_not_balance_are_found() {
+    fn unbalanced_hint_counts_are_found() {
         let books = Hints {
             handed_over: 3,
             given_up: 1,
@@ -78,7 +77,7 @@ mod tests {
             refused: 0,
         };
         assert!(books.balance(2, 2, false).is_ok());
-        assert!(books.balance(2, 1, false).is_err(), "one is not told of");
+        assert!(books.balance(2, 1, false).is_err(), "one is unreported");
         let silent = Hints {
             dropped: 0,
             ..books
@@ -93,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_nobody_reports_are_found() {
+    fn unreported_requests_are_found() {
         assert!(requests(5, 5, 0).is_ok());
         assert!(requests(5, 4, 1).is_ok());
         assert!(requests(5, 4, 0).is_err());
@@ -101,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn what_grows_beyond_its_bound_is_found() {
+    fn exceeded_bound_is_found() {
         assert!(bound("x", 3, 3).is_ok());
         assert!(bound("x", 4, 3).is_err());
     }

@@ -4,10 +4,10 @@ use torc_protocol::version::Version;
 
 use super::{Invariant, Violation};
 
-/// A write whose author had seen `context` was stored as `version`.
+/// Checks a write that was stored as `version` after its author had seen `context`.
 ///
 /// # Errors
-/// When it is not the later one.
+/// When the write is not ordered after its context.
 pub fn write(context: Option<Version>, version: Version) -> Result<(), Violation> {
     if context < Some(version) {
         return Ok(());

@@ -5,10 +5,10 @@
 use torc_protocol::time::SECOND;
 
 /// A reading can influence decisions for this long: peers keep it as a sample, and messages are slow.
-const LINGERS: u64 = 15 * SECOND;
+const READING_LIFETIME: u64 = 15 * SECOND;
 /// A trusted clock is within this many times `drift_max` of the majority's: once when it is confirmed, once
 /// for a later step, and the same again after a restart without a majority.
-const DRIFTS: i64 = 4;
+const DRIFT_MULTIPLE: i64 = 4;
 
 /// Tracks which clocks the cluster has had reason to trust.
 #[derive(Clone, Debug)]
@@ -16,16 +16,16 @@ pub struct CredibleClocks {
     drift_max: i64,
     /// Each node's lead.
     current: Vec<i64>,
-    /// The node and lead of each clock that was set recently, and until when that counts.
+    /// The node and previous lead of each recently set clock, and the time until which that lead still counts.
     recent: Vec<(usize, i64, u64)>,
-    /// The greatest lead that a majority has had.
+    /// The maximum lead that a majority has had.
     majority_lead: i64,
     majority_was_wrong: bool,
     lead_max: u64,
 }
 
 impl CredibleClocks {
-    /// Starts with `nodes` clocks that are right.
+    /// Starts with `nodes` correct clocks.
     #[must_use]
     pub fn new(nodes: usize, drift_max: u64) -> Self {
         Self {
@@ -46,7 +46,8 @@ impl CredibleClocks {
 
     /// Records that a node's clock is about to be set.
     pub fn will_set(&mut self, node: usize, now: u64) {
-        self.recent.push((node, self.current[node], now + LINGERS));
+        self.recent
+            .push((node, self.current[node], now + READING_LIFETIME));
     }
 
     fn leads(&self) -> impl Iterator<Item = (usize, i64)> + '_ {
@@ -75,16 +76,16 @@ impl CredibleClocks {
         self.majority_was_wrong |= ahead.max(behind) > self.drift_max / 2;
     }
 
-    /// Returns the greatest lead by which something may expire now.
+    /// Returns the maximum lead by which something may expire now.
     pub fn lead(&mut self) -> u64 {
-        let ceiling = self.majority_lead + DRIFTS * self.drift_max;
+        let ceiling = self.majority_lead + DRIFT_MULTIPLE * self.drift_max;
         let credible = self.leads().filter(|&(_, lead)| lead <= ceiling);
         let lead = credible.fold(0, |most, (_, lead)| lead.max(most));
         self.lead_max = self.lead_max.max(lead.cast_unsigned());
         lead.cast_unsigned()
     }
 
-    /// Returns the greatest result of [`Self::lead`] so far.
+    /// Returns the maximum result of [`Self::lead`] so far.
     #[must_use]
     pub fn lead_max(&self) -> u64 {
         self.lead_max
@@ -130,7 +131,7 @@ mod tests {
         }
         let hour = HOUR.cast_unsigned();
         assert_eq!((clocks.lead(), clocks.may_have_jumped()), (hour, true));
-        clocks.observe(0, 0, LINGERS + 1);
+        clocks.observe(0, 0, READING_LIFETIME + 1);
         assert_eq!((clocks.lead(), clocks.may_have_jumped()), (0, false));
         assert_eq!(clocks.lead_max(), hour);
     }

@@ -1,10 +1,10 @@
-//! I2: once faults have ended, the owners of a key hold the same, byte for byte.
+//! I2: once faults have ended, the replicas of a key are identical, byte for byte.
 
 use torc_protocol::record::Record;
 
 use super::{Invariant, Violation};
 
-/// At rest, the owners of key `key` hold these states.
+/// Checks the states that the replicas of `key` hold in an idle cluster.
 ///
 /// # Errors
 /// When two of them differ.
@@ -16,7 +16,7 @@ pub fn owners(key: u64, states: &[(usize, Option<Record>)]) -> Result<(), Violat
         .iter()
         .map(|(at, record)| (at, record.as_ref().map(Record::digest)))
         .collect();
-    let what = format!("owners of key {key} differ after a read of all of them: {states:?}");
+    let what = format!("replicas of key {key} differ after a read of all of them: {states:?}");
     Err(Violation::new(Invariant::Converge, what))
 }
 
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_that_differ_in_the_value_alone_are_found() {
+    fn replicas_that_differ_only_in_value_are_found() {
         let record = |value: &[u8]| {
             let version = Version {
                 hlc: Hlc(1),

@@ -1,7 +1,7 @@
-//! I1 and I3 across ring changes: what every owner of a new ring must have when it is switched to, and what
-//! nobody may keep who does not own it.
+//! I1 and I3 across ring changes: every replica of a new ring has the acknowledged writes at the switch, and no node
+//! keeps data that it does not own.
 //!
-//! A quorum of the new owners hides one of them that is not complete; here each of them is looked at.
+//! A quorum read would hide one incomplete replica, so each replica is checked individually.
 
 use torc_protocol::message::RecordKey;
 use torc_protocol::version::Version;
@@ -9,49 +9,50 @@ use torc_ring::NodeId;
 
 use super::{Invariant, Violation};
 
-/// The new ring is decided on, or a member no longer recovers. `must` was on a majority of the former owners
-/// before that began, `has` is what this owner's disk holds.
+/// Checks a replica once the new ring is decided, or once it has finished recovering. `required` was on a majority of
+/// the former replicas before that began, and `stored` is on this replica's disk.
 ///
 /// # Errors
-/// When the owner lacks it.
+/// When the replica lacks the required version.
 pub fn complete(
     owner: NodeId,
     key: u64,
-    must: Option<Version>,
-    has: Option<Version>,
+    required: Option<Version>,
+    stored: Option<Version>,
 ) -> Result<(), Violation> {
-    if has >= must {
+    if stored >= required {
         return Ok(());
     }
     let what = format!(
-        "{owner} has {has:?} of key {key} at the end of a change, and {must:?} was acknowledged before it"
+        "{owner} has {stored:?} of key {key} at the end of a change, and {required:?} was acknowledged before it"
     );
     Err(Violation::new(Invariant::Covered, what))
 }
 
-/// A ring is switched to while a node keeps so many hints, of partitions that have moved, that counted towards
-/// a write quorum: what they hold may be at no owner.
+/// Checks a node at a ring switch. `hints` is the number of its hints for moved partitions that counted towards a write
+/// quorum. Their writes may be on no replica.
 ///
 /// # Errors
-/// When there is any.
+/// When the node has such a hint.
 pub fn delivered(node: NodeId, hints: usize) -> Result<(), Violation> {
     if hints == 0 {
         return Ok(());
     }
-    let what = format!("{node} keeps {hints} hints that counted, of partitions that have moved");
+    let what = format!("{node} keeps {hints} counted hints for partitions that have moved");
     Err(Violation::new(Invariant::Covered, what))
 }
 
-/// A node calls a config applied; its disk holds a record of `key`, which it owns by it or not.
+/// Checks a record of `key` on a node that has applied a config. `owns` is whether the config assigns the key to that
+/// node.
 ///
 /// # Errors
-/// When it does not.
+/// When the node does not own the key.
 pub fn kept(node: NodeId, key: &RecordKey, owns: bool) -> Result<(), Violation> {
     if owns {
         return Ok(());
     }
     let what =
-        format!("{node} has applied a config and keeps {key:?}, which it does not own by it");
+        format!("{node} has applied a config and keeps {key:?}, which it does not own in it");
     Err(Violation::new(Invariant::Cleaned, what))
 }
 
@@ -64,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_owner_that_lacks_an_acknowledged_write_is_found() {
+    fn replica_without_an_acknowledged_write_is_found() {
         let version = |at| {
             Some(Version {
                 hlc: Hlc(at),
@@ -80,13 +81,13 @@ mod tests {
     }
 
     #[test]
-    fn hints_that_counted_and_were_left_behind_are_found() {
+    fn undelivered_counted_hints_are_found() {
         assert!(delivered(NodeId(1), 0).is_ok());
         assert!(delivered(NodeId(1), 1).is_err());
     }
 
     #[test]
-    fn what_is_left_over_is_found() {
+    fn leftover_record_is_found() {
         let key = RecordKey {
             bucket: BucketId(1),
             token: Token(3),

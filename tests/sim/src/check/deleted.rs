@@ -1,7 +1,7 @@
-//! I3: a deleted value never comes back, though its tombstone is gone; and the tombstone really goes.
+//! I3: a deleted value never returns, even after its tombstone is collected, and the tombstone is eventually collected.
 //!
-//! The checker knows at which floor each state is dead, and the highest floor that any owner has reached.
-//! Once the floor has passed a tombstone, absence is as good as the tombstone itself; anything older is not.
+//! The checker tracks the floor at which each state becomes dead, and the highest floor that any replica has reached.
+//! Once the floor has passed a tombstone, an absent key is equivalent to that tombstone, but an older version is not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,26 +14,26 @@ use super::order::{Floor, Part};
 use super::{Invariant, Violation};
 use crate::lookup::Lookup;
 
-/// What dies, and how far it has been collected.
+/// The versions that can be collected, and the progress of collection.
 #[derive(Clone, Debug, Default)]
 pub struct Deleted {
     dead_at: Lookup<Version, Hlc>,
     floors: BTreeMap<u16, Hlc>,
-    /// By key: the greatest version that a floor has passed.
-    buried: BTreeMap<u64, Version>,
-    /// By key: versions that die, were on a disk, and gave way to newer ones there.
-    outdone: BTreeMap<u64, BTreeSet<Version>>,
+    /// By key: the highest version that a floor has passed.
+    collected: BTreeMap<u64, Version>,
+    /// By key: collectable versions that were on a disk until a newer version replaced them.
+    superseded: BTreeMap<u64, BTreeSet<Version>>,
 }
 
 impl Deleted {
-    /// A record was seen.
+    /// Records the floor at which this record becomes dead, if any.
     pub fn saw(&mut self, record: &Record) {
         if let Some(at) = record.dead_at() {
             self.dead_at.insert(record.version(), at);
         }
     }
 
-    /// An owner has raised its floor of a partition; answers whether it is the first to come that far.
+    /// Records that a replica has raised a partition's floor. Returns whether it is the first to reach that floor.
     pub fn raised(&mut self, partition: u16, floor: Hlc) -> bool {
         let known = self.floors.entry(partition).or_default();
         let first = floor > *known;
@@ -41,43 +41,43 @@ impl Deleted {
         first
     }
 
-    /// Whether that version is dead at that floor.
+    /// Returns whether the version is dead at that floor.
     #[must_use]
     pub fn is_dead(&self, version: Version, floor: Hlc) -> bool {
         self.dead_at.get(&version).is_some_and(|at| *at <= floor)
     }
 
-    /// A floor has passed that version of the key.
+    /// Records that a floor has passed this version of the key.
     pub fn bury(&mut self, key: u64, version: Version) {
-        let known = self.buried.entry(key).or_insert(version);
+        let known = self.collected.entry(key).or_insert(version);
         *known = version.max(*known);
     }
 
-    /// Something newer has taken the place of that version on a disk. A read that is under way may still answer by
-    /// it: with nothing, once a floor has passed it.
+    /// Records that a newer version has replaced this one on a disk. A read in flight may still be based on the old
+    /// version, and returns nothing once a floor has passed it.
     pub fn outdone(&mut self, key: u64, version: Version) {
-        self.outdone.entry(key).or_default().insert(version);
+        self.superseded.entry(key).or_default().insert(version);
     }
 
-    /// Whether something not older than `version` was on a disk and is dead at that floor.
+    /// Returns whether `version` or a newer one was on a disk and is dead at that floor.
     fn was_deleted(&self, key: u64, version: Version, floor: Hlc) -> bool {
-        let since = self.outdone.get(&key).map(|all| all.range(version..));
+        let since = self.superseded.get(&key).map(|all| all.range(version..));
         since.is_some_and(|mut since| since.any(|later| self.is_dead(*later, floor)))
     }
 
-    /// Whether the key needs no record any more at that floor, where `version` was known of it: that version
-    /// is dead, or a later one.
+    /// Returns whether a key that was known at `version` needs no record at that floor, because that version or a later
+    /// one is dead.
     #[must_use]
     pub fn is_gone(&self, key: u64, version: Version, floor: Hlc) -> bool {
-        let later = self.buried.get(&key).filter(|later| **later >= version);
+        let later = self.collected.get(&key).filter(|later| **later >= version);
         self.is_dead(version, floor) || later.is_some_and(|later| self.is_dead(*later, floor))
     }
 
-    /// A copy with that floor holds that version of a key, alive.
+    /// Checks a replica with that floor that holds this version of a key as live.
     ///
     /// # Errors
-    /// When a floor has passed something newer that is dead at this floor: what the copy holds was deleted, and
-    /// is taken for what nobody deleted.
+    /// When a floor has passed a newer version that is dead at this floor. The replica's value was then deleted, but
+    /// looks live.
     pub fn holds(
         &self,
         key: u64,
@@ -85,7 +85,7 @@ impl Deleted {
         version: Version,
         floor: Hlc,
     ) -> Result<(), Violation> {
-        let dead = self.buried.get(&key).filter(|later| {
+        let dead = self.collected.get(&key).filter(|later| {
             **later > version && self.is_dead(**later, floor) && !self.is_dead(version, floor)
         });
         let Some(dead) = dead else { return Ok(()) };
@@ -95,16 +95,16 @@ impl Deleted {
         Err(Violation::new(Invariant::Deleted, what))
     }
 
-    /// The highest floor that an owner of that partition has reached.
+    /// Returns the highest floor that a replica of the partition has reached.
     #[must_use]
     pub fn floor(&self, partition: u16) -> Hlc {
         self.floors.get(&partition).copied().unwrap_or_default()
     }
 
-    /// Judges a read that an order of operations has found wrong: `found`, where `must` was known.
+    /// Re-examines a read that returned `found` and that the order check rejected with `violation`.
     ///
     /// # Errors
-    /// When it is wrong all the same, though what it should have seen may be gone.
+    /// When the read is wrong even though the expected version may have been collected.
     pub fn judge(
         &self,
         key: u64,
@@ -112,17 +112,21 @@ impl Deleted {
         floor: &Floor,
         asked: &[Part],
         found: Option<Version>,
-        wrong: Violation,
+        violation: Violation,
     ) -> Result<(), Violation> {
         let highest = self.floor(partition);
-        let must = floor.seen_by(asked);
-        let gone = must.filter(|must| self.is_gone(key, *must, highest));
+        let required = floor.seen_by(asked);
+        let gone = required.filter(|required| self.is_gone(key, *required, highest));
         match (gone, found) {
-            (None, None) if must.is_some_and(|must| self.was_deleted(key, must, highest)) => Ok(()),
-            (None, _) => Err(wrong),
+            (None, None)
+                if required.is_some_and(|required| self.was_deleted(key, required, highest)) =>
+            {
+                Ok(())
+            }
+            (None, _) => Err(violation),
             (Some(_), None) => Ok(()),
-            (Some(must), Some(found)) => {
-                let what = format!("{found} comes back, though {must} has deleted it");
+            (Some(required), Some(found)) => {
+                let what = format!("{found} reappears, although {required} has deleted it");
                 Err(Violation::new(Invariant::Deleted, what))
             }
         }
@@ -143,7 +147,7 @@ mod tests {
         }
     }
 
-    /// All three owners of a key, and what is known when they have that version.
+    /// Returns a quorum of all three replicas, and the known versions once they all hold this version.
     fn on_all_owners(at: u64) -> ([Part; 1], Floor) {
         let set = SetId {
             since: ConfigVersion(1),
@@ -161,13 +165,13 @@ mod tests {
     }
 
     #[test]
-    fn a_collected_tombstone_may_be_missing_and_what_it_deleted_may_not_come_back() {
+    fn collected_tombstone_allows_absence_but_not_resurrection() {
         let (all, floor) = on_all_owners(5);
         let mut deleted = Deleted::default();
         deleted.saw(&Record::tombstone(version(5)));
         let judge = |deleted: &Deleted, found| {
             order::read(&floor, &all, found)
-                .or_else(|wrong| deleted.judge(7, 0, &floor, &all, found, wrong))
+                .or_else(|violation| deleted.judge(7, 0, &floor, &all, found, violation))
         };
         assert!(judge(&deleted, None).is_err(), "not collected yet");
         assert!(deleted.raised(0, Hlc(5)));
@@ -182,26 +186,29 @@ mod tests {
         assert!(judge(&deleted, Some(version(6))).is_ok());
         let held = |at, floor| deleted.holds(7, NodeId(2), version(at), Hlc(floor));
         assert!(held(4, 5).is_err(), "the floor says that it was deleted");
-        assert!(held(4, 4).is_ok(), "a floor that says nothing of it yet");
+        assert!(
+            held(4, 4).is_ok(),
+            "the floor has not passed the deletion yet"
+        );
         assert!(held(5, 5).is_ok() && held(6, 5).is_ok());
-        let back = judge(&deleted, Some(version(4))).expect_err("it is back");
-        assert_eq!(back.invariant, Invariant::Deleted);
+        let resurrected = judge(&deleted, Some(version(4))).expect_err("it has reappeared");
+        assert_eq!(resurrected.invariant, Invariant::Deleted);
     }
 
     #[test]
-    fn a_read_may_answer_by_a_deletion_that_something_newer_has_just_outdone() {
+    fn read_may_reflect_a_just_superseded_deletion() {
         let (all, floor) = on_all_owners(5);
         let mut deleted = Deleted::default();
         deleted.saw(&Record::tombstone(version(6)));
         let judge = |deleted: &Deleted| {
             order::read(&floor, &all, None)
-                .or_else(|wrong| deleted.judge(7, 0, &floor, &all, None, wrong))
+                .or_else(|violation| deleted.judge(7, 0, &floor, &all, None, violation))
         };
         deleted.outdone(7, version(6));
         assert!(judge(&deleted).is_err(), "no floor has passed it");
         deleted.raised(0, Hlc(6));
         assert!(judge(&deleted).is_ok());
-        deleted.outdone.clear();
+        deleted.superseded.clear();
         assert!(judge(&deleted).is_err(), "it was on no disk");
     }
 }

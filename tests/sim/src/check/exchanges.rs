@@ -1,5 +1,5 @@
-//! I12: a replica serves only what it is asked at its own ring version, and says that it has drained only
-//! when nothing of an older one is on its way to disk. I8: what it says, its disk holds.
+//! I12: a replica serves only requests at its own ring version, and reports that it has drained only when no write of
+//! an older version is in flight to disk. I8: its responses match its disk.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,26 @@ use torc_ring::{NodeId, RingVersion};
 use super::{Invariant, Violation};
 use crate::lookup::Lookup;
 
-/// One exchange: replica, coordinator, and what the coordinator calls it.
+/// One request and its response: the replica, the coordinator, the coordinator's operation ID and the ring version.
 pub type Exchange = (NodeId, NodeId, OpId, RingVersion);
 
-/// Requests that replicas may serve: now, or once they have applied the ring version that they are of.
+/// The requests that replicas may serve, either now or once they have applied the request's ring version.
 #[derive(Clone, Debug, Default)]
 pub struct Exchanges(Lookup<Exchange, Option<RecordKey>>);
 
 impl Exchanges {
-    /// A request arrives at a shard that has applied `ring`.
+    /// Records that a request has arrived at a shard that has applied `ring`.
     pub fn asked(&mut self, exchange: Exchange, ring: RingVersion, key: Option<&RecordKey>) {
         if exchange.3 >= ring {
             self.0.insert(exchange, key.cloned());
         }
     }
 
-    /// A replica, whose shard has applied `present` by now, answers with something else than a refusal. Says which
-    /// key it was asked about, if one.
+    /// Checks a response, other than a refusal, from a replica whose shard has now applied `present`. Returns the key
+    /// of the request, if it has one.
     ///
     /// # Errors
-    /// When it has not been at the ring version of the question since it was asked.
+    /// When the replica has not been at the request's ring version since the request arrived.
     pub fn answered(
         &self,
         exchange: Exchange,
@@ -48,56 +48,56 @@ impl Exchanges {
     }
 }
 
-/// A replica tells a coordinator of a state while its disk holds another.
+/// Checks the state that a replica reports to a coordinator against the state on its disk.
 ///
 /// # Errors
 /// When the disk lacks it.
-pub fn served(told: Digest, stored: Option<Digest>) -> Result<(), Violation> {
-    if stored >= Some(told) {
+pub fn served(reported: Digest, stored: Option<Digest>) -> Result<(), Violation> {
+    if stored >= Some(reported) {
         return Ok(());
     }
-    let what = format!("a replica answers {told:?} while its disk holds {stored:?}");
+    let what = format!("a replica returns {reported:?} while its disk holds {stored:?}");
     Err(Violation::new(Invariant::Durable, what))
 }
 
-/// A replica acknowledges a write; its disk holds that version or a later one.
+/// Checks that a replica that acknowledges a write has that version or a later one on disk.
 ///
 /// # Errors
 /// When the disk lacks it.
-pub fn acked(told: Version, stored: Option<Version>) -> Result<(), Violation> {
-    if stored >= Some(told) {
+pub fn acked(reported: Version, stored: Option<Version>) -> Result<(), Violation> {
+    if stored >= Some(reported) {
         return Ok(());
     }
-    let what = format!("a replica acknowledges {told} while its disk holds {stored:?}");
+    let what = format!("a replica acknowledges {reported} while its disk holds {stored:?}");
     Err(Violation::new(Invariant::Durable, what))
 }
 
-/// Records of one shard that are on their way to disk, and the ring version under which each was taken.
+/// One shard's record commits that are in flight, with the ring version under which each was accepted.
 #[derive(Clone, Debug, Default)]
 pub struct Drain(BTreeMap<CommitId, RingVersion>);
 
 impl Drain {
-    /// A commit of a record is asked for.
+    /// Records that a commit has started.
     pub fn begins(&mut self, id: CommitId, ring: RingVersion) {
         self.0.insert(id, ring);
     }
 
-    /// Its outcome is known.
+    /// Records that a commit has finished.
     pub fn ends(&mut self, id: CommitId) {
         self.0.remove(&id);
     }
 
-    /// The shard says that everything of ring versions below `ring` is over.
+    /// Checks a shard's report that all work from ring versions below `ring` has finished.
     ///
     /// # Errors
-    /// When it is not.
+    /// When such a commit is still in flight.
     pub fn drained(&self, ring: RingVersion) -> Result<(), Violation> {
-        match self.0.values().find(|taken| **taken < ring) {
+        match self.0.values().find(|accepted| **accepted < ring) {
             None => Ok(()),
-            Some(taken) => {
+            Some(accepted) => {
                 let what = format!(
-                    "a shard calls ring {} drained for with a write of ring {} on its way to disk",
-                    ring.0, taken.0
+                    "a shard reports that it has drained for ring {} with a write of ring {} in flight",
+                    ring.0, accepted.0
                 );
                 Err(Violation::new(Invariant::OneRing, what))
             }
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_across_ring_versions_is_found() {
+    fn response_across_ring_versions_is_found() {
         let mut exchanges = Exchanges::default();
         let at = |ring| (A, B, OpId(7), RingVersion(ring));
         let (older, newer) = (RingVersion(2), RingVersion(3));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_does_not_hold_is_found() {
+    fn response_ahead_of_the_disk_is_found() {
         assert!(served(digest(5, 1), Some(digest(5, 1))).is_ok());
         assert!(served(digest(5, 1), Some(digest(6, 0))).is_ok());
         assert!(served(digest(5, 2), Some(digest(5, 1))).is_err());

@@ -1,4 +1,4 @@
-//! I8: a current owner commits each record together with its change feed entry.
+//! I8: a current replica commits each record together with its change feed entry.
 
 use bytes::Bytes;
 use torc_protocol::changes::{Change, Lane};

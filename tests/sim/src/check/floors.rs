@@ -1,10 +1,9 @@
-//! I1 and I3 in what stands on disks about floors: a mark that says too much loses or brings back a value only
-//! when several other things happen too, and is wrong before.
+//! I1 and I3 for the floor marks on disk. A mark that is too high loses or resurrects a value only after several other
+//! events, so the marks are checked directly.
 //!
-//! A mark is a floor, a close and a promise (protocol, section 7). What a mark may say follows from the rules
-//! of a raise: all owners have closed and compared before one of them raises, a floor that is on disk stays
-//! there as long as its node owns the partition, new owners know the closes, and whoever keeps a hint that
-//! counted has promised the floor.
+//! A mark consists of a floor, a close and a promise (protocol, section 7). The rules of a raise constrain it. All
+//! replicas have closed and compared before any of them raises. A stored floor remains as long as its node owns the
+//! partition. New replicas know the closes. A node that keeps a counted hint has promised the floor.
 
 use std::collections::BTreeMap;
 
@@ -15,34 +14,34 @@ use torc_ring::NodeId;
 
 use super::{Invariant, Violation};
 
-/// What each node's disk says of each partition, and the config version at which that came to it.
+/// Each node's stored mark for each partition, and the config version at which it was stored.
 #[derive(Clone, Debug, Default)]
 pub struct Marks(BTreeMap<(NodeId, u16), (Mark, u64)>);
 
 impl Marks {
-    /// What came to that disk last.
+    /// Returns the last mark that this node stored for the partition.
     #[must_use]
     pub fn of(&self, place: (NodeId, u16)) -> Option<(Mark, u64)> {
         self.0.get(&place).copied()
     }
 
-    /// A mark has come to a disk; answers whether its floor is higher than the one before. `let_go` says that
-    /// the node has not owned the partition all the time since then.
+    /// Records a stored mark, and returns whether its floor is higher than the previous one. `was_dropped` means that
+    /// the node has not owned the partition continuously since the previous mark.
     ///
     /// # Errors
-    /// When something of it is lower than before, which only the floor of somebody else's partition may be.
+    /// When any part of the mark has decreased. Only the floor of a dropped partition may do so.
     pub fn stored(
         &mut self,
         node: NodeId,
         partition: u16,
         mark: Mark,
         version: u64,
-        let_go: bool,
+        was_dropped: bool,
     ) -> Result<bool, Violation> {
         let before = self.0.insert((node, partition), (mark, version));
         let (before, _) = before.unwrap_or_default();
-        let falls = mark.floor < before.floor && !(let_go && mark.floor == Hlc(0));
-        if falls || mark.close < before.close || mark.promise < before.promise {
+        let floor_falls = mark.floor < before.floor && !(was_dropped && mark.floor == Hlc(0));
+        if floor_falls || mark.close < before.close || mark.promise < before.promise {
             let what = format!(
                 "the mark of partition {partition} on the disk of {node} falls from {before:?} to {mark:?}"
             );
@@ -51,8 +50,8 @@ impl Marks {
         Ok(mark.floor > before.floor)
     }
 
-    /// A power cut came before the last marks of that node were synced, and nobody had been told of them: what its disk
-    /// says now.
+    /// Resets a node's marks to those `found` on its disk, after a power cut lost marks that were neither synced nor
+    /// reported.
     pub fn unsynced(&mut self, node: NodeId, found: &BTreeMap<u16, Mark>) {
         for ((of, partition), (mark, _)) in &mut self.0 {
             if *of == node {
@@ -61,16 +60,16 @@ impl Marks {
         }
     }
 
-    /// The disk of that node is another one now, or has lost what it says of floors.
+    /// Forgets a node's marks, because its disk was replaced or has lost its floors.
     pub fn forget(&mut self, node: NodeId) {
         self.0.retain(|(of, _), _| *of != node);
     }
 }
 
-/// A floor is on a disk for the first time; `close` is what the disk of another owner says.
+/// Checks a floor that is stored for the first time against the `close` on another replica's disk.
 ///
 /// # Errors
-/// When that owner has not closed so far.
+/// When that replica has not closed up to the floor.
 pub fn closed(owner: NodeId, partition: u16, floor: Hlc, close: Hlc) -> Result<(), Violation> {
     if close >= floor {
         return Ok(());
@@ -81,50 +80,51 @@ pub fn closed(owner: NodeId, partition: u16, floor: Hlc, close: Hlc) -> Result<(
     Err(Violation::new(Invariant::Floors, what))
 }
 
-/// A floor is on a disk for the first time. Whoever raised it holds `must` of a key, which is up to the floor;
-/// `has` is what the disk of another owner holds.
+/// Checks a floor that is stored for the first time against another replica's data. The raising node holds `required`,
+/// a version at or below the floor, and `stored` is on the other replica's disk.
 ///
 /// # Errors
-/// When that owner lacks it: they were to be equal.
+/// When that replica lacks the version, although the two should be equal.
 pub fn compared(
     owner: NodeId,
     key: u64,
-    must: Version,
-    has: Option<Version>,
+    required: Version,
+    stored: Option<Version>,
 ) -> Result<(), Violation> {
-    if has >= Some(must) {
+    if stored >= Some(required) {
         return Ok(());
     }
-    let what = format!("a floor rises over {must} of key {key}, of which {owner} has {has:?}");
+    let what =
+        format!("a floor rises over {required} of key {key}, of which {owner} has {stored:?}");
     Err(Violation::new(Invariant::Floors, what))
 }
 
-/// A node says that all it gains in a ring change is there; its disk says `close` of a partition of which so
-/// many owners have closed `must` that every majority of them knows.
+/// Checks the stored `close` of a node that reports that it has all the data it gains in a ring change. Enough replicas
+/// have closed up to `required` that every majority includes one.
 ///
 /// # Errors
-/// When it has not taken that over: a write that they refused would be taken by it.
-pub fn inherited(node: NodeId, partition: u16, must: Hlc, close: Hlc) -> Result<(), Violation> {
-    if close >= must {
+/// When the node has not inherited that close, so it would accept a write that the others refused.
+pub fn inherited(node: NodeId, partition: u16, required: Hlc, close: Hlc) -> Result<(), Violation> {
+    if close >= required {
         return Ok(());
     }
     let what = format!(
-        "{node} is complete with partition {partition} closed up to {close:?}, and its owners have closed {must:?}"
+        "{node} is complete with partition {partition} closed up to {close:?}, and its replicas have closed {required:?}"
     );
     Err(Violation::new(Invariant::Floors, what))
 }
 
-/// A node is about to keep a hint that counts; its disk says `promise`, and an owner of the partition has
-/// raised its floor to `floor` before.
+/// Checks the stored `promise` of a node that is about to keep a counted hint, after a replica of the partition has
+/// raised its floor to `floor`.
 ///
 /// # Errors
-/// When it has not promised so far: a write up to the floor would be taken, and met by closes everywhere.
+/// When the promise is below the floor. The node would then accept a write that every replica's close rejects.
 pub fn stands_in(node: NodeId, partition: u16, floor: Hlc, promise: Hlc) -> Result<(), Violation> {
     if promise >= floor {
         return Ok(());
     }
     let what = format!(
-        "{node} stands in for an owner of partition {partition} with a promise of {promise:?}, below the floor {floor:?}"
+        "{node} is a fallback replica of partition {partition} with a promise of {promise:?}, below the floor {floor:?}"
     );
     Err(Violation::new(Invariant::Floors, what))
 }
@@ -135,8 +135,8 @@ mod tests {
 
     const A: (NodeId, u16) = (NodeId(1), 3);
 
-    fn store(marks: &mut Marks, stored: (Mark, u64), let_go: bool) -> Result<bool, Violation> {
-        marks.stored(A.0, A.1, stored.0, stored.1, let_go)
+    fn store(marks: &mut Marks, stored: (Mark, u64), was_dropped: bool) -> Result<bool, Violation> {
+        marks.stored(A.0, A.1, stored.0, stored.1, was_dropped)
     }
 
     fn mark(floor: u64, close: u64, promise: u64) -> (Mark, u64) {
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn another_disk_begins_anew() {
+    fn replaced_disk_resets_the_marks() {
         let mut marks = Marks::default();
         assert_eq!(store(&mut marks, mark(2, 2, 2), false), Ok(true));
         marks.forget(NodeId(2));
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_floor_above_a_close_or_above_what_an_owner_lacks_is_found() {
+    fn floor_above_a_close_or_a_missing_version_is_found() {
         assert!(closed(A.0, A.1, Hlc(5), Hlc(5)).is_ok());
         assert!(closed(A.0, A.1, Hlc(5), Hlc(4)).is_err());
         let version = |at| Version {
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_close_or_a_promise_that_was_not_taken_over_is_found() {
+    fn missing_close_or_promise_is_found() {
         for check in [inherited, stands_in] {
             assert!(check(A.0, A.1, Hlc(5), Hlc(5)).is_ok());
             assert!(check(A.0, A.1, Hlc(5), Hlc(4)).is_err());

@@ -1,4 +1,4 @@
-//! I7: no version is minted twice, and a write keeps the version that it got.
+//! I7: no version is minted twice, and a write keeps its version.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +12,16 @@ use crate::lookup::Lookup;
 pub struct Mint {
     digests: Lookup<Version, (u64, u64)>,
     writes: Lookup<u64, Version>,
-    /// Versions of which a fault has made a second one.
+    /// The versions for which a fault has created a second record.
     twins: BTreeSet<Version>,
 }
 
 impl Mint {
-    /// A record of that digest for the key of that number was seen; `write` is the client's operation if
-    /// the record tells.
+    /// Records a digest that was seen for the key with this number. `write` is the client's operation, if the record
+    /// identifies it.
     ///
     /// # Errors
-    /// When the version stands for something else already, or the operation had another version.
+    /// When the version already belongs to another record, or the operation had another version.
     pub fn seen(&mut self, key: u64, digest: Digest, write: Option<u64>) -> Result<(), Violation> {
         let this = (key, digest.hash);
         let known = *self.digests.or_insert_with(digest.version, || this);
@@ -46,12 +46,12 @@ impl Mint {
         Ok(())
     }
 
-    /// A fault makes another record of that version.
+    /// Records that a fault has created a second record with this version.
     pub fn twin(&mut self, version: Version) {
         self.twins.insert(version);
     }
 
-    /// What was written as that version, if it was ever seen: the key's number and the content's hash.
+    /// Returns the key number and content hash of this version, if it was ever seen.
     #[must_use]
     pub fn of(&self, version: Version) -> Option<(u64, u64)> {
         self.digests.get(&version).copied()
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_minted_twice_and_a_write_minted_anew_are_found() {
+    fn duplicate_version_and_reminted_write_are_found() {
         let digest = |at, hash| Digest {
             version: Version {
                 hlc: Hlc(at),
@@ -78,7 +78,7 @@ mod tests {
         assert!(mint.seen(1, digest(1, 1), Some(7)).is_ok());
         assert!(
             mint.seen(1, digest(1, 1), Some(7)).is_ok(),
-            "the same again is no news"
+            "a repeat is allowed"
         );
         assert!(mint.seen(1, digest(1, 2), None).is_err(), "another content");
         assert!(mint.seen(2, digest(1, 1), None).is_err(), "another key");

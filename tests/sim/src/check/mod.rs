@@ -1,4 +1,4 @@
-//! Checkers of the invariants. Each is a small machine that is told what happened and says what is wrong.
+//! Checkers of the invariants. Each is a small state machine that receives events and reports violations.
 
 pub mod agreed;
 pub mod ballots;
@@ -24,7 +24,7 @@ pub mod votes;
 
 use std::fmt;
 
-/// What must hold; the numbers are those of the list in `docs/simulator.md`.
+/// An invariant. The numbers refer to the list in `docs/simulator.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// I1: an acknowledged write is readable.
@@ -41,9 +41,9 @@ pub enum Invariant {
     Mint,
     /// I8: durable before acknowledged, and before visible.
     Durable,
-    /// I9: healed means progress.
+    /// I9: the cluster makes progress once faults end.
     Progress,
-    /// I10: the books balance.
+    /// I10: every hint and request is accounted for.
     Books,
     /// I11: a write orders after what its author saw.
     Causal,
@@ -53,13 +53,13 @@ pub enum Invariant {
     Bounded,
     /// The core's own assertions hold.
     Asserted,
-    /// What a reader finds is what somebody wrote there.
+    /// A read returns only a value that a client wrote to that key.
     Genuine,
-    /// I1 in numbers: when a ring is switched to, every owner in it has what was acknowledged before.
+    /// I1 for each replica: at a ring switch, every replica in the new ring has all earlier acknowledged writes.
     Covered,
-    /// I3: a node that has applied a config keeps nothing that it does not own by it.
+    /// I3: a node that has applied a config keeps only the data that the config assigns to it.
     Cleaned,
-    /// I1 and I3 in advance: what disks say of floors, closes and promises is so.
+    /// An early check of I1 and I3: the floors, closes and promises on disk are correct.
     Floors,
     /// Every record of an ordered bucket has its index entry.
     Indexed,
@@ -79,12 +79,12 @@ pub enum Invariant {
     Confined,
 }
 
-/// Something that must not happen has happened.
+/// A broken invariant.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
-    /// What does not hold.
+    /// The invariant that does not hold.
     pub invariant: Invariant,
-    /// The circumstances.
+    /// A description of the circumstances.
     pub what: String,
 }
 

@@ -1,18 +1,17 @@
-//! I1, I4, I5: what a completed operation has shown to be on so many owners, every later operation whose
-//! quorum overlaps must see.
+//! I1, I4, I5: once a completed operation has shown a version to be on some replicas, every later operation with an
+//! overlapping quorum must see it.
 //!
-//! A write acknowledged by `w` owners, and a read answered from (or written back to) `s` owners, put a
-//! version on that many owners. An operation that begins later and asks `q` of the `n` owners meets one of
-//! them if `s + q > n`: a read must then answer that version or a newer one, a write must be newer than it
-//! or be told that it was superseded. Where all quorums are majorities these rules together say that each
-//! key is a linearizable register whose order is that of the versions.
+//! A write acknowledged by `w` replicas, and a read served from (or written back to) `s` replicas, put a version on
+//! that many replicas. A later operation that asks `q` of the `n` replicas reaches one of them if `s + q > n`. A read
+//! must then return that version or a newer one, and a write must be newer or be reported as superseded. If all quorums
+//! are majorities, these rules make each key a linearizable register that is ordered by version.
 //!
-//! While a ring changes there are two sets of owners, and an operation has a quorum in each. Between
-//! different sets nothing can be counted; there the rule is that a majority's value goes over to the next
-//! majority, whatever the members are.
+//! While a ring changes there are two replica sets, and an operation has a quorum in each. Counts cannot be compared
+//! between different sets. There, the rule is that a value on a majority carries over to the next majority, whatever
+//! its members.
 //!
-//! With regions, the same rules hold once more for each region's share of the owners. In a set without owners in a
-//! region, all owners are that region's share: `local` means `quorum` there.
+//! With regions, the same rules also hold for each region's share of the replicas. If a set has no replicas in a
+//! region, all of its replicas form that region's share: `local` means `quorum` there.
 
 use torc_protocol::version::Version;
 use torc_ring::ConfigVersion;
@@ -20,10 +19,10 @@ use torc_ring::ConfigVersion;
 use super::{Invariant, Violation};
 use crate::plan::{REGIONS, Region};
 
-/// Greatest number of owners that the checker knows.
+/// The maximum number of replicas that the checker supports.
 pub const OWNERS_MAX: usize = 12;
 
-/// Which owners of a ring are counted: those of one region, or all of them.
+/// The replicas of a ring that are counted: those of one region, or all of them.
 pub type Scope = Option<Region>;
 
 /// Returns every scope.
@@ -35,30 +34,30 @@ fn index(scope: Scope) -> usize {
     scope.map_or(0, |region| region + 1)
 }
 
-/// Names a set of owners of a key: two sets with one name have the same owners, which have owned the key
-/// all the time between.
+/// Identifies a replica set of a key. Two sets with the same ID have the same replicas, which have owned the key
+/// throughout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SetId {
-    /// The config version since which these are the owners.
+    /// The config version since which these nodes are the replicas.
     pub since: ConfigVersion,
-    /// Whether they are those of the ring that is being moved to.
+    /// Whether the set belongs to the target ring of a change.
     pub target: bool,
-    /// Which of that ring's owners they are.
+    /// The part of that ring's replicas that the set covers.
     pub scope: Scope,
 }
 
-/// So many of the owners of one set.
+/// A number of replicas within one set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
     /// The set.
     pub set: SetId,
-    /// Owners in it.
+    /// The size of the set.
     pub of: usize,
-    /// How many of them.
+    /// The number of its replicas that are counted.
     pub count: usize,
 }
 
-/// The greatest versions known to be on so many owners of a set, by that number.
+/// The highest version known to be on each number of replicas of a set.
 #[derive(Clone, Debug)]
 struct Known {
     set: SetId,
@@ -66,16 +65,16 @@ struct Known {
     on: [Option<Version>; OWNERS_MAX + 1],
 }
 
-/// The greatest versions known to be on at least so many owners.
+/// The highest versions known to be on at least a given number of replicas.
 #[derive(Clone, Debug, Default)]
 pub struct Floor {
     sets: Vec<Known>,
-    /// By scope: on a majority of each set that there was.
+    /// By scope: the highest version on a majority of each set that existed at the time.
     majority: [Option<Version>; REGIONS.len() + 1],
 }
 
 impl Floor {
-    /// The version is on that many owners of each set.
+    /// Records that the version is on the given number of replicas of each set.
     pub fn raise(&mut self, on: &[Part], version: Version) {
         for part in on {
             let at = self.sets.iter().position(|known| known.set == part.set);
@@ -94,8 +93,8 @@ impl Floor {
         }
     }
 
-    /// An owner has lost what it had: of what at most half of the owners of a set have, one copy is gone. What
-    /// more of them have it gets back before it counts.
+    /// Records that a replica has lost its data. A version on at most half of a set loses one copy. The replica
+    /// recovers any version on a majority before it counts in quorums again.
     pub fn forget_one(&mut self) {
         for Known { of, on, .. } in &mut self.sets {
             for count in 1..=*of / 2 {
@@ -104,7 +103,7 @@ impl Floor {
         }
     }
 
-    /// An owner has lost its copy and does not know it, so it still counts in quorums.
+    /// Records that a replica has lost its copy without noticing, so it still counts in quorums.
     pub fn lose_copy(&mut self) {
         for Known { set, of, on } in &mut self.sets {
             on.rotate_left(1);
@@ -115,18 +114,19 @@ impl Floor {
         }
     }
 
-    /// A region with at most half of the owners is destroyed, and with it what only its own quorums held.
+    /// Records the destruction of a region with at most half of the replicas. Versions that only its own quorums held
+    /// are lost.
     pub fn lose_region(&mut self, region: Region) {
         self.majority[index(Some(region))] = self.majority(None);
     }
 
-    /// The greatest version known to be on a majority of each set that there was.
+    /// Returns the highest version known to be on a majority of each set that existed at the time.
     #[must_use]
     pub fn majority(&self, scope: Scope) -> Option<Version> {
         self.majority[index(scope)]
     }
 
-    /// What an operation must see that asks that many owners of each set.
+    /// Returns the version that an operation must see if it asks the given number of replicas of each set.
     #[must_use]
     pub fn seen_by(&self, asked: &[Part]) -> Option<Version> {
         let counted = asked.iter().filter_map(|part| {
@@ -151,30 +151,33 @@ pub fn is_majority(parts: &[Part], scope: Scope) -> bool {
     parts.peek().is_some() && parts.all(|part| 2 * part.count > part.of)
 }
 
-/// A read that began when `floor` held has found `found`.
+/// Checks a read that returned `found`. `floor` is what was known when it began.
 ///
 /// # Errors
 /// When it went back in time.
 pub fn read(floor: &Floor, asked: &[Part], found: Option<Version>) -> Result<(), Violation> {
-    let must = floor.seen_by(asked);
-    if found >= must {
+    let required = floor.seen_by(asked);
+    if found >= required {
         return Ok(());
     }
     let what =
-        format!("a read of {asked:?} found {found:?}, but {must:?} was known before it began");
+        format!("a read of {asked:?} found {found:?}, but {required:?} was known before it began");
     Err(Violation::new(Invariant::Order, what))
 }
 
-/// A write that began when `floor` held was acknowledged under `version`, and not called superseded.
+/// Checks a write that was acknowledged as `version` and not reported as superseded. `floor` is what was known when it
+/// began.
 ///
 /// # Errors
 /// When it is not newer than what was known before it began.
 pub fn write(floor: &Floor, asked: &[Part], version: Version) -> Result<(), Violation> {
-    let must = floor.seen_by(asked);
-    if Some(version) > must {
+    let required = floor.seen_by(asked);
+    if Some(version) > required {
         return Ok(());
     }
-    let what = format!("a write to {asked:?} as {version} lost to {must:?} from before it, untold");
+    let what = format!(
+        "a write to {asked:?} as {version} lost to {required:?} from before it, but was not reported as superseded"
+    );
     Err(Violation::new(Invariant::Order, what))
 }
 
@@ -217,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_minority_has_may_be_lost_with_one_owner_and_what_a_majority_has_may_not() {
+    fn losing_one_replica_excuses_only_minority_versions() {
         let mut floor = Floor::default();
         floor.raise(&[part(1, 1, 3)], version(6));
         floor.raise(&[part(1, 2, 3)], version(5));
@@ -239,7 +242,7 @@ mod tests {
         }
     }
 
-    /// So many of three owners in each of two regions.
+    /// Returns the given counts out of three replicas in each of two regions.
     fn regional(since: u64, counts: [usize; 2]) -> [Part; 3] {
         let share = |region: Region| {
             let mut part = part(since, counts[region], 3);
@@ -250,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_local_write_is_owed_to_its_region_in_every_ring_until_that_is_destroyed() {
+    fn local_write_stays_visible_in_its_region_until_region_loss() {
         let mut floor = Floor::default();
         floor.raise(&regional(1, [2, 2]), version(4));
         floor.raise(&regional(1, [2, 0]), version(5));
@@ -274,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_is_seen_by_a_majority_of_other_owners_and_nothing_less_is() {
+    fn only_majority_versions_carry_over_to_a_new_replica_set() {
         let mut floor = Floor::default();
         floor.raise(&[part(1, 2, 3)], version(5));
         floor.raise(&[part(1, 1, 3)], version(6));
@@ -284,7 +287,7 @@ mod tests {
         let joint = [part(1, 3, 3), part(4, 1, 3)];
         assert!(
             read(&floor, &joint, Some(version(5))).is_err(),
-            "the part that asks all of the old owners sees what one of them has"
+            "the part that asks all of the old replicas sees what one of them has"
         );
     }
 }

@@ -24,14 +24,14 @@ pub struct Call {
     pub ended: u64,
     /// `None` for a read.
     pub update: Option<Update>,
-    /// What the client learned.
+    /// The outcome that the client saw.
     pub response: Response,
 }
 
-/// What a client learned.
+/// The outcome of a call, as its client saw it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Response {
-    /// Nothing.
+    /// The outcome is unknown.
     Unknown,
     /// The request certainly had no effect.
     Refused,
@@ -43,10 +43,10 @@ pub enum Response {
     Outcome(Outcome),
 }
 
-/// Everything that clients did with one key.
+/// All client operations on one key.
 #[derive(Clone, Debug, Default)]
 pub struct History {
-    /// In the order in which they began.
+    /// The calls, in the order in which they began.
     pub calls: Vec<Call>,
     /// The revisions of values with a TTL, and when a credible clock first allowed each to expire.
     pub expired: BTreeMap<u64, u64>,
@@ -334,7 +334,7 @@ impl History {
                     .calls
                     .get(index)
                     .filter(|call| call.action() == Some(Action::Put));
-                let put = put.ok_or_else(|| format!("nobody wrote {number}"))?;
+                let put = put.ok_or_else(|| format!("no put wrote {number}"))?;
                 let effective =
                     put.response == Response::Unknown || put.written() == Some(seen.digest);
                 let repeated = std::mem::replace(&mut puts_seen[index], true);
@@ -365,7 +365,7 @@ impl History {
     }
 }
 
-/// The places at which a key may have had no value.
+/// The points in a history at which a key may have had no value.
 pub(super) struct Absences<'a> {
     history: &'a History,
     states: States,

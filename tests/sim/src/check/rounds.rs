@@ -1,4 +1,4 @@
-//! I12: the acks that make a write's quorum are of one ring version.
+//! I12: all acks in a write's quorum have the same ring version.
 
 use torc_protocol::version::Version;
 use torc_ring::{NodeId, RingVersion};
@@ -13,16 +13,16 @@ pub struct Rounds {
 }
 
 impl Rounds {
-    /// An ack of the write of that version has reached its coordinator.
+    /// Records that an ack of this write has reached its coordinator.
     pub fn ack(&mut self, write: Version, from: NodeId, ring: RingVersion) {
         self.acks.or_insert_with(write, Vec::new).push((ring, from));
     }
 
-    /// The coordinator `own`, at `ring`, calls the write done; its own replica may have acked without a
-    /// message. `owners` are the sets of owners under that ring, each with the acks that it requires.
+    /// Checks a write that the coordinator `own` completes at `ring`. Its own replica may have acked without a message.
+    /// `owners` lists the replica sets of that ring, each with the number of acks that it requires.
     ///
     /// # Errors
-    /// When fewer owners than required have acked under that ring.
+    /// When fewer replicas than required have acked under that ring.
     pub fn done(
         &mut self,
         write: Version,
@@ -33,10 +33,10 @@ impl Rounds {
         let acks = self.acks.remove(&write).unwrap_or_default();
         for (set, required) in owners {
             let acked = |node: &&NodeId| **node == own || acks.contains(&(ring, **node));
-            let here = set.iter().filter(acked).count();
-            if here < *required {
+            let count = set.iter().filter(acked).count();
+            if count < *required {
                 let what = format!(
-                    "write {write} is done with {here} of {required} acks of ring {}",
+                    "write {write} is done with {count} of {required} acks of ring {}",
                     ring.0
                 );
                 return Err(Violation::new(Invariant::OneRing, what));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_of_the_union_is_no_quorum_of_each_ring() {
+    fn majority_of_the_union_is_not_a_quorum_of_each_ring() {
         let mut rounds = Rounds::default();
         let ring = RingVersion(1);
         let owners: [(&[NodeId], usize); 2] = [(&[A, B, C], 2), (&[A, D, NodeId(5)], 2)];

@@ -22,7 +22,7 @@ pub fn values_of(record: &Record) -> Values {
     values.map(|it| (it.version(), it.expiry())).collect()
 }
 
-/// What a consumer has learned since it last started again.
+/// A consumer's view of the bucket since its last restart.
 #[derive(Debug, Default)]
 pub struct Mirror {
     keys: BTreeMap<u64, Key>,

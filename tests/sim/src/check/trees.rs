@@ -1,5 +1,5 @@
-//! I2 in advance: hash trees, by which owners compare their copies, say what is on the disk. Where one does not,
-//! copies that differ pass for equal until everything is read again.
+//! An early check of I2: the Merkle trees that replicas compare match their disks. Otherwise, replicas that differ look
+//! equal until the next full disk scan.
 
 use torc_protocol::hlc::Hlc;
 use torc_protocol::merkle::{Span, Tree, TreeKey};
@@ -9,11 +9,11 @@ use torc_ring::NodeId;
 
 use super::{Invariant, Violation};
 
-/// The tree of a partition's copy at `node`, which holds these records. Of what is dead by its `floor` a leaf may or may
-/// not know until that has left the disk.
+/// Checks the tree of a partition's replica on `node` against its records. A leaf may or may not include a record that
+/// is dead at `floor`, until that record is removed from disk.
 ///
 /// # Errors
-/// When a leaf that passes for up to date has another sum than its records.
+/// When the sum of a leaf that is marked as up to date differs from that of its records.
 pub fn holds<'a>(
     node: NodeId,
     span: Span,
@@ -40,7 +40,7 @@ pub fn holds<'a>(
         if let Some(leaf) = wrong {
             let partition = span.partition.0;
             let what = format!(
-                "leaf {leaf} of the tree of partition {partition} at {node} is not what is on its disk"
+                "leaf {leaf} of the tree of partition {partition} at {node} does not match its disk"
             );
             return Err(Violation::new(Invariant::Converge, what));
         }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_leaf_that_lacks_a_record_is_found_unless_it_is_known_to_be_out_of_date() {
+    fn stale_leaf_is_found_unless_marked_dirty() {
         let (partition, bits) = (PartitionId(0), 0);
         let span = Span { partition, bits };
         let at = RecordKey {

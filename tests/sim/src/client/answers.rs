@@ -1,4 +1,4 @@
-//! What reads and lists may answer, and what must be on disk when they do.
+//! Checks the responses to reads and listings, and what must be on disk at that time.
 
 use torc_protocol::client::{ClientError, ClientReply, ListedKey};
 use torc_protocol::message::Cursor;
@@ -21,10 +21,10 @@ impl World {
     ) {
         let digest = record.map(Record::digest);
         if let Some(record) = record {
-            self.genuine(key, record);
+            self.check_genuine(key, record);
         }
-        let says_nothing = self.plan.forgets() || self.is_deleted(key);
-        let Some(placed) = self.placed_at(at).filter(|_| !says_nothing) else {
+        let is_unchecked = self.plan.forgets() || self.is_deleted(key);
+        let Some(placed) = self.placed_at(at).filter(|_| !is_unchecked) else {
             return;
         };
         let record_key = self.record_key(key);
@@ -39,7 +39,7 @@ impl World {
             self.deleted
                 .judge(key, partition, &floor, &asked, found, wrong)
         });
-        // What clients never saw wrongly, but is not there in the end, is lost.
+        // If only the checker's final read misses a version, the write was lost.
         self.check(result.map_err(|violation| Violation {
             invariant: if op.client.is_none() && violation.invariant == Invariant::Order {
                 Invariant::Readable
@@ -67,14 +67,18 @@ impl World {
                 )
             })
             .collect();
-        // Without write-backs one owner has it, of either ring.
-        let somewhere = usize::from(copies.iter().all(|copies| *copies == 0));
+        // Without write-backs, one replica in either ring has the version.
+        let required_without_repair = usize::from(copies.iter().all(|copies| *copies == 0));
         let written_back = self.written_back(op, &placed, &sets, bucket, r);
         for (part, copies) in written_back.iter().zip(copies) {
-            let promised = if blocking { part.count } else { somewhere };
+            let promised = if blocking {
+                part.count
+            } else {
+                required_without_repair
+            };
             if copies < promised {
                 let what = format!(
-                    "a read of key {key} answers what {copies} of {promised} owners have on disk"
+                    "a read of key {key} returns a version that {copies} of {promised} replicas have on disk"
                 );
                 self.fail(Violation::new(Invariant::Durable, what));
             }
@@ -87,19 +91,19 @@ impl World {
                 ..*part
             });
         }
-        let on = self.shaken(op.begun, on);
+        let on = self.after_power_cuts(op.begun, on);
         self.raise(key, &on, digest.version);
     }
 
-    /// The record is what a client wrote to that key.
-    fn genuine(&mut self, key: u64, record: &Record) {
+    /// Checks that a client wrote this record to this key.
+    fn check_genuine(&mut self, key: u64, record: &Record) {
         if let Some(write) = write_of(record) {
             if self.clients.writes.get(&write) != Some(&key) {
-                let what = format!("key {key} holds write {write}, which was not made there");
+                let what = format!("key {key} holds write {write}, which was not sent to it");
                 self.fail(Violation::new(Invariant::Genuine, what));
             }
-            if self.clients.void.contains(&write) {
-                let what = format!("write {write} is visible, but was said to have no effect");
+            if self.clients.not_written.contains(&write) {
+                let what = format!("write {write} is visible, but was reported to have no effect");
                 self.fail(Violation::new(Invariant::Genuine, what));
             }
         }
@@ -107,7 +111,7 @@ impl World {
         self.check(seen);
     }
 
-    /// A page of a list; answers whether the client asks for the next one.
+    /// Checks a page of a listing. Returns whether the client requests the next one.
     pub(super) fn on_listed(
         &mut self,
         at: Place,
@@ -116,10 +120,10 @@ impl World {
         keys: &[ListedKey],
         next: Option<&Cursor>,
     ) -> bool {
-        let mut here = Vec::new();
+        let mut page_keys = Vec::new();
         for key in keys {
             let number = number_of_bytes(&key.key);
-            here.push(number);
+            page_keys.push(number);
             let twice = listing.listed.insert(number, key.digest.version).is_some();
             if twice || !(0..self.plan.keys).contains(&number) {
                 self.fail(Violation::new(
@@ -129,7 +133,7 @@ impl World {
             }
         }
         if !self.plan.forgets() {
-            self.check_listed(at, op, &listing, &here, next);
+            self.check_listed(at, op, &listing, &page_keys, next);
         }
         let (Some(client), Some(next)) = (op.client, next) else {
             return false;
@@ -139,7 +143,7 @@ impl World {
         } else {
             self.rng.below(self.nodes.len() as u64) as usize
         };
-        // What `local` pages must name depends on their region.
+        // The keys that a `local` page must contain depend on its region.
         let node = if self.plan.round_trip(node, at.node) > 0 {
             at.node
         } else {
@@ -149,7 +153,7 @@ impl World {
             return false;
         }
         let page = self.ask_page(client, node, listing, Some(next.clone()));
-        // What was known when the list began must be on one of its pages.
+        // Every key that was known when the listing began must be on one of its pages.
         let mut floors = op.floors.clone();
         floors.retain(|(key, _)| !self.is_reached(*key, Some(next)));
         if let Some(page) = self.clients.waiting.get_mut(&page) {
@@ -158,20 +162,20 @@ impl World {
         true
     }
 
-    /// Whether the key is not after the end of a page. The last page has no `next`.
+    /// Returns whether the key is at or before the end of a page. The last page has no `next`.
     fn is_reached(&self, key: u64, next: Option<&Cursor>) -> bool {
         let key = self.record_key(key);
         next.is_none_or(|next| (key.token, &key.key) <= (next.token, &next.key.0))
     }
 
-    /// A page lacks no key of its range, and names none as older than what was known. Each page is judged by its own
-    /// quorum, because the nodes that serve a list may have different configs.
+    /// Checks that a page misses no key in its range, and lists none with an older version than was known. Each page is
+    /// checked against its own quorum, because the nodes that serve a listing may have different configs.
     fn check_listed(
         &mut self,
         at: Place,
         op: &Op,
         listing: &Listing,
-        here: &[u64],
+        page_keys: &[u64],
         next: Option<&Cursor>,
     ) {
         let Some(placed) = self.placed_at(at) else {
@@ -181,14 +185,14 @@ impl World {
             let sets = placed.groups(&self.record_key(*key));
             let asked = self.asked(op, &placed, &sets, BUCKET, |bucket| bucket.r);
             let asked = self.whole(asked, &sets);
-            let must = floor.seen_by(&asked);
+            let required = floor.seen_by(&asked);
             let found = listing.listed.get(key).copied();
             let missing = self.is_reached(*key, next)
                 && found.is_none()
-                && !must.is_some_and(|must| self.may_be_gone(*key, must));
-            if (here.contains(key) || missing) && found < must {
+                && !required.is_some_and(|required| self.may_be_gone(*key, required));
+            if (page_keys.contains(key) || missing) && found < required {
                 let what = format!(
-                    "a list of {asked:?} names key {key} as {found:?}, but {must:?} was known"
+                    "a list of {asked:?} names key {key} as {found:?}, but {required:?} was known"
                 );
                 self.fail(Violation::new(Invariant::Order, what));
             }
@@ -198,14 +202,14 @@ impl World {
     /// Returns whether a deletion or an expiry that is not older than `known` explains a missing key.
     pub(super) fn may_be_gone(&mut self, key: u64, known: torc_protocol::version::Version) -> bool {
         let latest = self.expiry_time_max();
-        let later = self.clients.mortal.range((key, known)..);
+        let later = self.clients.collectable.range((key, known)..);
         let mut later = later.take_while(|((of, _), _)| *of == key);
         later.any(|(_, &expiry)| expiry <= latest)
     }
 }
 
-/// Why a node failed to do what it was asked. A node that says that it does not serve is no failure: clients
-/// ask such nodes on purpose.
+/// Returns the name under which an error is counted. `NotReady` is not a failure, because clients deliberately send
+/// requests to nodes that are not serving.
 pub(super) fn refusal(error: ClientError) -> &'static str {
     match error {
         ClientError::NotReady => "op: not ready",

@@ -24,13 +24,13 @@ const COUNTERS: u64 = 2_000;
 pub(super) struct Bank {
     customers: BTreeMap<usize, Customer>,
     transfers: u64,
-    /// The balances that were read singly, as by a backup, since the bucket became read-only at this time.
+    /// The time when the bucket became read-only, and the balances read individually since then, as a backup would.
     backup: (u64, BTreeMap<u64, i64>),
 }
 
 #[derive(Debug, Default)]
 struct Customer {
-    /// Its transfers that have committed, and those that may have.
+    /// The numbers of its transfers that have committed, and that may have committed.
     committed: i64,
     in_doubt: i64,
     transfer: Option<Transfer>,
@@ -45,7 +45,7 @@ struct Transfer {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Request {
+pub(super) enum BankRequest {
     /// Reads all accounts, and then these clients' counters, which must have at least these values.
     Audit(Vec<(usize, i64)>),
     /// Reads the two accounts of a transfer.
@@ -77,7 +77,7 @@ impl World {
                 Some(client),
                 node,
                 &[account],
-                Request::Backup { account, since },
+                BankRequest::Backup { account, since },
             );
         } else if let Some(mut transfer) = self.customer(client).transfer.take()
             && transfer.first_sent.is_none_or(|at| {
@@ -90,14 +90,19 @@ impl World {
             let customer = self.customer(client);
             customer.in_doubt += i64::from(!transfer.is_retried);
             customer.transfer = Some(transfer);
-            self.ask(Some(client), node, op, What::Bank(Request::Transfer));
+            self.ask(Some(client), node, op, What::Bank(BankRequest::Transfer));
         } else if self.rng.chance(300) {
             self.audit(Some(client), node);
         } else {
             let from = self.rng.below(self.plan.keys);
             let to = (from + self.rng.between(1, self.plan.keys.max(2) - 1)) % self.plan.keys;
             let accounts = [from, to].map(|account| ACCOUNTS + account);
-            self.read_together(Some(client), node, &accounts, Request::Balances(accounts));
+            self.read_together(
+                Some(client),
+                node,
+                &accounts,
+                BankRequest::Balances(accounts),
+            );
         }
     }
 
@@ -110,7 +115,7 @@ impl World {
             .collect();
         let mut keys: Vec<u64> = (ACCOUNTS..ACCOUNTS + self.plan.keys).collect();
         keys.extend(counters.iter().map(|&(client, _)| COUNTERS + client as u64));
-        self.read_together(client, node, &keys, Request::Audit(counters))
+        self.read_together(client, node, &keys, BankRequest::Audit(counters))
     }
 
     fn read_together(
@@ -118,7 +123,7 @@ impl World {
         client: Option<usize>,
         node: usize,
         keys: &[u64],
-        request: Request,
+        request: BankRequest,
     ) -> RequestId {
         let ops = keys.iter().map(|&key| TxnOp {
             key: self.record_key(key).key,
@@ -139,14 +144,14 @@ impl World {
     pub(super) fn on_bank_reply(
         &mut self,
         client: Option<usize>,
-        request: &Request,
+        request: &BankRequest,
         reply: &ClientReply,
     ) {
         let holds = match (request, client, reply) {
-            (Request::Transfer, Some(client), _) => self.on_transferred(client, reply),
+            (BankRequest::Transfer, Some(client), _) => self.on_transferred(client, reply),
             (_, _, ClientReply::Failed(error)) => !error.may_have_applied(),
             (
-                Request::Audit(counters),
+                BankRequest::Audit(counters),
                 _,
                 ClientReply::Transacted(TxnOutcome::Committed(results)),
             ) => {
@@ -169,7 +174,7 @@ impl World {
                         == 0
             }
             (
-                &Request::Balances(accounts),
+                &BankRequest::Balances(accounts),
                 Some(client),
                 ClientReply::Transacted(TxnOutcome::Committed(results)),
             ) => {
@@ -179,7 +184,7 @@ impl World {
                 true
             }
             (
-                &Request::Backup { account, since },
+                &BankRequest::Backup { account, since },
                 _,
                 ClientReply::Transacted(TxnOutcome::Committed(results)),
             ) => self.on_backed_up(account, balance(&results[0]), since),

@@ -20,7 +20,7 @@ const CATCH_UP_MAX: u64 = 240 * SECOND;
 
 #[derive(Debug)]
 pub(super) struct Consumer {
-    /// As text, like a real one.
+    /// The cursor, stored as text as a real consumer would.
     cursor: Option<String>,
     /// The rest of the first scan.
     scan: Option<KeyRange>,
@@ -40,11 +40,11 @@ pub(super) struct Consumer {
 
 /// A consumer's request.
 #[derive(Clone, Debug)]
-pub(super) struct Consuming {
+pub(super) struct ConsumerRequest {
     pub(super) consumer: usize,
     limit: usize,
     bytes: usize,
-    /// When it began, in the registers' histories.
+    /// Its start time on the clock of the register histories.
     tick: u64,
 }
 
@@ -54,7 +54,7 @@ impl Consumer {
         Some(ChangeCursor::decode(text).expect("a cursor decodes"))
     }
 
-    fn start_again(&mut self) {
+    fn restart(&mut self) {
         (self.cursor, self.scan, self.mirror) = (None, None, Mirror::default());
     }
 }
@@ -81,7 +81,7 @@ impl World {
         }
     }
 
-    /// Sends a consumer's next request, while clients are at work.
+    /// Sends a consumer's next request, as long as clients are running.
     pub(crate) fn consumer_turn(&mut self, consumer: usize) {
         if self.clients.issued >= self.plan.ops {
             return;
@@ -96,7 +96,7 @@ impl World {
         }
     }
 
-    /// Returns a node of the consumer's region. If there is none, the consumer begins anew in the region of `node`.
+    /// Returns a node of the consumer's region. If there is none, the consumer restarts in the region of `node`.
     fn node_for(&mut self, consumer: usize, node: usize) -> usize {
         let region = self.clients.consumers[consumer].region;
         if self.plan.regions.is_none() || self.plan.region_of(node) == region {
@@ -106,7 +106,7 @@ impl World {
         nodes.retain(|&at| self.nodes[at].serving && self.nodes[at].is_open());
         self.some_of(&nodes, 1).pop().unwrap_or_else(|| {
             let this = &mut self.clients.consumers[consumer];
-            this.start_again();
+            this.restart();
             this.region = self.plan.region_of(node);
             node
         })
@@ -142,13 +142,13 @@ impl World {
                 wait_us,
             })),
         };
-        let what = What::Consume(Consuming {
+        let what = What::Consume(ConsumerRequest {
             consumer,
             limit,
             bytes,
             tick: self.next_tick(),
         });
-        let deadline = self.now + wait_us + 2 * SECOND + self.plan.wan_patience();
+        let deadline = self.now + wait_us + 2 * SECOND + self.plan.wan_allowance();
         self.clients.consumers[consumer].request =
             Some(self.submit(None, node, op, what, deadline));
     }
@@ -157,7 +157,7 @@ impl World {
         &mut self,
         at: Place,
         op: &Op,
-        asked: &Consuming,
+        asked: &ConsumerRequest,
         reply: &ClientReply,
     ) {
         let consumer = asked.consumer;
@@ -180,7 +180,7 @@ impl World {
             }
             ClientReply::Failed(ClientError::CursorGap) => {
                 self.check_gap(consumer);
-                self.clients.consumers[consumer].start_again();
+                self.clients.consumers[consumer].restart();
             }
             ClientReply::Failed(ClientError::ForeignCursor) => {
                 self.fail(Violation::new(
@@ -193,7 +193,7 @@ impl World {
         self.schedule(pause, Ev::Consumer { consumer });
     }
 
-    fn on_page(&mut self, at: Place, op: &Op, asked: &Consuming, page: &ChangePage) {
+    fn on_page(&mut self, at: Place, op: &Op, asked: &ConsumerRequest, page: &ChangePage) {
         let but_last = page.items.iter().rev().skip(1);
         if page.items.len() > asked.limit
             || but_last.map(ChangeItem::weight).sum::<usize>() >= asked.bytes
@@ -250,7 +250,8 @@ impl World {
         }
     }
 
-    /// A gap needs a trimmed log, a majority of lost logs, fewer replicas, or a log that was switched off.
+    /// Checks that a gap has a cause: a trimmed log, a majority of lost logs, fewer replicas, or a log that was
+    /// switched off.
     fn check_gap(&mut self, consumer: usize) {
         let this = &self.clients.consumers[consumer];
         let cursor = this.cursor().expect("only a cursor has a gap");
@@ -307,7 +308,7 @@ impl World {
         }
     }
 
-    /// Once the replicas agree, every consumer catches up, and its mirror then equals the bucket.
+    /// Checks that every consumer catches up once the replicas agree, and that its mirror then equals the bucket.
     pub(crate) fn check_mirrors(&mut self) {
         let has_log = self
             .agreed
@@ -346,7 +347,7 @@ impl World {
         }
     }
 
-    /// Whether the consumer's last response left it at the end of every log.
+    /// Returns whether the consumer's last response left it at the end of every log.
     fn has_caught_up(&self, consumer: usize) -> bool {
         let this = &self.clients.consumers[consumer];
         let (Some(cursor), None, Some(config)) = (this.cursor(), &this.scan, self.agreed.latest())

@@ -11,10 +11,10 @@ use crate::world::{BUCKET, Place, World, bucket_of};
 /// Less than the shortest round trip between regions, in microseconds.
 const LOCAL_LATENCY_MAX: u64 = 19 * MS;
 /// Nodes may wait for each other to apply a config for this long after one has, in microseconds.
-const CONFIG_SPREADS: u64 = 2 * SECOND;
+const CONFIG_SPREAD_TIME: u64 = 2 * SECOND;
 
 impl World {
-    /// Whether nothing within a region fails or is slow.
+    /// Returns whether this run has no failures or delays within a region.
     pub(crate) fn expects_local_latency(&self) -> bool {
         self.plan.regions.is_some() && (self.plan.orderly || self.clients.is_rehearsing)
     }
@@ -33,7 +33,7 @@ impl World {
             && self
                 .settings(op, &placed, BUCKET)
                 .all(|it| own.unwrap_or(default(it)) == Quorum::LOCAL);
-        // Also by the configs that the other nodes of its region may have already.
+        // The region must also have replicas in newer configs, which its other nodes may have applied already.
         let versions = (op.since.0..).map_while(|version| self.agreed.at(version));
         let configs: Vec<_> = versions
             .filter_map(|it| self.places.at(it.version))
@@ -49,7 +49,7 @@ impl World {
         }
         let is_steady = self.nodes_of(home).into_iter().all(|node| {
             let this = &self.nodes[node];
-            this.dormant || (this.serving && this.applied_at + CONFIG_SPREADS < op.begun)
+            this.dormant || (this.serving && this.applied_at + CONFIG_SPREAD_TIME < op.begun)
         });
         let took = self.now - op.begun;
         if matches!(reply, ClientReply::Failed(_)) || (is_steady && took > LOCAL_LATENCY_MAX) {

@@ -9,7 +9,7 @@ use super::{What, Written};
 use crate::world::World;
 
 impl World {
-    /// The checker's own read.
+    /// Sends a read on behalf of the checker.
     pub(crate) fn read_at(&mut self, node: usize, key: u64, quorum: Quorum) -> RequestId {
         if self.has_registers() {
             return self.call_register(None, node, key, None);
@@ -29,12 +29,12 @@ impl World {
         )
     }
 
-    /// The checker's own write.
+    /// Sends a write on behalf of the checker.
     pub(crate) fn write_at(&mut self, node: usize, key: u64, quorum: Quorum) -> RequestId {
         self.write_expiring_at(node, key, quorum, None)
     }
 
-    /// The same with a time to live, which siblings ignore.
+    /// Sends a write with a TTL on behalf of the checker. Sibling writes ignore the TTL.
     pub(crate) fn write_expiring_at(
         &mut self,
         node: usize,

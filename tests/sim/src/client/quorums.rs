@@ -8,7 +8,7 @@ use crate::place::{Placed, Set};
 use crate::world::World;
 
 impl World {
-    /// What a bucket was like in the configs that the shard of an operation has gone by since it began.
+    /// Returns a bucket's settings in each config that the operation's shard has used since the operation began.
     pub(super) fn settings(
         &self,
         op: &Op,
@@ -20,7 +20,8 @@ impl World {
         placed.filter_map(move |placed| placed.view.bucket(bucket))
     }
 
-    /// So many owners of each set an operation has asked at least; `quorum` says which quorum it used of a bucket.
+    /// Returns the minimum number of replicas of each set that an operation has asked. `quorum` selects its quorum from
+    /// a bucket's settings.
     pub(super) fn asked(
         &self,
         op: &Op,
@@ -35,7 +36,7 @@ impl World {
         })
     }
 
-    /// So many owners of each set hold what a read with blocking repair returns.
+    /// Returns the number of replicas of each set that hold the result of a read with blocking repair.
     pub(super) fn written_back(
         &self,
         op: &Op,
@@ -60,7 +61,7 @@ impl World {
         })
     }
 
-    /// The least that `required` says of each set, over the settings that the operation may have gone by.
+    /// Returns the minimum of `required` for each set, over the settings that the operation may have used.
     pub(super) fn least(
         &self,
         op: &Op,

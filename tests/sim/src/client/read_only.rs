@@ -1,4 +1,5 @@
-//! Operators who make the bucket read-only and wait for that, and the check that it then takes no write.
+//! Operators who make the bucket read-only and wait for the change, and the check that the bucket then accepts no
+//! write.
 
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::cluster_admin::{AdminRequest, BucketChange, BucketSettings};
@@ -35,7 +36,7 @@ impl World {
             },
             version: Some(latest.version),
         };
-        self.wish(node, AdminRequest::Bucket(change));
+        self.admin_request(node, AdminRequest::Bucket(change));
     }
 
     /// Makes the bucket writable after the faults.

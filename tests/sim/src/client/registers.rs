@@ -34,7 +34,7 @@ pub(super) struct Registers {
     pub(super) keyed: Vec<(Attempt, u64)>,
     /// Expiry, key and revision of proposed values that no credible clock allows to expire yet.
     expiring: BTreeSet<(u64, u64, u64)>,
-    /// The values that each node has had a change feed entry for, or took before it was an owner.
+    /// The values for which each node has had a change feed entry, or that it accepted before it was a replica.
     stored: BTreeSet<(usize, Option<Digest>)>,
     /// Each node's records a few requests ago, for a deliberate bug.
     earlier: Vec<Store>,
@@ -55,7 +55,7 @@ pub(super) struct Attempt {
 }
 
 impl Clients {
-    /// Whether a node has stored a register with this value before.
+    /// Returns whether a node has stored a register with this value before.
     pub(crate) fn has_stored(&self, node: usize, value: Option<Digest>) -> bool {
         self.registers.stored.contains(&(node, value))
     }
@@ -255,7 +255,7 @@ impl World {
         self.note_expiries();
     }
 
-    /// Notes the values that a credible clock allows to expire from now on.
+    /// Records the values that a credible clock allows to expire from now on.
     pub(crate) fn note_expiries(&mut self) {
         let (time, tick) = (self.credible_time(), self.clients.registers.tick);
         while let Some(&(expiry, key, revision)) = self.clients.registers.expiring.first()
@@ -266,7 +266,7 @@ impl World {
         }
     }
 
-    /// Notes the expiry of a proposed value.
+    /// Records the expiry of a proposed value.
     pub(super) fn saw_register(&mut self, key: &RecordKey, record: &Record) {
         // A staged value may expire in the round that resolves it.
         for value in record.client_view().into_iter().chain(record.staged()) {
@@ -310,7 +310,7 @@ impl World {
         }
     }
 
-    /// Notes that a forced recovery may roll every register back. Returns the highest revision seen.
+    /// Records that a forced recovery may roll every register back. Returns the highest revision seen.
     pub(crate) fn roll_back_registers(&mut self) -> u64 {
         self.forget_transactions();
         let registers = &mut self.clients.registers;

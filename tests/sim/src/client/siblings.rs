@@ -38,7 +38,7 @@ impl World {
         self.plan.conflict == ConflictMode::Siblings
     }
 
-    /// One replica has silently lost what it stored since the time `since`.
+    /// Records that one replica has silently lost what it stored since the time `since`.
     pub(crate) fn on_rollback(&mut self, since: u64) {
         let siblings = &mut self.clients.siblings;
         siblings.rollbacks.push(self.now);
@@ -155,7 +155,7 @@ impl World {
         let sets = placed.groups(&self.record_key(written.key));
         let home = self.plan.region_of(at.node);
         let parts = self.least(op, &placed, &sets, BUCKET, |bucket, set| {
-            // Stand-ins may have counted for every owner but the one that minted the dot.
+            // Fallback replicas may have counted for every replica except the one that minted the dot.
             if written.sloppy == Some(true) {
                 usize::from(op.since == placed.view.config.version && set.id.scope.is_none())
             } else {
@@ -163,7 +163,7 @@ impl World {
             }
         });
         let (now, mut quorums) = (self.now, Floor::default());
-        quorums.raise(&self.shaken(op.begun, parts), version);
+        quorums.raise(&self.after_power_cuts(op.begun, parts), version);
         let rollbacks = self.clients.siblings.rollbacks.iter();
         for _ in rollbacks.filter(|&&at| at >= op.begun) {
             quorums.lose_copy();

@@ -16,7 +16,7 @@ use crate::check::serial::{self, CallId};
 use crate::check::{Invariant, Violation};
 use crate::world::World;
 
-/// What the clients know of their transactions.
+/// The clients' records of their transactions.
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
     sent: Vec<Sent>,
@@ -228,7 +228,7 @@ impl World {
         self.note_expiries();
     }
 
-    /// Without faults, only contention may fail a transaction, and its outcome is known.
+    /// Checks that, without faults, only contention fails a transaction, and that its outcome is known.
     fn on_transaction_error(&mut self, error: ClientError) {
         let maybe_applied = false;
         if self.plan.is_contended() && error != (ClientError::Contended { maybe_applied }) {

@@ -1,4 +1,4 @@
-//! What a write may be answered, and what must be on disk then; and writes that wait in a queue.
+//! Checks the responses to writes, and what must be on disk at that time. Also simulates queued writes.
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, Value};
@@ -34,7 +34,7 @@ pub(crate) struct Queued {
 
 impl World {
     pub(super) fn on_write_failed(&mut self, written: &Written, error: ClientError) {
-        let maybe = matches!(
+        let may_have_applied = matches!(
             error,
             ClientError::Quorum {
                 maybe_applied: true,
@@ -44,20 +44,21 @@ impl World {
                 ..
             }
         );
-        // A duplicate that is refused says nothing about the first copy; QUIC makes no duplicates, queues do.
-        if !maybe && !written.queued && self.plan.faults.duplicates == 0 {
-            self.clients.void.insert(written.write);
+        // A refused duplicate says nothing about the first delivery. QUIC creates no duplicates, but queues do.
+        if !may_have_applied && !written.queued && self.plan.faults.duplicates == 0 {
+            self.clients.not_written.insert(written.write);
         }
     }
 
-    /// A write has its version. Its queue hands it on soon or late, to any node, and now and then again.
+    /// Queues a write that has its version. The queue delivers it after a random delay, to any node, and sometimes
+    /// repeatedly.
     pub(super) fn on_prepared(&mut self, mut written: Written, record: &Record) {
         let digest = record.digest();
         let minted = self.mint.seen(written.key, digest, Some(written.write));
         self.check(minted);
         let later = causal::write(written.context, digest.version);
         self.check(later);
-        // What its queue does not carry along.
+        // The queue does not preserve these options.
         (written.sloppy, written.fsync) = (None, false);
         for _ in 0..self.rng.pick(&[1, 1, 2, 3]) {
             let typical = self.rng.pick(&[MS, 100 * MS, 10 * SECOND]);
@@ -67,7 +68,7 @@ impl World {
         }
     }
 
-    /// A queue hands a write to some node.
+    /// Delivers a queued write to a random node.
     pub(crate) fn store_queued(&mut self, Queued { written, record }: Queued) {
         let node = self.rng.below(self.nodes.len() as u64) as usize;
         if self.clients.issued >= self.plan.ops || !self.nodes[node].is_open() {
@@ -115,9 +116,9 @@ impl World {
         let parts = self.asked(op, &placed, &sets, bucket, |bucket| {
             written.w.unwrap_or(bucket.w)
         });
-        // The hints of a stand-in that was lost meanwhile are nowhere to be seen.
-        let unseen = sloppy && self.lost_at >= op.begun;
-        if !self.plan.forgets() && !unseen {
+        // The hints of a fallback replica that has lost its data meanwhile cannot be observed.
+        let are_hints_lost = sloppy && self.lost_at >= op.begun;
+        if !self.plan.forgets() && !are_hints_lost {
             for (set, part) in sets.iter().zip(&parts) {
                 let config = placed.view.config.version;
                 let copies = self.copies(&record_key, digest, set, config, sloppy, written.fsync);
@@ -131,11 +132,11 @@ impl World {
             }
         }
         if sloppy {
-            let is_known = !unseen && !self.plan.forgets();
+            let is_known = !are_hints_lost && !self.plan.forgets();
             for scope in order::scopes().filter(|&it| is_known && order::is_majority(&parts, it)) {
                 let newest = self
                     .clients
-                    .stood_in
+                    .fallback_writes
                     .entry((key, scope))
                     .or_insert(digest.version);
                 *newest = digest.version.max(*newest);
@@ -160,16 +161,16 @@ impl World {
         if self.plan.forgets() {
             return;
         }
-        // An owner that has lost records acknowledges a write without knowing what it lost to.
+        // A replica that has lost records may acknowledge a write without knowing that it is superseded.
         let gap = self.cut_at.is_some_and(|at| at >= op.begun)
             || !placed.view.config.recovering.is_empty();
         let floor = op.floor(key);
-        let again = written.queued && floor.seen_by(&parts) == Some(digest.version);
-        if !superseded && !gap && !again {
+        let is_redelivery = written.queued && floor.seen_by(&parts) == Some(digest.version);
+        if !superseded && !gap && !is_redelivery {
             let result = order::write(&floor, &parts, digest.version);
             self.check(result);
         }
-        let parts = self.shaken(op.begun, parts);
+        let parts = self.after_power_cuts(op.begun, parts);
         self.raise(key, &parts, digest.version);
         let newest = self
             .clients

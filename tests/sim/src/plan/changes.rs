@@ -49,7 +49,7 @@ impl Plan {
         self.antientropy = true;
     }
 
-    /// Logs lose entries that consumers have read.
+    /// Cuts the power often, so that logs lose entries that consumers have read.
     fn cut_power_often(&mut self) {
         (self.n, (self.r, self.w), self.nodes) = (3, MAJORITIES, 3);
         (self.fsync, self.mix[1]) = (false, 10);
@@ -58,19 +58,19 @@ impl Plan {
         (self.faults.power, self.faults.every) = (1, 300 * MS);
     }
 
-    /// Reads fail in the middle of a page, and few of their keys are written again.
+    /// Fails reads in the middle of a page, with so many keys that few are written again.
     fn fail_reads(&mut self) {
         (self.faults.read_errors, self.keys) = (300, 200);
     }
 
-    /// Many writes reach only a minority, and clients' reads do not repair them.
+    /// Makes many writes reach only a minority, and disables read repair.
     fn lose_writes(&mut self) {
         (self.n, (self.r, self.w), self.nodes) = (3, MAJORITIES, self.nodes.max(3));
         (self.repair, self.keys) = (ReadRepair::Off, 5);
         (self.faults.write_loss, self.mix[1]) = (600, 10);
     }
 
-    /// Floors rise often while members come and go, so that only the logs of those that go name some changes.
+    /// Raises floors often while members join and leave, so that some changes are only in the logs of leaving members.
     fn replace_replicas(&mut self, rng: &mut Rng) {
         (self.n, (self.r, self.w)) = (rng.pick(&[1, 1, 2, 3]), MAJORITIES);
         (self.nodes, self.spares, self.bits) = (rng.pick(&[3, 4]), 4, rng.pick(&[0, 2]));

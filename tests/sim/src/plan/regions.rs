@@ -21,17 +21,17 @@ pub type Region = usize;
 /// A number for each region.
 pub(crate) type PerRegion = [u8; REGIONS.len()];
 
-/// Where the nodes and replicas are, and what lies between them.
+/// The placement of nodes and replicas, and the links between regions.
 #[derive(Clone, Debug)]
 #[allow(clippy::struct_excessive_bools)] // independent choices of a seed
 pub struct Regions {
     /// The region of each node, spares included.
     pub of_node: Vec<Region>,
-    /// The bucket's replicas at first.
+    /// The bucket's initial replica counts.
     pub replicas: PerRegion,
     /// By region: the round trip between the two others, in microseconds.
     pub round_trips: [u64; REGIONS.len()],
-    /// Bytes a second from one region to another.
+    /// The bandwidth from one region to another, in bytes per second.
     pub bandwidth: u64,
     /// Whether clients scan and use multi-step operations.
     pub has_scans: bool,
@@ -91,7 +91,7 @@ impl Plan {
             round_trips: REGIONS.map(|_| rng.pick(&[20, 40, 80, 150, 300]) * MS),
             bandwidth: rng.pick(&[250_000, 1_250_000, 12_500_000]),
             has_scans: matches!(kind, 3 | 10) || (kind == 7 && rng.chance(300)),
-            // The checks of consumers know nothing of accounts.
+            // The consumer checks do not support accounts.
             has_consumers: kind == 4 || (kind > 6 && self.seed % 8 > 2 && rng.chance(250)),
             has_transactions: matches!(kind, 8 | 9),
             rehearses: rng.chance(300),
@@ -157,7 +157,7 @@ impl Plan {
         }
     }
 
-    /// Only the links between regions fail, so that every `local` request must succeed.
+    /// Confines faults to the links between regions, so that every `local` request must succeed.
     fn keep_faults_between_regions(&mut self, rng: &mut Rng) {
         self.faults.calm();
         self.faults.configs = rng.pick(&[0, 1]);
@@ -165,7 +165,7 @@ impl Plan {
         self.floor_margin = self.floor_margin.max(3 * SECOND);
     }
 
-    /// Replicas miss writes, and only a transfer or a recovery brings them.
+    /// Makes replicas miss writes that only a transfer or a recovery repairs.
     fn let_regions_diverge(&mut self, rng: &mut Rng) {
         self.faults.calm();
         (self.hint_bytes_max, self.sloppy) = (100, false);
@@ -182,7 +182,7 @@ impl Plan {
         }
     }
 
-    /// Clients and faults are so rare that a run outlasts an outage of up to four hours.
+    /// Makes requests and faults so rare that a run outlasts an outage of up to four hours.
     fn cut_for_hours(&mut self) {
         let outage = 14_400 * SECOND;
         (self.faults.outage, self.faults.every) = (outage, outage / 100);
@@ -203,7 +203,7 @@ impl Plan {
     }
 
     /// Returns how much longer clients wait because of the round trips, in microseconds.
-    pub(crate) fn wan_patience(&self) -> u64 {
+    pub(crate) fn wan_allowance(&self) -> u64 {
         let round_trips = self.regions.iter().flat_map(|it| it.round_trips);
         10 * round_trips.max().unwrap_or(0)
     }

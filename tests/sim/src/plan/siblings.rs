@@ -25,7 +25,7 @@ impl Plan {
         }
     }
 
-    /// Disks are rolled back often, and clients still write when their nodes return.
+    /// Rolls disks back often, and keeps clients writing until their nodes return.
     fn favour_rollbacks(&mut self, rng: &mut Rng) {
         (self.n, (self.r, self.w)) = (3, MAJORITIES);
         (self.nodes, self.keys) = (self.nodes.max(3), rng.pick(&[5, 20, 40]));

@@ -1,4 +1,4 @@
-//! What a world is about: floors, ring changes, power cuts, and mixes of faults that chance alone seldom brings.
+//! Themes of a world: floors, ring changes, power cuts, and fault combinations that rarely arise by chance.
 
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::ReadRepair;
@@ -7,7 +7,7 @@ use super::{MAJORITIES, Plan};
 use crate::rng::Rng;
 
 impl Plan {
-    /// Draws from a sequence of its own, so that the rest of a seed stays as it was.
+    /// Draws the floor settings from a separate random sequence, so that the seed's other draws are unchanged.
     pub(super) fn draw_floors(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0x00f1_0042);
         if !rng.chance(350) {
@@ -21,13 +21,13 @@ impl Plan {
         }
         self.ttl |= rng.chance(300);
         if self.fsync && rng.chance(300) {
-            // Once in a run at most: the weight only says how soon.
+            // This happens at most once per run, so the weight only determines how soon.
             self.faults.relics = rng.between(5, 20);
         }
     }
 
-    /// In about half of the worlds with floors the ring changes, too: both take a while, and a raise wants all
-    /// members there, so less goes wrong besides. Draws from a sequence of its own.
+    /// Adds ring changes to about half of the worlds with floors. Both take time, and a raise needs all members, so
+    /// other faults are reduced. Uses a separate random sequence.
     pub(super) fn draw_floors_and_moves(&mut self, gentle: bool) {
         let mut rng = Rng::new(self.seed ^ 0x00b0_7b07);
         if !rng.chance(550) {
@@ -45,7 +45,7 @@ impl Plan {
             self.faults.crashes = rng.pick(&[0, 1, 3]);
         }
         if rng.chance(600) {
-            // Messages that were lost would end most raises.
+            // Message loss would abort most raises.
             (self.faults.loss, self.faults.lies) = (0, 0);
         }
         if self.fsync && !gentle && rng.chance(400) {
@@ -54,14 +54,14 @@ impl Plan {
         if rng.chance(500) {
             self.stop_halfway(&mut rng);
             if self.sloppy && !gentle {
-                // Owners that are away are what stand-ins are for.
+                // Fallback replicas are used only when replicas are down.
                 self.faults.crashes = self.faults.crashes.max(1);
             }
         }
     }
 
-    /// One owner is alone with its floor for long, and often with a write, too; a read that asks it for that value
-    /// hears nothing, and has to go by the others.
+    /// Leaves one replica as the only one with its floor for a long time, and often with a write too. A read that asks
+    /// it for that value gets no response, and must rely on the others.
     fn leave_floors_uneven(&mut self) {
         (self.n, (self.r, self.w), self.nodes) = (3, MAJORITIES, 3);
         (self.bits, self.floor_interval, self.floor_margin) = (0, 100 * MS, 0);
@@ -72,7 +72,7 @@ impl Plan {
         (faults.raise_loss, faults.again, faults.write_loss) = (800, 800, 600);
     }
 
-    /// In some worlds the steps of a raise are when disks are slow or full. Draws from a sequence of its own.
+    /// In some worlds, makes disks slow or full at the steps of a raise. Uses a separate random sequence.
     pub(super) fn aim_at_marks(&mut self, gentle: bool) {
         let mut rng = Rng::new(self.seed ^ 0x3a9c_51e7);
         if rng.chance(400) {
@@ -84,8 +84,8 @@ impl Plan {
         }
     }
 
-    /// Raises end halfway and the ring changes just then: owners that come know neither floor nor close, and some
-    /// of those that stay have the floor and others have not.
+    /// Interrupts raises halfway, and changes the ring at that moment. New replicas then know neither floor nor close,
+    /// and only some of the remaining ones have the floor.
     fn stop_halfway(&mut self, rng: &mut Rng) {
         (self.n, (self.r, self.w)) = (3, MAJORITIES);
         (self.nodes, self.spares) = (self.nodes.max(3), self.spares.max(2));
@@ -99,9 +99,8 @@ impl Plan {
         faults.slow_gain = rng.pick(&[0, 300, 900]);
     }
 
-    /// Where the power is cut, nothing else takes records away, so that all that is promised can be looked at. In
-    /// some of these worlds owners miss writes, and only what they cover brings them back. Draws from a sequence
-    /// of its own.
+    /// Configures power cuts. Worlds with them have no other data loss, so that all guarantees can be checked. In some
+    /// of them, replicas miss writes that only recovery restores. Uses a separate random sequence.
     pub(super) fn draw_power(&mut self) {
         let faults = &mut self.faults;
         if self.fsync || faults.power == 0 {
@@ -116,7 +115,7 @@ impl Plan {
             (self.n, (self.r, self.w)) = (3, MAJORITIES);
             self.nodes = self.nodes.max(3);
             (self.own_quorums, self.sloppy) = (false, false);
-            // So many that what was lost is not written anew at once.
+            // Use enough keys that a lost one is not rewritten immediately.
             (self.hint_bytes_max, self.keys) = (500, rng.pick(&[20, 100, 300]));
             (faults.cuts, faults.every) = (3, 300 * MS);
             self.clients = self.clients.max(4);
@@ -128,8 +127,7 @@ impl Plan {
         }
     }
 
-    /// Ring versions change under many writes that are on their way for long, and that replicas then
-    /// cannot look up.
+    /// Changes ring versions under many slow writes, whose keys the replicas then fail to read.
     pub(super) fn storm(&mut self) {
         (self.clients, self.think, self.keys) = (12, 0, 5);
         let faults = &mut self.faults;
@@ -137,27 +135,28 @@ impl Plan {
         (faults.slow, faults.read_errors, faults.duplicates) = (200, 200, 0);
     }
 
-    /// Worlds without floors and moves hide least: some of them are made for what chance alone seldom brings.
-    pub(super) fn sharpen(&mut self) {
+    /// Tunes some worlds for rare fault combinations. It applies to those without floors or ring changes, which mask
+    /// the fewest bugs.
+    pub(super) fn focus_faults(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0x0051_a4b7);
         (self.n, (self.r, self.w)) = (3, MAJORITIES);
         let faults = &mut self.faults;
         match rng.below(3) {
-            // Owners miss more than their hints may take, and nothing but hints brings it to them.
+            // Replicas miss more writes than the hints can hold, and only hints repair them.
             0 => {
-                faults.spare_hints();
+                faults.keep_all_hints();
                 self.nodes = self.nodes.max(3);
                 (faults.cuts, faults.every, faults.twins) = (3, 300 * MS, 0);
                 (self.antientropy, self.hint_bytes_max) = (false, 500);
                 (self.hint_age_max, self.keys) = (10_800 * SECOND, 20);
                 self.think = self.think.max(5 * MS);
             }
-            // Nodes whose clocks are set crash again and again, and forget what they were writing.
+            // Nodes with jumping clocks crash repeatedly, and lose their unsynced writes.
             1 => {
                 self.fsync = false;
                 (faults.jumps, faults.crashes, faults.cuts) = (2, 3, 3);
                 (faults.every, faults.slow, faults.wipes) = (50 * MS, 50, 0);
-                // Each crash is one, so that nothing is promised.
+                // Every crash then loses unsynced data, so no durability is guaranteed.
                 faults.power = 0;
                 (self.mix, self.keys, self.drift_max) = ([1, 3, 0, 0, 0], 3, 60 * SECOND);
                 (self.clients, self.think) = (4, 200 * MS);
@@ -166,15 +165,15 @@ impl Plan {
         }
     }
 
-    /// Operators change the ring while clients work; that takes seconds, so the run lasts for some.
+    /// Makes operators change the ring while clients run. A change takes seconds, so the run is stretched.
     pub(super) fn move_ring(&mut self, rng: &mut Rng) {
         self.spares = rng.pick(&[0, 1, 2, 2, 3, 4]);
         self.faults.changes = rng.pick(&[1, 3, 10]);
         self.faults.every = rng.pick(&[300 * MS, SECOND, SECOND, 3 * SECOND]);
         match rng.below(10) {
-            // What is said of one change arrives in the next.
+            // Messages about one change arrive during the next.
             0..=2 => (self.faults.slow, self.faults.lags) = (200, 3),
-            // Not everybody hears of a decision.
+            // Some nodes miss a decision.
             3 | 4 => self.faults.loss = 200,
             _ => {}
         }
@@ -183,8 +182,8 @@ impl Plan {
         self.think = span * self.clients / self.ops.max(1);
     }
 
-    /// In some worlds whose ring changes owners miss writes, and only the change itself brings them. Draws from a
-    /// sequence of its own.
+    /// In some worlds with ring changes, makes replicas miss writes that only the change itself transfers. Uses a
+    /// separate random sequence.
     pub(super) fn leave_gaps(&mut self) {
         let mut rng = Rng::new(self.seed ^ 0x6a95);
         if !rng.chance(200) {
@@ -198,7 +197,7 @@ impl Plan {
         self.faults.cuts = 3;
         self.mix = [1, 4, 0, 0, 0];
         if rng.chance(500) {
-            // Owners that have just come forget that they have begun to take writes, and tell soon what they hold.
+            // New replicas forget that they have begun to accept writes, and report their contents soon afterwards.
             (self.faults.crashes, self.faults.stops) = (1, 3);
         }
     }

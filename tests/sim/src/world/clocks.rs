@@ -1,4 +1,4 @@
-//! Clocks that are far off for long, and the recovery from that within a fixed time.
+//! Large and lasting clock errors, and the recovery from them within a fixed time.
 
 use torc_protocol::client::{ClientError, ClientReply, RequestId};
 use torc_protocol::cluster_io::ClusterInput;
@@ -7,7 +7,7 @@ use torc_protocol::register::{Action, Update};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::Quorum;
 
-use super::{EPOCH, Ev, Mend, World};
+use super::{EPOCH, Ev, FaultEnd, World};
 use crate::check::{Invariant, Violation};
 
 const HOUR: i64 = 3_600 * SECOND.cast_signed();
@@ -15,7 +15,7 @@ const YEAR: i64 = 365 * 24 * HOUR;
 /// Writes succeed this long after the clocks are corrected, whatever the size of the jump.
 const RECOVERY: u64 = 15 * SECOND;
 const JUMP_LASTS_MAX: u64 = 40 * SECOND;
-/// Shorter than the jumps, and longer than the rest of a run.
+/// A TTL that is shorter than the jumps, and longer than the rest of a run.
 const TTL_MS: u64 = 1_800_000;
 /// A node that distrusts its clock may estimate the time from its durable bound, which quick restarts push ahead.
 const ESTIMATE_ERROR: u64 = 10 * SECOND;
@@ -37,7 +37,7 @@ impl World {
             if at == node || self.rng.chance(others) {
                 self.set_clock(at, size);
                 let late = self.rng.below(SECOND);
-                self.schedule(span + late, Ev::Mend(Mend::Clock(at)));
+                self.schedule(span + late, Ev::EndFault(FaultEnd::Clock(at)));
             }
         }
     }
@@ -56,7 +56,7 @@ impl World {
         }
     }
 
-    /// A cluster machine has run, and may have compared its clock with the voters'.
+    /// Records that a cluster machine has run, and may have compared its clock with the voters' clocks.
     pub(super) fn note_clocks_compared(&mut self, node: usize) {
         let faults = &self.plan.faults;
         if faults.jumps + faults.long_jumps + faults.drift_ppm == 0 {
@@ -167,7 +167,7 @@ impl World {
         self.count("cut-off minority checked");
     }
 
-    /// No stored version of a key is so far ahead that a new write would lose to it.
+    /// Checks that no stored version of a key is so far ahead that a new write would lose to it.
     fn check_no_version_is_ahead(&mut self, nodes: &[usize], key: u64) {
         let (key, ordering) = (self.record_key(key), EPOCH + self.now + self.clock_offset());
         let stored = nodes
@@ -252,7 +252,7 @@ impl World {
         self.count("clock recovery checked");
     }
 
-    /// Some of the nodes restart with the new time.
+    /// Sets the clocks of these nodes, and restarts some of them with the new time.
     fn set_clocks(&mut self, nodes: &[usize], offset: i64) {
         for &node in nodes {
             self.set_clock(node, offset);

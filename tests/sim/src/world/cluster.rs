@@ -1,4 +1,4 @@
-//! Drives the cluster machines: hands them what happens, and does what they want.
+//! Drives the cluster machines: delivers their inputs and executes their outputs.
 
 use torc_protocol::agree::Acceptor;
 use torc_protocol::cluster_io::{
@@ -18,8 +18,8 @@ use super::{Ev, World};
 use crate::check::agreed::Agreed;
 use crate::check::{Invariant, Violation};
 
-/// Whether somebody has to get copies from others before the next config.
-fn demands_copies(config: &Config) -> bool {
+/// Returns whether some node must fetch data from others before the next config.
+fn requires_transfer(config: &Config) -> bool {
     config.target.is_some() || !config.recovering.is_empty()
 }
 
@@ -37,7 +37,7 @@ impl World {
         }
     }
 
-    /// From within a node to its cluster machine, in order.
+    /// Sends a message from within a node to its cluster machine, preserving order.
     pub(crate) fn mail_cluster(&mut self, node: usize, input: ClusterInput) {
         let after = self.rng.below(50);
         let now = self.now;
@@ -51,7 +51,7 @@ impl World {
         self.schedule(after, Ev::ClusterMail { node, life, input });
     }
 
-    /// Hands an input to a node's cluster machine if it is there, and does what it wants.
+    /// Delivers an input to a node's cluster machine, if it is running, and executes the outputs.
     pub(crate) fn cluster_input(&mut self, node: usize, input: ClusterInput) {
         let now = self.clock(node);
         if self.tracing && !matches!(input, ClusterInput::Tick) {
@@ -67,7 +67,7 @@ impl World {
         }
     }
 
-    /// Does what a cluster machine wants, and sees to it that it is woken in time.
+    /// Executes a cluster machine's outputs, and schedules its timer.
     pub(super) fn after_cluster(&mut self, node: usize) {
         self.note_clocks_compared(node);
         let life = self.nodes[node].life;
@@ -92,7 +92,7 @@ impl World {
         };
         if let Some(Mono(due)) = machine.cluster.next_deadline() {
             if due <= now {
-                let what = format!("n{node} leaves a timer of its cluster machine that is due");
+                let what = format!("n{node} leaves an overdue timer in its cluster machine");
                 self.fail(Violation::new(Invariant::Bounded, what));
             } else if machine.tick_at.is_none_or(|scheduled| due < scheduled) {
                 machine.tick_at = Some(due);
@@ -101,7 +101,7 @@ impl World {
         }
     }
 
-    /// What a cluster machine wants. A new kind of output goes here.
+    /// Executes one output of a cluster machine. A new kind of output goes here.
     fn cluster_output(&mut self, node: usize, output: ClusterOutput) {
         let life = self.nodes[node].life;
         match output {
@@ -161,14 +161,17 @@ impl World {
             }
             ClusterOutput::Event(event) => {
                 if let ClusterEvent::Applied { ring, version, .. } = event {
-                    let joint = self.agreed.at(version.0).is_some_and(|c| demands_copies(c));
+                    let joint = self
+                        .agreed
+                        .at(version.0)
+                        .is_some_and(|c| requires_transfer(c));
                     self.applied(node, ring, joint);
                     self.crash_at_step(node);
                 }
                 if let ClusterEvent::Switching { .. } = event {
                     let other = self.rng.below(self.nodes.len() as u64) as usize;
                     self.crash_at_step(other);
-                    self.keep_from_one(node);
+                    self.hide_switch_from_one(node);
                 }
                 self.on_cluster_event(&event);
             }
@@ -195,7 +198,7 @@ impl World {
             ClusterEvent::BadConfig { .. } => {
                 self.fail(Violation::new(
                     Invariant::Agreed,
-                    "a config was sent that cannot follow",
+                    "a node received an invalid successor config",
                 ));
                 return;
             }
@@ -206,7 +209,7 @@ impl World {
 
     fn apply(&mut self, node: usize, config: &Config) {
         if self.agreed.at(config.version.0).is_none() {
-            // Whoever stored it crashed before it could tell anybody.
+            // The node that stored the config crashed before it could announce it.
             self.decided(config.clone());
         }
         let this = &mut self.nodes[node];
@@ -223,23 +226,23 @@ impl World {
         let placed = self.placed(config);
         self.mail_all(node, || Input::Config(placed.view.clone()));
         if durable {
-            self.applied(node, config.ring_version, demands_copies(config));
+            self.applied(node, config.ring_version, requires_transfer(config));
         }
     }
 
-    /// Shards compare their copies only under a config that is durably applied, and in some worlds only when
-    /// the config demands it.
-    fn applied(&mut self, node: usize, ring: RingVersion, demanded: bool) {
-        if demanded {
+    /// Tells the shards that a config is durably applied, which starts anti-entropy. In some worlds this happens only
+    /// if the config requires it.
+    fn applied(&mut self, node: usize, ring: RingVersion, is_required: bool) {
+        if is_required {
             self.slow_while_it_gains(node);
         }
-        if self.plan.antientropy || demanded {
+        if self.plan.antientropy || is_required {
             self.mail_all(node, || Input::Applied(ring));
         }
     }
 
-    /// Each record that is not this node's by the config is a range of its own. While they are looked for, the shards
-    /// serve under the new config already.
+    /// Finds the records that the config does not assign to this node, each as its own range. The shards already serve
+    /// under the new config during the search.
     fn find_leftovers(&mut self, node: usize, config: &Config) {
         let view = self.placed(config).view.clone();
         let this = &self.nodes[node];
@@ -280,7 +283,7 @@ impl World {
         let after = if reached {
             self.rng.tailed(MS) + target.map_or(0, |target| 2 * self.plan.round_trip(node, target))
         } else {
-            // The shell's time for a dial is over.
+            // The shell's dial timeout.
             3_000 * MS
         };
         let input = ClusterInput::Dialled(member.id, reached);
@@ -292,10 +295,10 @@ impl World {
         let warned = this.machine.as_ref().is_some_and(|machine| machine.warned);
         if this.fate == Fate::SetBack {
             if warned {
-                let what = format!("n{node} serves from an old disk though it was told so");
+                let what = format!("n{node} serves from an old disk despite a warning");
                 self.fail(Violation::new(Invariant::Agreed, what));
             } else {
-                // No reachable member could notice; that is outside what is promised.
+                // No reachable member could detect the old image, so this is outside the guarantees.
                 self.count("rare: old disk image unnoticed");
                 self.void = true;
             }
@@ -307,7 +310,7 @@ impl World {
 
     fn on_amnesia(&mut self, node: usize) {
         if self.nodes[node].fate != Fate::SetBack {
-            let what = format!("n{node} has forgotten nothing, and was told that it has");
+            let what = format!("n{node} reports amnesia, but has lost nothing");
             self.fail(Violation::new(Invariant::Progress, what));
             return;
         }
@@ -318,7 +321,7 @@ impl World {
         self.schedule(down, Ev::Restart { node });
     }
 
-    /// An answer to a start check arrives.
+    /// Handles a response to a start check.
     pub(super) fn note_remembered(&mut self, to: usize, message: &ClusterMessage) {
         if let ClusterMessage::StartChecked { bound, remembered } = message
             && remembered > bound
@@ -329,7 +332,7 @@ impl World {
         }
     }
 
-    /// Looks at what a cluster machine says before it goes out.
+    /// Checks a cluster machine's message before it is sent.
     fn observe_cluster(&mut self, node: usize, message: &PeerMessage) {
         let PeerBody::Cluster(body) = &message.body else {
             return;
@@ -347,13 +350,15 @@ impl World {
             }
             ClusterMessage::Promise {
                 version, ballot, ..
-            } => self.vote_is_kept(node, id, StateKey::Acceptor(*version), (*ballot, false)),
+            } => {
+                self.check_vote_is_durable(node, id, StateKey::Acceptor(*version), (*ballot, false))
+            }
             ClusterMessage::Accepted { version, ballot } => {
-                self.vote_is_kept(node, id, StateKey::Acceptor(*version), (*ballot, true))
+                self.check_vote_is_durable(node, id, StateKey::Acceptor(*version), (*ballot, true))
             }
             // A forced config is decided only once its receiver has stored it.
             ClusterMessage::Learn { config } if !self.plan.majority_lost => {
-                // Whoever cannot read it says so.
+                // The receiver reports a config that cannot be decoded.
                 let _ = self.heard_decided(&config.0);
                 return;
             }
@@ -362,14 +367,14 @@ impl World {
         self.check(result);
     }
 
-    /// Whether a node has passed its start check. One that has lost records votes before it serves.
+    /// Returns whether a node has passed its start check. A node that has lost records votes before it serves.
     fn takes_part(&self, node: usize) -> bool {
         let this = &self.nodes[node];
         let votes = |machine: &Machine| this.disk.lost && machine.cluster.is_serving();
         this.serving || this.machine.as_ref().is_some_and(votes)
     }
 
-    fn vote_is_kept(
+    fn check_vote_is_durable(
         &self,
         node: usize,
         id: NodeId,
@@ -380,7 +385,7 @@ impl World {
         if let StateKey::Acceptor(version) = key
             && states.contains_key(&StateKey::Decided(version))
         {
-            // What was decided meanwhile says more than the vote.
+            // A decision that was stored meanwhile supersedes the vote.
             return Ok(());
         }
         Agreed::takes_part(id, self.takes_part(node))?;

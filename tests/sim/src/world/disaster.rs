@@ -1,7 +1,7 @@
 //! A majority of the members is destroyed, whatever they were doing, and an operator forces a recovery.
 //!
-//! Acknowledged writes may be lost with them. Every record that a surviving owner held must reach all new
-//! owners, within a fixed time. Registers must be linearizable again, with higher revisions than before.
+//! Acknowledged writes may be lost with them. Every record that a surviving replica held must reach all new replicas
+//! within a fixed time. Registers must be linearizable again, with higher revisions than before.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -73,7 +73,7 @@ impl World {
         }
     }
 
-    /// A node is gone with its data, until an operator starts a new one there.
+    /// Destroys a node and its data, until an operator starts a new node in its place.
     pub(crate) fn destroy(&mut self, node: usize) {
         self.crash(node);
         self.wipe(node);
@@ -105,7 +105,7 @@ impl World {
         }
     }
 
-    /// Returns the newest version of each key on its surviving current owners.
+    /// Returns the newest version of each key on its surviving current replicas.
     fn surviving_records(&mut self, base: &Config) -> Vec<(u64, Version)> {
         let placed = self.placed(base);
         let newest = |key| {
@@ -152,12 +152,15 @@ impl World {
         let mut crashes = self.rng.below(3);
         while self.goes_on() && !(self.lost_members() == 0 && self.is_formed()) {
             if self.now > deadline {
-                let what = format!("a forced recovery does not finish: {}", self.standing());
+                let what = format!(
+                    "a forced recovery does not finish: {}",
+                    self.describe_state()
+                );
                 self.fail(Violation::new(Invariant::Progress, what));
             }
             // Two operators at once, and a survivor may crash meanwhile.
             for node in self.some_of(&survivors, 2) {
-                self.wish(node, request.clone());
+                self.admin_request(node, request.clone());
             }
             if crashes > 0 && self.plan.fsync {
                 crashes -= 1;

@@ -1,4 +1,4 @@
-//! Reads and commits on their way to the disks and back.
+//! Delivers reads and commits to the disks, and their results back.
 
 use std::sync::Arc;
 
@@ -17,13 +17,13 @@ use torc_ring::{ConfigVersion, NodeId};
 use super::node::{CLUSTER, Place};
 use super::{Ev, World, number_of_bytes};
 use crate::check::{Invariant, Violation};
-use crate::disk::Ended;
+use crate::disk::CommitOutcome;
 use crate::place::Placed;
 
-/// Typical time that the disk takes, in microseconds.
-const DISK: u64 = 200;
-/// An answer of the disk that takes very long on its way back takes so many times longer: up to half a second.
-const READ_SLOWER: u64 = 25_000;
+/// The typical disk latency, in microseconds.
+const DISK_LATENCY: u64 = 200;
+/// The factor by which a very slow read result is delayed, which gives up to half a second.
+const SLOW_READ_FACTOR: u64 = 25_000;
 
 impl World {
     fn disk_time(&mut self) -> u64 {
@@ -31,11 +31,11 @@ impl World {
             self.count("fault: slow disk");
             self.rng.tailed(20 * MS)
         } else {
-            self.rng.between(DISK / 4, DISK)
+            self.rng.between(DISK_LATENCY / 4, DISK_LATENCY)
         }
     }
 
-    pub(super) fn ask_disk(&mut self, at: Place, id: ReadId, query: Query) {
+    pub(super) fn schedule_read(&mut self, at: Place, id: ReadId, query: Query) {
         let after = self.disk_time() / 4;
         self.schedule(after, Ev::ReadRun { at, id, query });
     }
@@ -48,7 +48,7 @@ impl World {
         let result = if failed {
             self.count("fault: read error");
             Err(StoreError::Corrupt)
-        } else if self.nodes[at.node].disk.is_rotten(query) {
+        } else if self.nodes[at.node].disk.is_corrupt(query) {
             self.count("rare: corruption detected");
             Err(StoreError::Corrupt)
         } else {
@@ -64,8 +64,8 @@ impl World {
         }
         let after = if self.rng.chance(100) && !self.expects_local_latency() {
             match self.rng.below(2 * MS) {
-                // What the disk saw may be out of date by now.
-                quick if quick < 2 * MS / 100 => quick * READ_SLOWER,
+                // The result may be stale when it arrives.
+                quick if quick < 2 * MS / 100 => quick * SLOW_READ_FACTOR,
                 usual => usual,
             }
         } else {
@@ -115,32 +115,30 @@ impl World {
         let done = self.nodes[node].disk.end(|| rng.chance(permille));
         self.check_appended(node, log_end);
         for (at, hint) in done.removed {
-            let there = self.is_handed_over(node, at.target, &hint);
-            if hint.counted && !there {
+            let is_delivered = self.is_handed_over(node, at.target, &hint);
+            if hint.counted && !is_delivered {
                 let (target, version) = (at.target, hint.record.version());
-                let what = format!(
-                    "n{node} drops a hint that counted, and {target} has not got {version}"
-                );
+                let what = format!("n{node} drops a counted hint, and {target} lacks {version}");
                 self.fail(Violation::new(Invariant::Durable, what));
             }
             let books = &mut self.nodes[node].books;
-            if there {
+            if is_delivered {
                 books.handed_over += 1;
             } else {
                 books.given_up += 1;
             }
         }
-        for (key, version) in done.outdone {
+        for (key, version) in done.superseded {
             self.deleted.outdone(number_of_bytes(&key.key), version);
         }
         for write in done.states {
             self.on_state(node, &write);
         }
-        let after = self.rng.below(DISK / 4);
+        let after = self.rng.below(DISK_LATENCY / 4);
         let synced_at = self.nodes[node].synced_at.max(self.now + after);
-        let synced_at = synced_at + self.rng.below(4 * DISK);
+        let synced_at = synced_at + self.rng.below(4 * DISK_LATENCY);
         for ended in done.outcomes {
-            let Ended {
+            let CommitOutcome {
                 shard, id, result, ..
             } = ended;
             if result.is_err() {
@@ -148,7 +146,7 @@ impl World {
             }
             let at = Place { node, life, shard };
             let mut after = after;
-            if ended.apart {
+            if ended.awaits_fsync {
                 self.nodes[node].synced_at = synced_at;
                 after = synced_at - self.now;
             }
@@ -157,7 +155,7 @@ impl World {
         self.flush(node);
     }
 
-    /// A piece of node state is on a disk.
+    /// Handles node state that has reached a disk.
     fn on_state(&mut self, node: usize, write: &Write) {
         self.check_applied(node, write);
         self.note_mark(node, write);
@@ -177,7 +175,7 @@ impl World {
         }
     }
 
-    /// Whether the floor of that node has passed that version of a key, so that it need not hold it.
+    /// Returns whether the node's floor has passed this version of a key, so that the node need not hold it.
     pub(crate) fn is_collected(&self, node: usize, key: &RecordKey, version: Version) -> bool {
         let partition = key.token.partition(self.plan.bits);
         let floor = self.nodes[node].disk.visible.floor(key.bucket, partition);
@@ -188,7 +186,7 @@ impl World {
         self.deleted.is_gone(number, version, floor)
     }
 
-    /// A config that raises the ring counts as applied only when every shard has drained for it.
+    /// Checks that a config with a new ring version is stored as applied only after every shard has drained for it.
     fn check_applied(&mut self, node: usize, write: &Write) {
         let Write::StatePut {
             key: StateKey::Applied,
@@ -204,15 +202,14 @@ impl World {
             .is_some_and(|config| config.ring_version.0 == version);
         let mut slots = self.nodes[node].slots.iter();
         if raises && slots.any(|slot| slot.drained.0 < version) {
-            let what = format!("n{node} calls version {version} applied before it has drained");
+            let what = format!("n{node} stores version {version} as applied before it has drained");
             self.fail(Violation::new(Invariant::OneRing, what));
         }
         self.check_cleaned(node, version);
     }
 
-    /// Whether the target of a hint has what it missed, or needs it no more because it was deleted since, it or its
-    /// bucket; when it
-    /// owns the key no more, as far as the node that kept the hint knows, whether an owner has it.
+    /// Returns whether a hint's target has the write, or no longer needs it because the key or its bucket was deleted.
+    /// If the hint's holder knows that the target no longer owns the key, returns whether any replica has the write.
     fn is_handed_over(&self, node: usize, target: NodeId, hint: &Hint) -> bool {
         let has = |id: NodeId| {
             self.index_of(id).is_some_and(|at| {
@@ -233,7 +230,7 @@ impl World {
             return true;
         }
         let sets = placed.map_or(Vec::new(), |placed| placed.sets(&hint.key));
-        // Nobody waits for a member that is being removed as dead.
+        // No node waits for a member that is being removed as dead.
         let gives_up = |placed: &Arc<Placed>| placed.view.config.abandoned.contains(&target);
         let owns = sets.iter().any(|set| set.nodes.contains(&target));
         let owns = owns && !placed.is_some_and(gives_up);
@@ -249,7 +246,7 @@ impl World {
 
     pub(super) fn committed(&mut self, at: Place, id: CommitId, result: Result<(), StoreError>) {
         if self.alive(at.node, at.life) {
-            self.nodes[at.node].disk.answer(at.shard, id);
+            self.nodes[at.node].disk.acknowledge(at.shard, id);
         }
         if at.shard == CLUSTER {
             if self.alive(at.node, at.life) {

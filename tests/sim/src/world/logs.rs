@@ -13,10 +13,10 @@ use torc_ring::{BucketId, Config, ConfigVersion, NodeId, PartitionId};
 use super::{BUCKET, Place, World};
 use crate::check::{Invariant, Violation};
 
-/// Virtual time until logs must fit the config, in microseconds.
+/// The virtual time within which logs must match the config, in microseconds.
 const FIT_MAX: u64 = 30 * SECOND;
 
-/// What the checks remember.
+/// The state of the change log checks.
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
     /// The highest floor that any node has stored.
@@ -77,8 +77,8 @@ impl World {
         self.logs.settled.insert(config.version, floors);
     }
 
-    /// A batch has an entry for every record above the floor, none for a bucket without a log, and none for an old
-    /// copy that a ring change brings.
+    /// Checks that a batch has an entry for every record above the floor, none for a bucket without a log, and none for
+    /// an old record that a ring change transfers.
     pub(super) fn check_log_entries(&mut self, at: Place, writes: &[Write]) {
         let Some(placed) = self.placed_at(at) else {
             return;
@@ -132,7 +132,7 @@ impl World {
         }
     }
 
-    /// Whether a batch stores only registers whose values the node holds already.
+    /// Returns whether a batch stores only registers whose values the node already holds.
     fn rewrites_registers(&self, node: usize, writes: &[Write]) -> bool {
         self.has_registers()
             && writes.iter().all(|write| match write {
@@ -150,13 +150,14 @@ impl World {
         *served = page.next.max(*served);
     }
 
-    /// Returns the end of a node's log of the bucket that stays.
+    /// Returns the end of a node's log for the permanent bucket.
     pub(crate) fn log_end(&self, node: usize) -> u64 {
         let log = self.nodes[node].disk.visible.logs.get(&BUCKET);
         log.map_or(0, |log| log.head.end())
     }
 
-    /// After a group commit: a log that ended at `end` keeps its size, and reuses no position that it has served.
+    /// Checks, after a group commit, that a log that ended at `end` stays within its size and reuses no position that
+    /// it has served.
     pub(super) fn check_appended(&mut self, node: usize, end: u64) {
         let this = &self.nodes[node];
         let log = this.disk.visible.logs.get(&BUCKET);
@@ -176,7 +177,7 @@ impl World {
         }
     }
 
-    /// Logs shrink with their setting, and go with it or with their bucket.
+    /// Checks that logs shrink with their setting, and are removed with the setting or their bucket.
     pub(crate) fn check_logs_fit(&mut self) {
         let end = self.now + FIT_MAX;
         while self.goes_on()

@@ -1,4 +1,4 @@
-//! The network: every message passes the real codec, and then gets lost, doubled, late or where it should.
+//! The network. Every message passes through the real codec, and may then be lost, duplicated or delayed.
 
 use bytes::Bytes;
 use torc_protocol::cluster_io::ClusterInput;
@@ -18,8 +18,8 @@ use super::{Ev, World, number_of_bytes};
 use crate::check::{Invariant, Violation, exchanges};
 use crate::client::write_of;
 
-/// Typical time that a message takes, in microseconds.
-const HOP: u64 = 300;
+/// The typical message latency, in microseconds.
+const MESSAGE_LATENCY: u64 = 300;
 
 fn is_transaction_step(message: &PeerMessage) -> bool {
     let PeerBody::Request(Request { kind, .. }) = &message.body else {
@@ -35,7 +35,7 @@ fn is_transaction_step(message: &PeerMessage) -> bool {
 }
 
 impl World {
-    /// Whether nothing gets from one node to the other.
+    /// Returns whether the link from one node to the other is cut.
     pub(crate) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cuts.contains(&(from, to))
             || self
@@ -43,7 +43,7 @@ impl World {
                 .is_cut(self.plan.region_of(from), self.plan.region_of(to))
     }
 
-    /// Takes a message from a node to whoever has that identity when it arrives.
+    /// Sends a message to the node that has the ID `to` when the message arrives.
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: &PeerMessage) {
         self.buffer.clear();
         if let Err(error) = wire::encode(message, &mut self.buffer) {
@@ -82,7 +82,7 @@ impl World {
         };
         let frame = self.buffer.split().freeze();
         for copy in 0..copies {
-            let mut after = self.rng.between(HOP / 4, HOP);
+            let mut after = self.rng.between(MESSAGE_LATENCY / 4, MESSAGE_LATENCY);
             if self.rng.chance(self.faults.slow) {
                 self.count("fault: message late");
                 after = self.rng.tailed(20 * MS);
@@ -127,7 +127,7 @@ impl World {
         let handed = machine.and_then(|machine| self.agreed.at(machine.handed?.0));
         let is_known = handed.is_some_and(|config| config.member(from).is_some());
         if !is_known && !matches!(message.body, PeerBody::Cluster(_)) {
-            // The node's transport passes nothing on about keys from a node that is no member yet, or no more.
+            // The node's transport drops key messages from nodes that are not members.
             self.count("rare: message of a stranger");
             return;
         }
@@ -155,7 +155,7 @@ impl World {
             PeerBody::Sync(ref sync) => one(usize::from(sync.partition.0) % shards),
             PeerBody::Floor(ref floor) => one(usize::from(floor.partition.0) % shards),
         };
-        // Replies to an earlier life, which had more shards, are nobody's.
+        // Replies addressed to an earlier life with more shards are dropped.
         let copies = std::iter::repeat_n(message, receivers.len());
         for (shard, message) in receivers.filter(|&shard| shard < shards).zip(copies) {
             self.note_ack(to, from, &message);
@@ -166,12 +166,12 @@ impl World {
                 life,
                 shard,
             };
-            self.note_asked(at, from, &message);
+            self.note_request(at, from, &message);
             self.input(at, Input::Peer(from, message));
         }
     }
 
-    /// Learns from what goes over the wire which acks a coordinator has.
+    /// Records the acks that reach a coordinator.
     fn note_ack(&mut self, to: usize, from: NodeId, message: &PeerMessage) {
         let life = self.nodes[to].life;
         if let PeerBody::Reply(reply) = &message.body
@@ -182,14 +182,14 @@ impl World {
         }
     }
 
-    /// What a shard has applied.
+    /// Returns the ring version that a shard has applied.
     fn applied_at(&self, at: Place) -> RingVersion {
         let slot = self.nodes[at.node].slots.get(usize::from(at.shard));
         slot.map_or(RingVersion(0), Slot::ring)
     }
 
-    /// A request arrives at a shard.
-    fn note_asked(&mut self, at: Place, from: NodeId, message: &PeerMessage) {
+    /// Records that a request has arrived at a shard.
+    fn note_request(&mut self, at: Place, from: NodeId, message: &PeerMessage) {
         let (from, request) = match &message.body {
             PeerBody::Request(request) => (from, request),
             PeerBody::Relay(relay) => match relay.route {
@@ -212,8 +212,8 @@ impl World {
         }
     }
 
-    /// A replica answers: with what it was asked for at its ring version, and with what its disk holds.
-    fn observe_answer(&mut self, at: Place, to: NodeId, reply: &Reply) {
+    /// Checks that a replica's response matches a request at its ring version, and matches its disk.
+    fn observe_response(&mut self, at: Place, to: NodeId, reply: &Reply) {
         let node = at.node;
         if matches!(reply.kind, ReplyKind::Refused(_) | ReplyKind::Changed) {
             return;
@@ -228,16 +228,18 @@ impl World {
                 let stored = this.disk.visible.records.get(key).map(Record::digest);
                 let latest = self.agreed.latest();
                 if latest.is_some_and(|config| config.bucket_by_id(key.bucket).is_none()) {
-                    // What was stored may have gone with its bucket.
+                    // The record may have been deleted with its bucket.
                     return Ok(());
                 }
                 match &reply.kind {
-                    // What was stored may be dead by now.
-                    ReplyKind::Written { stored: told } if self.is_collected(node, key, *told) => {
+                    // The record may have been collected by now.
+                    ReplyKind::Written { stored: reported }
+                        if self.is_collected(node, key, *reported) =>
+                    {
                         Ok(())
                     }
-                    ReplyKind::Written { stored: told } => {
-                        exchanges::acked(*told, stored.map(|digest| digest.version))
+                    ReplyKind::Written { stored: reported } => {
+                        exchanges::acked(*reported, stored.map(|digest| digest.version))
                     }
                     // Sibling sets are not ordered by their digests.
                     _ if self.has_siblings() => Ok(()),
@@ -260,10 +262,10 @@ impl World {
         }
     }
 
-    /// Learns from what goes over the wire: which version a write got, and what exchange carries it.
+    /// Records the version of each write that is sent, and the exchange that carries it.
     pub(super) fn observe_sent(&mut self, at: Place, to: NodeId, message: &PeerMessage) {
         if let PeerBody::Reply(reply) = &message.body {
-            self.observe_answer(at, to, reply);
+            self.observe_response(at, to, reply);
             self.observe_votes(at, to, reply);
         }
         if matches!(&message.body, PeerBody::Relay(relay) if matches!(relay.route, Route::From(_)))

@@ -1,4 +1,4 @@
-//! Nodes and their lives: what is in one, how it starts, how it ends.
+//! Simulated nodes: their state, startup and shutdown. A *life* is one run of a node's process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use crate::disk::Disk;
 use crate::place::Placed;
 use crate::plan::{Formation, Plan, REGIONS};
 
-/// Age of agreement that owners aim at where they compare their copies, in microseconds.
+/// The target age of anti-entropy's last agreement between replicas, in microseconds.
 const AGE_TARGET: u64 = 20 * SECOND;
 /// Wall clock at the start of a run, in microseconds since 1970.
 pub(crate) const EPOCH: u64 = 1_800_000_000 * SECOND;
@@ -40,29 +40,29 @@ pub(crate) struct Place {
     pub(crate) shard: u8,
 }
 
-/// Greatest number of shards of a node here.
+/// The maximum number of shards of a simulated node.
 pub(super) const SHARDS_MAX: u8 = 4;
-/// The cluster machine's index among those who commit.
+/// The shard index that identifies the cluster machine's commits.
 pub(super) const CLUSTER: u8 = u8::MAX;
 
 pub(crate) struct Slot {
     pub(crate) shard: Shard,
     pub(super) tick_at: Option<u64>,
-    /// When the last thing that was sent to it from within the node arrives: they keep their order.
+    /// The arrival time of the last message sent to it from within the node. These messages keep their order.
     pub(super) mail_at: u64,
-    /// What it goes by.
+    /// The config and placement that it uses.
     pub(crate) placed: Option<Arc<Placed>>,
     pub(crate) drained: RingVersion,
-    /// Its records on their way to disk.
+    /// Its record commits in flight.
     pub(super) drain: Drain,
-    /// Commits of any kind whose outcome it has not heard.
+    /// The number of commits of any kind whose outcome it has not received.
     pub(super) open_commits: usize,
-    /// Hints waiting by target, as last told.
+    /// The number of waiting hints by target, as last reported.
     pub(crate) waiting: BTreeMap<NodeId, u64>,
 }
 
 impl Slot {
-    /// The ring version that it goes by.
+    /// Returns the ring version that the shard uses.
     pub(crate) fn ring(&self) -> RingVersion {
         let placed = self.placed.as_ref();
         placed.map_or(RingVersion(0), |placed| placed.view.config.ring_version)
@@ -74,15 +74,15 @@ pub(crate) struct Machine {
     pub(crate) cluster: Cluster,
     pub(super) tick_at: Option<u64>,
     pub(super) mail_at: u64,
-    /// The version that it handed out last in this life.
+    /// The last config version that it applied in this life.
     pub(super) handed: Option<ConfigVersion>,
     pub(super) drained: Gather,
     pub(super) covered: Gather,
-    /// Somebody remembers more of this node than its disk holds, and has told it so.
+    /// Whether a peer has told this node that it remembers a later state than the node's disk holds.
     pub(super) warned: bool,
 }
 
-/// Which shards have said the same thing.
+/// The shards that have reported the same ring version.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Gather {
     ring: RingVersion,
@@ -90,7 +90,7 @@ pub(super) struct Gather {
 }
 
 impl Gather {
-    /// Counts a shard; answers whether all have said it now.
+    /// Records a shard's report. Returns whether all shards have now reported.
     pub(super) fn add(&mut self, shard: u8, ring: RingVersion, of: usize) -> bool {
         if ring > self.ring {
             self.ring = ring;
@@ -100,18 +100,18 @@ impl Gather {
     }
 }
 
-/// Whether a node comes back.
+/// Whether a node returns with its own data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
-    /// It does.
+    /// Its disk is intact.
     Stays,
-    /// Its disk was set back to an old image: it must notice.
+    /// Its disk was restored to an old image, which it must detect.
     SetBack,
 }
 
 pub(crate) struct Node {
     pub(crate) member: Member,
-    /// How often it has lost its identity.
+    /// The number of times that it has lost its identity.
     incarnation: u64,
     pub(crate) life: u32,
     /// Empty while the node is down.
@@ -119,30 +119,30 @@ pub(crate) struct Node {
     /// None while the node is down.
     pub(crate) machine: Option<Machine>,
     pub(crate) fate: Fate,
-    /// Nobody has started it yet.
+    /// Whether it has not been started yet.
     pub(crate) dormant: bool,
-    /// It is to be removed by force: what it has is as good as lost.
+    /// Whether it is about to be removed by force, so that its data counts as lost.
     pub(crate) doomed: bool,
-    /// The member that it is to take the place of.
+    /// The member that it will replace.
     pub(crate) replaces: Option<String>,
     pub(crate) serving: bool,
     /// When its shards were last given a config.
     pub(crate) applied_at: u64,
     pub(crate) stopping: Stopping,
     pub(crate) disk: Disk,
-    /// It has lost a file, and deleted values have come to light again.
+    /// Whether it has lost a file, so that deleted values have reappeared.
     pub(crate) relics: bool,
-    /// What the disk was like at some earlier time.
+    /// An earlier image of the disk.
     pub(crate) image: Option<Disk>,
     /// A copy of the disk that is about to be restored.
     pub(super) snapshot: Option<Snapshot>,
     pub(crate) offset: i64,
-    /// How much faster its clock is, in millionths.
+    /// The drift of its clock, in parts per million.
     pub(crate) rate: i64,
     pub(crate) paused_until: u64,
-    /// Its disk takes long until then.
+    /// The time until which its disk is slow.
     pub(crate) slow_until: u64,
-    /// When the last fsync that a commit waits for is over.
+    /// The completion time of the last fsync that a commit waits for.
     pub(crate) synced_at: u64,
     pub(crate) believed_dead: BTreeSet<NodeId>,
     pub(crate) books: Hints,
@@ -181,12 +181,12 @@ impl Node {
         self.machine.is_some()
     }
 
-    /// Whether clients can ask it something.
+    /// Returns whether the node accepts client requests.
     pub(crate) fn is_open(&self) -> bool {
         self.is_up() && self.stopping == Stopping::No
     }
 
-    /// The newest config that it has stored as decided.
+    /// Returns the newest config that the node has stored as decided.
     pub(crate) fn latest(&self) -> Option<&Arc<Config>> {
         self.machine.as_ref().and_then(|m| m.cluster.latest())
     }
@@ -229,21 +229,20 @@ impl World {
         self.nodes[node].life == life && self.nodes[node].is_up()
     }
 
-    /// Whether the newest config names every node that has been started, all of them serve under it, and nobody
-    /// recovers.
-    /// (While a member's data is lost, nobody can join.)
+    /// Returns whether the newest config includes every started node, all of them serve under it, and none is
+    /// recovering. While a member's data is lost, no node can join.
     pub(crate) fn is_formed(&self) -> bool {
         let Some(latest) = self.agreed.latest() else {
             return false;
         };
-        let open = self.lost_members() == 0;
+        let can_join = self.lost_members() == 0;
         let settled = latest.target.is_none() && latest.recovering.is_empty();
         let nodes = self.nodes.iter();
-        let mut there = nodes.filter(|n| !n.dormant);
+        let mut started = nodes.filter(|n| !n.dormant);
         settled
-            && there.all(|node| {
+            && started.all(|node| {
                 let is_member = latest.member(node.member.id).is_some();
-                if !is_member && !open {
+                if !is_member && !can_join {
                     return true;
                 }
                 latest
@@ -257,7 +256,7 @@ impl World {
             })
     }
 
-    /// Puts the first config onto the disks of those that have it from the start.
+    /// Stores the first config on the disks of the nodes that start with it.
     pub(super) fn prepare_disks(&mut self) {
         let first = match self.plan.formation {
             Formation::Formed => self.plan.nodes,
@@ -325,12 +324,12 @@ impl World {
             self.count("rare: crash as it gained partitions");
         }
         // Worlds with regions have twice as many nodes, and each shard takes time.
-        let most = if self.plan.regions.is_some() {
+        let shards_max = if self.plan.regions.is_some() {
             1
         } else {
             SHARDS_MAX
         };
-        let count = self.rng.pick(&[1, 1, 2, most]);
+        let count = self.rng.pick(&[1, 1, 2, shards_max]);
         let now = self.clock(node);
         let seed = self.rng.word();
         let this = &mut self.nodes[node];
@@ -351,7 +350,7 @@ impl World {
         }
     }
 
-    /// Whether a node holds records that are not its own by the config that it has stored as applied.
+    /// Returns whether a node holds records that its applied config does not assign to it.
     fn has_begun_to_gain(&mut self, node: usize) -> bool {
         let applied = self.nodes[node].disk.visible.applied();
         let Some(config) = self.agreed.at(applied).cloned() else {
@@ -393,7 +392,7 @@ impl World {
         settings.lingering_max = plan.lingering_max;
         settings.antientropy_age_target = AGE_TARGET;
         if plan.faults.twins == 0 {
-            // It would mend what comparisons overlook before anybody looks.
+            // Scrubbing would repair what anti-entropy misses before any check sees it.
             settings.scrub_rate = 0;
         }
         settings.floor_interval = plan.floor_interval;
@@ -460,7 +459,7 @@ impl World {
         }
     }
 
-    /// Names the other nodes to one that wants to join.
+    /// Gives a joining node the other nodes as contacts.
     pub(crate) fn name_contacts(&mut self, node: usize) {
         let others = self.nodes.iter().enumerate();
         let others = others.filter(|(at, other)| *at != node && !other.dormant);
@@ -468,8 +467,8 @@ impl World {
         self.cluster_input(node, ClusterInput::Contacts(contacts));
     }
 
-    /// The process ends without any warning. Where the power can be cut, too, nothing is lost by that; else the
-    /// machine ends with it.
+    /// Crashes a node. In runs with power cuts, only the process dies and nothing is lost. Otherwise, the machine
+    /// crashes with it.
     pub(crate) fn crash(&mut self, node: usize) {
         self.note(format_args!("n{node} crashes"));
         let rng = &mut self.rng;
@@ -483,7 +482,7 @@ impl World {
         self.down(node);
     }
 
-    /// The machine ends: what was not synced is gone.
+    /// Cuts a machine's power, which loses its unsynced data.
     pub(crate) fn lose_power(&mut self, node: usize) {
         self.note(format_args!("n{node} loses its power"));
         let rng = &mut self.rng;
@@ -491,7 +490,7 @@ impl World {
         this.disk.crash(rng);
         this.disk.lost = true;
         self.cut_at = Some(self.now);
-        self.forget_stand_ins();
+        self.forget_fallback_writes();
         self.clients.forget(Floor::forget_one);
         self.down(node);
     }
@@ -506,7 +505,7 @@ impl World {
         self.clients_lost(node);
     }
 
-    /// The data directory of a node that is down is gone: it will come back as another one.
+    /// Wipes the data directory of a node that is down. It returns with a new identity.
     pub(crate) fn wipe(&mut self, node: usize) {
         let as_replacement = self.rng.chance(500);
         let plan = &self.plan;
@@ -521,31 +520,31 @@ impl World {
         this.relics = false;
         this.books = Hints::default();
         let name = this.member.name.clone();
-        self.forget_stand_ins();
+        self.forget_fallback_writes();
         self.note(format_args!("n{node} has lost its data and is {name} now"));
     }
 
-    /// A node has lost what it had stored: what it kept for others is nowhere to be seen.
-    pub(crate) fn forget_stand_ins(&mut self) {
+    /// Records that a node has lost its stored data, including its hints for other nodes.
+    pub(crate) fn forget_fallback_writes(&mut self) {
         self.lost_at = self.now;
-        self.clients.forget_stand_ins();
+        self.clients.forget_fallback_writes();
     }
 
-    /// Members of the newest config whose data is gone.
+    /// Returns the number of members of the newest config that have lost their data.
     pub(crate) fn lost_members(&self) -> usize {
         let members = self
             .agreed
             .latest()
             .into_iter()
             .flat_map(|c| c.all_members());
-        let there = |at: usize| self.has_its_data(at) && !self.nodes[at].doomed;
+        let is_intact = |at: usize| self.has_its_data(at) && !self.nodes[at].doomed;
         members
-            .filter(|member| !self.index_of(member.id).is_some_and(there))
+            .filter(|member| !self.index_of(member.id).is_some_and(is_intact))
             .count()
     }
 
-    /// Whether a node's disk is its own, and can be read.
+    /// Returns whether a node's disk is current and readable.
     pub(crate) fn has_its_data(&self, node: usize) -> bool {
-        self.nodes[node].fate == Fate::Stays && self.nodes[node].disk.rotten.is_none()
+        self.nodes[node].fate == Fate::Stays && self.nodes[node].disk.corrupt_parity.is_none()
     }
 }

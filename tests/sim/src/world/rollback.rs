@@ -5,7 +5,7 @@
 use torc_protocol::store::StateKey;
 use torc_protocol::time::{MS, SECOND};
 
-use super::{Ev, Mend, World};
+use super::{Ev, FaultEnd, World};
 use crate::disk::Disk;
 
 /// A copy of a running node's disk.
@@ -28,7 +28,7 @@ impl World {
         });
         let most = self.rng.pick(&[20 * MS, 300 * MS, 3 * SECOND]);
         let age = self.rng.below(most);
-        self.schedule(age, Ev::Mend(Mend::Snapshot(node)));
+        self.schedule(age, Ev::EndFault(FaultEnd::Snapshot(node)));
     }
 
     pub(crate) fn restore_snapshot(&mut self, node: usize) {
@@ -49,14 +49,14 @@ impl World {
         ));
         self.crash(node);
         self.nodes[node].disk = snapshot.disk;
-        self.forget_stand_ins();
+        self.forget_fallback_writes();
         self.on_rollback(snapshot.taken);
         let down = self.rng.tailed(200 * MS);
         self.schedule(down, Ev::Restart { node });
     }
 
-    /// Whether the rollback goes unnoticed and undoes no vote, transfer or step of tombstone collection,
-    /// which `docs/promises.md` excludes.
+    /// Returns whether the rollback goes unnoticed and undoes no vote, transfer or step of tombstone collection, which
+    /// `docs/promises.md` excludes.
     fn loses_only_writes(&self, node: usize, image: &Disk) -> bool {
         let (old, new) = (&image.visible, &self.nodes[node].disk.visible);
         let is_kept = |(key, value): (&StateKey, _)| {

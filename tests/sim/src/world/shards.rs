@@ -1,4 +1,4 @@
-//! Drives the shards: hands them what happens, and does what they want with the world's network and disks.
+//! Drives the shards: delivers their inputs, and executes their outputs on the simulated network and disks.
 
 use torc_protocol::client::{ClientRequest, RequestId};
 use torc_protocol::cluster_io::ClusterInput;
@@ -24,7 +24,7 @@ impl World {
 
     pub(super) fn tick(&mut self, at: Place) {
         let now = self.now;
-        // A tick that an earlier one has replaced is none.
+        // Ignore a tick that an earlier one has replaced.
         if let Some(slot) = self
             .slot(at)
             .filter(|slot| slot.tick_at.is_some_and(|due| due <= now))
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    /// From within a node to all of its shards; each takes it when it comes to that, in order.
+    /// Sends a message from within a node to all its shards. Each receives it after its own delay, in order.
     pub(crate) fn mail_all(&mut self, node: usize, mut input: impl FnMut() -> Input) {
         let life = self.nodes[node].life;
         for shard in 0..self.nodes[node].slots.len() {
@@ -59,7 +59,7 @@ impl World {
         }
     }
 
-    /// Hands an input to a shard that is there, and does what it wants.
+    /// Delivers an input to a running shard, and executes the outputs.
     pub(super) fn input(&mut self, at: Place, input: Input) {
         let now = self.clock(at.node);
         if self.tracing {
@@ -108,7 +108,7 @@ impl World {
         }
     }
 
-    /// What a shard wants. A new kind of output goes here.
+    /// Executes one output of a shard. A new kind of output goes here.
     fn output(&mut self, at: Place, output: Output) {
         match output {
             Output::Reply(request, reply) => self.on_reply(at, request, &reply),
@@ -126,7 +126,7 @@ impl World {
                 if let Query::Record(key) = &query {
                     self.check_own_shard(at, key);
                 }
-                self.ask_disk(at, id, query);
+                self.schedule_read(at, id, query);
             }
             Output::Commit(id, mut batch) => {
                 self.check_log_entries(at, &batch.writes);
@@ -141,7 +141,7 @@ impl World {
                         Write::IndexRetire { deletion, .. } => {
                             self.retired.insert((at.node, *deletion));
                         }
-                        Write::HintPut { .. } => self.check_stand_in(at.node, write),
+                        Write::HintPut { .. } => self.check_fallback_promise(at.node, write),
                         Write::Remove { .. }
                         | Write::StatePut {
                             key: StateKey::Floor(..),
@@ -207,7 +207,8 @@ impl World {
         writes.retain(|write| feed::entry(write).is_none());
     }
 
-    /// One shard has drained, or has everything that it gains; once all have, the cluster machine hears of it.
+    /// Records that one shard has drained, or has all the data that it gains. Notifies the cluster machine once all
+    /// shards have.
     fn gather(
         &mut self,
         at: Place,
@@ -243,11 +244,11 @@ impl World {
                 if let Some(slot) = self.slot(at) {
                     slot.waiting.insert(*target, *waiting);
                 }
-                // Hints that count towards a quorum are exempt; and a node that starts with fewer shards
-                // than before finds what several of them have kept.
+                // Hints that count towards a quorum are exempt. A node that restarts with fewer shards inherits the
+                // hints of several.
                 if !self.plan.sloppy {
-                    let most = u64::from(SHARDS_MAX) * self.plan.hint_bytes_max;
-                    let kept = books::bound("bytes of hints", *bytes, most);
+                    let maximum = u64::from(SHARDS_MAX) * self.plan.hint_bytes_max;
+                    let kept = books::bound("bytes of hints", *bytes, maximum);
                     self.check(kept);
                 }
             }
@@ -300,7 +301,7 @@ impl World {
         self.count(name);
     }
 
-    /// A client's request reaches the shard of its partition.
+    /// Delivers a client's request to the shard of its partition.
     pub(crate) fn hand_over(
         &mut self,
         node: usize,
@@ -317,12 +318,12 @@ impl World {
         };
         self.input_if_alive(at, Input::Client(id, request));
         // Multi-step operations and the change stream have limits of their own.
-        let most =
+        let maximum =
             (3 + u64::from(self.plan.has_multi_steps()) + u64::from(self.plan.follows_changes()))
                 * self.plan.ops_max as u64;
         if let Some(slot) = self.slot(at) {
             let open = slot.shard.open_requests() as u64;
-            let kept = books::bound("open requests of a shard", open, most);
+            let kept = books::bound("open requests of a shard", open, maximum);
             self.check(kept);
         }
     }

@@ -1,5 +1,5 @@
-//! Nodes that are stopped in order, as their shell does it: no new request, then no open one, then no message, then
-//! no write; and the hash trees are there for the next life.
+//! Graceful shutdown, in the shell's order: the node stops accepting requests, finishes the open ones, stops receiving
+//! messages, and then stops writing. Its Merkle trees are saved for the next start.
 
 use torc_protocol::shard_io::Input;
 use torc_protocol::store::StateKey;
@@ -8,14 +8,14 @@ use torc_protocol::time::MS;
 use super::node::Place;
 use super::{Ev, World};
 
-/// How far a node has come with it.
+/// The stage of a node's shutdown.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stopping {
     #[default]
     No,
-    /// It answers what it was asked, and its clients turn to others.
+    /// The node finishes its open requests, and clients use other nodes.
     Draining,
-    /// Nobody reaches it any more; the shards write down what they know.
+    /// The node receives no more messages, and its shards save their state.
     Saving,
 }
 
@@ -29,8 +29,8 @@ impl World {
         self.input_all(node, || Input::Stop);
     }
 
-    /// Takes the next step once nothing is left to wait for.
-    pub(super) fn go_on_stopping(&mut self, node: usize, life: u32) {
+    /// Advances the shutdown once the shards are idle.
+    pub(super) fn continue_shutdown(&mut self, node: usize, life: u32) {
         if !self.alive(node, life) {
             return;
         }
@@ -58,8 +58,8 @@ impl World {
         self.schedule(5 * MS, Ev::Stop { node, life });
     }
 
-    /// The shards of a new life take over the trees that the last one wrote down. These are gone from disk before
-    /// anything is written: a crash leaves none.
+    /// Restores the Merkle trees that the previous life saved. They are removed from disk before any write, so a crash
+    /// leaves none.
     pub(super) fn restore_trees(&mut self, node: usize) {
         let this = &mut self.nodes[node];
         for (key, tree) in this.disk.take_trees() {

@@ -1,4 +1,4 @@
-//! What the trace says.
+//! Formats inputs and outputs for the trace.
 
 use std::fmt;
 
@@ -66,7 +66,7 @@ impl fmt::Display for BriefCluster<'_> {
     }
 }
 
-/// An output of a cluster machine on one line; messages show where they arrive.
+/// An output of a cluster machine on one line. Messages are traced where they arrive.
 pub(super) struct BriefOutput<'a>(pub(super) &'a ClusterOutput);
 
 impl fmt::Display for BriefOutput<'_> {

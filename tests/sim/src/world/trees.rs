@@ -1,4 +1,4 @@
-//! When hash trees are held against the disk: as a node stops, and as a shard begins to take over partitions.
+//! Checks Merkle trees against the disk, when a node stops and when a shard begins to take over partitions.
 
 use bytes::Bytes;
 use torc_protocol::merkle::{Span, Tree, TreeKey};
@@ -10,7 +10,7 @@ use super::node::{Place, SECRET};
 use crate::check::{Violation, trees};
 
 impl World {
-    /// What a node has written down of its copies is what it holds.
+    /// Checks that a node's saved trees match its data.
     pub(super) fn check_saved_trees(&mut self, node: usize) {
         let states = self.nodes[node].disk.visible.states.iter();
         let saved = states.filter_map(|(at, bytes)| match *at {
@@ -20,8 +20,8 @@ impl World {
         self.check(self.holds_trees(node, saved));
     }
 
-    /// A shard has taken a joint config, and made trees for what it gains without reading the disk. Later on, a
-    /// mistake in these would be hidden by the next write to the same leaf.
+    /// Checks the trees that a shard created for gained partitions, without reading the disk, when it applied a joint
+    /// config. Later, the next write to the same leaf would hide an error.
     pub(super) fn check_kept_trees(&mut self, at: Place) {
         let slot = &self.nodes[at.node].slots[usize::from(at.shard)];
         if slot.open_commits == 0 {
@@ -34,7 +34,7 @@ impl World {
         node: usize,
         mut encoded: impl Iterator<Item = ((BucketId, PartitionId), Bytes)>,
     ) -> Result<(), Violation> {
-        // A second value under an equal version is found by reading everything again.
+        // Only a full disk scan finds a second value under the same version.
         if self.plan.faults.twins > 0 {
             return Ok(());
         }

@@ -3,7 +3,7 @@
 use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_protocol::time::SECOND;
 
-use super::{Ev, Mend, World};
+use super::{Ev, FaultEnd, World};
 use crate::plan::{REGIONS, Region};
 
 /// A link drops what would wait longer than this, in microseconds.
@@ -13,7 +13,7 @@ const QUEUE_MAX: u64 = 2 * SECOND;
 #[derive(Clone, Copy, Debug, Default)]
 struct Link {
     is_cut: bool,
-    /// When it has sent everything that waits.
+    /// The time at which it has sent all queued messages.
     busy_until: u64,
 }
 
@@ -22,10 +22,10 @@ pub(crate) struct Wan {
     links: [[Link; REGIONS.len()]; REGIONS.len()],
     /// The region that is cut off.
     isolated: Option<Region>,
-    /// The only node that one which is about to lose its power can reach.
+    /// The only node that a node about to lose power can reach.
     neighbour: Option<usize>,
     /// No region is cut off before this time, so that changes can finish.
-    pub(crate) rests_until: u64,
+    pub(crate) next_cut_at: u64,
     /// By region: the bytes that requests and replies have carried into it.
     pub(crate) received: [usize; REGIONS.len()],
 }
@@ -39,7 +39,7 @@ impl Wan {
         self.isolated.is_none()
     }
 
-    /// Cuts what goes out of a region, what comes into it, or both.
+    /// Cuts the link out of a region, into it, or both.
     pub(crate) fn cut(&mut self, region: Region, other: Region, (out, into): (bool, bool)) {
         if other != region {
             self.isolated = Some(region);
@@ -73,7 +73,7 @@ impl World {
             regions.of_node[to],
             self.buffer.len(),
         );
-        // A comparison may race with a write, and bring its value too.
+        // Anti-entropy may race with a write and also carry its value, so its messages are not counted.
         if matches!(
             message.body,
             PeerBody::Request(_) | PeerBody::Relay(_) | PeerBody::Reply(_)
@@ -91,7 +91,7 @@ impl World {
 
     /// Cuts the region of that node off from one of the others or from both, in one direction or in both.
     pub(crate) fn cut_region(&mut self, node: usize) {
-        if self.now < self.wan.rests_until {
+        if self.now < self.wan.next_cut_at {
             return;
         }
         let region = self.plan.region_of(node);
@@ -103,8 +103,8 @@ impl World {
         for other in (0..REGIONS.len()).filter(|&other| other != spared) {
             self.wan.cut(region, other, ways);
         }
-        self.wan.rests_until = self.now + span + self.rng.between(SECOND, 8 * SECOND);
-        self.schedule(span, Ev::Mend(Mend::Regions));
+        self.wan.next_cut_at = self.now + span + self.rng.between(SECOND, 8 * SECOND);
+        self.schedule(span, Ev::EndFault(FaultEnd::Regions));
         self.count(if ways.0 == ways.1 {
             "fault: region cut off"
         } else {
@@ -122,18 +122,18 @@ impl World {
         }
     }
 
-    /// The clocks of a region have one source.
+    /// Makes all clocks in a node's region jump together, as if they had one time source.
     fn shift_clocks_like(&mut self, node: usize) {
         self.count("fault: clocks of a region jump");
         self.jump(node);
         for other in self.nodes_of(self.plan.region_of(node)) {
             self.set_clock(other, self.nodes[node].offset);
             let span = self.rng.tailed(2 * SECOND);
-            self.schedule(span, Ev::Mend(Mend::Clock(other)));
+            self.schedule(span, Ev::EndFault(FaultEnd::Clock(other)));
         }
     }
 
-    /// A step of a ring change or of a floor raise is reached at a node: now and then its region is cut off.
+    /// Sometimes cuts off the region of a node that has reached a step of a ring change or floor raise.
     pub(crate) fn cut_region_at_step(&mut self, node: usize, permille: u64) {
         let permille = permille * self.faults.cuts_at_steps;
         if permille > 0 && self.rng.chance(permille) {
@@ -141,7 +141,7 @@ impl World {
         }
     }
 
-    /// Now and then a relay dies as a request reaches it, or just after. Returns whether it is dead already.
+    /// Sometimes kills a relay as a request reaches it, or just after. Returns whether it is already dead.
     pub(super) fn kills_relay(&mut self, node: usize) -> bool {
         if self.faults.relay_kills == 0 || !self.rng.chance(self.faults.relay_kills) {
             return false;
@@ -157,7 +157,7 @@ impl World {
         at_once
     }
 
-    /// A node that is about to lose its power reaches only one neighbour, so that its next write has two copies.
+    /// Limits a node that is about to lose power to one neighbour, so that its next write has two copies.
     pub(crate) fn confine_to_neighbour(&mut self, node: usize) {
         let mut neighbours = self.nodes_of(self.plan.region_of(node));
         neighbours.retain(|&other| other != node && self.nodes[other].serving);
@@ -165,18 +165,18 @@ impl World {
         for other in 0..self.nodes.len() {
             if other != node && Some(other) != self.wan.neighbour {
                 self.cuts.insert((node, other));
-                self.schedule(2 * SECOND, Ev::Mend(Mend::Cut(node, other)));
+                self.schedule(2 * SECOND, Ev::EndFault(FaultEnd::Cut(node, other)));
             }
         }
     }
 
-    /// It has lost its power, and cannot reach that neighbour for a while.
+    /// Cuts a node that has lost power off from that neighbour for a while.
     pub(crate) fn hide_neighbour(&mut self, node: usize) {
         if let Some(other) = self.wan.neighbour.take().filter(|&other| other != node) {
             self.count("fault: cut");
             self.cuts.extend([(node, other), (other, node)]);
             let span = self.rng.between(3 * SECOND, 10 * SECOND);
-            self.schedule(span, Ev::Mend(Mend::Cut(node, other)));
+            self.schedule(span, Ev::EndFault(FaultEnd::Cut(node, other)));
         }
     }
 

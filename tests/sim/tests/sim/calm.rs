@@ -1,5 +1,5 @@
-//! Worlds in which nothing goes wrong, but operators change the ring again and again while clients work: no
-//! request may fail then (a majority of each set of owners is asked, and every one of them is there).
+//! Worlds without faults, in which operators repeatedly change the ring while clients run. No request may fail, because
+//! each needs only a majority of each replica set, and all replicas are up.
 
 use torc_protocol::time::MS;
 use torc_ring::Quorum;
@@ -8,10 +8,10 @@ use torc_sim::run;
 
 const SEEDS: u64 = 300;
 const OPS: u64 = 500;
-/// Seeds in which two nodes join at once.
+/// The number of seeds in which two nodes join at once.
 const JOINS: u64 = 20;
 
-/// What a seed draws, without anything that goes wrong by itself.
+/// Returns the seed's plan with all faults disabled.
 fn calm(seed: u64, ops: u64) -> Plan {
     let mut plan = Plan::draw_without_floors(seed, ops);
     for name in [
@@ -54,7 +54,7 @@ fn calm(seed: u64, ops: u64) -> Plan {
     plan
 }
 
-/// Two nodes join at once, under load, and hear of it later than those that serve already.
+/// Returns a plan in which two nodes join at once under load, and learn of it later than the serving nodes.
 fn joining(seed: u64) -> Plan {
     let mut plan = calm(seed, 20_000);
     (plan.nodes, plan.spares, plan.n) = (3, 2, 3);
@@ -69,22 +69,25 @@ mod aside {
     use super::*;
 
     #[test]
-    fn no_write_fails_that_nodes_hear_of_before_they_know_who_sends_it() {
-        let mut strangers = 0;
+    fn writes_from_not_yet_known_members_do_not_fail() {
+        let mut unknown_senders = 0;
         for seed in 0..JOINS {
             let outcome = run(&joining(seed), false);
             let refused = |name: &str| name.starts_with("refused: ");
             let failed = outcome.counts.iter().find(|(name, _)| refused(name));
             assert_eq!(failed, None, "seed {seed}");
             let dropped = outcome.counts.get("rare: message of a stranger");
-            strangers += dropped.copied().unwrap_or(0);
+            unknown_senders += dropped.copied().unwrap_or(0);
         }
-        assert!(strangers > 0, "nobody was heard of too late");
+        assert!(
+            unknown_senders > 0,
+            "no message came from an unknown sender"
+        );
     }
 
     #[test]
-    fn no_request_fails_while_operators_change_the_ring_and_nothing_is_wrong() {
-        let (mut changes, mut asked) = (0, 0);
+    fn ring_changes_without_faults_fail_no_request() {
+        let (mut changes, mut requests) = (0, 0);
         let mut failed = Vec::new();
         let seeds = if crate::is_long() { SEEDS } else { SEEDS / 3 };
         for seed in 0..seeds {
@@ -96,7 +99,7 @@ mod aside {
             );
             let count = |name| outcome.counts.get(name).copied().unwrap_or(0);
             changes += count("ring change switched");
-            asked += outcome.issued;
+            requests += outcome.issued;
             let refused: Vec<_> = outcome
                 .counts
                 .iter()
@@ -106,9 +109,9 @@ mod aside {
                 failed.push((seed, format!("{refused:?}")));
             }
         }
-        eprintln!("{asked} requests, {changes} changes of the ring");
+        eprintln!("{requests} requests, {changes} changes of the ring");
         if let Some((seed, _)) = failed.first() {
-            show(*seed);
+            print_trace(*seed);
         }
         assert!(changes > seeds, "{changes} changes");
         assert!(
@@ -119,8 +122,8 @@ mod aside {
         );
     }
 
-    /// What happened before the first refusals of a seed.
-    fn show(seed: u64) {
+    /// Prints the trace before a seed's first refusal.
+    fn print_trace(seed: u64) {
         let trace: Vec<String> = run(&calm(seed, OPS), true).trace.into();
         let refused = trace
             .iter()

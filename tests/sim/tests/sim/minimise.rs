@@ -1,4 +1,4 @@
-//! A failing run is made smaller, and the smaller one fails in the same way each time.
+//! A failing run can be minimised, and the minimised run fails reproducibly.
 
 use torc_protocol::mutant::Mutant;
 use torc_sim::check::Invariant;
@@ -10,7 +10,7 @@ mod aside {
     use super::*;
 
     #[test]
-    fn a_failing_run_is_made_smaller_and_fails_again() {
+    fn minimised_run_is_smaller_and_still_fails() {
         let failing = (0..100).find_map(|seed| {
             let plan = Plan {
                 mutant: Some(Mutant::SupersededUntold),
@@ -22,19 +22,19 @@ mod aside {
         let (plan, outcome) = failing.expect("the bug is found");
         let (operations, faults) = (outcome.issued, outcome.faults);
         let shrunk = minimise(&plan, outcome, 200).expect("it failed");
-        let left = shrunk.outcome.faults - shrunk.plan.skip.len() as u64;
+        let remaining = shrunk.outcome.faults - shrunk.plan.skip.len() as u64;
         println!(
-            "{operations} operations and {faults} faults became {} and {left}",
+            "{operations} operations and {faults} faults became {} and {remaining}",
             shrunk.outcome.issued
         );
-        assert!(shrunk.outcome.issued <= operations && left <= faults);
-        assert!(shrunk.outcome.issued + left < operations + faults);
+        assert!(shrunk.outcome.issued <= operations && remaining <= faults);
+        assert!(shrunk.outcome.issued + remaining < operations + faults);
         let again = run(&shrunk.plan, true);
         assert_eq!(again.hash, shrunk.outcome.hash);
         let (_, violation) = again.violation.expect("it fails again");
         assert_eq!(violation.invariant, Invariant::Order);
 
-        // What the printed command would run is the same.
+        // The printed replay command gives the same run.
         let mut replayed = Plan {
             mutant: plan.mutant,
             skip: shrunk.plan.skip.clone(),
@@ -47,7 +47,7 @@ mod aside {
     }
 
     #[test]
-    fn a_run_that_does_not_fail_has_nothing_to_be_made_smaller() {
+    fn passing_run_is_not_minimised() {
         let plan = Plan::draw(1, 50);
         let outcome = run(&plan, false);
         assert!(outcome.violation.is_none(), "{:?}", outcome.violation);
@@ -55,7 +55,7 @@ mod aside {
     }
 
     #[test]
-    fn faults_at_no_distance_at_all_do_not_hold_a_world_for_ever() {
+    fn zero_fault_interval_is_clamped() {
         let mut plan = Plan::draw(1, 50);
         assert!(plan.set("every", 0).is_ok());
         assert!(plan.faults.every > 0);

@@ -11,15 +11,15 @@ use torc_ring::{ConflictMode, ReadRepair};
 use torc_sim::mutants::{TRANSCRIPT_ONLY, broken, first_seed};
 use torc_sim::{Plan, run};
 
-/// Seeds within which the last one has to be found, and half of them.
+/// Every mutant must be found within `SEEDS_MAX` seeds, and half of them within `MEDIAN_MAX`.
 const SEEDS_MAX: u64 = 1_000;
 const MEDIAN_MAX: u64 = 50;
 const OPS: u64 = 500;
 /// One line for each mutant: its name and a seed that exposes it.
 const TABLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/sim/mutant_seeds.txt");
 
-/// Whether a world has what the bug needs to do harm. For those that take more than that, others would only be counted
-/// in vain.
+/// Returns whether a world meets the bug's preconditions. Other worlds are skipped, so that they do not count as
+/// searched seeds.
 fn may_show(mutant: Mutant, plan: &Plan) -> bool {
     match mutant {
         Mutant::RecoveryIgnoresRegion => {
@@ -53,7 +53,7 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Found {
     seed: u64,
-    /// Seeds that the search ran; 0 if the known seed hit.
+    /// The number of seeds searched; 0 if the known seed found the bug.
     searched: u64,
 }
 

@@ -1,20 +1,20 @@
-//! Runs that once failed. What a seed draws changes with every new kind of fault, so these tell little
-//! about the bugs that they once showed; those have transcripts or mutants of their own.
+//! Runs that failed in the past. A seed's draws change with every new kind of fault, so these say little about the
+//! original bugs, which have their own transcripts or mutants.
 
 use torc_sim::{Plan, run};
 
-/// Seed, operations, and what it once showed.
+/// Each entry has a seed, the number of operations, and the bug that the run exposed.
 const SEEDS: [(u64, u64, &str); 31] = [
     (3, 500, "a late promise was blamed on its sender"),
     (
         64,
         500,
-        "a joiner lost its data while a decision about it was on its way",
+        "a joiner lost its data while a decision about it was in flight",
     ),
     (
         217,
         500,
-        "an image brought back without fsync was taken to have kept everything",
+        "an image restored without fsync was assumed to be complete",
     ),
     (
         313,
@@ -29,7 +29,7 @@ const SEEDS: [(u64, u64, &str); 31] = [
     (
         1192,
         500,
-        "the newest config was lost with the one member that had told nobody",
+        "the newest config was lost with the only member that knew it",
     ),
     (
         43,
@@ -39,33 +39,29 @@ const SEEDS: [(u64, u64, &str); 31] = [
     (
         469,
         2_000,
-        "a config that could not be stored, and came again meanwhile, was never asked for any more",
+        "a config that could not be stored, and arrived again meanwhile, was never requested again",
     ),
-    (
-        815,
-        500,
-        "something was wrong that was mended and not written down",
-    ),
-    (2_663, 500, "the same"),
+    (815, 500, "an unrecorded bug existed"),
+    (2_663, 500, "an unrecorded bug existed"),
     (
         900,
         2_000,
-        "a read went by the floor of an answer that it had put aside",
+        "a read used the floor of a response that it had discarded",
     ),
     (
         1_716,
         2_000,
-        "a floor on its way to disk was overwritten by the one before it",
+        "a floor in flight to disk was overwritten by the previous one",
     ),
     (
         100_709,
         1_000,
-        "a write that lost to one from a clock far ahead was not told so",
+        "a write that lost to one from a clock far ahead was not reported as superseded",
     ),
     (
         6_031,
         5_000,
-        "the checkers knew no deletion that a read still answered by when something newer had outdone it",
+        "the checkers rejected a read that reflected a just superseded deletion",
     ),
     (
         448,
@@ -75,13 +71,13 @@ const SEEDS: [(u64, u64, &str); 31] = [
     (
         101_241,
         5_000,
-        "a write whose bucket was deleted meanwhile was said to have no effect, and was read",
+        "a write whose bucket was deleted meanwhile was reported to have no effect, and was read",
     ),
     (13_140, 5_000, "a simulated disk tore batches apart"),
     (
         19_356,
         5_000,
-        "the books took a hint for given up whose record had been collected as soon as it was delivered",
+        "the accounting treated a hint as dropped when its record was collected right after delivery",
     ),
     (
         26_064,
@@ -91,22 +87,22 @@ const SEEDS: [(u64, u64, &str); 31] = [
     (
         27_938,
         5_000,
-        "the books did not know a decision that its only member had stored and told nobody",
+        "the checkers missed a decision that the only member had stored but not announced",
     ),
     (
         36_268,
         5_000,
-        "of two owners one lost a file and the other its disk",
+        "of two replicas one lost a file and the other its disk",
     ),
     (
         37_008,
         5_000,
-        "an owner that had lost a file after it had answered was counted as if it never had",
+        "a replica that had lost a file after it had responded was counted as if it never had",
     ),
     (
         39_582,
         5_000,
-        "an owner that had lost a file was blamed for it when a floor rose",
+        "a replica that had lost a file was blamed for it when a floor rose",
     ),
     (
         39_585,
@@ -116,22 +112,22 @@ const SEEDS: [(u64, u64, &str); 31] = [
     (
         67_418,
         5_000,
-        "an owner that had lost a file was blamed at the end of a change for what had come to light again",
+        "a replica that had lost a file was blamed at the end of a change for the values that had reappeared",
     ),
     (
         69_497,
         5_000,
-        "a node on its way out was named as a new member, though it had not asked",
+        "a leaving node was named as a new member, though it had not asked",
     ),
     (
         70_320,
         5_000,
-        "nobody emptied a node that lacked configs which no other kept any more",
+        "no operator wiped a node that lacked configs that no other node still kept",
     ),
     (
         83_916,
         5_000,
-        "the same with one of which all members that it knew were gone",
+        "no operator wiped a node whose known members were all gone",
     ),
     (
         30_000_003_004_937,
@@ -150,8 +146,8 @@ const SEEDS: [(u64, u64, &str); 31] = [
     ),
 ];
 
-/// The same of worlds in which partitions move. Seeds may raise floors by now, which such worlds do not: these
-/// are run without.
+/// Regressions in worlds whose partitions move. Their seeds may now raise floors, which the original runs did not, so
+/// they run without floors.
 const WITHOUT_FLOORS: [(u64, u64, &str); 4] = [
     (
         513,
@@ -171,7 +167,7 @@ const WITHOUT_FLOORS: [(u64, u64, &str); 4] = [
     (
         0,
         500,
-        "what a new owner had and had not synced counted as copied",
+        "unsynced data on a new replica counted as transferred",
     ),
 ];
 
@@ -180,15 +176,15 @@ mod aside {
     use super::*;
 
     #[test]
-    fn what_once_failed_does_not_fail() {
-        let drawn = SEEDS.map(|(seed, ops, what)| (Plan::draw(seed, ops), what));
+    fn regression_seeds_pass() {
+        let drawn = SEEDS.map(|(seed, ops, bug)| (Plan::draw(seed, ops), bug));
         let moving =
-            WITHOUT_FLOORS.map(|(seed, ops, what)| (Plan::draw_without_floors(seed, ops), what));
-        for (plan, what) in drawn.into_iter().chain(moving) {
+            WITHOUT_FLOORS.map(|(seed, ops, bug)| (Plan::draw_without_floors(seed, ops), bug));
+        for (plan, bug) in drawn.into_iter().chain(moving) {
             let found = run(&plan, false).violation;
             assert!(
                 found.is_none(),
-                "seed {}, which once showed that {what}: {found:?}",
+                "seed {}, which once showed that {bug}: {found:?}",
                 plan.seed
             );
         }

@@ -1,5 +1,5 @@
-//! The short form of the simulation: what `make test` can afford. The long form is
-//! `cargo run --release -p torc-sim -- --seeds 0..100000 --ops 5000`.
+//! The short form of the simulation, sized for `make test`. The long form is `cargo run --release -p torc-sim --
+//! --seeds 0..100000 --ops 5000`.
 
 use std::ops::Range;
 
@@ -101,7 +101,7 @@ mod aside {
 
     /// Stops early once the coverage goals are met, except in the long run.
     #[test]
-    fn no_seed_breaks_a_promise() {
+    fn swarm_keeps_every_invariant() {
         let seeds_min = if crate::is_long() {
             SEEDS_MAX
         } else {

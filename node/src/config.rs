@@ -5,6 +5,7 @@
 
 mod error;
 mod keys;
+mod kind;
 mod layers;
 mod memory;
 mod security;

@@ -4,25 +4,20 @@
 //! environment; the caller passes in both.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::ops::Range;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 use super::error::{Origin, SettingsError};
-use super::keys::{self, Key, Kind};
+use super::keys::{self, Key, OptionalKey};
+use super::kind::Raw;
 use super::memory::{MemoryShares, default_memory};
-use super::security::is_origin;
-use super::units::{format_duration, parse_duration, parse_size};
+use super::units::format_duration;
 use super::{AntiEntropy, Durability, Hints, Limits, Settings, Start, Storage};
 
 /// Maximum size of a configuration file in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of addresses or buckets in a list.
-const JOIN_MAX: usize = 100;
 /// Maximum characters of a rejected value shown in an error.
 const SHOWN_MAX: usize = 80;
 
@@ -46,16 +41,6 @@ const FOREIGN_VARIABLES: &[&str] = &[
     "TORC_TOKEN_FILE",
     "TORC_WITHOUT_DOCKER",
 ];
-
-/// A value that has not been checked against its key's type yet.
-#[derive(Clone, Debug)]
-enum Raw {
-    Text(String),
-    Integer(i64),
-    Flag(bool),
-    List(Vec<String>),
-    Other(&'static str),
-}
 
 /// Values from several sources; the later source wins.
 #[derive(Clone, Debug, Default)]
@@ -191,17 +176,14 @@ impl Layers {
         true
     }
 
-    fn lay(&mut self, layer: Vec<(&'static Key, Raw, Origin)>) {
+    fn lay(&mut self, layer: Vec<(&'static str, Raw, Origin)>) {
         // `bootstrap` and `join` form one choice: a layer that sets either overrides both.
-        if layer
-            .iter()
-            .any(|(key, ..)| matches!(key.name, "bootstrap" | "join"))
-        {
-            self.values.remove("bootstrap");
-            self.values.remove("join");
+        let choice = [keys::BOOTSTRAP.name, keys::JOIN.name];
+        if layer.iter().any(|(name, ..)| choice.contains(name)) {
+            self.values.retain(|name, _| !choice.contains(name));
         }
-        for (key, value, origin) in layer {
-            self.values.insert(key.name, (value, origin));
+        for (name, value, origin) in layer {
+            self.values.insert(name, (value, origin));
         }
     }
 
@@ -210,73 +192,75 @@ impl Layers {
     /// # Errors
     /// Names the first key whose value is invalid or conflicts with another.
     pub fn settings(&self) -> Result<Settings, SettingsError> {
-        let http = self.socket("http")?;
-        let peer = self.socket("peer")?;
-        let memory = self.number_or("memory", default_memory(1))?;
-        let data = PathBuf::from(self.text("data")?);
+        let http = self.get(&keys::HTTP)?;
+        let peer = self.get(&keys::PEER)?;
+        let memory = self.optional(&keys::MEMORY)?.unwrap_or(default_memory(1));
+        let data = self.get(&keys::DATA)?;
         let shares = MemoryShares::of(memory).on_disk(torc_storage::write_buffer_max(&data));
         let settings = Settings {
-            name: self.text("name")?,
+            name: self.get(&keys::NAME)?,
             data,
             http,
-            admin: self.socket("admin")?,
-            resp: self.read("resp", |_, raw| socket(raw))?,
+            admin: self.get(&keys::ADMIN)?,
+            resp: self.optional(&keys::RESP)?,
             resp_buckets: self
-                .list("resp_buckets")?
+                .optional(&keys::RESP_BUCKETS)?
                 .unwrap_or_else(|| vec!["default".to_owned()]),
             peer,
             advertise_peer: self
-                .optional("advertise_peer")?
+                .optional(&keys::ADVERTISE_PEER)?
                 .unwrap_or_else(|| peer.to_string()),
             advertise_http: self
-                .optional("advertise_http")?
+                .optional(&keys::ADVERTISE_HTTP)?
                 .unwrap_or_else(|| http.to_string()),
-            region: self.optional("region")?,
-            zone: self.text("zone")?,
-            weight: self.number("weight")? as u32,
+            region: self.optional(&keys::REGION)?,
+            zone: self.get(&keys::ZONE)?,
+            weight: self.get(&keys::WEIGHT)?,
             start: self.start()?,
-            pki: self.optional("pki")?.map(PathBuf::from),
+            pki: self.optional(&keys::PKI)?,
             durability: self.durability()?,
-            insecure: self.flag("insecure")?,
-            legacy_api: self.flag("legacy_api")?,
-            top: self.flag("top")?,
+            insecure: self.get(&keys::INSECURE)?,
+            legacy_api: self.get(&keys::LEGACY_API)?,
+            top: self.get(&keys::TOP)?,
             security: self.security()?,
-            replace: self.optional("replace")?,
-            partition_bits: self.number("partition_bits")? as u8,
-            shards: self.number("shards")? as usize,
+            replace: self.optional(&keys::REPLACE)?,
+            partition_bits: self.get(&keys::PARTITION_BITS)?,
+            shards: self.get(&keys::SHARDS)?,
             memory,
             limits: Limits {
-                value_bytes: self.number("limits.value_bytes")? as usize,
-                connections: self.number("limits.connections")? as usize,
-                requests: self.number("limits.requests")? as usize,
-                bodies: self.number_or("limits.bodies", shares.bodies)? as usize,
-                header_timeout: self.time("limits.header_timeout")?,
-                body_timeout: self.time("limits.body_timeout")?,
-                header_bytes: self.number("limits.header_bytes")? as usize,
-                shutdown: self.time("limits.shutdown")?,
+                value_bytes: self.get(&keys::LIMITS_VALUE_BYTES)?,
+                connections: self.get(&keys::LIMITS_CONNECTIONS)?,
+                requests: self.get(&keys::LIMITS_REQUESTS)?,
+                bodies: self.size_or(&keys::LIMITS_BODIES, shares.bodies)?,
+                header_timeout: self.get(&keys::LIMITS_HEADER_TIMEOUT)?,
+                body_timeout: self.get(&keys::LIMITS_BODY_TIMEOUT)?,
+                header_bytes: self.get(&keys::LIMITS_HEADER_BYTES)?,
+                shutdown: self.get(&keys::LIMITS_SHUTDOWN)?,
             },
-            deadline: self.time("deadline")?,
-            deadline_max: self.time("deadline_max")?,
-            clock_drift_max: self.time("clock.drift_max")?,
-            clock_drift_warn: self.time("clock.drift_warn")?,
+            deadline: self.get(&keys::DEADLINE)?,
+            deadline_max: self.get(&keys::DEADLINE_MAX)?,
+            clock_drift_max: self.get(&keys::CLOCK_DRIFT_MAX)?,
+            clock_drift_warn: self.get(&keys::CLOCK_DRIFT_WARN)?,
             hints: Hints {
-                bytes_per_target: self.number("hints.bytes_per_target")?,
-                age: self.time("hints.age")?,
-                rate: self.number("hints.rate")?,
+                bytes_per_target: self.get(&keys::HINTS_BYTES_PER_TARGET)?,
+                age: self.get(&keys::HINTS_AGE)?,
+                rate: self.get(&keys::HINTS_RATE)?,
             },
-            transfer_rate: self.number("transfer_rate")?,
+            transfer_rate: self.get(&keys::TRANSFER_RATE)?,
             antientropy: AntiEntropy {
-                age_target: self.time("antientropy.age_target")?,
-                rate: self.number("antientropy.rate")?,
-                scan_rate: self.number("antientropy.scan_rate")?,
+                age_target: self.get(&keys::ANTIENTROPY_AGE_TARGET)?,
+                rate: self.get(&keys::ANTIENTROPY_RATE)?,
+                scan_rate: self.get(&keys::ANTIENTROPY_SCAN_RATE)?,
             },
-            floor_interval: self.time("floor.interval")?,
-            gossip_interval: self.time("gossip.interval")?,
+            floor_interval: self.get(&keys::FLOOR_INTERVAL)?,
+            gossip_interval: self.get(&keys::GOSSIP_INTERVAL)?,
             storage: Storage {
-                block_cache: self.number_or("storage.block_cache", shares.block_cache)? as usize,
-                record_cache: self.number_or("storage.record_cache", shares.record_cache)? as usize,
-                write_buffer: self.number_or("storage.write_buffer", shares.write_buffer)? as usize,
-                reserve: self.number_or("storage.reserve", shares.disk_reserve())?,
+                block_cache: self.size_or(&keys::STORAGE_BLOCK_CACHE, shares.block_cache)?,
+                record_cache: self.size_or(&keys::STORAGE_RECORD_CACHE, shares.record_cache)?,
+                write_buffer: self.size_or(&keys::STORAGE_WRITE_BUFFER, shares.write_buffer)?,
+                reserve: self
+                    .optional(&keys::STORAGE_RESERVE)?
+                    .unwrap_or(shares.disk_reserve()),
             },
             cache: self.cache()?,
             queue: self.queue()?,
@@ -289,15 +273,15 @@ impl Layers {
     fn check(&self, settings: &Settings) -> Result<(), SettingsError> {
         for (smaller, low, greater, high) in [
             (
-                "deadline",
+                keys::DEADLINE.name,
                 settings.deadline,
-                "deadline_max",
+                keys::DEADLINE_MAX.name,
                 settings.deadline_max,
             ),
             (
-                "clock.drift_warn",
+                keys::CLOCK_DRIFT_WARN.name,
                 settings.clock_drift_warn,
-                "clock.drift_max",
+                keys::CLOCK_DRIFT_MAX.name,
                 settings.clock_drift_max,
             ),
         ] {
@@ -313,8 +297,11 @@ impl Layers {
         if settings.replace.is_some() && !matches!(settings.start, Start::Join(_)) {
             return Err(SettingsError::ReplaceWithoutJoin);
         }
-        let mut listeners = vec![("http", settings.http), ("admin", settings.admin)];
-        listeners.extend(settings.resp.map(|address| ("resp", address)));
+        let mut listeners = vec![
+            (keys::HTTP.name, settings.http),
+            (keys::ADMIN.name, settings.admin),
+        ];
+        listeners.extend(settings.resp.map(|address| (keys::RESP.name, address)));
         for (at, &(second, address)) in listeners.iter().enumerate() {
             if let Some(&(first, _)) = listeners[..at].iter().find(|it| it.1 == address) {
                 return Err(SettingsError::SameAddress {
@@ -325,8 +312,8 @@ impl Layers {
             }
         }
         for (listener, address, advertise) in [
-            ("http", settings.http, "advertise_http"),
-            ("peer", settings.peer, "advertise_peer"),
+            (keys::HTTP.name, settings.http, keys::ADVERTISE_HTTP.name),
+            (keys::PEER.name, settings.peer, keys::ADVERTISE_PEER.name),
         ] {
             if address.ip().is_unspecified() && !self.values.contains_key(advertise) {
                 return Err(SettingsError::NothingToAdvertise {
@@ -353,11 +340,8 @@ impl Layers {
     }
 
     fn start(&self) -> Result<Start, SettingsError> {
-        let bootstrap = self.flag("bootstrap")?;
-        let join = match self.value("join") {
-            Some((key, raw, origin)) => addresses(&raw).ok_or_else(|| bad(key, &raw, &origin))?,
-            None => Vec::new(),
-        };
+        let bootstrap = self.get(&keys::BOOTSTRAP)?;
+        let join = self.optional(&keys::JOIN)?.unwrap_or_default();
         match (bootstrap, join.is_empty()) {
             (true, false) => Err(SettingsError::BootstrapAndJoin),
             (true, true) => Ok(Start::Bootstrap),
@@ -367,191 +351,37 @@ impl Layers {
     }
 
     fn durability(&self) -> Result<Durability, SettingsError> {
-        let interval = self.time("durability_interval")?;
-        Ok(match self.text("durability")?.as_str() {
+        let interval = self.get(&keys::DURABILITY_INTERVAL)?;
+        Ok(match self.get(&keys::DURABILITY)?.as_str() {
             "interval" => Durability::Interval(interval),
             "os" => Durability::Os,
             _ => Durability::Fsync,
         })
     }
 
-    fn value(&self, name: &str) -> Option<(&'static Key, Raw, Origin)> {
-        let key = keys::find(name);
-        // The names are literals in this file, and a test reads every one of them.
-        assert!(key.is_some(), "{name} is not in the table of keys");
-        let key = key?;
-        match (self.values.get(key.name), key.default) {
-            (Some((raw, origin)), _) => Some((key, raw.clone(), origin.clone())),
-            (None, Some(default)) => {
-                let text = default.trim_matches('"').to_owned();
-                Some((key, Raw::Text(text), Origin::Default))
-            }
-            (None, None) => None,
+    fn size_or(&self, key: &OptionalKey<u64>, derived: u64) -> Result<usize, SettingsError> {
+        Ok(self.optional(key)?.unwrap_or(derived) as usize)
+    }
+
+    /// Reads a key, or its default.
+    pub(super) fn get<T>(&self, key: &Key<T>) -> Result<T, SettingsError> {
+        if let Some((raw, origin)) = self.values.get(key.name) {
+            return parse(key, raw, origin);
         }
+        let default = Raw::Text(key.literal.trim_matches('"').to_owned());
+        parse(key, &default, &Origin::Default)
     }
 
-    fn read<T>(
-        &self,
-        name: &'static str,
-        parse: impl FnOnce(&Kind, &Raw) -> Option<T>,
-    ) -> Result<Option<T>, SettingsError> {
-        let Some((key, raw, origin)) = self.value(name) else {
-            return Ok(None);
-        };
-        match parse(&key.kind, &raw) {
-            Some(value) => Ok(Some(value)),
-            None => Err(bad(key, &raw, &origin)),
-        }
-    }
-
-    /// Reads a key that has a default, so a missing value is an error.
-    fn required<T>(
-        &self,
-        name: &'static str,
-        parse: impl FnOnce(&Kind, &Raw) -> Option<T>,
-    ) -> Result<T, SettingsError> {
-        self.read(name, parse)?
-            .ok_or_else(|| SettingsError::BadValue {
-                key: name,
-                given: "nothing".to_owned(),
-                origin: Origin::Default,
-                expected: "optional".to_owned(),
-            })
-    }
-
-    pub(super) fn text(&self, name: &'static str) -> Result<String, SettingsError> {
-        self.required(name, text)
-    }
-
-    pub(super) fn optional(&self, name: &'static str) -> Result<Option<String>, SettingsError> {
-        self.read(name, text)
-    }
-
-    pub(super) fn list(&self, name: &'static str) -> Result<Option<Vec<String>>, SettingsError> {
-        self.read(name, |kind, raw| match kind {
-            Kind::Buckets => buckets(raw),
-            Kind::Origins => items(raw).filter(|list| list.iter().all(|item| is_origin(item))),
-            _ => addresses(raw),
-        })
-    }
-
-    fn socket(&self, name: &'static str) -> Result<SocketAddr, SettingsError> {
-        self.required(name, |_, raw| socket(raw))
-    }
-
-    pub(super) fn flag(&self, name: &'static str) -> Result<bool, SettingsError> {
-        self.required(name, |_, raw| match raw {
-            Raw::Flag(flag) => Some(*flag),
-            Raw::Text(text) => text.parse().ok(),
-            _ => None,
-        })
-    }
-
-    pub(super) fn number(&self, name: &'static str) -> Result<u64, SettingsError> {
-        self.required(name, number)
-    }
-
-    fn number_or(&self, name: &'static str, default: u64) -> Result<u64, SettingsError> {
-        Ok(self.read(name, number)?.unwrap_or(default))
-    }
-
-    pub(super) fn time(&self, name: &'static str) -> Result<Duration, SettingsError> {
-        self.required(name, |kind, raw| match (kind, raw) {
-            (Kind::Time(range), Raw::Text(text)) => {
-                parse_duration(text).filter(|time| range.contains(&(time.as_millis() as u64)))
-            }
-            _ => None,
-        })
+    /// Reads a key that has no default.
+    pub(super) fn optional<T>(&self, key: &OptionalKey<T>) -> Result<Option<T>, SettingsError> {
+        let value = self.values.get(key.name);
+        value
+            .map(|(raw, origin)| parse(key, raw, origin))
+            .transpose()
     }
 }
 
-fn text(kind: &Kind, raw: &Raw) -> Option<String> {
-    let Raw::Text(text) = raw else { return None };
-    let fits = match kind {
-        Kind::Name => torc_ring::config::is_node_name(text),
-        Kind::Region => torc_ring::region::is_region_name(text),
-        Kind::Path => !text.is_empty() && !text.contains('\0'),
-        Kind::HostPort => is_host_port(text),
-        Kind::Word(words) => words.contains(&text.as_str()),
-        _ => false,
-    };
-    fits.then(|| text.clone())
-}
-
-fn socket(raw: &Raw) -> Option<SocketAddr> {
-    let Raw::Text(text) = raw else { return None };
-    let address = text.parse::<SocketAddr>().ok();
-    address.filter(|address| address.port() != 0)
-}
-
-fn number(kind: &Kind, raw: &Raw) -> Option<u64> {
-    let whole = match raw {
-        Raw::Integer(integer) => u64::try_from(*integer).ok(),
-        Raw::Text(text) if text.bytes().all(|b| b.is_ascii_digit()) => text.parse().ok(),
-        _ => None,
-    };
-    match (kind, raw) {
-        (Kind::Number(range), _) => whole.filter(|number| range.contains(number)),
-        (Kind::Size(range), Raw::Text(text)) => {
-            parse_size(text).filter(|size| range.contains(size))
-        }
-        (Kind::AutoOrPower(max), Raw::Text(text)) if text == "auto" => {
-            Some(shards_auto().min(*max))
-        }
-        (Kind::AutoOrPower(max), _) => whole.filter(|n| n.is_power_of_two() && n <= max),
-        _ => None,
-    }
-}
-
-/// A shard for each two cores that this process may use, rounded up to a power of two.
-fn shards_auto() -> u64 {
-    let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    cores.div_ceil(2).next_power_of_two() as u64
-}
-
-fn items(raw: &Raw) -> Option<Vec<String>> {
-    match raw {
-        Raw::List(list) => Some(list.clone()),
-        Raw::Text(text) => Some(text.split(',').map(|part| part.trim().to_owned()).collect()),
-        _ => None,
-    }
-}
-
-fn buckets(raw: &Raw) -> Option<Vec<String>> {
-    let list = items(raw)?;
-    let fit = |name: &String| torc_ring::config::is_bucket_name(name);
-    ((1..=JOIN_MAX).contains(&list.len()) && list.iter().all(fit)).then_some(list)
-}
-
-fn addresses(raw: &Raw) -> Option<Vec<String>> {
-    let list = items(raw)?;
-    ((1..=JOIN_MAX).contains(&list.len()) && list.iter().all(|address| is_host_port(address)))
-        .then_some(list)
-}
-
-/// Whether this is `host:port`: a name, an IPv4 address or an IPv6 address in brackets, and a port above 0.
-fn is_host_port(text: &str) -> bool {
-    let Some((host, port)) = text.rsplit_once(':') else {
-        return false;
-    };
-    let host_fits = match host
-        .strip_prefix('[')
-        .and_then(|rest| rest.strip_suffix(']'))
-    {
-        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
-        None => {
-            (1..=253).contains(&host.len())
-                && host
-                    .bytes()
-                    .all(|b| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-' | b'_'))
-        }
-    };
-    let port_fits =
-        port.bytes().all(|b| b.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port != 0);
-    host_fits && port_fits
-}
-
-fn known(name: &str, origin: &Origin) -> Result<&'static Key, SettingsError> {
+fn known(name: &str, origin: &Origin) -> Result<&'static str, SettingsError> {
     keys::find(name).ok_or_else(|| SettingsError::UnknownKey {
         key: shown(name),
         origin: origin.clone(),
@@ -576,20 +406,23 @@ fn raw(value: &Spanned<DeValue<'_>>) -> Raw {
     }
 }
 
-fn bad(key: &'static Key, raw: &Raw, origin: &Origin) -> SettingsError {
-    let given = match raw {
-        Raw::Text(text) => format!("\"{}\"", shown(text)),
-        Raw::Integer(integer) => integer.to_string(),
-        Raw::Flag(flag) => flag.to_string(),
-        Raw::List(list) => shown(&format!("{list:?}")),
-        Raw::Other(what) => (*what).to_owned(),
-    };
-    SettingsError::BadValue {
+fn parse<T, const HAS_DEFAULT: bool>(
+    key: &Key<T, HAS_DEFAULT>,
+    raw: &Raw,
+    origin: &Origin,
+) -> Result<T, SettingsError> {
+    key.kind.parse(raw).ok_or_else(|| SettingsError::BadValue {
         key: key.name,
-        given,
+        given: match raw {
+            Raw::Text(text) => format!("\"{}\"", shown(text)),
+            Raw::Integer(integer) => integer.to_string(),
+            Raw::Flag(flag) => flag.to_string(),
+            Raw::List(list) => shown(&format!("{list:?}")),
+            Raw::Other(what) => (*what).to_owned(),
+        },
         origin: origin.clone(),
         expected: key.kind.expected(),
-    }
+    })
 }
 
 /// Escapes and truncates `text` to fit on one line.

@@ -4,7 +4,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use super::error::SettingsError;
-use super::keys::{Key, Kind, optional};
+use super::keys::{self, Key, OptionalKey};
 use super::layers::Layers;
 use super::{Settings, Start};
 
@@ -43,27 +43,6 @@ pub enum SideTls {
     Ca(PathBuf),
 }
 
-pub(super) static KEYS: &[Key] = &[
-    optional(
-        "tls.cert",
-        Kind::Path,
-        "\"pki/node-1.pem\"",
-        "Certificate chain of the HTTP and Redis listeners, which then serve TLS only. Reloaded when the file changes.",
-    ),
-    optional(
-        "tls.key",
-        Kind::Path,
-        "\"pki/node-1.key\"",
-        "Private key of `tls.cert`.",
-    ),
-    optional(
-        "cors.origins",
-        Kind::Origins,
-        "[\"https://app.example\"]",
-        "Origins whose web pages may use the API; `*` allows all. Default: none.",
-    ),
-];
-
 impl Settings {
     /// Returns whether the node is set up for a cluster that has tokens, so that it may listen beyond loopback.
     #[must_use]
@@ -75,50 +54,36 @@ impl Settings {
 
 impl Layers {
     pub(super) fn security(&self) -> Result<Security, SettingsError> {
-        let tls = match (self.optional("tls.cert")?, self.optional("tls.key")?) {
-            (Some(cert), Some(key)) => Some(TlsFiles {
-                cert: cert.into(),
-                key: key.into(),
-            }),
+        let tls = match (
+            self.optional(&keys::TLS_CERT)?,
+            self.optional(&keys::TLS_KEY)?,
+        ) {
+            (Some(cert), Some(key)) => Some(TlsFiles { cert, key }),
             (None, None) => None,
             _ => return Err(SettingsError::IncompleteTls),
         };
-        let default_origins = self.flag("legacy_api")?.then(|| vec!["*".to_owned()]);
+        let default_origins = self.get(&keys::LEGACY_API)?.then(|| vec!["*".to_owned()]);
         Ok(Security {
-            admin_token_file: self.optional("admin_token_file")?.map(PathBuf::from),
+            admin_token_file: self.optional(&keys::ADMIN_TOKEN_FILE)?,
             tls,
             cors_origins: self
-                .list("cors.origins")?
+                .optional(&keys::CORS_ORIGINS)?
                 .or(default_origins)
                 .unwrap_or_default(),
-            rate: NonZeroU32::new(self.number("limits.rate")? as u32),
-            token_rate: NonZeroU32::new(self.number("limits.token_rate")? as u32),
+            rate: NonZeroU32::new(self.get(&keys::LIMITS_RATE)?),
+            token_rate: NonZeroU32::new(self.get(&keys::LIMITS_TOKEN_RATE)?),
         })
     }
 
     pub(super) fn side_tls(
         &self,
-        flag: &'static str,
-        ca: &'static str,
+        flag: &Key<bool>,
+        ca: &OptionalKey<PathBuf>,
     ) -> Result<SideTls, SettingsError> {
-        Ok(match (self.flag(flag)?, self.optional(ca)?) {
-            (_, Some(path)) => SideTls::Ca(path.into()),
+        Ok(match (self.get(flag)?, self.optional(ca)?) {
+            (_, Some(path)) => SideTls::Ca(path),
             (true, None) => SideTls::SystemCas,
             (false, None) => SideTls::Off,
         })
     }
-}
-
-/// Returns whether this is `*` or an origin as browsers send it: a scheme and a host, without a path.
-pub(super) fn is_origin(text: &str) -> bool {
-    let is_name = |part: &str| {
-        !part.is_empty()
-            && part
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b".-_:[]".contains(&b))
-    };
-    text == "*"
-        || text
-            .split_once("://")
-            .is_some_and(|(scheme, host)| is_name(scheme) && is_name(host))
 }

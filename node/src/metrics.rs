@@ -6,6 +6,7 @@
 
 mod backups;
 mod change_logs;
+mod export;
 mod process;
 mod regions;
 mod scrape;
@@ -17,6 +18,7 @@ mod transactions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
@@ -32,8 +34,8 @@ pub(crate) use self::side::SideGauges;
 pub(crate) use self::text::prometheus;
 pub(crate) use self::totals::{Totals, latency_quantile};
 
-use self::series::{BATCH_BOUNDS, ByPeer, ByReason, HttpCounts, TIME_BOUNDS};
-use self::transactions::TransactionCounts;
+use self::export::metrics;
+use self::series::{BATCH_BOUNDS, ByLabel, ByPeer, ByReason, HttpCounts, PeerBytes, RequestTimes};
 
 /// A `route` label for [`Metrics::on_http`]. The server takes its labels from its route table, so new routes need
 /// no variant.
@@ -138,150 +140,128 @@ pub enum Direction {
     Received,
 }
 
-/// All metrics that are updated as events occur.
-#[derive(Debug)]
-pub struct Metrics {
-    /// `torc_http_requests_total{method,route,status}`: responses started on both listeners. Compare with the count of
-    /// `torc_http_request_seconds`, which excludes watches. Input that hyper rejects while parsing is not counted.
-    http: HttpCounts,
-    /// `torc_http_request_seconds`: time from request headers to response headers, excluding watches. This part
-    /// has the requests on keys.
-    http_seconds: Histogram,
-    /// The rest of `torc_http_request_seconds`, such as health checks and scrapes.
-    other_seconds: Histogram,
-    /// The requests in `http_seconds` that failed with 429 or 5xx.
-    key_errors: Counter,
-    /// `torc_http_connections{listener}`: open connections: data, admin. Compare with `limits.connections`.
-    connections: [Gauge; 2],
-    /// `torc_resp_commands_total{command,outcome}`: Redis commands. Those on keys also count as requests of the route
-    /// `resp`.
-    resp_commands: Tally,
-    /// `torc_resp_connections`: open connections of Redis clients. Compare with `limits.connections`.
-    resp_connections: Gauge,
-    /// `torc_coordinator_ops_total{op,consistency,outcome}`: operations that this node coordinated; `consistency` is
-    /// the number of replicas awaited. Compare with `torc_coordinator_seconds`.
-    coordinated: Tally,
-    /// `torc_coordinator_seconds{op}`: time from a request's arrival at the shard to its reply, excluding watches.
-    coordinator_seconds: [Histogram; TIMED.len()],
-    /// `torc_replica_ops_total{op,outcome}`: requests to this replica from coordinators, including the local one.
-    replica: Tally,
-    /// `torc_replica_commit_seconds`: duration of a group commit, from write to durable. Its count matches that of
-    /// `torc_commit_batch_size`.
-    commit_seconds: Histogram,
-    /// `torc_commit_batch_size`: shard batches per group commit.
-    commit_batch: Histogram,
-    /// `torc_peer_reply_seconds{peer}`: time from a coordinator's request to the peer's reply, including its disk time.
-    /// `torc_peer_rtt_seconds{peer}`, which is read from the connections, is the network's share of it.
-    peer_reply: ByPeer<Histogram>,
-    /// `torc_peer_bytes_total{direction,peer}`: payload of peer connections, before encryption.
-    peer_bytes: ByPeer<[Counter; 2]>,
-    /// `torc_peer_bytes_total` of all non-members together, since their number is unbounded: peer `guests`.
-    guest_bytes: [Counter; 2],
-    /// `torc_peer_refused_total{reason}`: connections, frames and messages of peers that were not accepted.
-    peer_refused: ByReason,
-    /// `torc_hedged_reads_total`: reads sent to an additional replica because another was slow. Compare with
-    /// `torc_coordinator_ops_total{op="get"}`.
-    hedged: Counter,
-    /// `torc_siblings`: the values of a key after a write to a `siblings` bucket.
-    siblings: Histogram,
-    /// `torc_consensus_steps_total{step}`, in the order of [`CONSENSUS_STEPS`].
-    consensus: [Counter; CONSENSUS_STEPS.len()],
-    /// `torc_transactions_total{result}` and the other counters of transactions.
-    transactions: TransactionCounts,
-    /// `torc_read_repairs_total{mode}`: reads that found differing replicas. Compare with the number of gets.
-    read_repairs: [Counter; 3],
-    /// `torc_hints_stored_total`: hints written. Compare with delivered, dropped and pending hints.
-    hints_stored: Counter,
-    /// `torc_hints_delivered_total`: hints that their targets have acknowledged.
-    hints_delivered: Counter,
-    /// `torc_hints_dropped_total{reason}`: hints dropped at a limit; their keys are left to anti-entropy.
-    hints_dropped: ByReason,
-    /// `torc_antientropy_keys_repaired_total`: keys fetched from another replica, excluding ring changes.
-    keys_repaired: Counter,
-    /// `torc_antientropy_sessions_failed_total{reason}`: sessions that were aborted and will be retried, including
-    /// those of ring changes.
-    sessions_failed: ByReason,
-    /// `torc_transfer_bytes_total`: bytes of keys and values received in ring changes.
-    transfer_bytes: Counter,
-    /// `torc_tombstones_collected_total`: dead records below their floor that were dropped from disk.
-    /// `torc_tombstones{state}` counts those that remain.
-    collected: Counter,
-    /// `torc_floor_raises_total`: partition floors raised on this replica.
-    raises: Counter,
-    /// `torc_floor_raises_failed_total{reason}`: raises that this node led and aborted.
-    raises_failed: ByReason,
-    /// `torc_version_collisions_total`: merges of different values with the same version. Anything but 0 indicates a
-    /// fault.
-    collisions: Counter,
-    /// `torc_shed_total{reason}`: work shed by the HTTP server or a shard.
-    shed: ByReason,
-    /// `torc_cache_requests_total{result}`: cacheable reads: hits, misses, and bypasses because the cache was down or
-    /// slow.
-    cache: [Counter; 3],
-    /// `torc_changes_total{result}`: changes published to the feed, and those dropped at a limit.
-    changes: [Counter; 2],
-}
+metrics! {
+    /// Input that hyper rejects while parsing is not counted.
+    "torc_http_requests_total", "HTTP requests served on the data and admin listeners"
+    http: HttpCounts = HttpCounts::default();
 
-impl Default for Metrics {
-    fn default() -> Self {
-        let times = || Histogram::new(TIME_BOUNDS);
-        Self {
-            http: HttpCounts::default(),
-            http_seconds: times(),
-            other_seconds: times(),
-            key_errors: Counter::default(),
-            connections: Default::default(),
-            resp_commands: Tally::new(&["get", "set"]),
-            resp_connections: Gauge::default(),
-            coordinated: Tally::new(&[
-                "put", "delete", "prepare", "store", "get", "watch", "list", "update",
-            ]),
-            coordinator_seconds: std::array::from_fn(|_| times()),
-            replica: Tally::new(&[
-                "write", "hint", "repair", "read", "digest", "list", "watch", "stand_in",
-                "promise", "accept",
-            ]),
-            commit_seconds: times(),
-            commit_batch: Histogram::new(BATCH_BOUNDS),
-            peer_reply: ByPeer::new(|| Histogram::new(TIME_BOUNDS)),
-            peer_bytes: ByPeer::new(Default::default),
-            guest_bytes: Default::default(),
-            peer_refused: ByReason::default(),
-            hedged: Counter::default(),
-            siblings: Histogram::new(&[1, 2, 4, 9, 24, 49, 99]),
-            consensus: Default::default(),
-            transactions: TransactionCounts::default(),
-            read_repairs: Default::default(),
-            hints_stored: Counter::default(),
-            hints_delivered: Counter::default(),
-            hints_dropped: ByReason::default(),
-            keys_repaired: Counter::default(),
-            sessions_failed: ByReason::default(),
-            transfer_bytes: Counter::default(),
-            collected: Counter::default(),
-            raises: Counter::default(),
-            raises_failed: ByReason::default(),
-            collisions: Counter::default(),
-            shed: ByReason::default(),
-            cache: Default::default(),
-            changes: Default::default(),
-        }
-    }
-}
+    "torc_http_request_seconds", "Time from request headers to response headers, excluding watches"
+    http_seconds: RequestTimes = RequestTimes::new();
 
-/// Operations timed by `torc_coordinator_seconds`. Watches wait by design and would skew the histogram.
-const TIMED: [&str; 5] = ["put", "delete", "get", "list", "update"];
-const CONSENSUS_STEPS: [&str; 8] = [
-    "fast_read",
-    "slow_read",
-    "prepare",
-    "accept",
-    "confirm",
-    "archive",
-    "conflict",
-    "failover",
-];
-const MODES: [&str; 3] = ["blocking", "async", "off"];
+    "torc_http_connections", "Open HTTP connections"
+    connections: ByLabel<Gauge, 2> = ByLabel::new("listener", ["data", "admin"]);
+
+    "torc_shed_total", "Requests and connections refused immediately because this node reached a limit"
+    shed: ByReason = ByReason::default();
+
+    "torc_resp_commands_total",
+    "Redis protocol commands; those on keys also count in torc_http_requests, under the route resp"
+    resp_commands: Tally = Tally::new("command", &["get", "set"]);
+
+    "torc_resp_connections", "Open Redis protocol connections"
+    resp_connections: Gauge<f64, AtomicU64> = Gauge::default();
+
+    "torc_coordinator_ops_total",
+    "Client operations coordinated by this node; consistency is the number of replicas awaited"
+    coordinated: Tally =
+        Tally::new("op", &["put", "delete", "prepare", "store", "get", "watch", "list", "update"]).by_consistency();
+
+    /// From a request's arrival at the shard to its reply. Watches wait by design and would skew the histogram.
+    "torc_coordinator_seconds", "Duration of client operations coordinated by this node, including waiting for replicas"
+    coordinator_seconds: ByLabel<Histogram, 5> =
+        ByLabel::with("op", ["put", "delete", "get", "list", "update"], Histogram::seconds);
+
+    "torc_consensus_steps_total", "Reads, Paxos rounds and conflicts in linearizable buckets"
+    consensus: ByLabel<Counter, 8> = ByLabel::new(
+        "step",
+        ["fast_read", "slow_read", "prepare", "accept", "confirm", "archive", "conflict", "failover"],
+    );
+
+    "torc_siblings", "Concurrent values of a key after a write to a siblings bucket"
+    siblings: Histogram = Histogram::new(&[1, 2, 4, 9, 24, 49, 99]);
+
+    "torc_hedged_reads_total", "Reads sent to an additional replica because another was slow"
+    hedged: Counter = Counter::default();
+
+    "torc_read_repairs_total", "Reads that found differing replicas, by read repair mode"
+    read_repairs: ByLabel<Counter, 3> = ByLabel::new("mode", ["blocking", "async", "off"]);
+
+    "torc_version_collisions_total", "Different values found with the same version; anything but 0 is a bug"
+    collisions: Counter = Counter::default();
+
+    "torc_replica_ops_total", "Replica reads and writes requested of this node by coordinators, including itself"
+    replica: Tally = Tally::new(
+        "op",
+        &["write", "hint", "repair", "read", "digest", "list", "watch", "stand_in", "promise", "accept"],
+    );
+
+    "torc_replica_commit_seconds", "Duration of one group commit, including fsync"
+    commit_seconds: Histogram = Histogram::seconds();
+
+    "torc_commit_batch_size", "Write batches per group commit"
+    commit_batch: Histogram = Histogram::new(BATCH_BOUNDS);
+
+    "torc_transactions_total", "Transactions that this node coordinated and did not abort; a snapshot has no writes"
+    transactions: ByLabel<Counter, 5> =
+        ByLabel::new("result", ["committed", "snapshot", "snapshot_locked", "replayed", "unknown"]);
+
+    "torc_transaction_aborts_total",
+    "Attempts of transactions that ended without a commit; the node retries after a conflict"
+    transaction_aborts: ByLabel<Counter, 6> =
+        ByLabel::new("cause", ["condition", "conflict", "timeout", "unavailable", "idempotency_key", "other"]);
+
+    "torc_transaction_waits_total", "Times that a request waited for a key that a transaction had locked"
+    transaction_waits: Counter = Counter::default();
+
+    "torc_transaction_recoveries_total",
+    "Attempts that a shard of this node began to settle because their coordinator had not"
+    transaction_recoveries: Counter = Counter::default();
+
+    "torc_peer_reply_seconds", "Time from a request to the peer until its response, including its disk time"
+    peer_reply: ByPeer<Histogram> = ByPeer::new(Histogram::seconds);
+
+    "torc_peer_bytes_total", "Bytes exchanged with the peer, before encryption"
+    peer_bytes: PeerBytes = PeerBytes::new();
+
+    "torc_peer_refused_total", "Peer connections and messages refused"
+    peer_refused: ByReason = ByReason::default();
+
+    "torc_hints_stored_total", "Hints stored for nodes that missed a write"
+    hints_stored: Counter = Counter::default();
+
+    "torc_hints_delivered_total", "Hints delivered to their target node"
+    hints_delivered: Counter = Counter::default();
+
+    "torc_hints_dropped_total", "Hints dropped; anti-entropy repairs the missed writes"
+    hints_dropped: ByReason = ByReason::default();
+
+    "torc_antientropy_keys_repaired_total",
+    "Missing keys that anti-entropy fetched from other replicas, excluding ring changes"
+    keys_repaired: Counter = Counter::default();
+
+    /// Includes those of ring changes.
+    "torc_antientropy_sessions_failed_total", "Anti-entropy exchanges that were aborted and will be retried"
+    sessions_failed: ByReason = ByReason::default();
+
+    "torc_transfer_bytes_total", "Bytes of keys and values received in ring changes"
+    transfer_bytes: Counter = Counter::default();
+
+    "torc_tombstones_collected_total", "Tombstones and expired values dropped from this node's disk"
+    collected: Counter = Counter::default();
+
+    "torc_floor_raises_total",
+    "Times that this node raised a partition's floor, the timestamp below which tombstones are collected"
+    raises: Counter = Counter::default();
+
+    "torc_floor_raises_failed_total", "Attempts to raise a floor that were aborted and will be retried"
+    raises_failed: ByReason = ByReason::default();
+
+    "torc_cache_requests_total", "Cacheable reads, by result"
+    cache: ByLabel<Counter, 3> = ByLabel::new("result", ["hit", "miss", "bypassed"]), if Scrape::has_cache;
+
+    "torc_changes_total", "Changes published to the feed, or dropped at a limit"
+    changes: ByLabel<Counter, 2> = ByLabel::new("result", ["told", "dropped"]), if Scrape::has_change_feed;
+}
 
 impl Metrics {
     /// Counts a response and its latency `took`, which is `None` for a watch because that waits by design.
@@ -310,9 +290,9 @@ impl Metrics {
     ) {
         route.add(method, status);
         if let Some(took) = took {
-            self.http_seconds.observe(took.as_micros() as u64);
+            self.http_seconds.keys.observe(took.as_micros() as u64);
             if status >= 500 || status == 429 {
-                self.key_errors.add(1);
+                self.http_seconds.key_errors.add(1);
             }
         }
     }
@@ -326,17 +306,17 @@ impl Metrics {
         took: Duration,
     ) {
         route.add(method, status);
-        self.other_seconds.observe(took.as_micros() as u64);
+        self.http_seconds.others.observe(took.as_micros() as u64);
     }
 
     /// Returns the number of requests served, excluding watches.
     pub fn requests(&self) -> u64 {
-        self.http_seconds.count() + self.other_seconds.count()
+        self.http_seconds.keys.count() + self.http_seconds.others.count()
     }
 
     /// Adds `change` to a listener's open connections; it is negative for closed ones.
     pub fn on_connections(&self, admin: bool, change: i64) {
-        self.connections[usize::from(admin)].inc_by(change);
+        self.connections.series[usize::from(admin)].inc_by(change);
     }
 
     pub(crate) fn on_resp_command(&self, command: &'static str, outcome: &'static str) {
@@ -344,11 +324,11 @@ impl Metrics {
     }
 
     pub(crate) fn on_resp_connections(&self, change: i64) {
-        self.resp_connections.inc_by(change);
+        self.resp_connections.inc_by(change as f64);
     }
 
     pub(crate) fn resp_connections(&self) -> i64 {
-        self.resp_connections.get()
+        self.resp_connections.get() as i64
     }
 
     /// Counts one item shed by the HTTP server.
@@ -372,20 +352,20 @@ impl Metrics {
     pub fn on_peer_bytes(&self, peer: Option<NodeId>, direction: Direction, bytes: u64) {
         match peer {
             Some(member) => self.peer_bytes(member)[direction as usize].add(bytes),
-            None => self.guest_bytes[direction as usize].add(bytes),
+            None => self.peer_bytes.guests[direction as usize].add(bytes),
         }
     }
 
     /// The counters of one peer: sent, received.
     #[must_use]
     pub fn peer_bytes(&self, peer: NodeId) -> Arc<[Counter; 2]> {
-        self.peer_bytes.of(peer)
+        self.peer_bytes.members.of(peer)
     }
 
     /// Removes the series of nodes that are no longer members.
     pub fn forget_all_but(&self, members: &BTreeSet<NodeId>) {
         self.peer_reply.retain(members);
-        self.peer_bytes.retain(members);
+        self.peer_bytes.members.retain(members);
     }
 
     /// Counts a refused peer connection or message. `reason` must come from a small fixed set.
@@ -404,18 +384,18 @@ impl Metrics {
                 ..
             } => {
                 self.coordinated.add(op, *required, outcome);
-                if let Some(at) = TIMED.iter().position(|timed| timed == op) {
-                    self.coordinator_seconds[at].observe(*micros);
+                if let Some(seconds) = self.coordinator_seconds.get(op) {
+                    seconds.observe(*micros);
                 }
             }
             Event::Replica { op, outcome, .. } => self.replica.add(op, 0, outcome),
             Event::PeerLatency { peer, micros } => self.peer_reply.of(*peer).observe(*micros),
             Event::Consensus { step } => {
-                if let Some(at) = CONSENSUS_STEPS.iter().position(|known| known == step) {
-                    self.consensus[at].add(1);
+                if let Some(count) = self.consensus.get(step) {
+                    count.add(1);
                 }
             }
-            Event::Transaction(event) => self.transactions.on_event(*event),
+            Event::Transaction(event) => self.on_transaction(*event),
             Event::SiblingsWritten { count, .. } => self.siblings.observe(*count as u64),
             Event::Hedged => self.hedged.add(1),
             Event::ReadRepair { mode } => {
@@ -424,7 +404,7 @@ impl Metrics {
                     ReadRepair::Async => 1,
                     ReadRepair::Off => 2,
                 };
-                self.read_repairs[at].add(1);
+                self.read_repairs.series[at].add(1);
             }
             Event::VersionCollision { .. } => self.collisions.add(1),
             Event::HintStored { .. } => self.hints_stored.add(1),

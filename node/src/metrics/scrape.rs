@@ -6,9 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use prometheus_client::collector::Collector;
-use prometheus_client::encoding::{
-    DescriptorEncoder, EncodeMetric as _, MetricEncoder, NoLabelSet,
-};
+use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Registry;
 use torc_protocol::floor::FloorStatus;
@@ -19,12 +17,10 @@ use torc_ring::config::DEFAULT_BUCKET;
 use torc_ring::{NodeId, PartitionId};
 use torc_storage::Properties;
 
-use super::series::{ByReason, Counter, Histogram};
-use super::{MODES, Metrics, SideGauges, TIMED};
+use super::export::Export;
+use super::series::MICROS;
+use super::{Metrics, SideGauges};
 use crate::status::{Agreement, State};
-
-/// Microseconds in a second.
-const MICROS: f64 = 1e6;
 
 /// The inputs of one scrape.
 #[derive(Debug)]
@@ -65,169 +61,18 @@ impl Scrape {
     }
 
     /// A peer's name where the config knows it, else its id.
-    fn name(&self, id: NodeId) -> String {
+    pub(super) fn name(&self, id: NodeId) -> String {
         let member = self.view.as_ref().and_then(|view| view.config.member(id));
         member.map_or_else(|| id.to_string(), |member| member.name.clone())
     }
 
-    fn counted(&self, out: &mut Out<'_>) -> fmt::Result {
-        let m = &self.metrics;
-        let mut http = out.family(
-            "torc_http_requests",
-            "HTTP requests served on the data and admin listeners",
-            MetricType::Counter,
-        )?;
-        for (method, route, status, count) in m.http.snapshot() {
-            let labels = [
-                ("method", method),
-                ("route", route),
-                ("status", status.as_str()),
-            ];
-            counter(&mut http.encode_family(&labels)?, count)?;
-        }
-        let help = "Time from request headers to response headers, excluding watches";
-        let seconds = m.http_seconds.plus(&m.other_seconds);
-        out.histogram("torc_http_request_seconds", help, &seconds, MICROS)?;
-        let mut open = out.family(
-            "torc_http_connections",
-            "Open HTTP connections",
-            MetricType::Gauge,
-        )?;
-        for (listener, count) in ["data", "admin"].iter().zip(&m.connections) {
-            count.encode(open.encode_family(&[("listener", *listener)])?)?;
-        }
-        out.reasons(
-            "torc_shed",
-            "Requests and connections refused immediately because this node reached a limit",
-            &m.shed,
-        )?;
-        self.resp(out)?;
-        self.coordinated(out)?;
-        let mut replica = out.family(
-            "torc_replica_ops",
-            "Replica reads and writes requested of this node by coordinators, including itself",
-            MetricType::Counter,
-        )?;
-        for (op, _, outcome, count) in m.replica.snapshot() {
-            counter(
-                &mut replica.encode_family(&[("op", op), ("outcome", outcome)])?,
-                count,
-            )?;
-        }
-        let help = "Duration of one group commit, including fsync";
-        out.histogram(
-            "torc_replica_commit_seconds",
-            help,
-            &m.commit_seconds,
-            MICROS,
-        )?;
-        let help = "Write batches per group commit";
-        out.histogram("torc_commit_batch_size", help, &m.commit_batch, 1.0)
-    }
-
-    fn resp(&self, out: &mut Out<'_>) -> fmt::Result {
-        let help = "Redis protocol commands; those on keys also count in torc_http_requests, under the route resp";
-        let mut commands = out.family("torc_resp_commands", help, MetricType::Counter)?;
-        for (command, _, outcome, count) in self.metrics.resp_commands.snapshot() {
-            let labels = [("command", command), ("outcome", outcome)];
-            counter(&mut commands.encode_family(&labels)?, count)?;
-        }
-        let open = self.metrics.resp_connections() as f64;
-        out.gauge(
-            "torc_resp_connections",
-            "Open Redis protocol connections",
-            open,
-        )
-    }
-
-    fn coordinated(&self, out: &mut Out<'_>) -> fmt::Result {
-        let m = &self.metrics;
-        let mut ops = out.family(
-            "torc_coordinator_ops",
-            "Client operations coordinated by this node; consistency is the number of replicas awaited",
-            MetricType::Counter,
-        )?;
-        for (op, required, outcome, count) in m.coordinated.snapshot() {
-            let required = required.to_string();
-            let labels = [
-                ("op", op),
-                ("consistency", required.as_str()),
-                ("outcome", outcome),
-            ];
-            counter(&mut ops.encode_family(&labels)?, count)?;
-        }
-        let help = "Duration of client operations coordinated by this node, including waiting for replicas";
-        let mut seconds = out.family("torc_coordinator_seconds", help, MetricType::Histogram)?;
-        for (op, times) in TIMED.iter().zip(&m.coordinator_seconds) {
-            histogram(&mut seconds.encode_family(&[("op", *op)])?, times, MICROS)?;
-        }
-        let steps = super::CONSENSUS_STEPS.into_iter().zip(&m.consensus);
-        let steps: Vec<_> = steps.map(|(step, count)| (step, count.value())).collect();
-        out.labelled(
-            "torc_consensus_steps",
-            "Reads, Paxos rounds and conflicts in linearizable buckets",
-            "step",
-            &steps,
-        )?;
-        out.histogram(
-            "torc_siblings",
-            "Concurrent values of a key after a write to a siblings bucket",
-            &m.siblings,
-            1.0,
-        )?;
-        out.counter(
-            "torc_hedged_reads",
-            "Reads sent to an additional replica because another was slow",
-            &m.hedged,
-        )?;
-        let mut repairs = out.family(
-            "torc_read_repairs",
-            "Reads that found differing replicas, by read repair mode",
-            MetricType::Counter,
-        )?;
-        for (mode, count) in MODES.iter().zip(&m.read_repairs) {
-            counter(
-                &mut repairs.encode_family(&[("mode", *mode)])?,
-                count.value(),
-            )?;
-        }
-        let help = "Different values found with the same version; anything but 0 is a bug";
-        out.counter("torc_version_collisions", help, &m.collisions)
-    }
-
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
-        let m = &self.metrics;
         let help = "Smoothed network round-trip time to the peer";
         let mut rtt = out.family("torc_peer_rtt_seconds", help, MetricType::Gauge)?;
         for &(peer, time) in &self.rtt {
             rtt.encode_family(&[("peer", self.name(peer))])?
                 .encode_gauge(&time.as_secs_f64())?;
         }
-        let help = "Time from a request to the peer until its response, including its disk time";
-        let mut replies = out.family("torc_peer_reply_seconds", help, MetricType::Histogram)?;
-        for (peer, times) in m.peer_reply.snapshot() {
-            histogram(
-                &mut replies.encode_family(&[("peer", self.name(peer))])?,
-                &times,
-                MICROS,
-            )?;
-        }
-        let mut bytes = out.family(
-            "torc_peer_bytes",
-            "Bytes exchanged with the peer, before encryption",
-            MetricType::Counter,
-        )?;
-        let mut both = |peer: &str, counts: &[Counter; 2]| -> fmt::Result {
-            for (direction, count) in ["out", "in"].into_iter().zip(counts) {
-                let labels = [("direction", direction), ("peer", peer)];
-                counter(&mut bytes.encode_family(&labels)?, count.value())?;
-            }
-            Ok(())
-        };
-        for (peer, counts) in m.peer_bytes.snapshot() {
-            both(&self.name(peer), &counts)?;
-        }
-        both("guests", &m.guest_bytes)?;
         let help = "UDP payload exchanged with another region, including retransmissions";
         let mut wan = out.family("torc_wan_bytes", help, MetricType::Counter)?;
         for (region, counts) in &self.wan {
@@ -236,8 +81,6 @@ impl Scrape {
                 counter(&mut wan.encode_family(&labels)?, *count)?;
             }
         }
-        let help = "Peer connections and messages refused";
-        out.reasons("torc_peer_refused", help, &m.peer_refused)?;
         let mut drift = out.family(
             "torc_clock_drift_seconds",
             "How far the peer's clock is ahead of this node's",
@@ -252,7 +95,6 @@ impl Scrape {
     }
 
     fn hints(&self, out: &mut Out<'_>) -> fmt::Result {
-        let m = &self.metrics;
         let mut waiting = out.family(
             "torc_hints_waiting",
             "Hints pending for the peer: writes that it missed, stored here until it is back",
@@ -273,21 +115,7 @@ impl Scrape {
                 .encode_family(&[("target", self.name(target))])?
                 .encode_gauge(&(size as f64))?;
         }
-        out.counter(
-            "torc_hints_stored",
-            "Hints stored for nodes that missed a write",
-            &m.hints_stored,
-        )?;
-        out.counter(
-            "torc_hints_delivered",
-            "Hints delivered to their target node",
-            &m.hints_delivered,
-        )?;
-        out.reasons(
-            "torc_hints_dropped",
-            "Hints dropped; anti-entropy repairs the missed writes",
-            &m.hints_dropped,
-        )
+        Ok(())
     }
 
     fn membership(&self, out: &mut Out<'_>) -> fmt::Result {
@@ -433,16 +261,7 @@ impl Scrape {
             held.encode_family(&[("reason", reason), ("node", &self.name(node))])?
                 .encode_gauge(&(partitions as f64))?;
         }
-        let m = &self.metrics;
-        let help = "Tombstones and expired values dropped from this node's disk";
-        out.counter("torc_tombstones_collected", help, &m.collected)?;
-        let help = "Times that this node raised a partition's floor, the timestamp below which tombstones are collected";
-        out.counter("torc_floor_raises", help, &m.raises)?;
-        out.reasons(
-            "torc_floor_raises_failed",
-            "Attempts to raise a floor that were aborted and will be retried",
-            &m.raises_failed,
-        )
+        Ok(())
     }
 
     fn store(&self, out: &mut Out<'_>) -> fmt::Result {
@@ -530,7 +349,6 @@ impl Scrape {
     }
 
     fn agreement(&self, out: &mut Out<'_>) -> fmt::Result {
-        let m = &self.metrics;
         out.gauge(
             "torc_antientropy_age_seconds",
             "Time since anti-entropy last verified all replicas on this node",
@@ -546,21 +364,6 @@ impl Scrape {
             "torc_antientropy_doubts",
             "Replica pairs that may differ and are compared first",
             self.agreement.doubts as f64,
-        )?;
-        out.counter(
-            "torc_antientropy_keys_repaired",
-            "Missing keys that anti-entropy fetched from other replicas, excluding ring changes",
-            &m.keys_repaired,
-        )?;
-        out.reasons(
-            "torc_antientropy_sessions_failed",
-            "Anti-entropy exchanges that were aborted and will be retried",
-            &m.sessions_failed,
-        )?;
-        out.counter(
-            "torc_transfer_bytes",
-            "Bytes of keys and values received in ring changes",
-            &m.transfer_bytes,
         )
     }
 
@@ -571,19 +374,19 @@ impl Scrape {
             out.gauge("torc_disk_pending_write_seconds", help, age.as_secs_f64())?;
         }
         let log = crate::logs::stats();
-        out.labelled(
-            "torc_log_lines_dropped",
-            "Log lines lost because standard error stalled or failed",
-            "log",
-            &[("general", log.dropped), ("audit", log.audit_dropped)],
-        )
+        let help = "Log lines lost because standard error stalled or failed";
+        let mut dropped = out.family("torc_log_lines_dropped", help, MetricType::Counter)?;
+        for (log, count) in [("general", log.dropped), ("audit", log.audit_dropped)] {
+            counter(&mut dropped.encode_family(&[("log", log)])?, count)?;
+        }
+        Ok(())
     }
 }
 
 impl Collector for Scrape {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = Out(encoder);
-        self.counted(&mut out)?;
+        self.metrics.encode(&mut out, self)?;
         self.transactions(&mut out)?;
         self.peers(&mut out)?;
         self.hints(&mut out)?;
@@ -600,10 +403,11 @@ impl Collector for Scrape {
     }
 }
 
-/// The encoder, with helpers for each metric type. Counters are named without `_total`, which the encoder adds.
+/// The encoder of one scrape.
 pub(super) struct Out<'a>(DescriptorEncoder<'a>);
 
 impl Out<'_> {
+    /// Starts a metric family. A counter is named without `_total`, which the encoder adds.
     pub(super) fn family<'s>(
         &'s mut self,
         name: &'s str,
@@ -613,52 +417,24 @@ impl Out<'_> {
         self.0.encode_descriptor(name, help, None, kind)
     }
 
-    pub(super) fn counter(&mut self, name: &str, help: &str, count: &Counter) -> fmt::Result {
-        counter(
-            &mut self.family(name, help, MetricType::Counter)?,
-            count.value(),
-        )
+    /// Encodes a field of [`Metrics`]. `name` is that of its samples, so a counter's ends with `_total`.
+    pub(super) fn export<T: Export>(
+        &mut self,
+        name: &str,
+        help: &str,
+        metric: &T,
+        scrape: &Scrape,
+    ) -> fmt::Result {
+        let name = name.strip_suffix("_total").unwrap_or(name);
+        metric.export(self.family(name, help, T::TYPE)?, scrape)
     }
 
     pub(super) fn gauge(&mut self, name: &str, help: &str, value: f64) -> fmt::Result {
         self.family(name, help, MetricType::Gauge)?
             .encode_gauge(&value)
     }
-
-    fn reasons(&mut self, name: &str, help: &str, counts: &ByReason) -> fmt::Result {
-        counts
-            .0
-            .encode(self.family(name, help, MetricType::Counter)?)
-    }
-
-    pub(super) fn labelled(
-        &mut self,
-        name: &str,
-        help: &str,
-        label: &str,
-        counts: &[(&'static str, u64)],
-    ) -> fmt::Result {
-        let mut family = self.family(name, help, MetricType::Counter)?;
-        for (value, count) in counts {
-            counter(&mut family.encode_family(&[(label, *value)])?, *count)?;
-        }
-        Ok(())
-    }
-
-    fn histogram(&mut self, name: &str, help: &str, values: &Histogram, unit: f64) -> fmt::Result {
-        histogram(
-            &mut self.family(name, help, MetricType::Histogram)?,
-            values,
-            unit,
-        )
-    }
 }
 
 pub(super) fn counter(encoder: &mut MetricEncoder<'_>, count: u64) -> fmt::Result {
     encoder.encode_counter::<NoLabelSet, u64, f64>(&count, None)
-}
-
-fn histogram(encoder: &mut MetricEncoder<'_>, values: &Histogram, unit: f64) -> fmt::Result {
-    let (sum, count, buckets) = values.snapshot(unit);
-    encoder.encode_histogram::<NoLabelSet>(sum, count, &buckets, None)
 }

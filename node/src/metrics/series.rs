@@ -21,6 +21,8 @@ pub(super) const TIME_BOUNDS: &[u64] = &[
 ];
 /// Upper bounds of the sizes of group commits.
 pub(super) const BATCH_BOUNDS: &[u64] = &[1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_024];
+/// Microseconds in a second.
+pub(super) const MICROS: f64 = 1e6;
 
 const BUCKETS_MAX: usize = 20;
 const _: () = assert!(TIME_BOUNDS.len() < BUCKETS_MAX && BATCH_BOUNDS.len() < BUCKETS_MAX);
@@ -45,6 +47,8 @@ impl Counter {
 #[derive(Debug)]
 pub struct Histogram {
     bounds: &'static [u64],
+    /// Observed units per exported unit.
+    unit: f64,
     counts: [AtomicU64; BUCKETS_MAX],
     sum: AtomicU64,
 }
@@ -53,8 +57,17 @@ impl Histogram {
     pub(super) fn new(bounds: &'static [u64]) -> Self {
         Self {
             bounds,
+            unit: 1.0,
             counts: std::array::from_fn(|_| AtomicU64::new(0)),
             sum: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns a histogram that observes microseconds and exports seconds.
+    pub(super) fn seconds() -> Self {
+        Self {
+            unit: MICROS,
+            ..Self::new(TIME_BOUNDS)
         }
     }
 
@@ -72,6 +85,7 @@ impl Histogram {
         };
         Self {
             bounds: self.bounds,
+            unit: self.unit,
             counts: std::array::from_fn(|at| add(&self.counts[at], &other.counts[at])),
             sum: add(&self.sum, &other.sum),
         }
@@ -83,8 +97,8 @@ impl Histogram {
         counts.map(|count| count.load(Ordering::Relaxed)).sum()
     }
 
-    /// Sum, count, and the count of each bucket with its upper bound, in units of `unit`.
-    pub(super) fn snapshot(&self, unit: f64) -> (f64, u64, Vec<(f64, u64)>) {
+    /// Sum, count, and the count of each bucket with its upper bound, in the exported unit.
+    pub(super) fn snapshot(&self) -> (f64, u64, Vec<(f64, u64)>) {
         let counts = self
             .counts
             .iter()
@@ -92,16 +106,36 @@ impl Histogram {
         let bounds = self
             .bounds
             .iter()
-            .map(|&bound| bound as f64 / unit)
+            .map(|&bound| bound as f64 / self.unit)
             // Prometheus computes no quantiles without a `+Inf` bucket.
             .chain([f64::INFINITY]);
         let buckets: Vec<_> = bounds.zip(counts).collect();
         let count = buckets.iter().map(|&(_, count)| count).sum();
         (
-            self.sum.load(Ordering::Relaxed) as f64 / unit,
+            self.sum.load(Ordering::Relaxed) as f64 / self.unit,
             count,
             buckets,
         )
+    }
+}
+
+/// The latency of HTTP requests. It is exported as one histogram; the node's history uses only the requests on keys.
+#[derive(Debug)]
+pub(super) struct RequestTimes {
+    pub(super) keys: Histogram,
+    /// The requests in `keys` that failed with 429 or 5xx.
+    pub(super) key_errors: Counter,
+    /// Health checks, scrapes and other requests without keys.
+    pub(super) others: Histogram,
+}
+
+impl RequestTimes {
+    pub(super) fn new() -> Self {
+        Self {
+            keys: Histogram::seconds(),
+            key_errors: Counter::default(),
+            others: Histogram::seconds(),
+        }
     }
 }
 
@@ -109,22 +143,32 @@ impl Histogram {
 /// take a lock.
 #[derive(Debug)]
 pub struct Tally {
+    pub(super) op_label: &'static str,
+    pub(super) has_consistency: bool,
     ops: &'static [&'static str],
     ok: Vec<[AtomicU64; REPLICAS_MAX as usize + 1]>,
     other: RwLock<BTreeMap<(&'static str, u8, &'static str), AtomicU64>>,
 }
 
 impl Tally {
-    pub(super) fn new(ops: &'static [&'static str]) -> Self {
+    pub(super) fn new(op_label: &'static str, ops: &'static [&'static str]) -> Self {
         let ok = ops
             .iter()
             .map(|_| std::array::from_fn(|_| AtomicU64::new(0)))
             .collect();
         Self {
+            op_label,
+            has_consistency: false,
             ops,
             ok,
             other: RwLock::default(),
         }
+    }
+
+    /// Also exports the number of replicas, as the label `consistency`.
+    pub(super) fn by_consistency(mut self) -> Self {
+        self.has_consistency = true;
+        self
     }
 
     /// Counts one operation.
@@ -167,6 +211,37 @@ impl Tally {
             (op, required, outcome, n.load(Ordering::Relaxed))
         }));
         all
+    }
+}
+
+/// One series for each of a fixed set of label values.
+#[derive(Debug)]
+pub(super) struct ByLabel<T, const N: usize> {
+    pub(super) label: &'static str,
+    pub(super) values: [&'static str; N],
+    /// In the order of `values`.
+    pub(super) series: [T; N],
+}
+
+impl<T, const N: usize> ByLabel<T, N> {
+    pub(super) fn new(label: &'static str, values: [&'static str; N]) -> Self
+    where
+        T: Default,
+    {
+        Self::with(label, values, T::default)
+    }
+
+    pub(super) fn with(label: &'static str, values: [&'static str; N], make: fn() -> T) -> Self {
+        Self {
+            label,
+            values,
+            series: std::array::from_fn(|_| make()),
+        }
+    }
+
+    pub(super) fn get(&self, value: &str) -> Option<&T> {
+        let at = self.values.iter().position(|known| *known == value)?;
+        Some(&self.series[at])
     }
 }
 
@@ -218,6 +293,23 @@ impl<T> ByPeer<T> {
             .iter()
             .map(|(peer, each)| (*peer, Arc::clone(each)))
             .collect()
+    }
+}
+
+/// Bytes sent and received, by peer.
+#[derive(Debug)]
+pub(super) struct PeerBytes {
+    pub(super) members: ByPeer<[Counter; 2]>,
+    /// All non-members together, since their number is unbounded.
+    pub(super) guests: [Counter; 2],
+}
+
+impl PeerBytes {
+    pub(super) fn new() -> Self {
+        Self {
+            members: ByPeer::new(Default::default),
+            guests: Default::default(),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use prometheus_client::metrics::MetricType;
 
 use super::Metrics;
-use super::scrape::{Out, Scrape, counter};
+use super::scrape::{Out, Scrape};
 use crate::status::{CacheState, QueueState};
 
 /// The state of the configured side services at the time of a scrape.
@@ -28,33 +28,32 @@ pub enum CacheResult {
     Bypassed,
 }
 
-const RESULTS: [&str; 3] = ["hit", "miss", "bypassed"];
-const CHANGES: [&str; 2] = ["told", "dropped"];
-
 impl Metrics {
     /// Counts a cache lookup.
     pub fn on_cache(&self, result: CacheResult) {
-        self.cache[result as usize].add(1);
+        self.cache.series[result as usize].add(1);
     }
 
     /// Counts changes published to the feed (`told`) or dropped at a limit (`dropped`).
     pub fn on_change(&self, result: &'static str, count: u64) {
-        if let Some(at) = CHANGES.iter().position(|known| *known == result) {
-            self.changes[at].add(count);
+        if let Some(counter) = self.changes.get(result) {
+            counter.add(count);
         }
     }
 }
 
 impl Scrape {
+    pub(super) fn has_cache(&self) -> bool {
+        self.side.cache.is_some()
+    }
+
+    pub(super) fn has_change_feed(&self) -> bool {
+        self.side.outbox.is_some()
+    }
+
     pub(super) fn side(&self, out: &mut Out<'_>) -> fmt::Result {
         let flag = |is: bool| f64::from(u8::from(is));
         if let Some(state) = &self.side.cache {
-            let help = "Cacheable reads, by result";
-            let mut requests = out.family("torc_cache_requests", help, MetricType::Counter)?;
-            for (result, count) in RESULTS.iter().zip(&self.metrics.cache) {
-                let labels = [("result", *result)];
-                counter(&mut requests.encode_family(&labels)?, count.value())?;
-            }
             let help = "1 while connected to a cache server";
             out.gauge("torc_cache_connected", help, flag(state.server.is_some()))?;
             out.gauge("torc_cache_keys", "Keys in the cache", state.keys as f64)?;
@@ -72,12 +71,6 @@ impl Scrape {
         let Some((first, later)) = self.side.outbox else {
             return Ok(());
         };
-        let help = "Changes published to the feed, or dropped at a limit";
-        let mut changes = out.family("torc_changes", help, MetricType::Counter)?;
-        for (result, count) in CHANGES.iter().zip(&self.metrics.changes) {
-            let labels = [("result", *result)];
-            counter(&mut changes.encode_family(&labels)?, count.value())?;
-        }
         let help = "Change feed entries that this node has yet to publish, or keeps in case another node fails";
         let mut waiting = out.family("torc_changes_waiting", help, MetricType::Gauge)?;
         for (lane, count) in [("first", first), ("later", later)] {

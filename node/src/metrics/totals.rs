@@ -14,10 +14,10 @@ pub(crate) struct Totals {
 
 impl Metrics {
     pub(crate) fn totals(&self) -> Totals {
-        let (.., buckets) = self.http_seconds.snapshot(1.0);
+        let (.., buckets) = self.http_seconds.keys.snapshot();
         Totals {
             latency: buckets.into_iter().map(|(_, count)| count).collect(),
-            errors: self.key_errors.value(),
+            errors: self.http_seconds.key_errors.value(),
             keys_repaired: self.keys_repaired.value(),
         }
     }

@@ -28,7 +28,7 @@ const SETTLE_MS: u64 = 1_000;
 /// A query to a member, as JSON. Variants and fields may only be added.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Request {
+enum MonitorQuery {
     /// The response is a list of [`Sample`].
     History { since_ms: u64 },
     /// The response is the member's own [`api::Top`], or null if it records none.
@@ -39,7 +39,7 @@ enum Request {
 async fn gather<T: DeserializeOwned>(
     handle: &Handle,
     members: &[&Member],
-    request: Request,
+    request: MonitorQuery,
     mut take: impl FnMut(&Member, Result<T, &'static str>),
 ) {
     let request = Bytes::from(serde_json::json!(request).to_string());
@@ -92,7 +92,7 @@ pub(crate) async fn history(
             sums.entry(sample.time_ms).or_default().add(sample);
         }
     };
-    gather(handle, members, Request::History { since_ms }, take).await;
+    gather(handle, members, MonitorQuery::History { since_ms }, take).await;
     history.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     history.points = sums.values().map(Sample::point).collect();
     history
@@ -120,7 +120,7 @@ pub(crate) async fn top(
         }
         top.nodes.push(node);
     };
-    gather(handle, members, Request::Top { limit }, take).await;
+    gather(handle, members, MonitorQuery::Top { limit }, take).await;
     top.now_ms = handle.keys().now_ms();
     rank(&mut top, limit);
     if caller.require(Role::Admin).is_err() {

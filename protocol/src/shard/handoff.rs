@@ -42,7 +42,7 @@ const BACKOFF: u64 = SECOND;
 /// Hints of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
-    targets: BTreeMap<NodeId, Target>,
+    targets: BTreeMap<NodeId, TargetHints>,
     commits: BTreeMap<CommitId, Pending>,
     reads: BTreeMap<ReadId, BatchRead>,
     flights: BTreeMap<OpId, SentHint>,
@@ -52,7 +52,7 @@ pub(crate) struct Hints {
 }
 
 #[derive(Debug, Default)]
-struct Target {
+struct TargetHints {
     waiting: u64,
     bytes: u64,
     /// The number of pending hints that counted towards a write quorum.
@@ -268,7 +268,7 @@ impl Hints {
 
     /// Returns the targets that may have hints in `slot`.
     pub(crate) fn targets_of(&self, slot: u8) -> Vec<NodeId> {
-        let in_slot = |(_, target): &(&NodeId, &Target)| target.slots.contains_key(&slot);
+        let in_slot = |(_, target): &(&NodeId, &TargetHints)| target.slots.contains_key(&slot);
         let targets = self.targets.iter().filter(in_slot);
         targets.map(|(&node, _)| node).collect()
     }

@@ -9,7 +9,7 @@ use torc_client::api;
 use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, NodeId};
 
-use super::Request;
+use super::MonitorQuery;
 use crate::monitor::history::{History, STEP_MS, Sample};
 use crate::monitor::slow_log::SlowOperation;
 use crate::monitor::{Activity, ROWS_MAX, hot_keys};
@@ -76,8 +76,8 @@ fn gauges(handle: &RuntimeHandle, time_ms: u64) -> Sample {
 
 fn respond(handle: &RuntimeHandle, history: &History, request: &[u8]) -> Bytes {
     let response = serde_json::from_slice(request).and_then(|request| match request {
-        Request::History { since_ms } => serde_json::to_vec(&history.since(since_ms)),
-        Request::Top { limit } => {
+        MonitorQuery::History { since_ms } => serde_json::to_vec(&history.since(since_ms)),
+        MonitorQuery::Top { limit } => {
             let top = handle.activity().map(|activity| match handle.view() {
                 Some(view) => own_top(activity, &view, &handle.settings().name, limit),
                 None => api::Top::default(),

@@ -96,11 +96,11 @@ fn failed_hint_is_forgotten_only_if_disk_full() {
 
 /// Builds a target with `waiting` pending hints and the given count per slot.
 fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
-    let target = Target {
+    let target = TargetHints {
         waiting,
         slots: slots.iter().copied().collect(),
         delivery,
-        ..Target::default()
+        ..TargetHints::default()
     };
     Hints {
         targets: BTreeMap::from([(TARGET, target)]),

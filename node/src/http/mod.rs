@@ -9,6 +9,7 @@ mod admin;
 mod audit;
 mod backup;
 mod batch;
+#[path = "render/body.rs"]
 mod body;
 mod changes;
 mod compat;
@@ -24,12 +25,14 @@ mod lifecycle;
 mod list;
 mod monitor;
 mod openapi;
+#[path = "handlers/ring_change.rs"]
 mod operate;
 pub mod path;
 mod problem;
 mod query;
 mod range;
 mod registers;
+#[path = "extract/headers.rs"]
 mod request;
 mod response;
 mod route;

@@ -1,13 +1,13 @@
 //! Describes HTTP requests for the audit log.
 
-use super::Call;
-use super::problem::Problem;
-use super::response::Reply;
-use super::secrets::{self, Secrets};
+use super::context::Call;
+use super::extract::secrets::{self, Secrets};
+use super::render::problem::Problem;
+use super::render::response::Reply;
 use crate::service::audit::AuditEntry;
 
 /// Logs a refusal if it denies access.
-pub(super) fn denial(call: &Call<'_>, problem: &Problem) {
+pub(crate) fn denial(call: &Call<'_>, problem: &Problem) {
     let status = problem.status.as_u16();
     if matches!(status, 401 | 403) || problem.kind == "rate-limited" {
         call.keys().audit_denial(|| AuditEntry {
@@ -18,7 +18,7 @@ pub(super) fn denial(call: &Call<'_>, problem: &Problem) {
 }
 
 /// Runs an admin action and logs it, also if the client disconnects first.
-pub(super) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -> Reply {
+pub(crate) async fn action(call: &Call<'_>, work: impl Future<Output = Reply>) -> Reply {
     struct Entry<'a> {
         call: &'a Call<'a>,
         /// Computed before the action runs, while a token that it revokes still exists.

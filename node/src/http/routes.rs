@@ -3,23 +3,32 @@
 //! To add one, annotate its handler with `#[utoipa::path]`, which gives its method and path, and list it here.
 //! Routing, `Allow`, metrics and the OpenAPI document follow. Every `GET` also serves `HEAD`.
 
-use std::sync::LazyLock;
+pub(crate) mod document;
+pub(crate) mod route;
 
-use super::route::Listener::{Admin, Both, Data};
-use super::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Write};
-use super::route::Subject::{Handler, Key, Prefix};
-use super::route::{IntoReply, Route, routes};
-use super::{
-    admin, backup, batch, changes, compat, console, fetch, health, keys, lifecycle, list, monitor,
-    operate, registers, storage, tokens, transaction, writes,
+use std::sync::{LazyLock, OnceLock};
+
+use bytes::Bytes;
+use http::Response;
+
+use self::route::Listener::{Admin, Both, Data};
+use self::route::Permission::{Administer, AnyToken, Monitor, Public, Read, Write};
+use self::route::Subject::{Handler, Key, Prefix};
+use self::route::{IntoReply, Route, routes};
+use super::context::Call;
+use super::handlers::{
+    backup, batch, buckets, changes, cluster, compat, console, fetch, health, keys, lifecycle,
+    list, monitor, ring_change, storage, tokens, transaction, writes,
 };
+use super::render::body::Body;
+use super::render::browser::{self, VALUE_POLICY};
 
-pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
+pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
     routes! {
         Both, Read(Key) => keys::get(call).await;
         Both, Write(Key) => keys::put(call, body).await;
         Both, Write(Key) => keys::delete(call).await;
-        Both, Write(Key) => registers::post(call).await;
+        Both, Write(Key) => keys::post(call).await;
         Both, Read(Prefix) => list::serve(call).await;
         Both, Write(Prefix) => list::delete(call).await;
         Both, Read(Handler) => batch::serve(call, body).await;
@@ -37,17 +46,17 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Public => health::live();
         Both, Public => health::ready(call);
         Both, AnyToken => health::components(call);
-        Admin, Monitor => admin::metrics(call);
+        Admin, Monitor => monitor::metrics(call);
         Admin, Monitor => monitor::history(call).await;
         Admin, Monitor => monitor::top(call).await;
 
-        Both, AnyToken => admin::ring(call);
-        Admin, Monitor => admin::cluster(call);
-        Both, Monitor => admin::status(call).await;
-        Admin, Monitor => admin::owners(call);
-        Admin, Administer => admin::verify(call).await;
-        Admin, Monitor => admin::agreement(call);
-        Admin, Administer => admin::repair(call);
+        Both, AnyToken => cluster::ring(call);
+        Admin, Monitor => cluster::cluster(call);
+        Both, Monitor => cluster::status(call).await;
+        Admin, Monitor => cluster::owners(call);
+        Admin, Administer => cluster::verify(call).await;
+        Admin, Monitor => cluster::agreement(call);
+        Admin, Administer => cluster::repair(call);
         Admin, Administer => backup::report(call, body).await;
         Admin, Monitor => backup::restores(call).await;
         Admin, Administer => backup::report_restore(call, body).await;
@@ -56,19 +65,19 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => storage::compaction(call);
         Admin, Administer => storage::compact(call);
 
-        Admin, Monitor => operate::change(call).await;
-        Admin, Administer => operate::plan(call, body).await;
-        Admin, Administer => operate::commit(call, body).await;
-        Admin, Administer => operate::abort(call, body).await;
+        Admin, Monitor => ring_change::change(call).await;
+        Admin, Administer => ring_change::plan(call, body).await;
+        Admin, Administer => ring_change::commit(call, body).await;
+        Admin, Administer => ring_change::abort(call, body).await;
         Admin, Administer => lifecycle::plan_recovery(call, body).await;
         Admin, Administer => lifecycle::recover(call, body).await;
         Admin, Monitor => lifecycle::upgrade_status(call).await;
         Admin, Administer => lifecycle::finalize(call, body).await;
 
-        Admin, Monitor => admin::buckets(call);
-        Admin, Monitor => admin::bucket(call).await;
-        Admin, Administer => operate::put_bucket(call, body).await;
-        Admin, Administer => operate::delete_bucket(call).await;
+        Admin, Monitor => buckets::list(call);
+        Admin, Monitor => buckets::get(call).await;
+        Admin, Administer => buckets::put(call, body).await;
+        Admin, Administer => buckets::delete(call).await;
 
         Both, AnyToken => tokens::status(call);
         Admin, Administer => tokens::enable(call).await;
@@ -82,6 +91,18 @@ pub(super) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Public => console::asset(call);
         Both, Public => console::docs();
         Both, Public => console::docs_file(call);
-        Both, Public => console::openapi_json(call);
+        Both, Public => self::openapi_json(call);
     }
 });
+
+// This handler is here because it reads the table.
+/// Serve this OpenAPI document
+#[utoipa::path(get, path = "/openapi.json", tag = "console",
+    responses((status = 200, description = "OpenAPI 3.1", body = Object, content_type = "application/json")),
+)]
+fn openapi_json(call: &Call<'_>) -> Response<Body> {
+    static DOCUMENTS: [OnceLock<Bytes>; 2] = [OnceLock::new(), OnceLock::new()];
+    let render = || document::build(&ROUTES, call.side).to_string().into();
+    let text = DOCUMENTS[call.side as usize].get_or_init(render);
+    browser::document("application/json", text.clone(), VALUE_POLICY)
+}

@@ -17,7 +17,7 @@ mod settings {
     pub mod config;
 }
 #[allow(dead_code)]
-#[path = "../../../node/src/http"]
+#[path = "../../../node/src/http/extract"]
 mod http {
     pub mod path;
     pub mod syntax;

@@ -1,4 +1,4 @@
-//! Documentation of query parameters and request headers. `query` and `request` parse them without allocating.
+//! Documentation of query parameters and request headers. `extract` parses them without allocating.
 
 #![allow(dead_code, reason = "only the derived descriptions are used")]
 
@@ -6,7 +6,7 @@ use utoipa::IntoParams;
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Deadline {
+pub(crate) struct Deadline {
     /// Respond within this time, such as `250ms`. Also accepted as the header `X-Torc-Deadline`.
     #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
     deadline: Option<String>,
@@ -14,7 +14,7 @@ pub(in crate::http) struct Deadline {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Read {
+pub(crate) struct Read {
     /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
     #[param(
         pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
@@ -27,7 +27,7 @@ pub(in crate::http) struct Read {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-pub(in crate::http) struct ReadHeaders {
+pub(crate) struct ReadHeaders {
     /// An `ETag`: respond 304 while it is current.
     #[param(rename = "If-None-Match", nullable = false)]
     if_none_match: Option<String>,
@@ -38,7 +38,7 @@ pub(in crate::http) struct ReadHeaders {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Write {
+pub(crate) struct Write {
     /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
     #[param(
         pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
@@ -53,7 +53,7 @@ pub(in crate::http) struct Write {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Ttl {
+pub(crate) struct Ttl {
     /// Time to live, such as `60` (seconds), `1h30m` or `7d`.
     #[param(min_length = 1)]
     ttl: Option<String>,
@@ -63,7 +63,7 @@ pub(in crate::http) struct Ttl {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Update {
+pub(crate) struct Update {
     /// The number to add.
     incr: Option<i64>,
     /// Instead of `incr`: the key's new time to live, such as `10m`, or `never`.
@@ -73,7 +73,7 @@ pub(in crate::http) struct Update {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-pub(in crate::http) struct WriteHeaders {
+pub(crate) struct WriteHeaders {
     /// The context of an earlier response: this write is ordered after it.
     #[param(rename = "X-Torc-Context", nullable = false)]
     context: Option<String>,
@@ -84,7 +84,7 @@ pub(in crate::http) struct WriteHeaders {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct List {
+pub(crate) struct List {
     /// List only keys with this prefix.
     prefix: Option<String>,
     /// Maximum number of keys.
@@ -101,7 +101,7 @@ pub(in crate::http) struct List {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct NamedKey {
+pub(crate) struct NamedKey {
     /// Defaults to `default`.
     #[param(pattern = "^[a-z0-9_-]{1,64}$")]
     bucket: Option<String>,
@@ -112,7 +112,7 @@ pub(in crate::http) struct NamedKey {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-pub(in crate::http) struct Conditions {
+pub(crate) struct Conditions {
     /// In a `linearizable` bucket: write only if the key has this `ETag`, or any value for `*`.
     #[param(rename = "If-Match", nullable = false)]
     if_match: Option<String>,
@@ -126,7 +126,7 @@ pub(in crate::http) struct Conditions {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-pub(in crate::http) struct Idempotency {
+pub(crate) struct Idempotency {
     /// A unique name of 1 to 255 ASCII characters, which makes the transaction safe to repeat for 60 s.
     #[param(rename = "Idempotency-Key", nullable = false)]
     idempotency_key: Option<String>,
@@ -134,7 +134,7 @@ pub(in crate::http) struct Idempotency {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct Scan {
+pub(crate) struct Scan {
     /// The first key, inclusive. This and the next five parameters need an `ordered` bucket.
     start: Option<String>,
     /// The end of the range, exclusive.
@@ -158,7 +158,7 @@ pub(in crate::http) struct Scan {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
-pub(in crate::http) struct ScanHeaders {
+pub(crate) struct ScanHeaders {
     /// The `ETag` of a page: respond 304 while it is current.
     #[param(rename = "If-None-Match", nullable = false)]
     if_none_match: Option<String>,
@@ -166,7 +166,7 @@ pub(in crate::http) struct ScanHeaders {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(in crate::http) struct PrefixDelete {
+pub(crate) struct PrefixDelete {
     /// Delete the keys with this prefix.
     #[param(min_length = 1)]
     prefix: String,

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 
 /// Operations that take effect together, or not at all.
 #[derive(ToSchema)]
-pub(in crate::http) struct TransactionRequest {
+pub(crate) struct TransactionRequest {
     /// Run in order. Put the busiest key first.
     #[schema(min_items = 1, max_items = 1024)]
     ops: Vec<TransactionOperation>,
@@ -57,7 +57,7 @@ enum Kind {
 
 /// A committed transaction.
 #[derive(ToSchema)]
-pub(in crate::http) struct TransactionResponse {
+pub(crate) struct TransactionResponse {
     /// One for each operation, in order. Absent if `replayed` is true.
     results: Option<Vec<TransactionResult>>,
     /// An earlier request with this idempotency key committed.

@@ -11,9 +11,9 @@ use torc_ring::auth::{ApiToken, Auth, Role, SecretHash};
 
 use super::client::{Answer, request};
 use super::{Facade, until};
-use crate::http::Side;
-use crate::http::route::{Permission, Route};
+use crate::http::context::Side;
 use crate::http::routes::ROUTES;
+use crate::http::routes::route::{Permission, Route};
 
 fn edit(facade: &Facade, change: impl FnOnce(&mut Auth)) {
     let handle = &facade.backend.handle;
@@ -346,7 +346,8 @@ async fn non_loopback_needs_tokens_unless_insecure() {
         settings.http.set_ip([0, 0, 0, 0].into());
         settings.insecure = insecure;
         let handle = super::Backend::start(settings.into()).handle;
-        let enforced = |side| crate::http::access::identify(handle.keys(), side, None).enforced;
+        let enforced =
+            |side| crate::http::server::access::identify(handle.keys(), side, None).enforced;
         assert_eq!(
             (enforced(Side::Data), enforced(Side::Admin)),
             (!insecure, false)

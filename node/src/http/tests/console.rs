@@ -7,10 +7,10 @@ use serde_json::Value;
 
 use super::client::{Answer, Client};
 use super::{Facade, PATIENCE};
-use crate::http::console::ASSETS;
-use crate::http::route::{Permission, RouteTable};
-use crate::http::routes::ROUTES;
-use crate::http::{Side, openapi};
+use crate::http::context::Side;
+use crate::http::handlers::console::ASSETS;
+use crate::http::routes::route::{Permission, RouteTable};
+use crate::http::routes::{ROUTES, document};
 use crate::status::Condition;
 
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
@@ -169,7 +169,7 @@ async fn responses_have_required_openapi_fields() {
     for &(side, target, pointer, shape) in cases {
         let answer = get(&facade, side, target).await.json();
         let part = answer.pointer(pointer).unwrap_or(&Value::Null);
-        let document = openapi::document(side);
+        let document = document::build(&ROUTES, side);
         let required = document["components"]["schemas"][shape]["required"].clone();
         let fields: Vec<String> = serde_json::from_value(required).expect(shape);
         assert!(!fields.is_empty(), "no shape {shape}");

@@ -40,7 +40,7 @@ pub(super) fn assert_documented(kind: &str, status: u16) {
 
 #[test]
 fn the_manual_lists_every_problem_type() {
-    let files = fs::read_dir(path("src/http/problem")).unwrap();
+    let files = fs::read_dir(path("src/http/render/problem")).unwrap();
     let files = files.map(|file| file.unwrap().path());
     let is_word = |text: &str| {
         text.starts_with(|c: char| c.is_ascii_lowercase())
@@ -49,7 +49,7 @@ fn the_manual_lists_every_problem_type() {
                 .all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'))
     };
     let mut in_code = BTreeSet::new();
-    for file in files.chain([path("src/http/problem.rs")]) {
+    for file in files.chain([path("src/http/render/problem.rs")]) {
         let source = fs::read_to_string(file).unwrap().replace("\\\"", "'");
         let source = source.split("#[cfg(test)]").next().unwrap();
         let parts: Vec<_> = source.split('"').collect();

@@ -1,0 +1,172 @@
+//! The state of a request in flight.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http::request::Parts;
+use torc_client::api::Finding;
+use torc_protocol::shard_io::View;
+use torc_ring::auth::{Credential, Role};
+
+use super::conn::Conn;
+use super::known_headers::KnownHeaders;
+use crate::memory_budget::Share;
+use crate::service::auth::{Caller, Denial};
+use crate::service::keys::{Access, KeyError, OpenBucket, Request, Slot};
+use crate::service::{Handle, Keys};
+
+/// The listener on which a request arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Data,
+    Admin,
+}
+
+/// A request in flight, from its headers until the last byte of its response is handed to hyper.
+#[derive(Debug)]
+pub(crate) struct Guard {
+    pub(crate) handle: Handle,
+    pub(crate) conn: Arc<Conn>,
+    pub(crate) caller: Caller,
+    /// Its sequence number on the connection.
+    pub(crate) number: u32,
+    /// Only key requests are admitted to it.
+    pub(crate) slot: Slot,
+    /// Whether the request's body was read to its end.
+    pub(crate) body_read: AtomicBool,
+    /// An admin request's JSON body.
+    pub(crate) document: OnceLock<Document>,
+}
+
+impl Guard {
+    pub(crate) fn new(handle: Handle, conn: Arc<Conn>, caller: Caller) -> Self {
+        let number = conn.request_begins();
+        Self {
+            slot: Slot::new(handle.keys()),
+            handle,
+            conn,
+            caller,
+            number,
+            body_read: AtomicBool::new(false),
+            document: OnceLock::new(),
+        }
+    }
+
+    pub(crate) fn keys(&self) -> &Keys {
+        self.handle.keys()
+    }
+
+    /// Checks that the token is still valid, during a slow upload or a streamed response.
+    pub(crate) fn reauthenticate(&self) -> Result<(), Denial> {
+        self.caller.refreshed(self.keys()).authenticate().map(drop)
+    }
+}
+
+impl Drop for Guard {
+    fn drop(&mut self) {
+        self.conn.request_ends();
+    }
+}
+
+/// An admin body. It and its parsed form count against `limits.bodies` until the request ends.
+#[derive(Debug)]
+pub(crate) struct Document {
+    pub(crate) text: Bytes,
+    pub(crate) _share: Option<Share>,
+}
+
+/// A request as handlers see it.
+pub(crate) struct Call<'a> {
+    pub(crate) side: Side,
+    pub(crate) guard: &'a Guard,
+    pub(crate) parts: &'a Parts,
+    pub(crate) heads: KnownHeaders<'a>,
+    /// The subject of an admin action, if its path does not name it.
+    pub(crate) audit_subject: OnceLock<String>,
+    /// Request id for logs.
+    pub(crate) trace: Bytes,
+}
+
+impl Call<'_> {
+    pub(crate) fn handle(&self) -> &Handle {
+        &self.guard.handle
+    }
+
+    pub(crate) fn keys(&self) -> &Keys {
+        self.guard.keys()
+    }
+
+    /// Returns the access that the request's method implies.
+    pub(crate) fn access(&self) -> Access {
+        if self.parts.method.is_safe() {
+            Access::Read
+        } else {
+            Access::Write
+        }
+    }
+
+    pub(crate) fn credential(&self) -> Credential {
+        self.guard.caller.credential()
+    }
+
+    /// Removes the names of keys from findings, unless the caller is an admin.
+    pub(crate) fn hide_keys(&self, findings: &mut [Finding]) {
+        if self.guard.caller.require(Role::Admin).is_err() {
+            crate::status::hide_keys(findings);
+        }
+    }
+
+    /// Returns the applied config, or the reason that there is none.
+    pub(crate) fn view(&self) -> Result<Arc<View>, KeyError> {
+        self.keys().view()
+    }
+
+    pub(crate) fn request(&self, timeout: Duration) -> Request<'_> {
+        Request {
+            caller: &self.guard.caller,
+            trace: &self.trace,
+            timeout,
+        }
+    }
+}
+
+/// The state with which a streamed response runs operations after its handler has returned.
+pub(crate) struct Streamed {
+    pub(crate) keys: Keys,
+    caller: Caller,
+    trace: Bytes,
+    pub(crate) bucket: OpenBucket,
+    timeout: Duration,
+    /// Deadline for all operations together, if the client set one.
+    pub(crate) until: Option<Instant>,
+}
+
+impl Streamed {
+    pub(crate) fn new(
+        call: &Call<'_>,
+        bucket: OpenBucket,
+        timeout: Duration,
+        is_total: bool,
+    ) -> Self {
+        Self {
+            keys: call.keys().clone(),
+            caller: call.guard.caller.clone(),
+            trace: call.trace.clone(),
+            bucket,
+            timeout,
+            until: is_total.then(|| Instant::now() + timeout),
+        }
+    }
+
+    /// Returns the request of the next operation. Its timeout is zero after the deadline.
+    pub(crate) fn request(&self) -> Request<'_> {
+        let left = |until: Instant| until.duration_since(Instant::now());
+        Request {
+            caller: &self.caller,
+            trace: &self.trace,
+            timeout: self.until.map_or(self.timeout, left),
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! Reads request bodies within their size and time limits.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use http_body::{Body as _, Frame};
+use hyper::body::Incoming;
+
+use crate::http::context::Guard;
+use crate::http::render::problem::{Problem, Refused};
+use crate::memory_budget;
+
+/// Reads a request body of at most `limit` bytes, within `limits.body_timeout` from now.
+pub(crate) async fn gather(
+    guard: &Guard,
+    mut body: Incoming,
+    limit: usize,
+) -> Result<Bytes, Refused> {
+    let hint = body.size_hint();
+    if hint.lower() > limit as u64 {
+        Box::pin(discard(guard, &mut body)).await;
+        return Err(Problem::body_too_large(limit));
+    }
+    if body.is_end_stream() {
+        return Ok(Bytes::new());
+    }
+    let reading = read_all(guard, &mut body, limit, hint.lower() as usize);
+    tokio::pin!(reading);
+    // Most bodies arrive together with the headers and need no timer.
+    let at_once = std::future::poll_fn(|cx| Poll::Ready(reading.as_mut().poll(cx))).await;
+    if let Poll::Ready(result) = at_once {
+        return result;
+    }
+    // The client controls how long the rest takes, so release the request slot meanwhile.
+    let was_held = guard.slot.release();
+    let timeout = guard.handle.settings().limits.body_timeout;
+    let result = tokio::time::timeout(timeout, reading).await;
+    let bytes = result.map_err(|_| Problem::body_too_slow(timeout))??;
+    guard.reauthenticate()?;
+    if was_held {
+        guard.slot.acquire()?;
+    }
+    Ok(bytes)
+}
+
+async fn read_all(
+    guard: &Guard,
+    body: &mut Incoming,
+    limit: usize,
+    expected: usize,
+) -> Result<Bytes, Refused> {
+    // Maximum bytes reserved up front on the basis of `Content-Length` alone.
+    const RESERVE_MAX: usize = 1 << 20;
+    let keys = guard.keys();
+    let uncounted = if guard.conn.is_http2() {
+        0
+    } else {
+        memory_budget::SMALL
+    };
+    let mut share = None;
+    let mut first = Bytes::new();
+    let mut rest = BytesMut::new();
+    while let Some(frame) = next_frame(body).await {
+        let frame = frame.map_err(|_| Problem::truncated_body())?;
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
+        let total = first.len() + rest.len() + data.len();
+        if total > limit || (total > uncounted && keys.widen(&mut share, total).is_err()) {
+            drop((first, rest, share, data));
+            Box::pin(discard(guard, body)).await;
+            return Err(if total > limit {
+                Problem::body_too_large(limit)
+            } else {
+                Problem::buffers_full()
+            });
+        }
+        if first.is_empty() && rest.is_empty() {
+            first = data;
+        } else {
+            if rest.is_empty() {
+                rest.reserve(expected.clamp(total, RESERVE_MAX.max(total)));
+                rest.extend_from_slice(&std::mem::take(&mut first));
+            } else if total > rest.capacity() && expected >= total {
+                // Growing step by step would leave copies behind, which the allocator frees only later.
+                rest.reserve(expected - rest.len());
+            }
+            rest.extend_from_slice(&data);
+        }
+        if body.is_end_stream() {
+            break;
+        }
+    }
+    // A stream reset with NO_ERROR, which proxies send when their client disconnects, looks like a complete body.
+    if guard.conn.is_http2() && !body.is_end_stream() {
+        return Err(Problem::truncated_body());
+    }
+    guard.body_read.store(true, Ordering::Relaxed);
+    let bytes = if rest.is_empty() {
+        first
+    } else {
+        rest.freeze()
+    };
+    Ok(match share {
+        Some(share) => share.hold(bytes),
+        None => bytes,
+    })
+}
+
+/// Skips the rest of a refused HTTP/2 upload. An early response resets the stream, and curl then shows only the reset.
+pub(crate) async fn discard(guard: &Guard, body: &mut Incoming) {
+    const TIMEOUT: Duration = Duration::from_secs(3);
+    if guard.conn.is_http2() {
+        guard.slot.release();
+        let skip = async { while let Some(Ok(_)) = next_frame(body).await {} };
+        let _ = tokio::time::timeout(TIMEOUT, skip).await;
+    }
+}
+
+async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::Error>> {
+    std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
+}

@@ -1,0 +1,316 @@
+//! Validates one line of a batch, and turns it into an operation.
+
+use std::borrow::Cow;
+use std::io::BufRead as _;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::HeaderValue;
+use serde_json::Value as Json;
+use torc_client::api::QuorumSetting;
+use torc_protocol::client::Value;
+use torc_protocol::record::CONTENT_TYPE_MAX;
+use torc_ring::Quorum;
+
+use super::syntax::{Encoding, Line, Op, Text, parse_line};
+use super::{conditions, query};
+use crate::http::render::problem::{Problem, Refused};
+use crate::service::keys::{
+    Access, Change, OpenBucket, Precondition, Write, WriteOptions, check_key,
+};
+
+const LINES_MAX: usize = 1_000;
+const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
+
+/// Returns the text of a `ttl`, which may be a string or a number of seconds.
+fn ttl_text(ttl: &Json) -> Cow<'_, str> {
+    ttl.as_str()
+        .map_or_else(|| ttl.to_string().into(), Cow::from)
+}
+
+fn parse_ttl(ttl: &Json) -> Result<Duration, Refused> {
+    query::ttl(&ttl_text(ttl))
+}
+
+/// The operation of a line.
+#[derive(Debug)]
+pub(crate) enum Operation {
+    Get(Bytes, Option<Quorum>),
+    Write(Write),
+}
+
+impl Operation {
+    pub(crate) fn key(&self) -> &Bytes {
+        match self {
+            Self::Get(key, _) => key,
+            Self::Write(write) => write.key(),
+        }
+    }
+
+    pub(crate) fn access(&self) -> Access {
+        match self {
+            Self::Get(..) => Access::Read,
+            Self::Write(_) => Access::Write,
+        }
+    }
+}
+
+/// The operation of a line, or the reason to refuse it.
+pub(crate) type Planned = Result<Operation, Refused>;
+
+pub(crate) fn plan(text: &Bytes, bucket: &OpenBucket, value_bytes: usize) -> Planned {
+    let line = parse_line(text).map_err(Problem::bad_json)?;
+    plan_parsed(text, line, bucket, value_bytes)
+}
+
+/// Like [`plan`], for the `line` that was parsed from `text`.
+pub(crate) fn plan_parsed(
+    text: &Bytes,
+    mut line: Line<'_>,
+    bucket: &OpenBucket,
+    value_bytes: usize,
+) -> Planned {
+    // Copy the key: a long-lived slice would keep the whole batch in memory.
+    let key = Bytes::copy_from_slice(&bytes(text, std::mem::take(&mut line.key), line.encoding)?);
+    check_key(&key)?;
+    let precondition = conditions::parse_precondition(
+        line.if_match.as_deref(),
+        line.if_none_match.as_deref(),
+        line.idempotency_key.as_deref(),
+    )?;
+    if line.by.is_some() && line.op != Op::Incr {
+        return Err(Problem::bad_json("\"by\" is only allowed for incr"));
+    }
+    let change = match (line.op, line.value.take()) {
+        (Op::Incr | Op::Expire, None) => Some(update(&line)?),
+        (Op::Get, None) => None,
+        (Op::Check, _) => return Err(Problem::bad_json("check is only allowed in a transaction")),
+        (Op::Put, Some(Text(value))) => {
+            let value = bytes(text, value, line.encoding)?;
+            if value.len() > value_bytes {
+                return Err(Problem::body_too_large(value_bytes));
+            }
+            Some(put(&mut line, value)?)
+        }
+        (Op::Delete, None) => Some(Change::Delete),
+        (Op::Put, None) => return Err(Problem::bad_json("put requires a \"value\"")),
+        (_, Some(_)) => {
+            return Err(Problem::bad_json("\"value\" is only allowed for put"));
+        }
+    };
+    let (access, quorum) = match change {
+        None => (Access::Read, quorum("r", line.r)?),
+        Some(_) => (Access::Write, quorum("w", line.w)?),
+    };
+    bucket.check_quorum(access, quorum)?;
+    if matches!(line.op, Op::Incr | Op::Expire) {
+        // Reported before the wrong conflict mode, as in 0.2.0.
+        bucket.require_majority(quorum)?;
+    }
+    let keep_ttl = line.keep_ttl == Some(true);
+    bucket.check_keep_ttl(keep_ttl)?;
+    let Some(change) = change else {
+        bucket.check_precondition(&precondition)?;
+        if keep_ttl || precondition != Precondition::default() {
+            return Err(Problem::bad_json(
+                "conditions, idempotency keys and \"keep_ttl\" are only allowed on writes",
+            ));
+        }
+        return match line.context {
+            None => Ok(Operation::Get(key, quorum)),
+            Some(_) => Err(misplaced_context()),
+        };
+    };
+    let context = line.context.map(|text| {
+        if !bucket.keeps_siblings() {
+            return Err(misplaced_context());
+        }
+        Ok(bucket.parse_context(&key, text.as_bytes())?)
+    });
+    // An invalid context is reported last.
+    let (context, invalid) = match context.transpose() {
+        Ok(context) => (context, None),
+        Err(problem) => (None, Some(problem)),
+    };
+    let options = WriteOptions {
+        w: quorum,
+        keep_ttl,
+        context,
+        precondition,
+        ..WriteOptions::default()
+    };
+    let write = bucket.prepare(key, change, options)?;
+    invalid.map_or(Ok(Operation::Write(write)), Err)
+}
+
+#[allow(clippy::unnecessary_box_returns)] // see `Refused`
+fn misplaced_context() -> Refused {
+    Problem::bad_json("\"context\" is only allowed for put and delete in a `siblings` bucket")
+}
+
+fn put(line: &mut Line<'_>, bytes: Bytes) -> Result<Change, Refused> {
+    let content_type = Bytes::from(line.content_type.take().unwrap_or_default());
+    if content_type.len() > CONTENT_TYPE_MAX {
+        return Err(Problem::content_type_too_long(content_type.len()));
+    }
+    HeaderValue::from_bytes(&content_type)
+        .map_err(|_| Problem::bad_json("content_type is not a valid header value"))?;
+    let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
+    let expires_ms = line.expires_ms;
+    if expires_ms.is_some_and(|at| ttl.is_some() || at > EXPIRES_MS_MAX) {
+        return Err(Problem::bad_json(
+            "expires_ms must be in milliseconds since 1970, before the year 10000, and \
+             cannot be combined with ttl",
+        ));
+    }
+    Ok(Change::Put(Value {
+        bytes,
+        content_type,
+        expires_ms,
+        ttl_ms: ttl.map(|ttl| ttl.as_millis() as u64),
+    }))
+}
+
+/// Returns the change of an `incr` or `expire` line.
+fn update(line: &Line<'_>) -> Result<Change, Refused> {
+    if line.expires_ms.is_some() {
+        return Err(Problem::bad_json(
+            "incr and expire accept \"ttl\", not \"expires_ms\"",
+        ));
+    }
+    if line.op == Op::Incr {
+        let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
+        let by = line.by.unwrap_or(1);
+        return Ok(Change::Increment { by, ttl });
+    }
+    let (Some(ttl), None) = (&line.ttl, &line.content_type) else {
+        return Err(Problem::bad_json(
+            "expire requires a \"ttl\", which may be \"never\", and cannot change \"content_type\"",
+        ));
+    };
+    query::expiry("ttl", &ttl_text(ttl)).map(Change::Expire)
+}
+
+/// Decodes a key or value, without copying if it needs no unescaping or base64 decoding.
+pub(crate) fn bytes(
+    line: &Bytes,
+    text: Cow<'_, str>,
+    encoding: Option<Encoding>,
+) -> Result<Bytes, Refused> {
+    match encoding {
+        None => Ok(match text {
+            Cow::Borrowed(text) => line.slice_ref(text.as_bytes()),
+            Cow::Owned(text) => Bytes::from(text),
+        }),
+        Some(Encoding::Base64) => STANDARD.decode(&*text).map(Bytes::from).map_err(|_| {
+            Problem::bad_json("\"encoding\" is base64, but the key or value is not valid base64")
+        }),
+    }
+}
+
+fn quorum(name: &'static str, given: Option<QuorumSetting>) -> Result<Option<Quorum>, Refused> {
+    let text = match given {
+        None => return Ok(None),
+        Some(QuorumSetting::Number(number)) => number.to_string(),
+        Some(QuorumSetting::Word(word)) => word,
+    };
+    query::quorum(name, &text).map(Some)
+}
+
+/// Returns the lines that are not blank, unless there are too many.
+pub(crate) fn lines(mut text: &[u8]) -> Result<Vec<&[u8]>, Refused> {
+    let all = std::iter::from_fn(|| {
+        let start = text;
+        // Unlike `split`, this searches many bytes at a time.
+        let len = text.skip_until(b'\n').ok().filter(|&len| len > 0)?;
+        Some(start[..len].trim_ascii())
+    });
+    let mut rest = all.filter(|line| !line.is_empty());
+    let lines = rest.by_ref().take(LINES_MAX).collect();
+    match rest.count() {
+        0 => Ok(lines),
+        excess => Err(Problem::too_many_lines(LINES_MAX + excess, LINES_MAX)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::http::extract::syntax::FIELDS_BYTES_MAX;
+    use crate::service::fake;
+
+    fn plan(text: &Bytes, is_linearizable: bool) -> Planned {
+        super::plan(text, fake::bucket(is_linearizable), 1 << 20)
+    }
+
+    #[test]
+    fn only_the_value_may_be_long() {
+        let line = |field: &str, len| {
+            let text = format!(
+                r#"{{"op":"put","key":"k","{field}":"{}"}}"#,
+                "x".repeat(len)
+            );
+            plan(&text.into(), true)
+        };
+        assert!(line("value", 2 * FIELDS_BYTES_MAX).is_ok());
+        for field in ["ttl", "w", "if_match", "unknown"] {
+            let refused = line(field, FIELDS_BYTES_MAX).expect_err(field);
+            assert!(refused.detail.contains("besides its"), "{field}");
+        }
+    }
+
+    #[test]
+    fn minority_quorum_is_reported_before_the_conflict_mode() {
+        for op in ["incr", "expire"] {
+            for (w, is_linearizable, expected) in [
+                ("one", false, "not-linearizable"),
+                ("one", true, "not-linearizable"),
+                ("all", false, "conflict-mode"),
+            ] {
+                let text = format!(r#"{{"op":"{op}","key":"k","ttl":5,"w":"{w}"}}"#);
+                let problem = plan(&text.into(), is_linearizable).expect_err(op).to_json();
+                let found = problem["type"].as_str().expect("a type");
+                assert!(found.ends_with(expected), "{op} with w={w}: {found}");
+            }
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn any_line_is_an_operation_or_a_short_error(
+            op in "put|get|delete|incr|expire|check",
+            fields in prop::collection::vec((
+                "value|encoding|ttl|keep_ttl|expires_ms|w|by|if_match|idempotency_key|context|x{2000}",
+                r#"true|null|0|-1|1e999|\[\[1]]|\{|"(never|5s|all|base64|\*|\\u0000|\x7f{2000})""#,
+            ), 0..4),
+            is_linearizable: bool,
+        ) {
+            let fields: Vec<_> = fields.iter().map(|(name, it)| format!(r#","{name}":{it}"#)).collect();
+            let text = format!(r#"{{"op":"{op}","key":"a2V5"{}}}"#, fields.concat());
+            match plan(&text.into(), is_linearizable) {
+                Ok(planned) => prop_assert_eq!(
+                    matches!(planned, Operation::Write(write) if write.is_consensus()),
+                    is_linearizable && op != "get"
+                ),
+                Err(problem) => prop_assert!(problem.status == 400 && problem.detail.len() < 1_000),
+            }
+        }
+    }
+
+    #[test]
+    fn value_is_borrowed_and_key_is_copied() {
+        let line = Bytes::from_static(br#"{"op":"put","key":"k","value":"as it is"}"#);
+        let Ok(Operation::Write(write)) = plan(&line, false) else {
+            panic!("a write");
+        };
+        let (key, value) = (write.key(), write.value());
+        assert_eq!((&key[..], value), (&b"k"[..], &b"as it is"[..]));
+        let inside = line.as_ptr_range();
+        assert!(inside.contains(&value.as_ptr()));
+        assert!(!inside.contains(&key.as_ptr()));
+    }
+}

@@ -1,0 +1,298 @@
+//! `POST /kv/{bucket}/_batch`: up to 1,000 operations, one JSON line each. The response has one line per operation, in
+//! the same order, each with its own status.
+//!
+//! A batch is not a transaction, as `X-Torc-Batch` states in every response: operations succeed or fail individually.
+//! Operations on different keys run with bounded concurrency; those on the same key run sequentially, in line order.
+//!
+//! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{FuturesOrdered, StreamExt as _};
+use http::header::CONTENT_TYPE;
+use http::{HeaderName, HeaderValue, Response};
+use hyper::body::Incoming;
+use serde_json::{Value as Json, json};
+use torc_protocol::record::Record;
+use torc_protocol::register::Outcome;
+use torc_ring::auth::Role;
+
+use crate::http::audit;
+use crate::http::context::{Call, Streamed};
+use crate::http::extract::operation::{self, Operation, Planned, plan};
+use crate::http::extract::query::KeyQuery;
+use crate::http::extract::resource::bucket_before;
+use crate::http::extract::{body, headers};
+use crate::http::openapi::{Binary, params};
+use crate::http::render::body::Body;
+use crate::http::render::lines::{failed, tagged, value_line, with_key, with_texts};
+use crate::http::render::problem::{Problem, Refused};
+use crate::http::render::siblings;
+use crate::memory_budget;
+use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
+
+mod common;
+
+const NDJSON: &str = "application/x-ndjson";
+/// Maximum operations in flight per batch.
+const IN_FLIGHT: usize = 32;
+/// Expected size of the values that one batch has read and not yet sent, in bytes.
+const READ_AHEAD_BYTES: usize = 8 << 20;
+const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
+
+/// Run a batch of operations
+///
+/// Up to 1,000 lines such as `{"op":"put","key":"k","value":"v"}`; `op` may also be `get`, `delete`,
+/// `incr` or `expire`. Not a transaction. Clients that cannot send NDJSON may label the same bytes
+/// `application/octet-stream`, and get that type back.
+#[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
+    params(params::Deadline),
+    request_body(content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
+    responses(
+        (status = 200, description = "One line for each operation, in order", content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
+        (status = 404, description = "No such bucket"),
+        (status = 413, description = "Too many lines or bytes"),
+    ),
+)]
+pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
+    let name = bucket_before(call, "/_batch")?;
+    call.guard.caller.require_on(Role::Read, &name, None)?;
+    let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
+    let (mut timeout, is_total) = headers::step_timeout(call, query.deadline)?;
+    let media = call
+        .heads
+        .content_type
+        .and_then(|value| value.to_str().ok()?.split(';').next());
+    let is_sent =
+        |known: &&str| media.is_some_and(|media| media.trim().eq_ignore_ascii_case(known));
+    let Some(media) = [NDJSON, "application/octet-stream"]
+        .into_iter()
+        .find(is_sent)
+    else {
+        return Err(Problem::media_type(NDJSON));
+    };
+    let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
+    let limits = &call.handle().settings().limits;
+    // The limit is raised if necessary to fit a value of the maximum size.
+    let limit = memory_budget::BATCH_BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
+    let text = body::gather(call.guard, body, limit).await?;
+    // Of an array with one element on each line, only the last would parse and be applied.
+    if text.trim_ascii_start().starts_with(b"[") {
+        return Err(Problem::bad_json(
+            "the body is a JSON array; send one object per line",
+        ));
+    }
+    let authorized = |line| {
+        let operation = plan(&text.slice_ref(line), &bucket, limits.value_bytes)?;
+        let allowed = bucket.authorize(&call.guard.caller, operation.access(), operation.key());
+        // The response's status does not show the denial of a line, so it is audited here.
+        allowed
+            .map_err(Refused::from)
+            .inspect_err(|problem| audit::denial(call, problem))?;
+        Ok(operation)
+    };
+    let planned = operation::lines(&text)?
+        .into_iter()
+        .map(authorized)
+        .collect();
+    let worker = Worker {
+        // The deadline starts now, because the upload has its own timeout.
+        stream: Streamed::new(call, bucket, timeout, is_total),
+        _text: text.clone(),
+    };
+    let chunks = common::chunks(run(Arc::new(worker), planned));
+    let mut response = Response::new(Body::stream(chunks));
+    response
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static(media));
+    response
+        .headers_mut()
+        .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
+    Ok(response)
+}
+
+/// State shared by all operations of a batch.
+struct Worker {
+    stream: Streamed,
+    /// The request body, which counts against the memory budget until the last line has its response.
+    _text: Bytes,
+}
+
+/// The result of a line. A value in it counts against the memory budget from the moment it is read.
+enum Completed {
+    Read(Bytes, Result<Found, KeyError>),
+    Written(Bytes, Result<Written, KeyError>),
+    /// The batch's deadline passed before the operation on this key started.
+    Skipped(Bytes),
+    Invalid(Refused),
+}
+
+/// Runs the operations, and yields their response lines in order. A line is rendered only when the client is ready for it.
+fn run(
+    worker: Arc<Worker>,
+    planned: Vec<Planned>,
+) -> impl futures_util::Stream<Item = Bytes> + Send + 'static {
+    struct Running<F: Future> {
+        ahead: std::iter::Peekable<std::vec::IntoIter<Planned>>,
+        working: FuturesOrdered<F>,
+        /// Keys of the operations in flight. A line on one of these keys waits until all of those operations finish.
+        busy: BTreeSet<Bytes>,
+        /// The expected size of a read value: the limit at first, then a decaying maximum of those seen.
+        value_bytes: usize,
+    }
+    let start = Running {
+        ahead: planned.into_iter().peekable(),
+        working: FuturesOrdered::new(),
+        busy: BTreeSet::new(),
+        value_bytes: worker.stream.keys.settings().limits.value_bytes,
+    };
+    futures_util::stream::unfold(start, move |mut running| {
+        let worker = Arc::clone(&worker);
+        async move {
+            if running.working.is_empty() {
+                running.busy.clear();
+            }
+            while running.working.len() < IN_FLIGHT {
+                let is_read_ahead_full =
+                    running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
+                let waits = |planned: &Planned| {
+                    planned.as_ref().is_ok_and(|operation| {
+                        running.busy.contains(operation.key())
+                            || (is_read_ahead_full && matches!(operation, Operation::Get(..)))
+                    })
+                };
+                let Some(planned) = running.ahead.next_if(|planned| !waits(planned)) else {
+                    break;
+                };
+                if let Ok(operation) = &planned {
+                    running.busy.insert(operation.key().clone());
+                }
+                running
+                    .working
+                    .push_back(execute(Arc::clone(&worker), planned));
+            }
+            let completed = running.working.next().await?;
+            if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
+                let len = record.as_ref().map_or(0, Record::len);
+                running.value_bytes = len.max(running.value_bytes / 2);
+            }
+            Some((render(&worker.stream, completed), running))
+        }
+    })
+}
+
+async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
+    let operation = match planned {
+        Ok(operation) => operation,
+        Err(refused) => return Completed::Invalid(refused),
+    };
+    let (stream, key) = (&worker.stream, operation.key().clone());
+    let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
+    if stream.until.is_some() && request.timeout.is_zero() {
+        return Completed::Skipped(key);
+    }
+    match operation {
+        Operation::Get(read, r) => {
+            let found = keys.get(request, bucket, read, ReadFrom::Replicas(r)).await;
+            Completed::Read(key, found)
+        }
+        Operation::Write(write) => {
+            Completed::Written(key, keys.write(request, bucket, write).await)
+        }
+    }
+}
+
+/// Returns a response line. A large one counts against the memory budget, and becomes an error if that is full.
+fn render(stream: &Streamed, completed: Completed) -> Bytes {
+    if let Some(line) = common::render(&stream.bucket, &completed) {
+        return line;
+    }
+    let text = |json: &Json| {
+        let mut text = serde_json::to_vec(json).expect("JSON values serialize");
+        text.push(b'\n');
+        // The budget counts only the length.
+        Bytes::from(text.into_boxed_slice())
+    };
+    let json = json_line(&stream.bucket, completed);
+    let line = text(&json);
+    if line.len() <= memory_budget::SMALL {
+        return line;
+    }
+    if let Ok(share) = stream.keys.reserve(line.len()) {
+        return share.hold(line);
+    }
+    let mut refused = failed(&Problem::buffers_full());
+    for name in ["key", "encoding"] {
+        if let Some(value) = json.get(name) {
+            refused[name] = value.clone();
+        }
+    }
+    text(&refused)
+}
+
+fn json_line(bucket: &OpenBucket, completed: Completed) -> Json {
+    match completed {
+        Completed::Read(key, Ok(found)) => read_line(bucket, &key, found),
+        Completed::Read(key, Err(error)) => with_key(failed(&Refused::from(error)), &key),
+        Completed::Written(key, written) => write_line(bucket, &key, written),
+        Completed::Skipped(key) => with_key(failed(&Problem::batch_deadline_passed()), &key),
+        Completed::Invalid(mut refused) => {
+            refused.ensure_outcome();
+            failed(&refused)
+        }
+    }
+}
+
+fn read_line(bucket: &OpenBucket, key: &[u8], found: Found) -> Json {
+    let absent = || with_key(failed(&Problem::no_key()), key);
+    let Some(record) = found.record else {
+        return absent();
+    };
+    let digest = record.digest();
+    let Some(set) = bucket.siblings(key, &record, found.now_micros) else {
+        return if record.is_visible(found.now_micros) {
+            value_line(bucket, key, &record, digest)
+        } else {
+            absent()
+        };
+    };
+    let mut line = match &set.values[..] {
+        [] => absent(),
+        [value] => value_line(bucket, key, value, digest),
+        values => {
+            let line = json!({ "status": 300, "siblings": siblings::json_values(values) });
+            with_key(tagged(bucket, line, digest), key)
+        }
+    };
+    line["context"] = json!(set.context);
+    line
+}
+
+fn write_line(bucket: &OpenBucket, key: &[u8], written: Result<Written, KeyError>) -> Json {
+    let line = match written {
+        Ok(Written::Stored { digest, superseded }) => {
+            let mut line = tagged(bucket, json!({ "status": 204 }), digest);
+            if superseded {
+                line["superseded"] = json!(true);
+            }
+            line
+        }
+        Ok(Written::Counted { digest, value }) => {
+            let line = tagged(bucket, json!({ "status": 200 }), digest);
+            return with_texts(line, key, value.to_string().as_bytes());
+        }
+        // Lines are never queued.
+        Ok(Written::Queued { .. }) => failed(&Problem::internal()),
+        Err(KeyError::NotApplied(outcome @ Outcome::ConditionFailed(Some(digest)))) => {
+            tagged(bucket, failed(&Problem::not_applied(outcome)), digest)
+        }
+        Err(error) => {
+            let mut problem = Refused::from(error);
+            problem.ensure_outcome();
+            failed(&problem)
+        }
+    };
+    with_key(line, key)
+}

@@ -1,0 +1,100 @@
+//! Routes for disk usage and compaction.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use tokio::sync::Mutex;
+use torc_client::api;
+use torc_storage::Store;
+
+use crate::http::context::Call;
+use crate::http::extract::query::{self, no_parameters};
+use crate::http::render::problem::{Problem, Refused};
+use crate::http::render::response::{Reply, json_response, json_status};
+use crate::service::storage;
+use crate::status::NotReady;
+
+const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Estimate the keys and bytes of each bucket
+#[utoipa::path(get, path = "/usage", tag = "cluster",
+    responses(
+        (status = 200, description = "Estimates from a sample of this node's records", body = api::Usage),
+        (status = 503, description = "The node is starting, or cannot read its disk in time"),
+    ),
+)]
+pub(crate) async fn usage(call: &Call<'_>) -> Reply {
+    // One request at a time reads the disk.
+    static SAMPLING: Mutex<()> = Mutex::const_new(());
+    no_parameters(call)?;
+    let (store, view) = (store(call)?, call.view()?);
+    let (node, now) = (call.handle().node(), call.handle().now().wall.0);
+    let sample = async {
+        let turn = SAMPLING.lock().await;
+        tokio::task::spawn_blocking(move || {
+            let usage = storage::usage(&store, &view, node, now);
+            drop(turn);
+            usage
+        })
+        .await
+    };
+    match tokio::time::timeout(USAGE_TIMEOUT, sample).await {
+        Ok(Ok(Ok(usage))) => Ok(json_response(&usage)),
+        Ok(Ok(Err(error))) => Err(Problem::usage_unavailable(&error.to_string())),
+        Ok(Err(_)) => Err(Problem::internal()),
+        Err(_) => Err(Problem::usage_unavailable("reading the disk timed out")),
+    }
+}
+
+/// Show this node's last requested compaction
+#[utoipa::path(get, path = "/compact", tag = "cluster",
+    responses(
+        (status = 200, description = "The compaction's state", body = api::Compaction),
+        (status = 503, description = "The node is starting"),
+    ),
+)]
+pub(crate) fn compaction(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let name = &call.handle().settings().name;
+    Ok(json_response(&storage::compaction(&store(call)?, name)))
+}
+
+/// Compact this node's store
+///
+/// Frees deleted and overwritten values. Expired values stay until they are collected (`floor.interval`).
+#[utoipa::path(post, path = "/compact", tag = "cluster",
+    params(("bucket" = Option<String>, Query, description = "Compact only this bucket")),
+    responses(
+        (status = 202, description = "Started; `GET` shows the state", body = api::Compaction),
+        (status = 404, description = "No such bucket"),
+        (status = 409, description = "A requested compaction is still running"),
+        (status = 503, description = "The node is starting"),
+    ),
+)]
+pub(crate) fn compact(call: &Call<'_>) -> Reply {
+    let mut bucket = None;
+    query::for_each(
+        call.parts.uri.query().unwrap_or(""),
+        &["bucket"],
+        |_, name| {
+            let id = call.view()?.config.bucket(name).map(|bucket| bucket.id);
+            bucket = Some(id.ok_or_else(|| Problem::no_bucket(name))?);
+            Ok(())
+        },
+    )?;
+    let store = store(call)?;
+    let started = api::Compaction {
+        state: api::CompactionState::Running,
+        error: None,
+        ..storage::compaction(&store, &call.handle().settings().name)
+    };
+    if !store.compact(bucket) {
+        return Err(Problem::compaction_running());
+    }
+    Ok(json_status(StatusCode::ACCEPTED, &started))
+}
+
+fn store(call: &Call<'_>) -> Result<Store, Refused> {
+    let store = storage::store(call.handle());
+    store.ok_or_else(|| Problem::not_ready(&NotReady::NoConfig))
+}

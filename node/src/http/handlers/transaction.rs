@@ -1,0 +1,212 @@
+//! `POST /kv/{bucket}/_txn`: operations that take effect together, or not at all.
+//!
+//! Invariant: the response to a commit is never replaced with an error, even if the memory budget is full.
+
+use bytes::Bytes;
+use futures_util::stream;
+use http::header::CONTENT_TYPE;
+use http::{HeaderValue, Response};
+use hyper::body::Incoming;
+use serde_json::{Value as Json, json};
+use torc_protocol::register::Condition;
+use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
+use torc_ring::auth::Role;
+
+use crate::http::context::Call;
+use crate::http::extract::operation::{Operation, plan_parsed};
+use crate::http::extract::query::KeyQuery;
+use crate::http::extract::resource::bucket_before;
+use crate::http::extract::syntax::{Op, parse_line, split_transaction};
+use crate::http::extract::{body, conditions, headers, json};
+use crate::http::openapi::params;
+use crate::http::openapi::transactions::{TransactionRequest, TransactionResponse};
+use crate::http::render::body::Body;
+use crate::http::render::lines::{failed, tagged, value_line, with_key, with_texts};
+use crate::http::render::problem::{Problem, Refused};
+use crate::http::render::response::{Reply, json_response};
+use crate::memory_budget::{BATCH_BYTES_MAX, SMALL};
+use crate::service::keys::{Committed, KeyError, ModeError, OpenBucket, Transacted, TxnOperation};
+
+/// Run a transaction
+///
+/// In a `linearizable` bucket. The operations run in order on up to 256 keys, and take effect together or not at all.
+/// A transaction of only `get`s is a consistent snapshot. An error about one operation has its position in `index`.
+#[utoipa::path(post, path = "/kv/{bucket}/_txn", tag = "keys",
+    params(params::Idempotency, params::Deadline),
+    request_body = TransactionRequest,
+    responses(
+        (status = 200, description = "The transaction committed", body = TransactionResponse),
+        (status = 400, description = "An operation is malformed, or the bucket is not `linearizable`"),
+        (status = 404, description = "No such bucket, or an `expire` found no value"),
+        (status = 409, description = "A value is not a number, a sum overflows, or an upgrade is not finalized"),
+        (status = 412, description = "A condition failed; nothing was written"),
+        (status = 413, description = "Too many operations, keys or bytes"),
+        (status = 422, description = "The idempotency key was used for a different request"),
+        (status = 503, description = "No quorum, or a key stayed locked; `outcome` tells whether it may still commit"),
+        (status = 423, description = "The bucket is read-only"),
+        (status = 507, description = "A disk is full"),
+    ),
+)]
+pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
+    let name = bucket_before(call, "/_txn")?;
+    let caller = &call.guard.caller;
+    caller.require_on(Role::Read, &name, None)?;
+    let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
+    let mut timeout = headers::timeout(call, query.deadline)?;
+    let idempotency_key = idempotency_key(call)?;
+    headers::require_json(call)?;
+    let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
+    let value_bytes = call.keys().settings().limits.value_bytes;
+
+    // The body counts against the memory budget until the transaction ends.
+    let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
+    let ops = split_transaction(&text, TXN_OPS_MAX)
+        .map_err(Problem::bad_json)?
+        .ok_or(KeyError::InvalidTransaction(InvalidTransaction::TooManyOps))?;
+    let (mut operations, mut labels) = (Vec::new(), Vec::new());
+    for (index, op) in ops.into_iter().enumerate() {
+        let authorized = || -> Result<_, Refused> {
+            let (kind, operation) = plan(&text.slice_ref(op), &bucket, value_bytes)?;
+            bucket.authorize(caller, operation.access(), operation.key())?;
+            Ok((kind, operation))
+        };
+        let (kind, operation) = authorized().map_err(|problem| problem.of_operation(index))?;
+        labels.push((kind, operation.key().clone()));
+        operations.push(operation);
+    }
+
+    let request = call.request(timeout);
+    let running = call
+        .keys()
+        .transact(request, &bucket, operations, idempotency_key);
+    match running.await {
+        Ok(Transacted::Committed(committed)) => Ok(respond(bucket, labels, committed)),
+        Ok(Transacted::Replayed) => Ok(json_response(&json!({ "replayed": true }))),
+        Err(error @ KeyError::TransactionFailed { failure, .. }) => {
+            let problem = Refused::from(error);
+            Err(match labels.get(usize::from(failure.index)) {
+                Some((_, key)) => problem.of_key(key),
+                None => problem,
+            })
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Returns the request's idempotency key. Refuses the headers of a single write that would otherwise be ignored.
+fn idempotency_key(call: &Call<'_>) -> Result<Option<u64>, Refused> {
+    let precondition = conditions::precondition(call)?;
+    if precondition.condition != Condition::default() {
+        return Err(Problem::transaction_condition());
+    }
+    if headers::prefers_async(call) {
+        return Err(ModeError::LinearizableQueued.into());
+    }
+    Ok(precondition.idempotency_key)
+}
+
+fn plan(
+    text: &Bytes,
+    bucket: &OpenBucket,
+    value_bytes: usize,
+) -> Result<(Op, TxnOperation), Refused> {
+    let mut line = parse_line(text).map_err(Problem::bad_json)?;
+    let kind = line.op;
+    refuse_nulls(text, kind)?;
+    if line.idempotency_key.is_some() {
+        return Err(Problem::bad_json(
+            "an operation cannot have an \"idempotency_key\"; send the header Idempotency-Key",
+        ));
+    }
+    let describes_value =
+        line.ttl.is_some() || line.expires_ms.is_some() || line.content_type.is_some();
+    if describes_value && matches!(kind, Op::Get | Op::Check | Op::Delete) {
+        return Err(Problem::bad_json(
+            "get, check and delete take no \"ttl\", \"expires_ms\" or \"content_type\"",
+        ));
+    }
+    let mut condition = Condition::default();
+    if matches!(kind, Op::Get | Op::Check) {
+        // Without its condition, it is a batch's get.
+        let (if_match, if_none_match) = (line.if_match.take(), line.if_none_match.take());
+        let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
+        condition = conditions::parse_precondition(if_match, if_none_match, None)?.condition;
+        line.op = Op::Get;
+    }
+    if kind == Op::Check && condition == Condition::default() {
+        return Err(Problem::bad_json(
+            "check requires \"if_match\" or \"if_none_match\"",
+        ));
+    }
+    let operation = match plan_parsed(text, line, bucket, value_bytes)? {
+        Operation::Get(key, _) if kind == Op::Check => TxnOperation::Check(key, condition),
+        Operation::Get(key, _) => TxnOperation::Get(key, condition),
+        Operation::Write(write) => TxnOperation::Write(write),
+    };
+    Ok((kind, operation))
+}
+
+/// Refuses a null that would silently drop a condition or add 1. Programs send it for an unset variable or NaN.
+fn refuse_nulls(text: &[u8], kind: Op) -> Result<(), Refused> {
+    const NAMES: [&str; 3] = ["if_match", "if_none_match", "by"];
+    let values = json::members(text, NAMES).map_or([None; 3], |found| found.values);
+    for (name, value) in NAMES.into_iter().zip(values) {
+        if value == Some("null") && (name != "by" || kind == Op::Incr) {
+            let detail = format!("\"{name}\" is null; give it a value, or omit it");
+            return Err(Problem::bad_json(detail));
+        }
+    }
+    Ok(())
+}
+
+/// Renders the results. A large response is streamed, so that only one rendered value is in memory at a time.
+fn respond(bucket: OpenBucket, labels: Vec<(Op, Bytes)>, committed: Committed) -> Response<Body> {
+    let results = labels.into_iter().enumerate();
+    let results = results.map(move |(index, (kind, key))| {
+        // Captures all of `committed`, and so its share of the memory budget.
+        let committed = &committed;
+        let result = render(&bucket, kind, &key, &committed.results[index]);
+        let separator = if index == 0 { "" } else { "," };
+        Bytes::from(format!("{separator}{result}"))
+    });
+    let mut rest = results.chain([Bytes::from_static(b"]}")]);
+    let mut head = br#"{"results":["#.to_vec();
+    let body = loop {
+        if head.len() > SMALL {
+            let chunks = std::iter::once(head.into()).chain(rest);
+            break Body::stream(stream::iter(chunks));
+        }
+        match rest.next() {
+            Some(chunk) => head.extend_from_slice(&chunk),
+            None => break Body::full(head),
+        }
+    };
+    let mut response = Response::new(body);
+    let json = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, json);
+    response
+}
+
+fn render(bucket: &OpenBucket, kind: Op, key: &[u8], result: &TxnResult) -> Json {
+    let with_status = |status: u16| {
+        let line = json!({ "status": status });
+        match result.digest {
+            Some(digest) => tagged(bucket, line, digest),
+            None => line,
+        }
+    };
+    if let (Some(value), Some(digest)) = (&result.value, result.digest) {
+        return value_line(bucket, key, value, digest);
+    }
+    if let Some(number) = result.number {
+        return with_texts(with_status(200), key, number.to_string().as_bytes());
+    }
+    let mut line = match kind {
+        Op::Get => failed(&Problem::no_key()),
+        _ => with_status(204),
+    };
+    if kind == Op::Delete {
+        line["existed"] = result.existed.into();
+    }
+    with_key(line, key)
+}

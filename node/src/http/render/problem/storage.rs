@@ -1,0 +1,31 @@
+//! Problems of the disk usage and compaction routes.
+
+use http::StatusCode;
+
+use super::{Problem, Refused};
+
+impl Problem {
+    pub(crate) fn compaction_running() -> Refused {
+        let detail =
+            "this node is still running a requested compaction; retry when it has finished";
+        Self::new(
+            StatusCode::CONFLICT,
+            "compaction-running",
+            "Compaction running",
+            detail,
+        )
+        .boxed()
+    }
+
+    pub(crate) fn usage_unavailable(reason: &str) -> Refused {
+        let detail = format!("cannot estimate bucket sizes: {reason}");
+        Self::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "usage-unavailable",
+            "Usage unavailable",
+            detail,
+        )
+        .retry(1)
+        .boxed()
+    }
+}

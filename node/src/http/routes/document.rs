@@ -1,0 +1,146 @@
+//! The OpenAPI 3.1 document of each listener, assembled from what utoipa derives for its routes.
+
+use serde_json::{Map, Value, json};
+use utoipa::{PartialSchema, ToSchema};
+
+use super::route::{Permission, Route};
+use crate::http::context::Side;
+use crate::http::render::problem::PROBLEM_JSON;
+
+const SCHEMAS: &str = "#/components/schemas/";
+
+/// An error (RFC 9457). Some types have additional members.
+#[derive(ToSchema)]
+#[allow(dead_code, reason = "only its schema is used")]
+struct Problem {
+    /// `urn:torc:problem:` followed by the kind of error.
+    r#type: String,
+    title: String,
+    status: u16,
+    /// What failed and what to do.
+    detail: String,
+    /// For a failed write: `not-written`, or `unknown` if it may still take effect.
+    outcome: Option<String>,
+    required: Option<u64>,
+    received: Option<u64>,
+    limit: Option<Limit>,
+    /// The position of the operation that made a transaction fail, from 0.
+    index: Option<u64>,
+}
+
+/// The exceeded limit.
+#[derive(serde::Serialize, ToSchema)]
+#[serde(untagged)]
+#[allow(dead_code, reason = "only its schema is used")]
+enum Limit {
+    Number(u64),
+    Duration(String),
+}
+
+pub(crate) fn build(routes: &[Route], side: Side) -> Value {
+    let mut paths = json!({});
+    let mut schemas = Map::from_iter([
+        ("Problem".to_owned(), json!(Problem::schema())),
+        ("Limit".to_owned(), json!(Limit::schema())),
+    ]);
+    for route in routes.iter().filter(|route| route.is_on(side)) {
+        paths[&route.template][route.method.as_str().to_lowercase()] = operation(route);
+        schemas.extend(route.schemas.as_object().cloned().unwrap_or_default());
+    }
+    let schemas: Map<_, _> = schemas
+        .iter()
+        .map(|(name, schema)| (name.clone(), flatten(schema, &schemas)))
+        .collect();
+    let listener = match side {
+        Side::Data => "data",
+        Side::Admin => "admin",
+    };
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": format!("torc: {listener}"),
+            "version": env!("CARGO_PKG_VERSION"),
+            "description": "The data and admin listeners each serve their own document. Any node serves any key. \
+                            Every `GET` route also serves `HEAD`.",
+            "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
+        },
+        "servers": [{"url": "/"}],
+        "paths": paths,
+        "components": {
+            "schemas": schemas,
+            "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
+        },
+    })
+}
+
+/// Adds what all operations share: an id, the path parameters and the error bodies.
+fn operation(route: &Route) -> Value {
+    let mut operation = route.operation.clone();
+    let id = format!("{} {}", route.method, route.template);
+    operation["operationId"] = id.replace(|c: char| !c.is_ascii_alphanumeric(), "_").into();
+
+    let names = route.template.split(['{', '}']).skip(1).step_by(2);
+    let declared = route.operation["parameters"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    let others = declared
+        .filter(|parameter| parameter["in"] != "path")
+        .cloned();
+    operation["parameters"] = names.map(path_parameter).chain(others).collect();
+
+    let body = |name: &str| json!({"schema": {"$ref": format!("{SCHEMAS}{name}")}});
+    let mut error = json!({PROBLEM_JSON: body("Problem")});
+    if route.is_legacy() {
+        error["application/json"] = body("Detail");
+    }
+    if route.permission != Permission::Public {
+        // The empty alternative: a cluster may have authentication off.
+        operation["security"] = json!([{"token": []}, {}]);
+        operation["responses"]["401"] = json!({"description": "No valid token"});
+        operation["responses"]["403"] = json!({"description": "The token lacks `permission`"});
+    }
+    let responses = &mut operation["responses"];
+    responses["default"] = json!({"description": "Any other error"});
+    for (status, response) in responses.as_object_mut().into_iter().flatten() {
+        if !status.starts_with(['2', '3']) && response.get("content").is_none() {
+            response["content"] = error.clone();
+        }
+    }
+    operation
+}
+
+fn path_parameter(name: &str) -> Value {
+    let schema = match name {
+        "bucket" => {
+            json!({"type": "string", "pattern": "^[a-z0-9_-]{1,64}$", "examples": ["default"]})
+        }
+        "key" => json!({"type": "string", "minLength": 1, "maxLength": 1024}),
+        _ => json!({"type": "string", "minLength": 1}),
+    };
+    json!({"name": name, "in": "path", "required": true, "schema": schema})
+}
+
+/// Turns the `allOf` that `#[serde(flatten)]` produces into one object, so that generated clients get one class.
+fn flatten(schema: &Value, schemas: &Map<String, Value>) -> Value {
+    let Some(parts) = schema["allOf"].as_array() else {
+        return schema.clone();
+    };
+    let (mut properties, mut required) = (Map::new(), Vec::new());
+    for part in parts {
+        let name = part["$ref"]
+            .as_str()
+            .and_then(|to| to.strip_prefix(SCHEMAS));
+        let part = flatten(
+            name.and_then(|name| schemas.get(name)).unwrap_or(part),
+            schemas,
+        );
+        let Some(fields) = part["properties"].as_object() else {
+            return schema.clone();
+        };
+        properties.extend(fields.clone());
+        required.extend(part["required"].as_array().cloned().unwrap_or_default());
+    }
+    let description = schema["description"].as_str().unwrap_or_default();
+    json!({"type": "object", "description": description, "properties": properties, "required": required})
+}

@@ -1,4 +1,4 @@
-//! Validates one line of a batch, and turns it into an operation.
+//! The parser of the operations in batches and transactions. `syntax` reads their JSON; this module validates it.
 
 use std::borrow::Cow;
 use std::io::BufRead as _;
@@ -12,10 +12,11 @@ use serde_json::Value as Json;
 use torc_client::api::QuorumSetting;
 use torc_protocol::client::Value;
 use torc_protocol::record::CONTENT_TYPE_MAX;
+use torc_protocol::register::Condition;
 use torc_ring::Quorum;
 
 use super::syntax::{Encoding, Line, Op, Text, parse_line};
-use super::{conditions, query};
+use super::{conditions, json, query};
 use crate::http::render::problem::{Problem, Refused};
 use crate::service::keys::{
     Access, Change, OpenBucket, Precondition, Write, WriteOptions, check_key,
@@ -37,112 +38,195 @@ fn parse_ttl(ttl: &Json) -> Result<Duration, Refused> {
 /// The operation of a line.
 #[derive(Debug)]
 pub(crate) enum Operation {
-    Get(Bytes, Option<Quorum>),
+    /// A `get` or a `check`.
+    Read {
+        key: Bytes,
+        quorum: Option<Quorum>,
+        /// Always empty in a batch.
+        condition: Condition,
+    },
     Write(Write),
 }
 
 impl Operation {
     pub(crate) fn key(&self) -> &Bytes {
         match self {
-            Self::Get(key, _) => key,
+            Self::Read { key, .. } => key,
             Self::Write(write) => write.key(),
         }
     }
 
     pub(crate) fn access(&self) -> Access {
         match self {
-            Self::Get(..) => Access::Read,
+            Self::Read { .. } => Access::Read,
             Self::Write(_) => Access::Write,
         }
     }
 }
 
-/// The operation of a line, or the reason to refuse it.
-pub(crate) type Planned = Result<Operation, Refused>;
-
-pub(crate) fn plan(text: &Bytes, bucket: &OpenBucket, value_bytes: usize) -> Planned {
-    let line = parse_line(text).map_err(Problem::bad_json)?;
-    plan_parsed(text, line, bucket, value_bytes)
+/// The kind of request that an operation is part of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Container {
+    Batch,
+    Transaction,
 }
 
-/// Like [`plan`], for the `line` that was parsed from `text`.
-pub(crate) fn plan_parsed(
-    text: &Bytes,
-    mut line: Line<'_>,
-    bucket: &OpenBucket,
-    value_bytes: usize,
-) -> Planned {
-    // Copy the key: a long-lived slice would keep the whole batch in memory.
-    let key = Bytes::copy_from_slice(&bytes(text, std::mem::take(&mut line.key), line.encoding)?);
-    check_key(&key)?;
-    let precondition = conditions::parse_precondition(
-        line.if_match.as_deref(),
-        line.if_none_match.as_deref(),
-        line.idempotency_key.as_deref(),
-    )?;
-    if line.by.is_some() && line.op != Op::Incr {
-        return Err(Problem::bad_json("\"by\" is only allowed for incr"));
-    }
-    let change = match (line.op, line.value.take()) {
-        (Op::Incr | Op::Expire, None) => Some(update(&line)?),
-        (Op::Get, None) => None,
-        (Op::Check, _) => return Err(Problem::bad_json("check is only allowed in a transaction")),
-        (Op::Put, Some(Text(value))) => {
-            let value = bytes(text, value, line.encoding)?;
-            if value.len() > value_bytes {
-                return Err(Problem::body_too_large(value_bytes));
+/// Parses the operations of one request.
+pub(crate) struct Parser<'a> {
+    pub(crate) container: Container,
+    pub(crate) bucket: &'a OpenBucket,
+    /// Maximum size of a value in bytes.
+    pub(crate) value_bytes: usize,
+}
+
+impl Parser<'_> {
+    /// Returns the `op` of a line, and its operation.
+    pub(crate) fn parse(&self, text: &Bytes) -> Result<(Op, Operation), Refused> {
+        let mut line = parse_line(text).map_err(Problem::bad_json)?;
+        let read_condition = match self.container {
+            Container::Batch => Condition::default(),
+            Container::Transaction => {
+                check_transaction_fields(text, &line)?;
+                take_read_condition(&mut line)?
             }
-            Some(put(&mut line, value)?)
-        }
-        (Op::Delete, None) => Some(Change::Delete),
-        (Op::Put, None) => return Err(Problem::bad_json("put requires a \"value\"")),
-        (_, Some(_)) => {
-            return Err(Problem::bad_json("\"value\" is only allowed for put"));
-        }
-    };
-    let (access, quorum) = match change {
-        None => (Access::Read, quorum("r", line.r)?),
-        Some(_) => (Access::Write, quorum("w", line.w)?),
-    };
-    bucket.check_quorum(access, quorum)?;
-    if matches!(line.op, Op::Incr | Op::Expire) {
-        // Reported before the wrong conflict mode, as in 0.2.0.
-        bucket.require_majority(quorum)?;
-    }
-    let keep_ttl = line.keep_ttl == Some(true);
-    bucket.check_keep_ttl(keep_ttl)?;
-    let Some(change) = change else {
-        bucket.check_precondition(&precondition)?;
-        if keep_ttl || precondition != Precondition::default() {
-            return Err(Problem::bad_json(
-                "conditions, idempotency keys and \"keep_ttl\" are only allowed on writes",
-            ));
-        }
-        return match line.context {
-            None => Ok(Operation::Get(key, quorum)),
-            Some(_) => Err(misplaced_context()),
         };
-    };
-    let context = line.context.map(|text| {
-        if !bucket.keeps_siblings() {
-            return Err(misplaced_context());
+        Ok((line.op, self.operation(text, line, read_condition)?))
+    }
+
+    /// Validates the `line` that was parsed from `text`.
+    fn operation(
+        &self,
+        text: &Bytes,
+        mut line: Line<'_>,
+        read_condition: Condition,
+    ) -> Result<Operation, Refused> {
+        let bucket = self.bucket;
+        // Copy the key: a long-lived slice would keep the whole batch in memory.
+        let key =
+            Bytes::copy_from_slice(&bytes(text, std::mem::take(&mut line.key), line.encoding)?);
+        check_key(&key)?;
+        let precondition = conditions::parse_precondition(
+            line.if_match.as_deref(),
+            line.if_none_match.as_deref(),
+            line.idempotency_key.as_deref(),
+        )?;
+        if line.by.is_some() && line.op != Op::Incr {
+            return Err(Problem::bad_json("\"by\" is only allowed for incr"));
         }
-        Ok(bucket.parse_context(&key, text.as_bytes())?)
-    });
-    // An invalid context is reported last.
-    let (context, invalid) = match context.transpose() {
-        Ok(context) => (context, None),
-        Err(problem) => (None, Some(problem)),
-    };
-    let options = WriteOptions {
-        w: quorum,
-        keep_ttl,
-        context,
-        precondition,
-        ..WriteOptions::default()
-    };
-    let write = bucket.prepare(key, change, options)?;
-    invalid.map_or(Ok(Operation::Write(write)), Err)
+        let change = match (line.op, line.value.take()) {
+            (Op::Incr | Op::Expire, None) => Some(update(&line)?),
+            (Op::Check, _) if self.container == Container::Batch => {
+                return Err(Problem::bad_json("check is only allowed in a transaction"));
+            }
+            (Op::Get | Op::Check, None) => None,
+            (Op::Put, Some(Text(value))) => {
+                let value = bytes(text, value, line.encoding)?;
+                if value.len() > self.value_bytes {
+                    return Err(Problem::body_too_large(self.value_bytes));
+                }
+                Some(put(&mut line, value)?)
+            }
+            (Op::Delete, None) => Some(Change::Delete),
+            (Op::Put, None) => return Err(Problem::bad_json("put requires a \"value\"")),
+            (_, Some(_)) => {
+                return Err(Problem::bad_json("\"value\" is only allowed for put"));
+            }
+        };
+        let (access, quorum) = match change {
+            None => (Access::Read, quorum("r", line.r)?),
+            Some(_) => (Access::Write, quorum("w", line.w)?),
+        };
+        bucket.check_quorum(access, quorum)?;
+        if matches!(line.op, Op::Incr | Op::Expire) {
+            // Reported before the wrong conflict mode, as in 0.2.0.
+            bucket.require_majority(quorum)?;
+        }
+        let keep_ttl = line.keep_ttl == Some(true);
+        bucket.check_keep_ttl(keep_ttl)?;
+        let Some(change) = change else {
+            bucket.check_precondition(&precondition)?;
+            if keep_ttl || precondition != Precondition::default() {
+                return Err(Problem::bad_json(
+                    "conditions, idempotency keys and \"keep_ttl\" are only allowed on writes",
+                ));
+            }
+            return match line.context {
+                None => Ok(Operation::Read {
+                    key,
+                    quorum,
+                    condition: read_condition,
+                }),
+                Some(_) => Err(misplaced_context()),
+            };
+        };
+        let context = line.context.map(|text| {
+            if !bucket.keeps_siblings() {
+                return Err(misplaced_context());
+            }
+            Ok(bucket.parse_context(&key, text.as_bytes())?)
+        });
+        // An invalid context is reported last.
+        let (context, invalid) = match context.transpose() {
+            Ok(context) => (context, None),
+            Err(problem) => (None, Some(problem)),
+        };
+        let options = WriteOptions {
+            w: quorum,
+            keep_ttl,
+            context,
+            precondition,
+            ..WriteOptions::default()
+        };
+        let write = bucket.prepare(key, change, options)?;
+        invalid.map_or(Ok(Operation::Write(write)), Err)
+    }
+}
+
+/// Refuses the fields that a batch accepts and a transaction does not.
+fn check_transaction_fields(text: &[u8], line: &Line<'_>) -> Result<(), Refused> {
+    refuse_nulls(text, line.op)?;
+    if line.idempotency_key.is_some() {
+        return Err(Problem::bad_json(
+            "an operation cannot have an \"idempotency_key\"; send the header Idempotency-Key",
+        ));
+    }
+    let describes_value =
+        line.ttl.is_some() || line.expires_ms.is_some() || line.content_type.is_some();
+    if describes_value && matches!(line.op, Op::Get | Op::Check | Op::Delete) {
+        return Err(Problem::bad_json(
+            "get, check and delete take no \"ttl\", \"expires_ms\" or \"content_type\"",
+        ));
+    }
+    Ok(())
+}
+
+/// Refuses a null that would silently drop a condition or add 1. Programs send it for an unset variable or NaN.
+fn refuse_nulls(text: &[u8], kind: Op) -> Result<(), Refused> {
+    const NAMES: [&str; 3] = ["if_match", "if_none_match", "by"];
+    let values = json::members(text, NAMES).map_or([None; 3], |found| found.values);
+    for (name, value) in NAMES.into_iter().zip(values) {
+        if value == Some("null") && (name != "by" || kind == Op::Incr) {
+            let detail = format!("\"{name}\" is null; give it a value, or omit it");
+            return Err(Problem::bad_json(detail));
+        }
+    }
+    Ok(())
+}
+
+/// Removes the condition from a transaction's `get` or `check`, and returns it. A write keeps its own.
+fn take_read_condition(line: &mut Line<'_>) -> Result<Condition, Refused> {
+    if !matches!(line.op, Op::Get | Op::Check) {
+        return Ok(Condition::default());
+    }
+    let (if_match, if_none_match) = (line.if_match.take(), line.if_none_match.take());
+    let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
+    let condition = conditions::parse_precondition(if_match, if_none_match, None)?.condition;
+    if line.op == Op::Check && condition == Condition::default() {
+        return Err(Problem::bad_json(
+            "check requires \"if_match\" or \"if_none_match\"",
+        ));
+    }
+    Ok(condition)
 }
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
@@ -243,8 +327,64 @@ mod tests {
     use crate::http::extract::syntax::FIELDS_BYTES_MAX;
     use crate::service::fake;
 
-    fn plan(text: &Bytes, is_linearizable: bool) -> Planned {
-        super::plan(text, fake::bucket(is_linearizable), 1 << 20)
+    fn parse_in(
+        container: Container,
+        text: &Bytes,
+        is_linearizable: bool,
+    ) -> Result<Operation, Refused> {
+        let parser = Parser {
+            container,
+            bucket: fake::bucket(is_linearizable),
+            value_bytes: 1 << 20,
+        };
+        parser.parse(text).map(|(_, operation)| operation)
+    }
+
+    fn plan(text: &Bytes, is_linearizable: bool) -> Result<Operation, Refused> {
+        parse_in(Container::Batch, text, is_linearizable)
+    }
+
+    #[test]
+    fn batches_and_transactions_keep_their_own_rules() {
+        // The fields, and the start of the error in a batch and in a transaction.
+        let cases = [
+            (
+                r#""op":"check","if_match":"*""#,
+                Some("check is only"),
+                None,
+            ),
+            (
+                r#""op":"check""#,
+                Some("check is only"),
+                Some("check requires"),
+            ),
+            (
+                r#""op":"check","if_match":"*","value":"v""#,
+                Some("check is only"),
+                Some("\"value\" is only"),
+            ),
+            (r#""op":"get","if_match":"*""#, Some("conditions, "), None),
+            (r#""op":"get","ttl":5"#, None, Some("get, check and delete")),
+            (r#""op":"incr","by":null"#, None, Some("\"by\" is null")),
+            (
+                r#""op":"delete","idempotency_key":"i""#,
+                None,
+                Some("an operation cannot"),
+            ),
+        ];
+        for (fields, in_batch, in_transaction) in cases {
+            let text = Bytes::from(format!(r#"{{"key":"k",{fields}}}"#));
+            for (container, expected) in [
+                (Container::Batch, in_batch),
+                (Container::Transaction, in_transaction),
+            ] {
+                match (parse_in(container, &text, true), expected) {
+                    (Ok(_), None) => {}
+                    (Err(problem), Some(start)) if problem.detail.starts_with(start) => {}
+                    (other, _) => panic!("{fields} in {container:?}: {other:?}"),
+                }
+            }
+        }
     }
 
     #[test]

@@ -21,7 +21,7 @@ use torc_ring::auth::Role;
 
 use crate::http::audit;
 use crate::http::context::{Call, Streamed};
-use crate::http::extract::operation::{self, Operation, Planned, plan};
+use crate::http::extract::operation::{self, Container, Operation, Parser};
 use crate::http::extract::query::KeyQuery;
 use crate::http::extract::resource::bucket_before;
 use crate::http::extract::{body, headers};
@@ -84,8 +84,13 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
             "the body is a JSON array; send one object per line",
         ));
     }
+    let parser = Parser {
+        container: Container::Batch,
+        bucket: &bucket,
+        value_bytes: limits.value_bytes,
+    };
     let authorized = |line| {
-        let operation = plan(&text.slice_ref(line), &bucket, limits.value_bytes)?;
+        let (_, operation) = parser.parse(&text.slice_ref(line))?;
         let allowed = bucket.authorize(&call.guard.caller, operation.access(), operation.key());
         // The response's status does not show the denial of a line, so it is audited here.
         allowed
@@ -112,6 +117,9 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
     Ok(response)
 }
+
+/// The operation of a line, or the reason to refuse it.
+type Planned = Result<Operation, Refused>;
 
 /// State shared by all operations of a batch.
 struct Worker {
@@ -160,7 +168,7 @@ fn run(
                 let waits = |planned: &Planned| {
                     planned.as_ref().is_ok_and(|operation| {
                         running.busy.contains(operation.key())
-                            || (is_read_ahead_full && matches!(operation, Operation::Get(..)))
+                            || (is_read_ahead_full && matches!(operation, Operation::Read { .. }))
                     })
                 };
                 let Some(planned) = running.ahead.next_if(|planned| !waits(planned)) else {
@@ -194,8 +202,12 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
         return Completed::Skipped(key);
     }
     match operation {
-        Operation::Get(read, r) => {
-            let found = keys.get(request, bucket, read, ReadFrom::Replicas(r)).await;
+        Operation::Read {
+            key: read, quorum, ..
+        } => {
+            let found = keys
+                .get(request, bucket, read, ReadFrom::Replicas(quorum))
+                .await;
             Completed::Read(key, found)
         }
         Operation::Write(write) => {

@@ -13,11 +13,11 @@ use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
 
 use crate::http::context::Call;
-use crate::http::extract::operation::{Operation, plan_parsed};
+use crate::http::extract::operation::{Container, Operation, Parser};
 use crate::http::extract::query::KeyQuery;
 use crate::http::extract::resource::bucket_before;
-use crate::http::extract::syntax::{Op, parse_line, split_transaction};
-use crate::http::extract::{body, conditions, headers, json};
+use crate::http::extract::syntax::{Op, split_transaction};
+use crate::http::extract::{body, conditions, headers};
 use crate::http::openapi::params;
 use crate::http::openapi::transactions::{TransactionRequest, TransactionResponse};
 use crate::http::render::body::Body;
@@ -56,17 +56,28 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let idempotency_key = idempotency_key(call)?;
     headers::require_json(call)?;
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
-    let value_bytes = call.keys().settings().limits.value_bytes;
 
     // The body counts against the memory budget until the transaction ends.
     let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
     let ops = split_transaction(&text, TXN_OPS_MAX)
         .map_err(Problem::bad_json)?
         .ok_or(KeyError::InvalidTransaction(InvalidTransaction::TooManyOps))?;
+    let parser = Parser {
+        container: Container::Transaction,
+        bucket: &bucket,
+        value_bytes: call.keys().settings().limits.value_bytes,
+    };
     let (mut operations, mut labels) = (Vec::new(), Vec::new());
     for (index, op) in ops.into_iter().enumerate() {
         let authorized = || -> Result<_, Refused> {
-            let (kind, operation) = plan(&text.slice_ref(op), &bucket, value_bytes)?;
+            let (kind, operation) = parser.parse(&text.slice_ref(op))?;
+            let operation = match operation {
+                Operation::Read { key, condition, .. } if kind == Op::Check => {
+                    TxnOperation::Check(key, condition)
+                }
+                Operation::Read { key, condition, .. } => TxnOperation::Get(key, condition),
+                Operation::Write(write) => TxnOperation::Write(write),
+            };
             bucket.authorize(caller, operation.access(), operation.key())?;
             Ok((kind, operation))
         };
@@ -103,60 +114,6 @@ fn idempotency_key(call: &Call<'_>) -> Result<Option<u64>, Refused> {
         return Err(ModeError::LinearizableQueued.into());
     }
     Ok(precondition.idempotency_key)
-}
-
-fn plan(
-    text: &Bytes,
-    bucket: &OpenBucket,
-    value_bytes: usize,
-) -> Result<(Op, TxnOperation), Refused> {
-    let mut line = parse_line(text).map_err(Problem::bad_json)?;
-    let kind = line.op;
-    refuse_nulls(text, kind)?;
-    if line.idempotency_key.is_some() {
-        return Err(Problem::bad_json(
-            "an operation cannot have an \"idempotency_key\"; send the header Idempotency-Key",
-        ));
-    }
-    let describes_value =
-        line.ttl.is_some() || line.expires_ms.is_some() || line.content_type.is_some();
-    if describes_value && matches!(kind, Op::Get | Op::Check | Op::Delete) {
-        return Err(Problem::bad_json(
-            "get, check and delete take no \"ttl\", \"expires_ms\" or \"content_type\"",
-        ));
-    }
-    let mut condition = Condition::default();
-    if matches!(kind, Op::Get | Op::Check) {
-        // Without its condition, it is a batch's get.
-        let (if_match, if_none_match) = (line.if_match.take(), line.if_none_match.take());
-        let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
-        condition = conditions::parse_precondition(if_match, if_none_match, None)?.condition;
-        line.op = Op::Get;
-    }
-    if kind == Op::Check && condition == Condition::default() {
-        return Err(Problem::bad_json(
-            "check requires \"if_match\" or \"if_none_match\"",
-        ));
-    }
-    let operation = match plan_parsed(text, line, bucket, value_bytes)? {
-        Operation::Get(key, _) if kind == Op::Check => TxnOperation::Check(key, condition),
-        Operation::Get(key, _) => TxnOperation::Get(key, condition),
-        Operation::Write(write) => TxnOperation::Write(write),
-    };
-    Ok((kind, operation))
-}
-
-/// Refuses a null that would silently drop a condition or add 1. Programs send it for an unset variable or NaN.
-fn refuse_nulls(text: &[u8], kind: Op) -> Result<(), Refused> {
-    const NAMES: [&str; 3] = ["if_match", "if_none_match", "by"];
-    let values = json::members(text, NAMES).map_or([None; 3], |found| found.values);
-    for (name, value) in NAMES.into_iter().zip(values) {
-        if value == Some("null") && (name != "by" || kind == Op::Incr) {
-            let detail = format!("\"{name}\" is null; give it a value, or omit it");
-            return Err(Problem::bad_json(detail));
-        }
-    }
-    Ok(())
 }
 
 /// Renders the results. A large response is streamed, so that only one rendered value is in memory at a time.

@@ -16,6 +16,15 @@ LAYERS = {
         "log_rate_limiter memory_budget regions zones logs config pki status metrics monitor transport error"
         " runtime side service http resp node self"
     ),
+    "node/src/http": "context openapi render extract audit handlers routes server self",
+    "node/src/http/context": "conn known_headers call self",
+    "node/src/http/openapi": "params transactions self",
+    "node/src/http/render": "header_values problem body response browser siblings lines listing self",
+    "node/src/http/extract": (
+        "path syntax range query headers resource conditions body json legacy secrets operation self"
+    ),
+    "node/src/http/routes": "route document self",
+    "node/src/http/server": "tls socket request_id cors access router listeners self",
     "protocol/src": "mutant types conflict paxos wire io shard cluster self fixture",
     "protocol/src/cluster": (
         "agree clocks effects peers configs context apply history vote trust start join leave"
@@ -36,8 +45,8 @@ LAYERS = {
     "cli/src/commands/lock": "descendants guard self",
     "cli/src/commands/ring": "show recover self",
 }
-# The modules of this directory may not use each other at all.
-COMMANDS = "cli/src/commands"
+# The modules of these directories may not use each other at all.
+INDEPENDENT = ("cli/src/commands", "node/src/http/handlers")
 
 # Front ends parse and render. They do not use each other, or the modules that `service` wraps.
 FRONT_ENDS = ("http", "resp")
@@ -52,7 +61,7 @@ USABLE_DEREF = re.compile(r"(?<!#\[cfg\(not\(test\)\)\]\n)^impl [\w:]*Deref for 
 
 TEXT = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
 TESTS = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*\{.*?^\}", re.DOTALL | re.MULTILINE)
-PATH_START = re.compile(r"(?<!::)\b(?:crate|super)::")
+PATH_START = re.compile(r"(?<!::)(?<!pub\(in )\b(?:crate|(?:self::)?super)::")
 TOKEN = re.compile(r"\w+|::|\S")
 
 
@@ -88,7 +97,7 @@ def resolve(path: list[str], module: list[str]) -> list[str]:
     if path[0] == "crate":
         return path[1:]
     up = path.count("super")
-    return module[:-up] + path[up:]
+    return module[:-up] + path[path.index("super") + up :]
 
 
 def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
@@ -119,6 +128,13 @@ def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
                     yield f"{name}:{line}: `{user}` must not use `{'::'.join(target)}`"
 
 
+def check_independent(root: Path, directory: str) -> list[str]:
+    """Returns one message for each use of a sibling. Each such use violates one of two opposite orders."""
+    names = sorted(path.stem for path in (root / directory).iterdir())
+    errors = [error for order in (names, names[::-1]) for error in check(root, directory, [*order, "self"])]
+    return list(dict.fromkeys(errors))
+
+
 def check_front_end(root: Path, front_end: str) -> Iterator[str]:
     """Yields one message for each name that bypasses `service::Keys`, in tests too."""
     source = root / "node/src"
@@ -139,15 +155,13 @@ def check_derefs(root: Path) -> Iterator[str]:
 def main() -> int:
     root = Path(__file__).resolve().parent.parent
     errors = [error for name, order in LAYERS.items() for error in check(root, name, order.split())]
-    commands = sorted(path.stem for path in (root / COMMANDS).iterdir())
-    for names in (commands, commands[::-1]):
-        errors += check(root, COMMANDS, [*names, "self"])
+    errors += [error for name in INDEPENDENT for error in check_independent(root, name)]
     errors += [error for front_end in FRONT_ENDS for error in check_front_end(root, front_end)]
     errors += check_derefs(root)
     for error in errors:
         print(f"layers: {error}", file=sys.stderr)
     if not errors:
-        print(f"layers: imports run one way in {', '.join(LAYERS)}")
+        print(f"layers: imports run one way in {len(LAYERS) + len(INDEPENDENT)} directories")
     return 1 if errors else 0
 
 

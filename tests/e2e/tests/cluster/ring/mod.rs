@@ -1,7 +1,7 @@
 //! Ring changes under load: nodes join, leave, crash and restart during a change, and are replaced. Only requests in
 //! flight on a killed node may fail, and no acknowledged write is lost.
 //!
-//! The short form has 5,000 keys and a low `transfer_rate`, so that a fault can hit a change in progress.
+//! The short form has 1,280 keys, a light load and a low `transfer_rate`, so that a fault hits a change in progress.
 //! `TORC_LONG=1` uses 200,000 keys of 1 KiB and the default rate, or `TORC_TRANSFER_RATE` (`0B` is unlimited), and
 //! prints its measurements. Its clients never pause, unless `TORC_RATE` sets the operations per second. Latency is
 //! measured from each operation's due time.
@@ -19,6 +19,7 @@ use torc_e2e::linearize::check;
 use torc_e2e::workload::{Extras, Load, Mix, Seen, is_long, seed};
 use torc_e2e::{history, wait};
 
+use crate::disasters::small_cluster;
 use speed::copy_rate;
 use watch::{ChangeMonitor, ObservedChange, change_status};
 
@@ -72,10 +73,11 @@ fn fill(cluster: &Cluster, mix: &Mix, hot: u32) -> Load {
 
 impl Scenario {
     fn start(long: bool) -> Self {
-        let rate = if long {
-            std::env::var("TORC_TRANSFER_RATE").unwrap_or_else(|_| "64MiB".into())
+        let (rate, partition_bits) = if long {
+            let rate = std::env::var("TORC_TRANSFER_RATE");
+            (rate.unwrap_or_else(|_| "64MiB".into()), 10)
         } else {
-            "384KiB".into()
+            ("160KiB".into(), 8)
         };
         // The long form measures latency, so its nodes share the cores as in `torc demo`.
         let threads = ("TOKIO_WORKER_THREADS".to_owned(), "1".to_owned());
@@ -83,12 +85,14 @@ impl Scenario {
         let cluster = Cluster::start(
             3,
             Options {
-                config: Some(format!("transfer_rate = \"{rate}\"\n")),
+                config: Some(format!(
+                    "transfer_rate = \"{rate}\"\npartition_bits = {partition_bits}\ndeadline = \"20s\"\n"
+                )),
                 environment,
                 ..Options::default()
             },
         );
-        let keys = if long { 200_000 } else { 5_000 };
+        let keys = if long { 200_000 } else { 1_280 };
         let mix = Mix {
             clients: if long { 16 } else { 6 },
             operations_max: usize::MAX,
@@ -96,9 +100,8 @@ impl Scenario {
             prefix: "ring-",
             puts: 50,
             deletes: 0,
-            timeout: Duration::from_secs(10),
-            pace: Duration::from_millis(if long { 0 } else { 2 }),
-            rate: if long { target_rate() } else { 0 },
+            timeout: READY_MAX,
+            rate: if long { target_rate() } else { 120 },
             ..Mix::default()
         };
         let load = fill(&cluster, &mix, 100);
@@ -138,6 +141,18 @@ impl Scenario {
             } else {
                 Err("not yet")
             }
+        });
+    }
+
+    /// Lets the load run without a ring change. The long form runs long enough to measure latency.
+    fn run_calmly(&self) {
+        if is_long() {
+            return self.run_for(Duration::from_secs(15));
+        }
+        let goal = self.load.operations_so_far() + 100;
+        wait::until("100 more operations", CHANGE_TIMEOUT, || {
+            let done = self.load.operations_so_far();
+            (done >= goal).then_some(()).ok_or(done)
         });
     }
 
@@ -291,8 +306,7 @@ fn unexpected_failures(seen: &Seen, killed: &[Killed]) -> Vec<String> {
 fn nodes_join_leave_die_and_are_replaced_under_load_and_nothing_fails_or_is_lost() {
     let long = is_long();
     let mut scenario = Scenario::start(long);
-    let calm = Duration::from_secs(if long { 15 } else { 3 });
-    scenario.phase("before", |scenario| scenario.run_for(calm));
+    scenario.phase("before", |scenario| scenario.run_calmly());
     let memory_before: Vec<_> = [1, 2]
         .iter()
         .map(|&at| scenario.cluster.nodes[at].usage().resident)
@@ -313,7 +327,7 @@ fn nodes_join_leave_die_and_are_replaced_under_load_and_nothing_fails_or_is_lost
         scenario.route_to(&all);
         scenario.wait_ring(&all);
     });
-    scenario.phase("calm", |scenario| scenario.run_for(calm));
+    scenario.phase("calm", |scenario| scenario.run_calmly());
 
     scenario.phase("node-1 leaves, node-4 dies and returns", |scenario| {
         scenario.route_to(&["node-2", "node-3", "node-4", "node-5"]);
@@ -345,8 +359,10 @@ fn nodes_join_leave_die_and_are_replaced_under_load_and_nothing_fails_or_is_lost
         scenario.wait_ring(&["node-2", "node-3", "node-4", "node-6"]);
         scenario.route_to(&["node-2", "node-3", "node-4", "node-6"]);
     });
-    scenario.phase("after", |scenario| scenario.run_for(calm));
-    report_memory(&scenario, &memory_before);
+    scenario.phase("after", |scenario| scenario.run_calmly());
+    if long {
+        report_memory(&scenario, &memory_before);
+    }
     check_history(scenario);
 }
 
@@ -429,7 +445,7 @@ fn check_history(scenario: Scenario) {
 
 #[test]
 fn automatic_join_moves_keys_and_is_reported() {
-    let mut cluster = Cluster::start(3, Options::default());
+    let mut cluster = small_cluster(3);
     let target = |number: usize| format!("/kv/default/kept-{number}");
     for number in 0..200 {
         cluster.nodes[number % 3].put(&target(number), format!("value {number}"));

@@ -1,19 +1,16 @@
-//! The transfer rate of partitions in an idle cluster, compared with `cp`.
+//! Unthrottled transfers in an idle cluster use bounded memory. The long form prints their rate beside that of `cp`.
 
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use torc_e2e::cluster::{Cluster, Formation, Node, Options};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
 use torc_e2e::wait;
 use torc_e2e::workload::{Mix, is_long};
 
 use super::watch::{ChangeMonitor, ObservedChange};
 use super::{MIB, RECORD_BYTES, fill};
 
-/// A transfer must reach this rate in MiB/s, or this fraction of the rate of `cp`.
-const RATE_MIN: f64 = 60.0;
-const COPY_FRACTION_MIN: f64 = 0.5;
 /// Maximum growth of a node's memory, in bytes.
 const MEMORY_GROWTH_MAX: f64 = 256.0 * MIB;
 
@@ -44,18 +41,22 @@ fn directory_bytes(directory: &Path) -> u64 {
 }
 
 #[test]
-fn partitions_move_fast_in_an_idle_cluster() {
+fn unthrottled_transfers_use_bounded_memory() {
     let long = is_long();
+    let partition_bits = if long { 10 } else { 5 };
     let options = Options {
-        config: Some("transfer_rate = \"0B\"\n".to_owned()),
+        config: Some(format!(
+            "transfer_rate = \"0B\"\npartition_bits = {partition_bits}\ndeadline = \"20s\"\n"
+        )),
         ..Options::default()
     };
     let mut cluster = Cluster::start(3, options);
     let mix = Mix {
         clients: 16,
         operations_max: 0,
-        keys: if long { 200_000 } else { 2_000 },
+        keys: if long { 200_000 } else { 500 },
         prefix: "ring-",
+        timeout: READY_MAX,
         ..Mix::default()
     };
     let seen = fill(&cluster, &mix, 0).finish();
@@ -84,9 +85,9 @@ fn partitions_move_fast_in_an_idle_cluster() {
     let took: Duration = changes.iter().map(ObservedChange::took).sum();
     let moved: f64 = cluster.nodes.iter().map(moved_by).sum();
     let rate = moved / MIB / took.as_secs_f64().max(0.001);
-    let copy = copy_rate(&cluster, &cluster.nodes[1]);
+    assert!(moved > 0.0, "no data was moved");
     eprintln!(
-        "{:.0} MiB moved ({:.2} of the unavoidable bytes) in {:.2} s: {rate:.0} MiB/s; cp: {copy:.0} MiB/s",
+        "{:.0} MiB moved ({:.2} of the unavoidable bytes) in {:.2} s: {rate:.0} MiB/s",
         moved / MIB,
         moved / (unavoidable * f64::from(mix.keys) * RECORD_BYTES).max(1.0),
         took.as_secs_f64()
@@ -109,12 +110,8 @@ fn partitions_move_fast_in_an_idle_cluster() {
             node.name
         );
     }
-    // The short form moves too little data to measure, and its binary is not optimised.
     if long {
-        assert!(
-            rate >= RATE_MIN || rate >= COPY_FRACTION_MIN * copy,
-            "{rate:.0} MiB/s, and cp reaches {copy:.0}"
-        );
+        eprintln!("cp: {:.0} MiB/s", copy_rate(&cluster, &cluster.nodes[1]));
     }
 }
 

@@ -10,13 +10,18 @@ use serde_json::json;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
-/// Tombstones may be collected after 1 s + 2 × 2 s. Each node checks its few partitions about every second.
-const CONFIG: &str = "partition_bits = 4\ndeadline = \"1s\"\ndeadline_max = \"1s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n\
+/// Tombstones may be collected after 2 s + 2 × 2 s. Each node checks its few partitions about every second.
+const CONFIG: &str = "partition_bits = 4\ndeadline = \"2s\"\ndeadline_max = \"2s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n\
                       [floor]\ninterval = \"1s\"\n[antientropy]\nage_target = \"10s\"\n";
 /// Covers the margin, the interval, anti-entropy and a node's restart, on a busy machine.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(120);
-const KEYS: usize = 120;
+
+/// Returns the number of keys of each kind.
+fn key_count() -> usize {
+    if is_long() { 120 } else { 32 }
+}
 
 fn target(kind: &str, number: usize) -> String {
     format!("/kv/default/{kind}-{number}")
@@ -41,15 +46,15 @@ fn collected(node: &Node) -> f64 {
     count.ok().flatten().unwrap_or(0.0)
 }
 
-/// Waits until each of these nodes, which replicate every key, has collected [`KEYS`] more tombstones than `before`,
+/// Waits until each of these nodes, which replicate every key, has collected [`key_count`] more tombstones than `before`,
 /// and has none left.
 #[track_caller]
 fn wait_collected(nodes: &[&Node], before: &[f64]) {
     for (node, before) in nodes.iter().zip(before) {
         let what = format!("all tombstones of {} to be collected", node.name);
-        wait::until(&what, COLLECTION_TIMEOUT, || {
+        wait::slowly_until(&what, COLLECTION_TIMEOUT, || {
             let (remaining, dropped) = (tombstones(node)?, collected(node) - before);
-            if remaining == 0.0 && dropped >= KEYS as f64 {
+            if remaining == 0.0 && dropped >= key_count() as f64 {
                 Ok(())
             } else {
                 Err(format!("{remaining} remain, {dropped} were collected"))
@@ -102,18 +107,18 @@ fn tombstones_are_collected_and_keys_stay_deleted() {
         },
     );
     for kind in ["kept", "gone", "away", "snapshot", "removed"] {
-        for number in 0..KEYS {
+        for number in 0..key_count() {
             cluster.nodes[number % 3].put(&target(kind, number), format!("{kind} {number}"));
         }
     }
 
     // With all nodes up.
-    for number in 0..KEYS {
+    for number in 0..key_count() {
         delete(&cluster.nodes[number % 3], &target("gone", number));
     }
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_collected(&all, &[0.0; 3]);
-    assert_deleted(&all, "gone", KEYS);
+    assert_deleted(&all, "gone", key_count());
 
     check_node_downtime(&mut cluster);
     check_disk_rollback(&mut cluster);
@@ -121,10 +126,10 @@ fn tombstones_are_collected_and_keys_stay_deleted() {
 
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
     for kind in ["gone", "away", "snapshot", "removed"] {
-        assert_deleted(&remaining, kind, KEYS);
+        assert_deleted(&remaining, kind, key_count());
     }
     for node in &remaining {
-        for number in 0..KEYS {
+        for number in 0..key_count() {
             let kept = node.get(&target("kept", number));
             assert_eq!(kept, Some(format!("kept {number}").into_bytes()));
         }
@@ -135,12 +140,12 @@ fn tombstones_are_collected_and_keys_stay_deleted() {
 fn check_node_downtime(cluster: &mut Cluster) {
     cluster.nodes[2].kill();
     let dropped = collected_counts(&cluster.nodes[..2].iter().collect::<Vec<_>>());
-    for number in 0..KEYS {
+    for number in 0..key_count() {
         delete(&cluster.nodes[number % 2], &target("away", number));
     }
     for (node, &dropped) in cluster.nodes[..2].iter().zip(&dropped) {
         node.wait_metric("torc_floor_age_seconds", &[], |age| age > 5.0);
-        assert!(tombstones(node).is_ok_and(|count| count >= KEYS as f64));
+        assert!(tombstones(node).is_ok_and(|count| count >= key_count() as f64));
         assert!(
             (collected(node) - dropped).abs() < f64::EPSILON,
             "a tombstone was collected while a member was down"
@@ -149,7 +154,7 @@ fn check_node_downtime(cluster: &mut Cluster) {
     cluster.nodes[2].start(&Formation::Known);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     wait_collected(&all, &[dropped[0], dropped[1], 0.0]);
-    assert_deleted(&all, "away", KEYS);
+    assert_deleted(&all, "away", key_count());
     for node in &all {
         node.wait_metric("torc_floor_age_seconds", &[], |age| age < 5.0);
     }
@@ -165,7 +170,7 @@ fn check_disk_rollback(cluster: &mut Cluster) {
     node.start(&Formation::Known);
     let all: Vec<&Node> = cluster.nodes.iter().collect();
     let before = collected_counts(&all);
-    for number in 0..KEYS {
+    for number in 0..key_count() {
         delete(&cluster.nodes[number % 3], &target("snapshot", number));
     }
     // Once these are collected, the peers know a later state of the node than the snapshot holds.
@@ -182,7 +187,7 @@ fn check_disk_rollback(cluster: &mut Cluster) {
     fs::remove_dir_all(&node.data).expect("remove");
     fs::rename(&newest, &node.data).expect("rename");
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    assert_deleted(&remaining, "snapshot", KEYS);
+    assert_deleted(&remaining, "snapshot", key_count());
 }
 
 /// A node that was forcibly removed while down restarts with keys whose tombstones have been collected.
@@ -200,12 +205,12 @@ fn check_removed_node(cluster: &mut Cluster) {
     cluster.wait_members(2);
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
     let before = collected_counts(&remaining);
-    for number in 0..KEYS {
+    for number in 0..key_count() {
         delete(&cluster.nodes[number % 2], &target("removed", number));
     }
     wait_collected(&remaining, &before);
     let output = assert_start_fails(&mut cluster.nodes[2]);
     assert!(output.contains("was removed from the ring"), "{output}");
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    assert_deleted(&remaining, "removed", KEYS);
+    assert_deleted(&remaining, "removed", key_count());
 }

@@ -9,6 +9,8 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MA
 use torc_e2e::http::{Connection, Request};
 use torc_e2e::{binary, wait};
 
+use super::disasters::small_cluster;
+
 /// Timeout for a node to report that it cannot join.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -137,7 +139,7 @@ fn failed_bind_does_not_bootstrap_a_cluster() {
 
 #[test]
 fn graceful_shutdown_completes_a_request_in_flight() {
-    let mut cluster = Cluster::start(3, Options::default());
+    let mut cluster = small_cluster(3);
     let node = &cluster.nodes[2];
     let mut slow = Connection::open(node.http, REQUEST_MAX).expect("connect");
     slow.send(b"PUT /kv/default/slow HTTP/1.1\r\nhost: t\r\ncontent-length: 10\r\n\r\n01234")
@@ -168,7 +170,7 @@ fn graceful_shutdown_completes_a_request_in_flight() {
 
 #[test]
 fn joined_node_holds_all_keys_once_it_is_a_member() {
-    let mut cluster = Cluster::start(1, Options::default());
+    let mut cluster = small_cluster(1);
     let keys = (0..50).map(|n| format!("/kv/default/k{n}"));
     let keys: Vec<String> = keys.collect();
     for key in &keys {
@@ -254,7 +256,7 @@ fn a_node_of_another_cluster_is_refused_on_both_sides() {
 
 #[test]
 fn leave_through_the_leaving_node_succeeds_and_it_exits() {
-    let mut cluster = Cluster::start(4, Options::default());
+    let mut cluster = small_cluster(4);
     cluster.nodes[0].put(&key(0), "value");
     let admin = cluster.nodes[0].admin.to_string();
     let name = cluster.nodes[0].name.clone();

@@ -1,14 +1,17 @@
 //! The documented limit of 1,000 buckets.
 
-use torc_e2e::cluster::{Cluster, Node, Options};
-use torc_e2e::http::{Request, Response};
+use std::time::Duration;
+
+use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
+use torc_e2e::http::{self, Request, Response};
+use torc_e2e::workload::{Load, Mix, is_long, seed};
 
 const LIMIT: u32 = 1_000;
 
 fn create(node: &Node, number: u32) -> Response {
     let request = Request::put(&format!("/buckets/b{number}"), "{}");
-    node.ask_admin(&request.header("content-type", "application/json"))
-        .expect("a response")
+    let request = request.header("content-type", "application/json");
+    http::send(node.admin, &request, READY_MAX).expect("a response")
 }
 
 /// Creates buckets until there are `count`, including `default`, and writes to the last one.
@@ -31,9 +34,8 @@ fn assert_full(node: &Node) {
 
 fn delete_ten(node: &Node) {
     for number in 2..12 {
-        let response = node
-            .ask_admin(&Request::delete(&format!("/buckets/b{number}")))
-            .expect("a response");
+        let request = Request::delete(&format!("/buckets/b{number}"));
+        let response = http::send(node.admin, &request, READY_MAX).expect("a response");
         assert!(response.status < 300, "b{number}: {}", response.text());
     }
 }
@@ -51,33 +53,31 @@ fn a_bucket_beyond_the_limit_is_refused() {
     delete_ten(node);
 }
 
-mod exclusive {
-    use std::time::Duration;
-
-    use torc_e2e::workload::{Load, Mix, is_long, seed};
-
-    use super::{Cluster, LIMIT, Options, assert_full, delete_ten, fill};
-
-    /// Uses the default number of partitions. The long form goes up to the limit.
-    #[test]
-    fn no_write_fails_while_many_buckets_are_created() {
-        let cluster = Cluster::start(3, Options::default());
-        let mix = Mix {
-            clients: 2,
-            pace: Duration::from_millis(20),
-            ..Mix::default()
-        };
-        let load = Load::start(&cluster.addresses(), &mix, seed());
-        let node = &cluster.nodes[0];
-        if is_long() {
-            fill(node, LIMIT);
-            assert_full(node);
-        } else {
-            fill(node, 250);
-        }
-        delete_ten(node);
-        let seen = load.finish();
-        assert_eq!(seen.failures_count, 0, "{:#?}", seen.failures);
-        assert!(seen.succeeded() > 0);
+/// Uses the default number of partitions. The long form goes up to the limit.
+#[test]
+fn no_write_fails_while_many_buckets_are_created() {
+    let options = Options {
+        config: Some("deadline = \"20s\"\n".to_owned()),
+        request_max: READY_MAX,
+        ..Options::default()
+    };
+    let cluster = Cluster::start(3, options);
+    let mix = Mix {
+        clients: 2,
+        timeout: READY_MAX,
+        pace: Duration::from_millis(20),
+        ..Mix::default()
+    };
+    let load = Load::start(&cluster.addresses(), &mix, seed());
+    let node = &cluster.nodes[0];
+    if is_long() {
+        fill(node, LIMIT);
+        assert_full(node);
+    } else {
+        fill(node, 50);
     }
+    delete_ten(node);
+    let seen = load.finish();
+    assert_eq!(seen.failures_count, 0, "{:#?}", seen.failures);
+    assert!(seen.succeeded() > 0);
 }

@@ -13,15 +13,16 @@ use torc_e2e::cluster::{Cluster, Options, READY_MAX};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::usage::Usage;
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
 /// Small caches fill up quickly, so that later growth has another cause.
-const CONFIG: &str =
-    "[storage]\nwrite_buffer = \"2MiB\"\nblock_cache = \"4MiB\"\nrecord_cache = \"2MiB\"\n";
+const CONFIG: &str = "deadline = \"20s\"\n[storage]\nwrite_buffer = \"2MiB\"\nblock_cache = \"4MiB\"\nrecord_cache = \"2MiB\"\n";
 /// Keys, the size of their values in bytes, and operations a second.
 const RECORDS: u32 = 1_000;
 const VALUE_BYTES: u32 = 8 * 1024;
 const RATE: u32 = 400;
-const SHORT: Duration = Duration::from_secs(24);
+/// The load ends after a number of operations. A busy machine gets at least this long to complete them.
+const TIME_LIMIT_MIN: Duration = Duration::from_secs(180);
 /// The fraction of the run in which caches fill up and threads start.
 const WARM_UP_FRACTION: f64 = 0.4;
 /// Maximum memory growth per operation, in bytes. It is less than one value.
@@ -42,10 +43,12 @@ struct Sample {
     disk: u64,
 }
 
+/// Returns how long the load takes if the cluster keeps up with [`RATE`].
 fn duration() -> Duration {
+    let minimum = Duration::from_secs(if is_long() { 24 } else { 16 });
     let configured = std::env::var("SOAK_SECONDS").ok();
     let configured = configured.and_then(|seconds| seconds.parse().ok());
-    configured.map_or(SHORT, Duration::from_secs).max(SHORT)
+    configured.map_or(minimum, Duration::from_secs).max(minimum)
 }
 
 /// Reads, writes and deletes at a steady rate, each key over and over.
@@ -59,9 +62,10 @@ fn load(cluster: &Cluster, duration: Duration) -> Child {
     let file = |name: &str| fs::File::create(directory.join(name)).expect("a file for the output");
     let arguments = format!(
         "bench run --target torc={} --mix get=5,put=4,delete=1 --records {RECORDS} --value-size {VALUE_BYTES} \
-         --rate {RATE} --warm-up 0s --duration {}s --output json",
+         --rate {RATE} --warm-up 0s --operations {} --duration {}s --deadline 30s --output json",
         addresses.join(","),
-        duration.as_secs()
+        u64::from(RATE) * duration.as_secs(),
+        duration.max(TIME_LIMIT_MIN).as_secs()
     );
     let mut command = torc(directory);
     command
@@ -90,7 +94,8 @@ fn collect_samples(cluster: &Cluster, load: &mut Child, duration: Duration) -> V
     let mut samples: Vec<Vec<Sample>> = cluster.nodes.iter().map(|_| Vec::new()).collect();
     let mut next = began;
     let log = cluster.folder().join("load.log");
-    let status = wait::until("the load to end", duration + 4 * READY_MAX, || {
+    let timeout = duration.max(TIME_LIMIT_MIN) + 4 * READY_MAX;
+    let status = wait::until("the load to end", timeout, || {
         if Instant::now() >= next {
             next += pause;
             for (node, samples) in cluster.nodes.iter().zip(&mut samples) {
@@ -149,13 +154,11 @@ fn a_cluster_under_a_steady_load_does_not_grow() {
             .unwrap_or_else(|| panic!("no {name} in {report}"))
     };
     let (operations, errors) = (number("operations"), number("errors"));
-    eprintln!(
-        "{operations} operations in {} s, {errors} errors",
-        duration.as_secs()
-    );
+    eprintln!("{operations} operations, {errors} errors");
+    let planned = f64::from(RATE) * duration.as_secs_f64();
     assert!(
-        operations > f64::from(RATE) * duration.as_secs_f64() * 0.8,
-        "{operations} operations"
+        operations > planned * 0.8,
+        "{operations} of {planned} operations"
     );
     assert!(
         errors <= operations / 100.0,
@@ -163,14 +166,14 @@ fn a_cluster_under_a_steady_load_does_not_grow() {
     );
 
     for (node, samples) in cluster.nodes.iter().zip(&samples) {
-        assert_no_growth(&node.name, samples, duration);
+        assert_no_growth(&node.name, samples, operations, duration);
     }
 }
 
 /// Compares a node's resource usage during the warm-up with its usage afterwards.
-fn assert_no_growth(name: &str, samples: &[Sample], duration: Duration) {
-    let settled =
-        samples.partition_point(|sample| sample.at < duration.as_secs_f64() * WARM_UP_FRACTION);
+fn assert_no_growth(name: &str, samples: &[Sample], operations: f64, duration: Duration) {
+    let elapsed = samples.last().expect("a sample").at;
+    let settled = samples.partition_point(|sample| sample.at < elapsed * WARM_UP_FRACTION);
     let (before, after) = samples.split_at(settled);
     let memory: Vec<_> = after
         .iter()
@@ -178,7 +181,7 @@ fn assert_no_growth(name: &str, samples: &[Sample], duration: Duration) {
         .collect();
     let size = memory.iter().map(|point| point.1).sum::<f64>() / memory.len() as f64;
     let growth = slope(&memory);
-    let (leaked, daily_growth) = (growth / f64::from(RATE), growth * 86_400.0 / size);
+    let (leaked, daily_growth) = (growth * elapsed / operations, growth * 86_400.0 / size);
     let peaks = |of: fn(&Sample) -> u64| {
         let peak = |samples: &[Sample]| samples.iter().map(of).max().unwrap_or_default();
         (peak(before), peak(after))

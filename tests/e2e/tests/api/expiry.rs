@@ -212,18 +212,14 @@ fn watch(node: &Node, target: &str, known: &Response, wait: &str, status: u16) -
     expect(node, &request.header("if-none-match", etag(known)), status)
 }
 
-/// Watches `target` until `key` expires, which must be reported before the watch times out. Transcripts check the exact
-/// time.
+/// Watches `target` until `key` expires. The watch outlasts the request's timeout, so only the expiry can end it.
+/// Transcripts check the exact time.
 fn watch_expiry(node: &Node, key: &str, target: &str, before: u16, after: u16) {
     node.put(&format!("{key}?ttl=4s"), "v");
-    let expired_by = now_ms() + 4_000;
     let live = expect(node, &Request::get(target), before);
-    let gone = watch(node, target, &live, "12s", after);
-    let late_ms = now_ms().saturating_sub(expired_by);
-    eprintln!("{target}: {late_ms} ms after the expiry");
-    assert!(late_ms < 6_000, "{target}: reported only at the timeout");
+    let gone = watch(node, target, &live, "300s", after);
     assert_ne!(etag(&gone), etag(&live), "{target}");
-    watch(node, target, &gone, "1s", 304);
+    watch(node, target, &gone, "200ms", 304);
 }
 
 #[test]

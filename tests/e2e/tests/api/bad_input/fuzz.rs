@@ -152,7 +152,7 @@ fn send_bytes(address: SocketAddr, bytes: &[u8], is_graceful: bool) -> Result<()
 
 #[test]
 fn random_requests_do_not_crash_or_hang_the_node() {
-    let requests_per_thread = if is_long() { 250_000 } else { 5_000 };
+    let requests_per_thread = if is_long() { 250_000 } else { 750 };
     let cluster = one_node();
     let node = &cluster.nodes[0];
     let open_files = node

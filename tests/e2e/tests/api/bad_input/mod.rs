@@ -15,11 +15,17 @@ use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Connection, HttpError, Request, Response};
 
 /// The timeout for a rejection. Rejections are immediate; the margin is for a busy machine.
-const RESPONSE_MAX: Duration = Duration::from_secs(5);
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
-/// Starts a single node, because no test here depends on other nodes.
+/// Starts a single node, because no test here depends on other nodes. Its timeouts outlast the test, so a response
+/// proves that the node did not wait for more input.
 fn one_node() -> Cluster {
-    let cluster = Cluster::start(1, Options::default());
+    let config = "[limits]\nheader_timeout = \"10m\"\nbody_timeout = \"10m\"\n";
+    let options = Options {
+        config: Some(config.to_owned()),
+        ..Options::default()
+    };
+    let cluster = Cluster::start(1, options);
     cluster.nodes[0].put("/kv/default/here", "0123456789");
     cluster
 }

@@ -74,6 +74,7 @@ fn start_verbose() -> Cluster {
         3,
         Options {
             environment,
+            config: Some("partition_bits = 4\n".to_owned()),
             ..Options::default()
         },
     )

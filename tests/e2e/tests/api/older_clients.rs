@@ -15,7 +15,11 @@ struct Client {
 
 impl Client {
     fn new() -> Self {
-        let cluster = Cluster::start(3, Options::default());
+        let options = Options {
+            config: Some("partition_bits = 4\n".to_owned()),
+            ..Options::default()
+        };
+        let cluster = Cluster::start(3, options);
         Self { cluster, sent: 0 }
     }
 

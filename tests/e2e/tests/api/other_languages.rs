@@ -62,7 +62,9 @@ fn check(language: &str, tool: &str) {
                 format!("{first_nodes},http://{}", cluster.nodes[0].http),
             )
             .env("LC_ALL", "C.UTF-8")
-            .env("GOCACHE", cluster.folder().join("go"))
+            // Go compiles its standard library into this cache, so keep it between runs.
+            .env("GOCACHE", Path::new(env!("CARGO_TARGET_TMPDIR")).join("go"))
+            .env("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC")
             .output()
             .expect("run the program")
     };

@@ -21,6 +21,7 @@ fn start(nodes: usize) -> Cluster {
         nodes,
         Options {
             config,
+            request_max: READY_MAX,
             ..Options::default()
         },
     )
@@ -66,85 +67,95 @@ fn cli(cluster: &Cluster, words: &str) -> (Option<i32>, String) {
     )
 }
 
+/// Scans, watches and deletes by prefix in the bucket named `mode`.
+fn check_mode([a, b, c]: [&Node; 3], mode: &str) {
+    fill(a, mode);
+    a.put(&format!("/kv/{mode}/gone/1"), "v");
+    expect(a, &Request::delete(&format!("/kv/{mode}/gone/1")), 204);
+    for (query, expected) in [
+        ("?limit=2", "a dir/1 dir/2 dir/sub/1 other/1 z"),
+        (
+            "/?reverse=true&limit=4&r=all",
+            "z other/1 dir/sub/1 dir/2 dir/1 a",
+        ),
+        ("?start=dir/2&end=other/1", "dir/2 dir/sub/1"),
+        ("?delimiter=/&limit=1", "a dir/ other/ z"),
+        (
+            "?prefix=dir/&delimiter=/&reverse=true&limit=1",
+            "dir/sub/ dir/2 dir/1",
+        ),
+        ("?start=z&end=a", ""),
+    ] {
+        assert_eq!(
+            listed(b, &format!("/kv/{mode}{query}")),
+            expected,
+            "{mode}{query}"
+        );
+    }
+    let target = format!("/kv/{mode}?prefix=dir/&values=true");
+    let before = expect(b, &Request::get(&target), 200);
+    assert_eq!(before.json()["keys"][1]["value"], "dir/2");
+    let watch =
+        |wait, known| Request::get(&format!("{target}&wait={wait}")).header("if-none-match", known);
+    expect(
+        c,
+        &Request::get(&target).header("if-none-match", etag(&before)),
+        304,
+    );
+    a.put(&format!("/kv/{mode}/elsewhere"), "v");
+    expect(c, &watch("200ms", etag(&before)), 304);
+    let with_new = std::thread::scope(|scope| {
+        let watcher = scope.spawn(|| expect(c, &watch("20s", etag(&before)), 200));
+        a.put(&format!("/kv/{mode}/dir/0?ttl=5s"), "new");
+        watcher.join().expect("a response")
+    });
+    assert_eq!(with_new.json()["keys"][0]["value"], "new");
+    let expired = expect(a, &watch("20s", etag(&with_new)), 200);
+    assert_eq!(etag(&expired), etag(&before));
+
+    let first = expect(
+        c,
+        &Request::delete(&format!("/kv/{mode}?prefix=dir/&limit=2")),
+        200,
+    )
+    .json();
+    let cursor = first["cursor"].as_str().expect("a cursor");
+    let rest = expect(
+        a,
+        &Request::delete(&format!("/kv/{mode}/?prefix=dir/&cursor={cursor}")),
+        200,
+    )
+    .json();
+    assert_eq!(
+        (&first["deleted"], rest),
+        (&json!(2), json!({ "deleted": 1, "cursor": null }))
+    );
+    assert_eq!(
+        expect(b, &watch("20s", etag(&before)), 200).json()["keys"],
+        json!([])
+    );
+    assert_eq!(
+        listed(b, &format!("/kv/{mode}?r=all")),
+        "a elsewhere other/1 z"
+    );
+}
+
 #[test]
 fn every_conflict_mode_is_scanned_watched_and_deleted_by_prefix() {
     let cluster = start(3);
     let [a, b, c] = &cluster.nodes[..] else {
         panic!("three nodes")
     };
-    for mode in ["lww", "siblings", "linearizable"] {
+    let modes = ["lww", "siblings", "linearizable"];
+    for mode in modes {
         cluster.create_bucket_in_mode(mode, mode);
-        fill(a, mode);
-        a.put(&format!("/kv/{mode}/gone/1"), "v");
-        expect(a, &Request::delete(&format!("/kv/{mode}/gone/1")), 204);
-        for (query, expected) in [
-            ("?limit=2", "a dir/1 dir/2 dir/sub/1 other/1 z"),
-            (
-                "/?reverse=true&limit=4&r=all",
-                "z other/1 dir/sub/1 dir/2 dir/1 a",
-            ),
-            ("?start=dir/2&end=other/1", "dir/2 dir/sub/1"),
-            ("?delimiter=/&limit=1", "a dir/ other/ z"),
-            (
-                "?prefix=dir/&delimiter=/&reverse=true&limit=1",
-                "dir/sub/ dir/2 dir/1",
-            ),
-            ("?start=z&end=a", ""),
-        ] {
-            assert_eq!(
-                listed(b, &format!("/kv/{mode}{query}")),
-                expected,
-                "{mode}{query}"
-            );
-        }
-        let target = format!("/kv/{mode}?prefix=dir/&values=true");
-        let before = expect(b, &Request::get(&target), 200);
-        assert_eq!(before.json()["keys"][1]["value"], "dir/2");
-        let watch = |wait, known| {
-            Request::get(&format!("{target}&wait={wait}")).header("if-none-match", known)
-        };
-        expect(
-            c,
-            &Request::get(&target).header("if-none-match", etag(&before)),
-            304,
-        );
-        a.put(&format!("/kv/{mode}/elsewhere"), "v");
-        expect(c, &watch("200ms", etag(&before)), 304);
-        let with_new = std::thread::scope(|scope| {
-            let watcher = scope.spawn(|| expect(c, &watch("20s", etag(&before)), 200));
-            a.put(&format!("/kv/{mode}/dir/0?ttl=3s"), "new");
-            watcher.join().expect("a response")
-        });
-        assert_eq!(with_new.json()["keys"][0]["value"], "new");
-        let expired = expect(a, &watch("20s", etag(&with_new)), 200);
-        assert_eq!(etag(&expired), etag(&before));
-
-        let first = expect(
-            c,
-            &Request::delete(&format!("/kv/{mode}?prefix=dir/&limit=2")),
-            200,
-        )
-        .json();
-        let cursor = first["cursor"].as_str().expect("a cursor");
-        let rest = expect(
-            a,
-            &Request::delete(&format!("/kv/{mode}/?prefix=dir/&cursor={cursor}")),
-            200,
-        )
-        .json();
-        assert_eq!(
-            (&first["deleted"], rest),
-            (&json!(2), json!({ "deleted": 1, "cursor": null }))
-        );
-        assert_eq!(
-            expect(b, &watch("20s", etag(&before)), 200).json()["keys"],
-            json!([])
-        );
-        assert_eq!(
-            listed(b, &format!("/kv/{mode}?r=all")),
-            "a elsewhere other/1 z"
-        );
     }
+    // Each check waits for a key to expire, so they run concurrently.
+    std::thread::scope(|scope| {
+        for mode in modes {
+            scope.spawn(move || check_mode([a, b, c], mode));
+        }
+    });
     a.put("/kv/siblings/a", "second");
     let entry = &page(b, "/kv/siblings?limit=1&values=true")["keys"][0];
     assert_eq!(entry["siblings"].as_array().map(Vec::len), Some(2));

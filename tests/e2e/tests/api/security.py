@@ -48,7 +48,7 @@ class Site:
         self.scheme = "https"
         self.processes = []
         path = f"{Path(os.environ['TORC_BIN']).parent}:{os.environ['PATH']}"
-        self.env = {"HOME": str(home), "PATH": path, "TORC_DEADLINE": "20s"}
+        self.env = {"HOME": str(home), "PATH": path, "TORC_DEADLINE": "20s", "TORC_PARTITION_BITS": "5"}
 
     def start(self, script, **options):
         command = ["sh", "-ec", ported(script)]

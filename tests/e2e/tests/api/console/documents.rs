@@ -1,5 +1,7 @@
 //! The API reference, and how a browser handles stored values.
 
+use std::time::{Duration, Instant};
+
 use serde_json::json;
 use torc_e2e::browser::Browser;
 use torc_e2e::cluster::Cluster;
@@ -54,12 +56,15 @@ fn a_browser_never_serves_a_stale_value() {
     if Browser::is_missing() {
         return;
     }
-    let (cluster, mut browser) = open_console();
+    let cluster = Cluster::start(1, super::options());
     let node = &cluster.nodes[0];
     node.put("/kv/default/changed", "old");
     node.put("/kv/default/deleted", "old");
+    let written = Instant::now();
+    let mut browser = super::browser();
+    browser.open(&format!("http://{}/", node.http));
     // Without `Cache-Control`, a browser reuses a response for a tenth of its age, counted in whole seconds.
-    std::thread::sleep(std::time::Duration::from_secs(11));
+    std::thread::sleep(Duration::from_secs(11).saturating_sub(written.elapsed()));
     let mut read = |key: &str| {
         browser.eval(&format!(
             "fetch('/kv/default/{key}?r=all').then((r) => r.ok ? r.text() : r.status)"

@@ -14,6 +14,7 @@ use serde_json::Value;
 use torc_e2e::browser::Browser;
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::http::{Request, Response};
+use torc_e2e::workload::is_long;
 
 /// The topmost dialog.
 const DIALOG: &str = "dialog[open]:last-of-type";
@@ -26,8 +27,10 @@ fn browser() -> Browser {
 }
 
 /// Returns options with a long deadline, because a browser can starve a node of CPU for longer than the default.
+/// Only the long form has the default number of partitions.
 fn options() -> Options {
     Options {
+        config: (!is_long()).then(|| "partition_bits = 6\n".to_owned()),
         arguments: ["--set", "deadline=10s"].map(str::to_owned).into(),
         ..Options::default()
     }

@@ -11,7 +11,7 @@ use stranger::{
 };
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
 use torc_e2e::wait;
-use torc_e2e::workload::{Random, seed};
+use torc_e2e::workload::{Random, is_long, seed};
 use torc_protocol::wire::WIRE_VERSION;
 
 const REFUSED: &str = "torc_peer_refused_total";
@@ -287,7 +287,12 @@ fn random_frames_and_datagrams_do_not_crash_or_hang_the_node() {
     let mut random = Random(seed);
     let credentials = certificate(&authority(cluster.pki()), Some("node-9"), VALID_UNTIL);
     let hello = Hello::good("node-9").encode();
-    for number in 0..200 {
+    let (frames, datagrams) = if is_long() {
+        (200, 20_000)
+    } else {
+        (30, 2_000)
+    };
+    for number in 0..frames {
         let length = 1 + random.below(200);
         let mut frame = (length as u32).to_le_bytes().to_vec();
         frame.extend((0..length).map(|_| random.next_u64() as u8));
@@ -304,7 +309,7 @@ fn random_frames_and_datagrams_do_not_crash_or_hang_the_node() {
         assert_eq!(outcome, Ok(()), "seed {seed}, number {number}");
     }
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
-    for _ in 0..20_000 {
+    for _ in 0..datagrams {
         let mut datagram: Vec<u8> = (0..=random.below(1_400))
             .map(|_| random.next_u64() as u8)
             .collect();
@@ -320,7 +325,11 @@ fn random_frames_and_datagrams_do_not_crash_or_hang_the_node() {
 
 #[test]
 fn silent_and_excess_connections_are_closed() {
-    let mut cluster = Cluster::start(2, Options::default());
+    let options = Options {
+        config: Some("partition_bits = 4\n".to_owned()),
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(2, options);
     cluster.nodes[0].put("/kv/default/k?w=all", "v");
     let credentials = certificate(&authority(cluster.pki()), Some("node-9"), VALID_UNTIL);
     let target = cluster.nodes[0].peer;

@@ -11,6 +11,8 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
+/// The pause between two checks that each start a process.
+const COMMAND_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A demo with its own directories. Killed when dropped.
 struct Demo {
@@ -187,10 +189,12 @@ fn partition_leaves_only_the_majority_available() {
     let end = Instant::now() + WAIT_TIMEOUT;
     while put(&three) != Some(3) || put(&one) != Some(0) {
         assert!(Instant::now() < end, "the partition did not take effect");
+        std::thread::sleep(COMMAND_INTERVAL);
     }
     assert_eq!(demo.run(&["demo", "heal"]).0, Some(0));
     while put(&three) != Some(0) {
         assert!(Instant::now() < end, "the partition did not heal");
+        std::thread::sleep(COMMAND_INTERVAL);
     }
     assert_eq!(
         demo.run(&["get", "cut", "-r", "all", "--node", &three]).1,
@@ -208,6 +212,7 @@ fn joined_node_can_leave_and_its_restart_fails_fast() {
     let end = Instant::now() + WAIT_TIMEOUT;
     while demo.nodes()[1]["state"] != "ended" {
         assert!(Instant::now() < end, "the node left but did not exit");
+        std::thread::sleep(COMMAND_INTERVAL);
     }
     assert!(
         demo.output().contains("node-2 exited cleanly"),

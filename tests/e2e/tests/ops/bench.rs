@@ -12,6 +12,7 @@ use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::http::{Client, Request};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
 /// The timeout for a whole run, in which unoptimised nodes on a busy machine are started, loaded, killed and restarted.
 const DONE_MAX: Duration = Duration::from_secs(240);
@@ -77,8 +78,15 @@ fn number(value: &Value, path: &str) -> f64 {
 #[test]
 fn a_run_with_a_killed_node_ends_in_a_report() {
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
-    let arguments = "run --start 3 --records 200 --connections 8 --warm-up 200ms --duration 6s --kill-after 1s \
-                     --return-after 1s --output json --html report.html --json result.json";
+    let size = if is_long() {
+        "--duration 6s"
+    } else {
+        "--duration 4s --rate 200"
+    };
+    let arguments = format!(
+        "run --start 3 --records 200 --connections 8 --warm-up 200ms {size} --deadline 30s --kill-after 1s \
+         --return-after 1s --output json --html report.html --json result.json"
+    );
     let output = bench(
         home.path(),
         &arguments.split_whitespace().collect::<Vec<_>>(),
@@ -211,8 +219,15 @@ fn demo_run_cleans_up_with_a_node_down() {
 #[test]
 fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
-    let arguments = "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
-                     --kill-after 1s --return-after 1s --after-return 2s --output json --html sweep.html";
+    let size = if is_long() {
+        "--probes 400 --kill-after 1s --return-after 1s --after-return 2s"
+    } else {
+        "--rate 100 --probes 100 --kill-after 500ms --return-after 500ms --after-return 1s"
+    };
+    let arguments = format!(
+        "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s {size} \
+         --output json --html sweep.html"
+    );
     let output = bench(
         home.path(),
         &arguments.split_whitespace().collect::<Vec<_>>(),
@@ -264,11 +279,15 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
 
 #[test]
 fn staleness_probes_use_all_nodes_given_one_address() {
-    let cluster = Cluster::start(3, Options::default());
+    let options = Options {
+        config: Some("partition_bits = 4\n".to_owned()),
+        ..Options::default()
+    };
+    let cluster = Cluster::start(3, options);
     let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
     let node = cluster.nodes[0].http.to_string();
-    let arguments = "sweep --n 3 --r 1 --w 1 --records 100 --connections 8 --warm-up 100ms --duration 1s --probes 400 \
-                     --output json --node";
+    let arguments = "sweep --n 3 --r 1 --w 1 --records 100 --connections 8 --warm-up 100ms --duration 1s --rate 100 \
+                     --probes 100 --output json --node";
     let mut arguments: Vec<&str> = arguments.split_whitespace().collect();
     arguments.push(&node);
     let result = json(&bench(home.path(), &arguments));
@@ -327,6 +346,7 @@ fn the_scale_bench_measures_a_cluster() {
         torc_e2e::binary::torc().as_os_str(),
         "--scale=0.01".as_ref(),
         "--rows=get,put".as_ref(),
+        "--set=partition_bits=5".as_ref(),
         "--json".as_ref(),
         file.as_os_str(),
     ];

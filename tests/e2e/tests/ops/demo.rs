@@ -107,7 +107,9 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
     let output = home.path().join("output");
     let file = fs::File::create(&output).expect("a file for the output");
     let program = home.path().join("torc");
-    fs::copy(binary::torc(), &program).expect("a copy of the binary");
+    fs::hard_link(binary::torc(), &program)
+        .or_else(|_| fs::copy(binary::torc(), &program).map(drop))
+        .expect("a copy of the binary");
     let mut command = torc_at(&program, home.path());
     command
         .args(["demo", "--nodes", "3"])

@@ -102,7 +102,7 @@ fn start_load(node: SocketAddr) -> Arc<AtomicU64> {
             {
                 counter.store(round, Ordering::SeqCst);
             }
-            thread::sleep(Duration::from_millis(10));
+            thread::sleep(Duration::from_millis(100));
         }
     });
     completed

@@ -24,6 +24,9 @@ use super::{TIMEOUT, batch, files, ok, start, torc};
 /// Each bucket is named after its conflict mode.
 const BUCKETS: [&str; 3] = ["linearizable", "lww", "siblings"];
 const KEYS: usize = 24;
+/// The number of kinds of change between two attempts.
+const SOURCE_CHANGES: usize = 4;
+const TARGET_CHANGES: usize = 7;
 
 /// The values of each key, by bucket and number.
 type State = BTreeMap<(&'static str, usize), Vec<Value>>;
@@ -64,6 +67,18 @@ struct World<'a> {
     dest: &'a Path,
     /// The expected contents of each backup that exited with 0.
     backups: BTreeMap<String, State>,
+    /// The kinds of change that have not been applied yet.
+    untried_on_source: Vec<usize>,
+    untried_on_target: Vec<usize>,
+}
+
+/// Picks one of `kinds` kinds of change at random, preferring those that are untried.
+fn pick(rng: &mut StdRng, untried: &mut Vec<usize>, kinds: usize) -> usize {
+    if untried.is_empty() {
+        return rng.random_range(0..kinds);
+    }
+    let at = rng.random_range(0..untried.len());
+    untried.swap_remove(at)
 }
 
 impl World<'_> {
@@ -135,7 +150,7 @@ impl World<'_> {
             let before = files(&dest.join("data"));
             self.interrupt(source, "backup create", 10, || files(dest).len());
             let bucket = BUCKETS[self.rng.random_range(0..3)];
-            let change = self.rng.random_range(0..4);
+            let change = pick(&mut self.rng, &mut self.untried_on_source, SOURCE_CHANGES);
             eprintln!("source: change {change}, {bucket}");
             match change {
                 0 => delete_bucket(source, bucket),
@@ -156,7 +171,7 @@ impl World<'_> {
     fn change_target(&mut self, written: &mut State) {
         let target = self.target;
         let bucket = BUCKETS[self.rng.random_range(0..3)];
-        let change = self.rng.random_range(0..7);
+        let change = pick(&mut self.rng, &mut self.untried_on_target, TARGET_CHANGES);
         eprintln!("target: change {change}, {bucket}");
         match change {
             0 => {
@@ -254,9 +269,14 @@ fn interrupted_runs_complete_without_overwriting_client_writes() {
         target: &target,
         dest: dest.path(),
         backups: BTreeMap::new(),
+        untried_on_source: (0..SOURCE_CHANGES).collect(),
+        untried_on_target: (0..TARGET_CHANGES).collect(),
     };
     for _ in 0..if is_long() { 40 } else { 4 } {
         let id = world.interrupted_backup();
         world.interrupted_restore(&id);
+        if !is_long() && world.untried_on_source.is_empty() && world.untried_on_target.is_empty() {
+            break;
+        }
     }
 }

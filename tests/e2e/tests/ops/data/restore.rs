@@ -25,7 +25,7 @@ fn backed_up() -> (Cluster, Vec<String>) {
 fn interrupt(cluster: &Cluster, restore: &str, bucket: &str) -> String {
     let command = torc(cluster, &format!("{restore} --rate 2KiB"));
     let _running = Running(process::spawn(command));
-    wait::until("restored keys", TIMEOUT, || {
+    wait::slowly_until("restored keys", TIMEOUT, || {
         let listed = torc(cluster, &format!("ls -b {bucket}"))
             .output()
             .expect("run");

@@ -210,6 +210,7 @@ impl Pods {
             .env("TORC_ADVERTISE_PEER", pod.peer.to_string())
             .env("TORC_ADVERTISE_HTTP", pod.http.to_string())
             .env("TORC_STORAGE_BLOCK_CACHE", "8MiB")
+            .env("TORC_PARTITION_BITS", "5")
             .env("POD_ZONE", ["zone-a", "zone-b", "zone-c", ""][number])
             .env("SEEDS", seeds.join(" "))
             .env("BOOTSTRAP_POD", bootstrap)

@@ -6,6 +6,9 @@ use torc_e2e::cluster::READY_MAX;
 use torc_e2e::manual::{Page, Terminal};
 use torc_e2e::{lacks, ports, wait};
 
+/// A cluster with few partitions forms quickly.
+const SERVE: &str = "torc serve --set partition_bits=5";
+
 #[test]
 fn the_guide_leads_to_a_secured_cluster() {
     let guide = Page::read("docs/SETUP.md").section("On several machines");
@@ -35,7 +38,7 @@ fn the_guide_leads_to_a_secured_cluster() {
         } else {
             localize("--join node-1.example:7081", 0)
         };
-        terminal.start(&file, &format!("torc serve --config {file} {start}"))
+        terminal.start(&file, &format!("{SERVE} --config {file} {start}"))
     });
     for node in 0..3 {
         let health = localize(
@@ -57,7 +60,7 @@ fn security_guide_leaves_no_context_and_no_node() {
         return;
     }
     let guide = Page::read("docs/security.md").section("A secured cluster");
-    let mut script = guide.script();
+    let mut script = guide.script().replace("torc serve", SERVE);
     for port in [7081, 7082, 7083, 8081, 8082, 8083, 9081, 9082, 9083] {
         script = script.replace(&format!(":{port}"), &format!(":{}", ports::free().port()));
     }

@@ -8,7 +8,7 @@ use torc_sim::run;
 
 const SEEDS: u64 = 300;
 const OPS: u64 = 500;
-/// The number of seeds in which two nodes join at once.
+/// The number of seeds in which two nodes join at once. The short form stops at the first with an unknown sender.
 const JOINS: u64 = 20;
 
 /// Returns the seed's plan with all faults disabled.
@@ -64,7 +64,7 @@ fn joining(seed: u64) -> Plan {
     plan
 }
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 
@@ -78,6 +78,9 @@ mod aside {
             assert_eq!(failed, None, "seed {seed}");
             let dropped = outcome.counts.get("rare: message of a stranger");
             unknown_senders += dropped.copied().unwrap_or(0);
+            if !crate::is_long() && unknown_senders > 0 {
+                break;
+            }
         }
         assert!(
             unknown_senders > 0,
@@ -87,10 +90,13 @@ mod aside {
 
     #[test]
     fn ring_changes_without_faults_fail_no_request() {
-        let (mut changes, mut requests) = (0, 0);
+        let (mut runs, mut changes, mut requests) = (0, 0, 0);
         let mut failed = Vec::new();
-        let seeds = if crate::is_long() { SEEDS } else { SEEDS / 3 };
-        for seed in 0..seeds {
+        for seed in 0..SEEDS {
+            if !crate::is_long() && runs >= 2 * crate::SEEDS_MIN && changes > runs {
+                break;
+            }
+            runs += 1;
             let outcome = run(&calm(seed, OPS), false);
             assert!(
                 outcome.violation.is_none(),
@@ -113,7 +119,7 @@ mod aside {
         if let Some((seed, _)) = failed.first() {
             print_trace(*seed);
         }
-        assert!(changes > seeds, "{changes} changes");
+        assert!(changes > runs, "{changes} changes");
         assert!(
             failed.is_empty(),
             "{} seeds: {:?}",

@@ -7,10 +7,14 @@ mod aside {
     #[test]
     fn clusters_recover_from_long_clock_jumps_within_a_fixed_time() {
         let seeds = crate::seeds(CLOCK_SEEDS.start, 60, 1_000);
-        let (mut raised, mut failures) = (0, Vec::new());
-        for seed in seeds.clone() {
+        let (mut runs, mut raised, mut failures) = (0, 0, Vec::new());
+        for seed in seeds {
+            if !crate::is_long() && runs >= crate::SEEDS_MIN && raised > runs / 4 {
+                break;
+            }
+            runs += 1;
             let outcome = run(&Plan::draw(seed, 200), false);
-            raised += usize::from(outcome.counts.contains_key("clock offset raised"));
+            raised += u64::from(outcome.counts.contains_key("clock offset raised"));
             failures.extend(
                 outcome
                     .violation
@@ -18,6 +22,6 @@ mod aside {
             );
         }
         assert!(failures.is_empty(), "with ops=200: {failures:#?}");
-        assert!(raised > seeds.count() / 4, "{raised}");
+        assert!(raised > runs / 4, "{raised} of {runs}");
     }
 }

@@ -16,6 +16,13 @@ mod siblings;
 mod swarm;
 mod transactions;
 
+use std::ops::Range;
+
+use torc_sim::Plan;
+
+/// The minimum number of seeds in a short form that stops once it has reached its goals.
+const SEEDS_MIN: u64 = 10;
+
 /// Reads a numeric setting of the test run from the environment.
 #[allow(clippy::disallowed_methods)] // chooses which worlds run; no world sees it
 fn setting(name: &str) -> Option<u64> {
@@ -27,7 +34,7 @@ fn is_long() -> bool {
 }
 
 /// Returns the first `short` seeds from `first`, or in the long run `long` seeds chosen by `TORC_SEED`.
-fn seeds(first: u64, short: u64, long: u64) -> std::ops::Range<u64> {
+fn seeds(first: u64, short: u64, long: u64) -> Range<u64> {
     if !is_long() {
         return first..first + short;
     }
@@ -35,6 +42,27 @@ fn seeds(first: u64, short: u64, long: u64) -> std::ops::Range<u64> {
     first..first + long
 }
 
+/// Returns the number of threads for one test. The short forms use one, because other tests run at the same time.
 fn threads() -> usize {
+    if !is_long() {
+        return 1;
+    }
     std::thread::available_parallelism().map_or(2, std::num::NonZero::get)
+}
+
+/// Asserts that no seed violates an invariant, and that some seed reaches each of `states`. The short form stops once
+/// it has run [`SEEDS_MIN`] seeds and reached all states.
+fn check_seeds(seeds: Range<u64>, plan: impl Fn(u64) -> Plan + Sync, states: &[&str]) {
+    let Range { start, end } = seeds;
+    let batch = if is_long() { end - start } else { 1 };
+    let (mut next, mut missing) = (start, states.to_vec());
+    while next < end && (next - start < SEEDS_MIN || !missing.is_empty()) {
+        let summary =
+            torc_sim::swarm::swarm(next..next + batch, &plan, (threads(), 1), |_, _, _| {});
+        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
+        missing.retain(|state| !summary.counts.contains_key(*state));
+        next += batch;
+    }
+    eprintln!("{} seeds", next - start);
+    assert!(missing.is_empty(), "no world reached {missing:?}");
 }

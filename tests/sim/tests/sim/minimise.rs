@@ -5,7 +5,7 @@ use torc_sim::check::Invariant;
 use torc_sim::minimise::minimise;
 use torc_sim::{Plan, run};
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

@@ -121,7 +121,7 @@ fn find_all(table: &str) -> Vec<Result<Found, String>> {
         .collect()
 }
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

@@ -3,23 +3,10 @@
 mod aside {
     use torc_sim::Plan;
     use torc_sim::plan::REGION_SEEDS;
-    use torc_sim::swarm::swarm;
-
-    fn reaches(plan: impl Fn(u64) -> Plan + Sync, (short, long): (u64, u64), paths: &[&str]) {
-        let seeds = crate::seeds(REGION_SEEDS.start, short, long);
-        let summary = swarm(seeds, plan, (crate::threads(), 1), |_, _, _| {});
-        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
-        for path in paths {
-            assert!(
-                summary.counts.contains_key(path),
-                "no world reached `{path}`"
-            );
-        }
-    }
 
     #[test]
     fn regions_keep_their_promises_under_all_faults() {
-        let paths = [
+        let states = [
             "fault: region cut off",
             "fault: region cut off one way",
             "fault: relay killed",
@@ -32,7 +19,8 @@ mod aside {
             "registers used without a region",
             "crossings of a value counted",
         ];
-        reaches(|seed| Plan::draw(seed, 200), (88, 2_000), &paths);
+        let seeds = crate::seeds(REGION_SEEDS.start, 88, 2_000);
+        crate::check_seeds(seeds, |seed| Plan::draw(seed, 200), &states);
     }
 
     #[test]
@@ -42,6 +30,7 @@ mod aside {
             plan.faults.disaster = 1;
             plan
         };
-        reaches(plan, (22, 500), &["record survived a forced recovery"]);
+        let seeds = crate::seeds(REGION_SEEDS.start, 22, 500);
+        crate::check_seeds(seeds, plan, &["record survived a forced recovery"]);
     }
 }

@@ -171,7 +171,7 @@ const WITHOUT_FLOORS: [(u64, u64, &str); 4] = [
     ),
 ];
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

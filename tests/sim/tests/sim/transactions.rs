@@ -3,19 +3,11 @@
 mod aside {
     use torc_sim::Plan;
     use torc_sim::plan::TRANSACTION_SEEDS;
-    use torc_sim::swarm::swarm;
 
     #[test]
     fn histories_are_strictly_serializable_under_all_faults() {
         let seeds = crate::seeds(TRANSACTION_SEEDS.start, 48, 2_000);
-        let summary = swarm(
-            seeds,
-            |seed| Plan::draw(seed, 500),
-            (crate::threads(), 1),
-            |_, _, _| {},
-        );
-        assert!(summary.failures.is_empty(), "{:?}", summary.failures);
-        for path in [
+        let states = [
             "rare: transfer committed",
             "rare: accounts audited",
             "rare: snapshot without locks",
@@ -25,11 +17,7 @@ mod aside {
             "rare: transaction with an unknown outcome",
             "rare: transaction settled by a replica",
             "rare: range deleted",
-        ] {
-            assert!(
-                summary.counts.contains_key(path),
-                "no world reached `{path}`"
-            );
-        }
+        ];
+        crate::check_seeds(seeds, |seed| Plan::draw(seed, 500), &states);
     }
 }

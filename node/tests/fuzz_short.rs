@@ -29,7 +29,7 @@ use torc_node::config::{
 use torc_node::http::path::{KeyPathError, parse_key_path};
 use torc_node::http::syntax;
 
-/// These run in parallel with the other tests; see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

@@ -15,6 +15,11 @@ use torc_ring::{BucketId, NodeId, Token};
 use crate::Store;
 use crate::commit::{Committer, Outcome};
 
+/// Returns whether the long form of a test was asked for (`TORC_LONG=1`).
+pub(crate) fn is_long() -> bool {
+    std::env::var("TORC_LONG").is_ok_and(|value| value == "1")
+}
+
 /// The key of all writes.
 pub(crate) fn key() -> RecordKey {
     RecordKey {

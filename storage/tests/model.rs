@@ -1,6 +1,6 @@
 //! Random sequences of batches, queries and restarts against a model: plain maps and `Record::merge`.
 //!
-//! 10^6 operations by default, 10^7 with `TORC_LONG=1`. A failure prints its seed.
+//! 10^5 operations by default, 10^7 with `TORC_LONG=1`. A failure prints its seed.
 
 // Test helpers may panic and print, as tests do.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
@@ -26,8 +26,8 @@ use torc_storage::{Durability, Opened, Options, States};
 use common::rng::{Rng, seed};
 use common::*;
 
-const OPERATIONS: u64 = 1_000_000;
-const SEQUENCES: u64 = 40;
+/// The number of operations in one sequence.
+const OPERATIONS: u64 = 25_000;
 
 #[derive(Default)]
 struct Model {
@@ -346,15 +346,16 @@ fn small_and_synced_in_time(options: &mut Options) {
     options.durability = Durability::Interval(Duration::from_millis(3));
 }
 
-fn scale() -> u64 {
+/// Returns the number of sequences to run.
+fn sequences(short: u64, long: u64) -> u64 {
     if std::env::var_os("TORC_LONG").is_some() {
-        10
+        long
     } else {
-        1
+        short
     }
 }
 
-/// Run beside the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 
@@ -365,7 +366,7 @@ mod aside {
         let work = || {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= SEQUENCES * scale() {
+                if number >= sequences(4, 400) {
                     return;
                 }
                 let place = match number % 8 {
@@ -373,7 +374,7 @@ mod aside {
                     1 => OnDisk::in_memory(small_and_synced_in_time),
                     _ => OnDisk::in_memory(small),
                 };
-                sequence(&place, first.wrapping_add(number), OPERATIONS / SEQUENCES);
+                sequence(&place, first.wrapping_add(number), OPERATIONS);
             }
         };
         std::thread::scope(|scope| {
@@ -386,12 +387,8 @@ mod aside {
     #[test]
     fn mem_store_matches_the_model() {
         let first = seed();
-        for number in 0..scale() * 4 {
-            sequence(
-                &InMemory::default(),
-                first.wrapping_add(number),
-                OPERATIONS / SEQUENCES,
-            );
+        for number in 0..sequences(1, 40) {
+            sequence(&InMemory::default(), first.wrapping_add(number), OPERATIONS);
         }
     }
 }

@@ -48,7 +48,7 @@ fn frames() -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// These run in parallel with the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

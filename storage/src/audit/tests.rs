@@ -234,10 +234,15 @@ mod aside {
 
     #[test]
     fn flipped_header_bit_never_loses_writes() {
+        // The short form flips every eighth bit, starting one bit later in each record. So it damages every byte of
+        // every header, and flips every bit in some header.
+        let step = if crate::testing::is_long() { 1 } else { 8 };
+        let mut records = 0;
         for history in HISTORIES {
             let mut image = Image::after(history);
             for at in image.record_offsets() {
-                for bit in 0..HEADER * 8 {
+                records += 1;
+                for bit in (records % step..HEADER * 8).step_by(step) {
                     let mut damaged = image.clone();
                     damaged.manifest()[at + bit / 8] ^= 1 << (bit % 8);
                     damaged.opens(&format!("{history:?}, record at {at}, bit {bit}"));

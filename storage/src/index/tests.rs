@@ -275,9 +275,14 @@ proptest! {
 mod aside {
     #[test]
     fn scan_cost_is_independent_of_bucket_size() {
+        let others = if crate::testing::is_long() {
+            1_000_000
+        } else {
+            30_000
+        };
         let (few, many) = (
             super::cost_of_ten_keys(1_000),
-            super::cost_of_ten_keys(1_000_000),
+            super::cost_of_ten_keys(others),
         );
         assert!(
             (20..=40).contains(&few) && many == few,

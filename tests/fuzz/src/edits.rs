@@ -12,7 +12,7 @@ use proptest::test_runner::{Config, TestRunner};
 #[allow(clippy::disallowed_methods)] // a setting of the test, not of the pure core
 fn input_count() -> u32 {
     let long = std::env::var("TORC_LONG").is_ok_and(|value| value == "1");
-    if long { 100_000 } else { 20_000 }
+    if long { 100_000 } else { 3_000 }
 }
 
 /// The maximum number of edits to one input.

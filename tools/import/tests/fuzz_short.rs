@@ -10,7 +10,7 @@ mod targets;
 
 use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
 
-/// Runs concurrently with the other tests: see scripts/test.sh.
+/// Not part of `make check`.
 mod aside {
     use super::*;
 

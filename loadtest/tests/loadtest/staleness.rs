@@ -3,8 +3,8 @@
 use crate::common;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -16,6 +16,9 @@ use torc_loadtest::drive::Progress;
 use torc_loadtest::staleness::{Staleness, StalenessPlan, measure};
 use torc_loadtest::target::{Asking, Target};
 
+/// A time limit that no passing test reaches.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
 /// Values of one key, with the time at which they were stored.
 type Versions = Vec<(Instant, Bytes)>;
 
@@ -23,6 +26,8 @@ type Versions = Vec<(Instant, Bytes)>;
 struct Lagging {
     lag: Duration,
     keys: Mutex<BTreeMap<String, Versions>>,
+    /// The number of reads that did not get the latest value.
+    stale_reads: AtomicU64,
 }
 
 impl Lagging {
@@ -43,10 +48,11 @@ impl Lagging {
             *response.status_mut() = StatusCode::NO_CONTENT;
             return response;
         }
-        let visible = versions
-            .iter()
-            .rev()
-            .find(|(stored, _)| *stored + self.lag <= now);
+        let is_visible = |(stored, _): &&(Instant, Bytes)| *stored + self.lag <= now;
+        if versions.last().is_some_and(|latest| !is_visible(&latest)) {
+            self.stale_reads.fetch_add(1, Ordering::Relaxed);
+        }
+        let visible = versions.iter().rev().find(is_visible);
         if let Some((_, value)) = visible {
             *response.body_mut() = Full::new(value.clone());
         } else {
@@ -57,36 +63,59 @@ impl Lagging {
     }
 }
 
-fn serve(lag: Duration) -> SocketAddr {
+/// Measures a server with this lag, and checks that exactly its stale reads count as misses.
+fn probe(lag: Duration) -> Staleness {
     let server = Arc::new(Lagging {
         lag,
         keys: Mutex::default(),
+        stale_reads: AtomicU64::new(0),
     });
-    common::serve(common::listen(), move |request| {
-        let server = Arc::clone(&server);
+    let shared = Arc::clone(&server);
+    let address = common::serve(common::listen(), move |request| {
+        let server = Arc::clone(&shared);
         async move { server.respond(request).await }
-    })
-}
-
-fn probe(lag: Duration) -> Staleness {
-    let spec = format!("torc={}", serve(lag)).parse().expect("a target");
-    let target = Target::new(&spec, Asking::default(), false).expect("on this machine");
+    });
+    let spec = format!("torc={address}").parse().expect("a target");
+    let asking = Asking {
+        deadline: TIMEOUT,
+        ..Asking::default()
+    };
+    let target = Target::new(&spec, asking, false).expect("on this machine");
     let plan = StalenessPlan {
         probes: 2_000,
-        duration: Duration::from_secs(60),
+        duration: TIMEOUT,
         lanes: 16,
         workers: 1,
         value_len: 64,
         seed: 1,
     };
-    measure(&plan, &target, &Progress::default()).expect("measured")
+    let seen = measure(&plan, &target, &Progress::default()).expect("measured");
+    let stale_reads = server.stale_reads.load(Ordering::Relaxed);
+    assert_eq!(
+        (seen.failed, seen.probes, seen.misses),
+        (0, 2_000, stale_reads),
+        "{seen:?}"
+    );
+    seen
 }
 
 #[test]
-fn reads_within_the_lag_are_stale_and_later_ones_never() {
+fn reads_within_the_lag_are_stale() {
+    let seen = probe(10 * TIMEOUT);
+    assert_eq!(seen.misses, 2_000, "{seen:?}");
+    assert!(
+        seen.curve.iter().all(|bin| bin.probability >= 1.0),
+        "{seen:?}"
+    );
+    // Some key gets at least 125 writes, and the prober remembers the last 64.
+    assert_eq!(seen.versions_behind_max, 64, "{seen:?}");
+    assert!(seen.oldest_value_ms > 0.0, "{seen:?}");
+}
+
+#[test]
+fn reads_after_the_lag_are_never_stale() {
     let lag = Duration::from_millis(20);
     let seen = probe(lag);
-    assert_eq!((seen.failed, seen.probes), (0, 2_000), "{seen:?}");
     for bin in &seen.curve {
         // A read that is sent after the lag cannot be stale. One that is sent earlier may still be fresh, if a busy
         // machine delays it.
@@ -98,25 +127,15 @@ fn reads_within_the_lag_are_stale_and_later_ones_never() {
             .max();
         if from.is_some_and(|from| Duration::from_micros(from) >= lag) {
             assert_eq!(bin.misses, 0, "{bin:?}");
-        } else if bin.up_to_us <= 2_000 && bin.probes >= 50 {
-            assert!(bin.probability > 0.5, "{bin:?}");
         }
     }
-    assert!(seen.misses > 500, "{seen:?}");
-    assert!(
-        seen.oldest_value_ms < 20.0 + 1_000.0 && seen.versions_behind_max >= 1,
-        "{seen:?}"
-    );
+    assert!(seen.oldest_value_ms <= 20.0, "{seen:?}");
 }
 
 #[test]
 fn a_server_without_lag_is_never_stale() {
     let seen = probe(Duration::ZERO);
-    assert_eq!(
-        (seen.failed, seen.misses, seen.probes),
-        (0, 0, 2_000),
-        "{seen:?}"
-    );
+    assert_eq!(seen.misses, 0, "{seen:?}");
     assert_eq!((seen.oldest_value_ms, seen.versions_behind_max), (0.0, 0));
     assert!((seen.probability_at_most - 0.0015).abs() < 1e-9);
 }

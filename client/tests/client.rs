@@ -175,6 +175,12 @@ async fn sent_write_is_not_retried_blindly() {
         problem(500, "bug", None),
     ] {
         let label = format!("{action:?}");
+        // Only the silent node uses up the deadline, which must leave time to send the request.
+        let seconds = if matches!(action, Action::Hang) {
+            3
+        } else {
+            20
+        };
         let nodes = [
             FakeNode::start({
                 let action = action.clone();
@@ -185,7 +191,7 @@ async fn sent_write_is_not_retried_blindly() {
         ];
         let names = nodes.clone().map(|node| node.name());
         let client = client(&names, |config| {
-            config.deadline = Duration::from_millis(200);
+            config.deadline = Duration::from_secs(seconds);
         });
         let error = put_key(&client).await.expect_err("not acknowledged");
         assert_eq!(error.outcome(), Outcome::Unknown, "{label}: {error}");

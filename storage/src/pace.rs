@@ -113,14 +113,14 @@ mod tests {
     fn backoff_is_a_multiple_of_blocked_time() {
         let pace = Pace::new();
         let wait = Duration::from_millis(2);
+        let begin = pace.now();
         assert_eq!(pace.read(|| std::thread::sleep(wait)), Some(()));
-        let begin = Instant::now();
-        assert_eq!(pace.read(|| ()), None);
+        let until = pace.rests_until.load(Ordering::Relaxed);
+        assert!(until >= begin + wait.as_micros() as u64 * REST, "{until}");
         while pace.read(|| ()).is_none() {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Part of the backoff may have passed before `begin` was read.
-        assert!(begin.elapsed() >= wait * 25, "{:?}", begin.elapsed());
+        assert!(pace.now() >= until, "a read ran during the backoff");
     }
 
     #[test]

@@ -11,6 +11,10 @@ use super::{Facade, PATIENCE, until};
 fn quick(settings: &mut crate::config::Settings) {
     settings.limits.header_timeout = Duration::from_millis(100);
     settings.limits.body_timeout = Duration::from_millis(100);
+    small(settings);
+}
+
+fn small(settings: &mut crate::config::Settings) {
     settings.limits.value_bytes = 10_000;
     settings.limits.header_bytes = 8_192;
 }
@@ -176,7 +180,7 @@ async fn http2_upload_reset_is_not_stored() {
 
 #[tokio::test]
 async fn malformed_http_gets_a_problem_document() {
-    let facade = Facade::with(quick).await;
+    let facade = Facade::with(small).await;
     let headers = (0..150)
         .map(|n| format!("x-{n}: y\r\n"))
         .collect::<Vec<_>>()
@@ -681,7 +685,7 @@ async fn shutdown_drains_requests_until_timeout() {
 
 #[tokio::test]
 async fn http2_with_prior_knowledge() {
-    let facade = Facade::with(quick).await;
+    let facade = Facade::with(small).await;
     let stream = tokio::net::TcpStream::connect(facade.servers.addresses.http)
         .await
         .expect("connect");

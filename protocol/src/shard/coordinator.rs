@@ -17,6 +17,7 @@ use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod changes;
 mod deletions;
+mod fanout;
 mod forward;
 mod get;
 mod header;
@@ -260,43 +261,18 @@ impl Coordinator {
             self.abandon(cx, id);
             return;
         };
-        match self.ops.get(&id) {
+        match self.ops.get_mut(&id) {
             // The client has its response. Replicas that lack the write get hints, which handle ring changes.
             Some(Op::Put(put)) if put.lingers() => self.remove(cx, id),
             Some(Op::Put(put)) => {
                 let plan = cx.put_plan(&bucket, &put.key, put.choice);
-                if let Some(Op::Put(put)) = self.ops.get_mut(&id) {
-                    put.restart(cx, ring, plan);
-                }
+                put.restart(cx, ring, plan);
             }
-            Some(Op::Get(get)) => {
-                let plan = cx.get_plan(&bucket, &get.key, get.r, get.destination);
-                if let Some(Op::Get(get)) = self.ops.get_mut(&id) {
-                    get.restart(cx, ring, plan);
-                }
-            }
-            Some(Op::List(list)) => {
-                let (order, need) = cx.list_plan(&bucket, list.params.partition, list.params.r);
-                if let Some(Op::List(list)) = self.ops.get_mut(&id) {
-                    list.restart(cx, ring, order, need);
-                }
-            }
-            Some(Op::Verify(verify)) => {
-                let owners = cx.all_owners(&bucket, &verify.key);
-                if let Some(Op::Verify(verify)) = self.ops.get_mut(&id) {
-                    verify.restart(cx, ring, owners);
-                }
-            }
-            Some(Op::Quiesce(_)) => {
-                if let Some(Op::Quiesce(op)) = self.ops.get_mut(&id) {
-                    op.restart(cx);
-                }
-            }
-            Some(Op::Register(_)) => {
-                if let Some(Op::Register(op)) = self.ops.get_mut(&id) {
-                    op.restart(cx);
-                }
-            }
+            Some(Op::Get(get)) => get.restart(cx, ring, &bucket),
+            Some(Op::List(list)) => list.restart(cx, ring, &bucket),
+            Some(Op::Verify(verify)) => verify.restart(cx, ring, &bucket),
+            Some(Op::Quiesce(op)) => op.restart(cx),
+            Some(Op::Register(op)) => op.restart(cx),
             Some(Op::Watch(_)) => self.update_watch(cx, id, |watch, cx| watch.restart(cx.now.mono)),
             Some(Op::Scan(_)) => self.update_scan(cx, id, |scan, cx, quorums| {
                 scan.restart(cx, quorums, &bucket);

@@ -7,8 +7,9 @@
 use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::{ClientError, ClientReply};
+use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::put::{Put, RETRY_OLDER, WriteOptions};
+use crate::shard::coordinator::put::{Put, WriteOptions};
 use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;

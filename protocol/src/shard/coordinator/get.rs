@@ -5,19 +5,20 @@
 //! with r + w > n and 2r > n a later read never goes back in time.
 //! Source: Dynamo (2007), section 5; Cassandra's blocking read repair. Reads no clock, does no I/O.
 
-use torc_ring::{NodeId, Quorum, ReadRepair, RingVersion};
+use torc_ring::{Bucket, NodeId, Quorum, ReadRepair, RingVersion};
 
 use crate::conflict;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::put::RETRY_OLDER;
+use crate::shard::coordinator::fanout::{
+    Fanout, Query, RETRY_OLDER, RetryCause, ValueFrom, no_quorum,
+};
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
-use crate::types::time::Mono;
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
 
@@ -40,46 +41,65 @@ pub(crate) enum ReadRecipient {
     Changes(OpId),
 }
 
-/// The replicas and quorums of a read.
-#[derive(Clone, Debug)]
-pub(crate) struct Plan {
-    /// Replicas in order of preference.
-    pub(crate) order: Vec<NodeId>,
+/// The quorums of a read.
+#[derive(Debug)]
+pub(crate) struct ReadPlan {
     pub(crate) need: Need,
     pub(crate) repair: ReadRepair,
     /// The quorum that must hold the merged value before a read with blocking repair returns.
     pub(crate) repair_need: Need,
 }
 
-/// The state of one replica's response.
-#[derive(Clone, Debug)]
+/// One replica's response.
+#[derive(Debug)]
 enum Answer {
-    /// A digest or value request is in flight.
-    Asked { since: Mono },
-    /// The full record.
     Full(Option<Record>),
-    /// The digest.
     Digest(Option<Digest>),
-    /// The replica refused the request.
-    Refused,
 }
 
 impl Answer {
-    // Outer: whether the replica has responded; inner: whether it holds a record.
-    #[allow(clippy::option_option)]
-    fn digest(&self) -> Option<Option<Digest>> {
+    fn digest(&self) -> Option<Digest> {
         match self {
-            Self::Full(record) => Some(record.as_ref().map(Record::digest)),
-            Self::Digest(digest) => Some(*digest),
-            Self::Asked { .. } | Self::Refused => None,
+            Self::Full(record) => record.as_ref().map(Record::digest),
+            Self::Digest(digest) => *digest,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct ReadQuery {
+    key: RecordKey,
+    /// Digests have differed, so only full records count.
+    wants_values: bool,
+}
+
+impl Query for ReadQuery {
+    type Response = Answer;
+
+    /// Once a value has arrived, another region is asked for its own only if the digests differ. Hedges would
+    /// otherwise add copies to a link that is already slow.
+    fn request(
+        fanout: &Fanout<Self>,
+        cx: &OpCx<'_>,
+        node: NodeId,
+        with_value: bool,
+    ) -> RequestKind {
+        let has_value = || {
+            let mut answers = fanout.responses();
+            answers.any(|(_, answer)| matches!(answer, Answer::Full(Some(_))))
+        };
+        let digest_suffices = cx.topo.is_remote(node) && !fanout.query.wants_values && has_value();
+        RequestKind::Read {
+            key: fanout.query.key.clone(),
+            digest_only: !with_value || digest_suffices,
         }
     }
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// Collecting responses. With `all_full`, digests differed and only full records count.
-    Collect { all_full: bool },
+    /// Collecting responses.
+    Collect,
     /// The merged value is being written back.
     WriteBack {
         merged: Option<Record>,
@@ -97,17 +117,14 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct Get {
     pub(crate) header: OpHeader,
-    pub(crate) key: RecordKey,
     pub(crate) destination: ReadRecipient,
     /// The client's read quorum; `None` for the bucket's default.
-    pub(crate) r: Option<Quorum>,
-    plan: Plan,
-    answers: Vec<(NodeId, Answer)>,
+    r: Option<Quorum>,
+    plan: ReadPlan,
+    fanout: Fanout<ReadQuery>,
     /// The floor at which each response was read.
     floors: Vec<(NodeId, Hlc)>,
-    retry: Vec<NodeId>,
     phase: Phase,
-    hedge_at: Mono,
 }
 
 /// The result of a finished read.
@@ -120,108 +137,76 @@ impl Get {
         header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
-        plan: Plan,
+        plan: ReadPlan,
         r: Option<Quorum>,
     ) -> Self {
+        let query = ReadQuery {
+            key,
+            wants_values: false,
+        };
         let mut get = Self {
             header,
-            key,
             destination,
             r,
+            fanout: Fanout::new(query, cx.best_first(&plan.need)),
             plan,
-            answers: Vec::new(),
             floors: Vec::new(),
-            retry: Vec::new(),
-            phase: Phase::Collect { all_full: false },
-            hedge_at: Mono(0),
+            phase: Phase::Collect,
         };
         get.ask_first(cx);
         get
     }
 
+    /// Restarts under `ring`, discarding all responses.
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, bucket: &Bucket) {
+        self.header.request.ring = ring;
+        self.plan = cx.get_plan(bucket, &self.fanout.query.key, self.r, self.destination);
+        let order = cx.best_first(&self.plan.need);
+        self.read_again(cx, order);
+    }
+
+    fn read_again(&mut self, cx: &mut OpCx<'_>, order: Vec<NodeId>) {
+        self.fanout.reset(order);
+        self.fanout.query.wants_values = false;
+        self.floors.clear();
+        self.phase = Phase::Collect;
+        self.ask_first(cx);
+    }
+
     fn ask_first(&mut self, cx: &mut OpCx<'_>) {
         assert!(
-            self.answers.is_empty() && self.floors.is_empty() && self.retry.is_empty(),
+            self.fanout.is_empty() && self.floors.is_empty(),
             "no response outlives its ring version"
         );
-        self.ask_enough(cx);
+        self.ask_enough(cx, ValueFrom::First);
         self.arm(cx);
     }
 
-    /// Contacts replicas until their responses would form a quorum, or none are left. The first gets a value request
-    /// and the others digest requests. A substitute for a replica that refused or awaits a retry gets a value request.
-    fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
-        let mut tally = self.plan.need.tally();
-        let refused = |answer: &Answer| matches!(answer, Answer::Refused);
-        for (node, answer) in &self.answers {
-            if !refused(answer) && !self.retry.contains(node) {
-                tally.ack(*node);
-            }
-        }
-        let first = self.answers.is_empty();
-        while let Some(node) = self.ask_next(cx, &tally, first && !self.answers.is_empty()) {
-            tally.ack(node);
+    fn ask_enough(&mut self, cx: &mut OpCx<'_>, values: ValueFrom) {
+        let header = &self.header.request;
+        let expected = &mut [self.fanout.expected(&self.plan.need)];
+        if let Some(last) = self.fanout.ask_enough(cx, header, expected, values) {
+            self.fanout.hedge_at = cx.now.mono.plus(cx.latency.hedge_after(last));
         }
     }
 
     /// Tallies the responses received so far.
     fn answered(&self) -> Tally {
         assert!(
-            self.floors.len() <= self.answers.len(),
+            self.floors.len() <= self.fanout.asked().len(),
             "each floor comes with a response"
         );
-        let mut tally = self.plan.need.tally();
-        for (node, answer) in &self.answers {
-            match answer {
-                Answer::Full(_) | Answer::Digest(_) => {
-                    tally.ack(*node);
-                }
-                Answer::Refused => tally.fail(*node),
-                Answer::Asked { .. } => {}
-            }
-        }
-        tally
+        self.fanout.tally(&self.plan.need)
     }
 
-    /// Restarts under `ring`, discarding all responses.
-    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
-        self.header.request.ring = ring;
-        self.plan = plan;
-        self.answers.clear();
-        self.floors.clear();
-        self.retry.clear();
-        self.phase = Phase::Collect { all_full: false };
-        self.ask_first(cx);
+    fn sent_value(&self) -> impl Iterator<Item = NodeId> {
+        let answers = self.fanout.responses();
+        answers.filter_map(|(node, answer)| matches!(answer, Answer::Full(_)).then_some(node))
     }
 
-    /// Sends the read to the best uncontacted replica that would help the quorum, and returns it.
-    fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally, digest_only: bool) -> Option<NodeId> {
-        let asked = |node: &NodeId| self.answers.iter().any(|(asked, _)| asked == node);
-        let node = *self
-            .plan
-            .order
-            .iter()
-            .find(|&node| !asked(node) && tally.helps(*node))?;
-        self.answers
-            .push((node, Answer::Asked { since: cx.now.mono }));
-        self.hedge_at = cx.now.mono.plus(cx.latency.hedge_after(node));
-        self.send_read(cx, node, digest_only);
-        Some(node)
-    }
-
-    /// Once a value has arrived, another region is asked for its own only if the digests differ. Hedges would
-    /// otherwise add copies to a link that is already slow.
-    fn send_read(&self, cx: &mut OpCx<'_>, node: NodeId, digest_only: bool) {
-        let has_value = || {
-            let mut answers = self.answers.iter();
-            answers.any(|(_, answer)| matches!(answer, Answer::Full(Some(_))))
-        };
-        let digest_suffices = cx.topo.is_remote(node) && !self.phase.wants_values() && has_value();
-        let kind = RequestKind::Read {
-            key: self.key.clone(),
-            digest_only: digest_only || digest_suffices,
-        };
-        cx.fx.request(cx.now, node, &self.header.request, kind);
+    fn sent_digest(&self) -> impl Iterator<Item = NodeId> {
+        let answers = self.fanout.responses();
+        answers.filter_map(|(node, answer)| matches!(answer, Answer::Digest(_)).then_some(node))
     }
 
     /// Handles a response. Returns the outcome once the read is complete.
@@ -263,25 +248,18 @@ impl Get {
     }
 
     fn on_answer(&mut self, cx: &mut OpCx<'_>, from: NodeId, floor: Hlc, answer: Answer) {
-        let now = cx.now.mono;
-        let Some((_, slot)) = self.answers.iter_mut().find(|(node, _)| *node == from) else {
+        if !self.fanout.has_asked(from) {
             return;
-        };
-        if let Answer::Asked { since } = *slot {
-            let micros = now.since(since);
-            cx.latency.observe(from, micros);
-            cx.fx.event(Event::PeerLatency { peer: from, micros });
         }
-        match (&*slot, &answer) {
+        self.fanout.observe_latency(cx, from);
+        match answer {
             // A late digest must not replace the value that was fetched meanwhile.
-            (Answer::Full(_), Answer::Digest(_)) => {}
-            // Digests have already differed, so only the value is useful.
-            (_, Answer::Digest(_)) if self.phase.wants_values() => {
-                *slot = Answer::Asked { since: now };
-                self.send_read(cx, from, false);
+            Answer::Digest(_) if self.sent_value().any(|node| node == from) => {}
+            Answer::Digest(_) if self.fanout.query.wants_values => {
+                self.fanout.ask(cx, &self.header.request, from);
             }
             _ => {
-                *slot = answer;
+                self.fanout.on_response(from, answer);
                 match self.floors.iter_mut().find(|(node, _)| *node == from) {
                     Some((_, known)) => *known = floor,
                     None => self.floors.push((from, floor)),
@@ -296,48 +274,39 @@ impl Get {
             match refusal {
                 // The replica has a higher floor than this read has seen. Restart, and read from it first.
                 Refusal::Closed => {
-                    self.plan.order.retain(|&node| node != from);
-                    self.plan.order.insert(0, from);
-                    let plan = self.plan.clone();
-                    self.restart(cx, self.header.request.ring, plan);
-                    return;
+                    let mut order = self.fanout.candidates().to_vec();
+                    order.retain(|&node| node != from);
+                    order.insert(0, from);
+                    return self.read_again(cx, order);
                 }
-                Refusal::RingVersion { .. } | Refusal::Inheriting => self.retry.push(from),
+                Refusal::RingVersion { .. } | Refusal::Inheriting => self.fanout.queue_retry(from),
                 _ => tally.fail(from),
             }
             self.arm(cx);
             return;
         }
-        if refusal == Refusal::DiskFull {
+        match refusal {
             // A late refusal of an abandoned write-back. Reads need no disk space.
-            return;
-        }
-        if let Refusal::RingVersion { config } = refusal {
-            let ours = cx.topo.view.as_ref().map(|view| view.config.version);
-            if ours.is_some_and(|ours| config <= ours) && !self.retry.contains(&from) {
-                self.retry.push(from);
-                if ours == Some(config) {
-                    // It has the config but is not serving yet, which may take a while.
-                    self.ask_enough(cx);
+            Refusal::DiskFull => {}
+            Refusal::RingVersion { config } => {
+                if let Some(cause) = self.fanout.on_ring_mismatch(cx, from, config) {
+                    if cause == RetryCause::NotServing {
+                        self.ask_enough(cx, ValueFrom::All);
+                    }
+                    self.arm(cx);
                 }
-                self.arm(cx);
             }
-            return;
-        }
-        if let Some((_, slot)) = self.answers.iter_mut().find(|(node, _)| *node == from)
-            && matches!(slot, Answer::Asked { .. })
-        {
-            *slot = Answer::Refused;
-            self.ask_enough(cx);
+            _ if self.fanout.is_pending(from) => {
+                self.fanout.on_refusal(from);
+                self.ask_enough(cx, ValueFrom::All);
+            }
+            _ => {}
         }
     }
 
     fn settle(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         match &self.phase {
-            Phase::Collect { all_full } => {
-                let all_full = *all_full;
-                self.settle_collect(cx, all_full)
-            }
+            Phase::Collect => self.settle_collect(cx),
             Phase::WriteBack {
                 merged,
                 tally,
@@ -361,7 +330,7 @@ impl Get {
         }
     }
 
-    fn settle_collect(&mut self, cx: &mut OpCx<'_>, all_full: bool) -> (Step, Option<Outcome>) {
+    fn settle_collect(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         let tally = self.answered();
         match tally.verdict() {
             Verdict::Unreachable => {
@@ -376,52 +345,36 @@ impl Get {
             .iter()
             .map(|(_, digest)| mutants::compared(cx, *digest));
         let first = digests.next().flatten();
-        let full: Vec<NodeId> = self
-            .answers
-            .iter()
-            .filter(|(_, answer)| matches!(answer, Answer::Full(_)))
-            .map(|(node, _)| *node)
-            .collect();
-        if digests.all(|digest| digest == first) && !all_full {
-            if !full.is_empty() {
+        let wants_values = self.fanout.query.wants_values;
+        if digests.all(|digest| digest == first) && !wants_values {
+            if self.sent_value().next().is_some() {
                 let record = self.fulls(&judged).next();
                 return self.finish(cx, Ok(record));
             }
             // Only digests so far: the replica that was asked for the value is slow. Fetch it elsewhere.
-            if let Some(&(node, _)) = self
-                .answers
-                .iter()
-                .find(|(_, a)| matches!(a, Answer::Digest(_)))
-            {
+            let other = self.sent_digest().next();
+            if let Some(node) = other {
                 if first.is_none() {
                     return self.finish(cx, Ok(None));
                 }
-                self.send_read(cx, node, false);
+                self.fanout.send(cx, &self.header.request, node, true);
             }
             return (Step::Wait, None);
         }
-        if !all_full {
+        if !wants_values {
             cx.fx.event(Event::ReadRepair {
                 mode: self.plan.repair,
             });
             if self.has_newest(&judged) {
                 return self.repair(cx);
             }
-            self.phase = Phase::Collect { all_full: true };
-            let since = cx.now.mono;
-            let mut lacking = Vec::new();
-            for (node, answer) in &mut self.answers {
-                if matches!(answer, Answer::Digest(_)) {
-                    *answer = Answer::Asked { since };
-                    lacking.push(*node);
-                }
-            }
-            for node in lacking {
-                self.send_read(cx, node, false);
+            self.fanout.query.wants_values = true;
+            for node in self.sent_digest().collect::<Vec<_>>() {
+                self.fanout.ask(cx, &self.header.request, node);
             }
         }
         let mut whole = self.plan.need.tally();
-        for node in full {
+        for node in self.sent_value() {
             whole.ack(node);
         }
         if whole.verdict() == Verdict::Met {
@@ -436,13 +389,13 @@ impl Get {
         &'a self,
         judged: &'a [(NodeId, Option<Digest>)],
     ) -> impl Iterator<Item = Record> + 'a {
-        self.answers
-            .iter()
+        self.fanout
+            .responses()
             .filter_map(move |(node, answer)| match answer {
                 Answer::Full(Some(record)) => {
                     let counts = judged
                         .iter()
-                        .any(|(of, digest)| of == node && digest.is_some());
+                        .any(|(of, digest)| *of == node && digest.is_some());
                     counts.then(|| record.clone())
                 }
                 _ => None,
@@ -464,7 +417,7 @@ impl Get {
     /// Merges differing responses and writes the result back. All values that the merge needs have arrived.
     fn repair(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         assert!(
-            matches!(self.phase, Phase::Collect { .. }),
+            matches!(self.phase, Phase::Collect),
             "a write-back follows a collection"
         );
         self.header.caller.repaired = true;
@@ -482,7 +435,7 @@ impl Get {
                         && so_far.version() == record.version()
                         && so_far.digest() != record.digest()
                     {
-                        let partition = cx.topo.partition(&self.key);
+                        let partition = cx.topo.partition(&self.fanout.query.key);
                         cx.fx.event(Event::VersionCollision { partition });
                     }
                     let Ok(both) = so_far.merge(record) else {
@@ -507,11 +460,7 @@ impl Get {
             }
         }
         // Write to the replicas known to be stale, and to as many others as the repair quorum needs.
-        let seen = |node: &NodeId| {
-            self.answers
-                .iter()
-                .any(|(n, a)| n == node && a.digest().is_some())
-        };
+        let seen = |node: &NodeId| self.fanout.response(*node).is_some();
         let lacking: Vec<NodeId> = tally.missing().collect();
         let (stale, unseen): (Vec<NodeId>, Vec<NodeId>) = lacking.into_iter().partition(seen);
         let mut hoped = tally.clone();
@@ -535,9 +484,10 @@ impl Get {
         let awaited = tally.missing().filter(|&node| tally.helps(node));
         let crossing = cx.latency.crossing(awaited, record.len());
         if crossing > 0 {
-            self.hedge_at = cx.now.mono.plus(crossing);
+            self.fanout.hedge_at = cx.now.mono.plus(crossing);
             self.arm(cx);
         }
+        self.fanout.query.wants_values = false;
         self.phase = Phase::WriteBack {
             merged,
             tally,
@@ -549,7 +499,7 @@ impl Get {
 
     fn send_repair(&self, cx: &mut OpCx<'_>, node: NodeId, record: &Record, floor: Hlc) {
         let kind = RequestKind::Write {
-            key: self.key.clone(),
+            key: self.fanout.query.key.clone(),
             record: record.clone(),
             purpose: WritePurpose::Repair,
             fsync: false,
@@ -583,9 +533,7 @@ impl Get {
         if let Phase::WriteBack { tally, .. } = &self.phase {
             return tally.silent().collect();
         }
-        let answers = self.answers.iter();
-        let asked = answers.filter(|(_, answer)| matches!(answer, Answer::Asked { .. }));
-        asked.map(|(node, _)| *node).collect()
+        self.fanout.pending().collect()
     }
 
     /// Handles the timer: hedges, retries or times out.
@@ -594,7 +542,7 @@ impl Get {
         let now = cx.now.mono;
         if now >= self.header.request.deadline {
             let tally = match &self.phase {
-                Phase::Collect { .. } | Phase::All => self.answered(),
+                Phase::Collect | Phase::All => self.answered(),
                 Phase::WriteBack { tally, .. } => tally.clone(),
             };
             let required = match self.phase {
@@ -605,13 +553,10 @@ impl Get {
             let error = no_quorum(required, received);
             return self.finish(cx, Err(error));
         }
-        let retry = std::mem::take(&mut self.retry);
         match &self.phase {
-            Phase::Collect { .. } | Phase::All => {
-                for node in retry {
-                    self.send_read(cx, node, false);
-                }
-                if now >= self.hedge_at {
+            Phase::Collect | Phase::All => {
+                self.fanout.send_retries(cx, &self.header.request);
+                if now >= self.fanout.hedge_at {
                     self.hedge(cx);
                 }
             }
@@ -621,6 +566,7 @@ impl Get {
                 floor,
                 ..
             } => {
+                self.fanout.cancel_retries();
                 let (merged, floor) = (merged.clone(), *floor);
                 let is_wanted = |&node: &NodeId| !cx.topo.is_remote(node) || tally.helps(node);
                 let mut missing: Vec<NodeId> = tally.missing().filter(is_wanted).collect();
@@ -633,7 +579,7 @@ impl Get {
                         self.send_repair(cx, node, record, floor);
                     }
                 }
-                self.hedge_at = now
+                self.fanout.hedge_at = now
                     .plus(cx.latency.hedge_after(cx.topo.node()).max(20 * RETRY_OLDER) + crossing);
             }
         }
@@ -643,51 +589,28 @@ impl Get {
 
     /// Sends the read to the next replica or, if all were contacted, resends it to the slow ones.
     fn hedge(&mut self, cx: &mut OpCx<'_>) {
-        let slow: Vec<(NodeId, Mono)> = self
-            .answers
-            .iter()
-            .filter_map(|(node, answer)| match answer {
-                Answer::Asked { since } => Some((*node, *since)),
-                _ => None,
-            })
-            .collect();
-        for &(node, since) in &slow {
+        for (node, since) in self.fanout.pending_since() {
             // A replica that was contacted later, or is usually slower, is not overdue yet.
             let waited = cx.now.mono.since(since);
             if waited >= cx.latency.hedge_after(node) {
                 cx.latency.waited(node, waited);
             }
         }
-        let tally = self.answered();
-        if self.ask_next(cx, &tally, false).is_some() {
+        let (header, tally) = (&self.header.request, self.answered());
+        let delay = if let Some(node) = self.fanout.ask_next(cx, header, &tally) {
             cx.fx.event(Event::Hedged);
-            return;
-        }
-        let round_trip = cx.latency.farthest(slow.iter().map(|&(node, _)| node));
-        for (node, _) in slow {
-            self.send_read(cx, node, false);
-        }
-        self.hedge_at = cx.now.mono.plus(20 * RETRY_OLDER + round_trip);
+            cx.latency.hedge_after(node)
+        } else {
+            self.fanout.resend(cx, header);
+            20 * RETRY_OLDER + cx.latency.farthest(self.fanout.pending())
+        };
+        self.fanout.hedge_at = cx.now.mono.plus(delay);
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>) {
-        let now = cx.now.mono;
-        let mut at = self
-            .header
-            .request
-            .deadline
-            .min(self.hedge_at.max(now.plus(1)));
-        if !self.retry.is_empty() {
-            at = at.min(now.plus(RETRY_OLDER));
-        }
+        let at = self
+            .fanout
+            .wake_at(cx.now.mono, self.header.request.deadline);
         self.header.arm(cx, at);
-    }
-}
-
-fn no_quorum(required: u8, received: u8) -> ClientError {
-    ClientError::Quorum {
-        required,
-        received,
-        maybe_applied: false,
     }
 }

@@ -4,16 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, RingVersion};
 
-use crate::io::client::{ClientError, ClientReply, ListedKey};
+use crate::io::client::{ClientReply, ListedKey};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::put::RETRY_OLDER;
+use crate::shard::coordinator::fanout::{Fanout, Query, RetryCause, ValueFrom, no_quorum};
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
-use crate::types::time::{MS, Mono};
+use crate::types::time::MS;
 use crate::types::version::Digest;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, ListEntry, Listed, Refusal, ReplyKind, RequestKind};
@@ -32,19 +32,29 @@ pub(crate) struct ListParams {
     pub(crate) r: Option<Quorum>,
 }
 
+impl Query for ListParams {
+    type Response = ();
+
+    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, _: NodeId, _: bool) -> RequestKind {
+        let params = &fanout.query;
+        RequestKind::List {
+            bucket: params.bucket,
+            partition: params.partition,
+            after: params.after.clone(),
+            prefix: params.prefix.clone(),
+            limit: params.limit as u32,
+        }
+    }
+}
+
 /// One page request in flight.
 #[derive(Debug)]
 pub(crate) struct List {
     pub(crate) header: OpHeader,
-    pub(crate) params: ListParams,
-    order: Vec<NodeId>,
     need: Need,
-    asked: Vec<NodeId>,
-    /// Each replica's page, with its floor.
+    fanout: Fanout<ListParams>,
+    /// Each replica's page, with its floor. A resend goes to all replicas, so those that `fanout` did not ask count too.
     pages: Vec<(NodeId, Hlc, Listed)>,
-    refused: Vec<NodeId>,
-    retry: Vec<NodeId>,
-    hedge_at: Mono,
 }
 
 impl List {
@@ -52,92 +62,54 @@ impl List {
         cx: &mut OpCx<'_>,
         header: OpHeader,
         params: ListParams,
-        order: Vec<NodeId>,
         need: Need,
     ) -> Self {
         let mut list = Self {
             header,
-            params,
-            order,
+            fanout: Fanout::new(params, cx.best_first(&need)),
             need,
-            asked: Vec::new(),
             pages: Vec::new(),
-            refused: Vec::new(),
-            retry: Vec::new(),
-            hedge_at: Mono(0),
         };
-        list.ask_first(cx);
+        list.ask_enough(cx);
+        list.arm(cx);
         list
     }
 
     /// Starts again under another ring version.
-    pub(crate) fn restart(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        ring: RingVersion,
-        order: Vec<NodeId>,
-        need: Need,
-    ) {
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, bucket: &Bucket) {
         self.header.request.ring = ring;
-        (self.order, self.need) = (order, need);
-        self.asked.clear();
-        self.refused.clear();
+        self.need = cx.list_need(bucket, self.fanout.query.partition, self.fanout.query.r);
+        self.fanout.reset(cx.best_first(&self.need));
         self.pages.clear();
-        self.retry.clear();
-        self.ask_first(cx);
-    }
-
-    fn ask_first(&mut self, cx: &mut OpCx<'_>) {
         self.ask_enough(cx);
         self.arm(cx);
     }
 
-    /// Contacts replicas until their responses would form a quorum, or none are left.
     fn ask_enough(&mut self, cx: &mut OpCx<'_>) {
-        let mut tally = self.need.tally();
-        let counts = |node: &&NodeId| !self.refused.contains(node) && !self.retry.contains(node);
-        for node in self.asked.iter().filter(counts) {
-            tally.ack(*node);
-        }
-        while let Some(node) = self.ask_next(cx, &tally) {
-            tally.ack(node);
+        let header = &self.header.request;
+        let expected = &mut [self.fanout.expected(&self.need)];
+        let last = self.fanout.ask_enough(cx, header, expected, ValueFrom::All);
+        if last.is_some() {
+            self.delay_hedge(cx);
         }
     }
 
-    /// Sends the request to the best uncontacted replica that would help the quorum.
-    fn ask_next(&mut self, cx: &mut OpCx<'_>, tally: &Tally) -> Option<NodeId> {
-        let fresh = |node: &&NodeId| !self.asked.contains(node) && tally.helps(**node);
-        let node = *self.order.iter().find(fresh)?;
-        self.asked.push(node);
-        self.hedge_at = cx
-            .now
-            .mono
-            .plus(HEDGE + cx.latency.crossing(self.asked.iter().copied(), 0));
-        self.send(cx, node);
-        Some(node)
+    fn delay_hedge(&mut self, cx: &OpCx<'_>) {
+        let crossing = cx.latency.crossing(self.fanout.asked(), 0);
+        self.fanout.hedge_at = cx.now.mono.plus(HEDGE + crossing);
+    }
+
+    fn has_page(&self, node: NodeId) -> bool {
+        self.pages.iter().any(|(of, ..)| *of == node)
     }
 
     /// Tallies the pages and refusals received so far.
     fn answered(&self) -> Tally {
-        let mut tally = self.need.tally();
+        let mut tally = self.fanout.tally(&self.need);
         for (node, ..) in &self.pages {
             tally.ack(*node);
         }
-        for node in &self.refused {
-            tally.fail(*node);
-        }
         tally
-    }
-
-    fn send(&self, cx: &mut OpCx<'_>, node: NodeId) {
-        let kind = RequestKind::List {
-            bucket: self.params.bucket,
-            partition: self.params.partition,
-            after: self.params.after.clone(),
-            prefix: self.params.prefix.clone(),
-            limit: self.params.limit as u32,
-        };
-        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     pub(crate) fn on_reply(
@@ -148,26 +120,16 @@ impl List {
         kind: ReplyKind,
     ) -> Step {
         match kind {
-            ReplyKind::Listed(page) if self.pages.iter().all(|(node, ..)| *node != from) => {
-                self.pages.push((from, floor, page));
-            }
+            ReplyKind::Listed(page) if !self.has_page(from) => self.pages.push((from, floor, page)),
             ReplyKind::Refused(Refusal::RingVersion { config }) => {
-                let ours = cx.topo.view.as_ref().map(|view| view.config.version);
-                // Queue one retry per replica, so that duplicate requests do not multiply.
-                let known = self.retry.contains(&from);
-                if !known && ours.is_some_and(|ours| config <= ours) {
-                    self.retry.push(from);
-                    if ours == Some(config) {
-                        // It has the config but is not serving yet, which may take a while.
+                if let Some(cause) = self.fanout.on_ring_mismatch(cx, from, config) {
+                    if cause == RetryCause::NotServing {
                         self.ask_enough(cx);
                     }
                     self.arm(cx);
                 }
             }
-            ReplyKind::Refused(_) if !self.refused.contains(&from) => {
-                self.refused.push(from);
-                self.ask_enough(cx);
-            }
+            ReplyKind::Refused(_) if self.fanout.on_refusal(from) => self.ask_enough(cx),
             _ => {}
         }
         let tally = self.answered();
@@ -184,13 +146,8 @@ impl List {
 
     fn fail(&mut self, cx: &mut OpCx<'_>) -> Step {
         let tally = self.answered();
-        let (required, received) = (tally.required(), tally.received());
-        let error = ClientError::Quorum {
-            required,
-            received,
-            maybe_applied: false,
-        };
-        self.header.answer(cx, required, ClientReply::Failed(error));
+        let reply = ClientReply::Failed(no_quorum(tally.required(), tally.received()));
+        self.header.answer(cx, tally.required(), reply);
         Step::Done
     }
 
@@ -223,7 +180,7 @@ impl List {
             if !entry.live || (entry.expiry != 0 && entry.expiry <= now_micros) {
                 continue;
             }
-            if keys.len() == self.params.limit {
+            if keys.len() == self.fanout.query.limit {
                 break;
             }
             keys.push(ListedKey {
@@ -232,7 +189,7 @@ impl List {
                 value_len: entry.value_len,
                 expiry: (entry.expiry != 0).then_some(entry.expiry),
             });
-            if keys.len() == self.params.limit {
+            if keys.len() == self.fanout.query.limit {
                 next = Some(at);
             }
         }
@@ -267,10 +224,8 @@ impl List {
 
     /// Returns the nodes whose response is outstanding.
     pub(super) fn awaited(&self) -> Vec<NodeId> {
-        let is_silent = |node: &NodeId| {
-            !self.refused.contains(node) && self.pages.iter().all(|page| page.0 != *node)
-        };
-        self.asked.iter().copied().filter(is_silent).collect()
+        let pending = self.fanout.pending();
+        pending.filter(|&node| !self.has_page(node)).collect()
     }
 
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
@@ -279,32 +234,25 @@ impl List {
         if now >= self.header.request.deadline {
             return self.fail(cx);
         }
-        for node in std::mem::take(&mut self.retry) {
-            self.send(cx, node);
-        }
-        if now >= self.hedge_at {
-            self.hedge_at = now.plus(HEDGE + cx.latency.crossing(self.asked.iter().copied(), 0));
+        let header = &self.header.request;
+        self.fanout.send_retries(cx, header);
+        if now >= self.fanout.hedge_at {
             let tally = self.answered();
-            if self.ask_next(cx, &tally).is_none() {
-                for node in self.order.clone() {
-                    self.send(cx, node);
+            if self.fanout.ask_next(cx, header, &tally).is_none() {
+                for &node in self.fanout.candidates() {
+                    self.fanout.send(cx, header, node, true);
                 }
             }
+            self.delay_hedge(cx);
         }
         self.arm(cx);
         Step::Wait
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>) {
-        let now = cx.now.mono;
-        let mut at = self
-            .header
-            .request
-            .deadline
-            .min(self.hedge_at.max(now.plus(1)));
-        if !self.retry.is_empty() {
-            at = at.min(now.plus(RETRY_OLDER));
-        }
+        let at = self
+            .fanout
+            .wake_at(cx.now.mono, self.header.request.deadline);
         self.header.arm(cx, at);
     }
 }
@@ -316,6 +264,7 @@ mod tests {
     use torc_ring::ConfigVersion;
 
     use crate::fixture::{START, asked, need, op_cx, requested};
+    use crate::shard::coordinator::fanout::RETRY_OLDER;
     use crate::types::time::SECOND;
 
     /// Starts a listing with r = 2 and n = 3. Also returns the nodes that it contacted.
@@ -329,8 +278,7 @@ mod tests {
             r: None,
         };
         let header = asked(cx, "list");
-        let order = [1, 2, 3].map(NodeId).to_vec();
-        let list = List::start(cx, header, params, order, need(2));
+        let list = List::start(cx, header, params, need(2));
         (list, requested(cx))
     }
 

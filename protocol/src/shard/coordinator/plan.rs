@@ -7,10 +7,10 @@ use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, ReadRepair, Token
 
 use crate::io::client::ClientError;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::get::ReadRecipient;
-use crate::shard::coordinator::put::WriteOptions;
+use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::get::{ReadPlan, ReadRecipient};
+use crate::shard::coordinator::put::{WriteOptions, WritePlan};
 use crate::shard::coordinator::register::has_registers;
-use crate::shard::coordinator::{OpCx, get, put};
 use crate::types::quorum::Need;
 use crate::wire::message::RecordKey;
 
@@ -29,7 +29,7 @@ impl OpCx<'_> {
         bucket: &Bucket,
         key: &RecordKey,
         choice: WriteOptions,
-    ) -> put::Plan {
+    ) -> WritePlan {
         let partition = self.topo.partition(key);
         let w = choice.w.unwrap_or(bucket.w);
         let need = self.topo.need_to_write(bucket, partition, w);
@@ -61,7 +61,7 @@ impl OpCx<'_> {
                 stand_ins.extend(found.map(|node| (owner, node)));
             }
         }
-        put::Plan { need, stand_ins }
+        WritePlan { need, stand_ins }
     }
 
     /// Fails if too few replicas are alive or have a fallback replica in `stand_ins`.
@@ -85,7 +85,7 @@ impl OpCx<'_> {
         key: &RecordKey,
         r: Option<Quorum>,
         destination: ReadRecipient,
-    ) -> get::Plan {
+    ) -> ReadPlan {
         let partition = self.topo.partition(key);
         let r = r.unwrap_or(bucket.r);
         // What a consumer of the change stream has seen, in its first scan too, must be on a majority. Otherwise a
@@ -106,8 +106,7 @@ impl OpCx<'_> {
         };
         let need = self.topo.need_to_read(bucket, partition, r);
         let repair_need = self.topo.need_to_repair(bucket, partition, (r, w));
-        get::Plan {
-            order: self.best_first(&need),
+        ReadPlan {
             need,
             repair,
             repair_need,
@@ -149,16 +148,6 @@ impl OpCx<'_> {
             )
         });
         owners
-    }
-
-    pub(super) fn list_plan(
-        &self,
-        bucket: &Bucket,
-        partition: PartitionId,
-        r: Option<Quorum>,
-    ) -> (Vec<NodeId>, Need) {
-        let need = self.list_need(bucket, partition, r);
-        (self.best_first(&need), need)
     }
 
     /// Returns the quorum for listing a partition. Registers always need a majority.

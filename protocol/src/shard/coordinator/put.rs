@@ -8,6 +8,7 @@ use torc_ring::{NodeId, Quorum, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
@@ -19,8 +20,6 @@ use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurp
 
 mod mutants;
 
-/// Delay before retrying a replica that is at an older ring version, in microseconds.
-pub(crate) const RETRY_OLDER: u64 = 25 * MS;
 /// Delay before a pending write is resent to silent replicas, in microseconds. Doubles each time.
 const AGAIN: u64 = 250 * MS;
 
@@ -64,7 +63,7 @@ pub(crate) struct WriteOptions {
 }
 
 /// The quorum and fallback replicas of a write.
-pub(crate) struct Plan {
+pub(crate) struct WritePlan {
     pub(crate) need: Need,
     /// Dead replicas, each with its fallback replica, if a sloppy quorum is allowed.
     pub(crate) stand_ins: Vec<(NodeId, NodeId)>,
@@ -77,7 +76,7 @@ impl Put {
         header: OpHeader,
         key: RecordKey,
         record: Record,
-        plan: Plan,
+        plan: WritePlan,
         choice: WriteOptions,
     ) -> Self {
         let mut put = Self::new(cx, header, key, record, &plan, choice);
@@ -90,7 +89,7 @@ impl Put {
     pub(super) fn replicate(
         &mut self,
         cx: &mut OpCx<'_>,
-        plan: Plan,
+        plan: WritePlan,
         acked: Option<NodeId>,
         floor: Hlc,
     ) {
@@ -108,7 +107,7 @@ impl Put {
         header: OpHeader,
         key: RecordKey,
         record: Record,
-        plan: &Plan,
+        plan: &WritePlan,
         choice: WriteOptions,
     ) -> Self {
         let hint_at = cx
@@ -217,7 +216,7 @@ impl Put {
     }
 
     /// Restarts under another ring version. Acks from the old ring are discarded, as they do not count in the new one.
-    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: Plan) {
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: WritePlan) {
         self.header.request.ring = ring;
         self.doubt = true;
         if !cx.topo.has(Mutant::AcksKeptAcrossRings) {
@@ -487,7 +486,7 @@ mod tests {
 
     /// Starts a write with w = 2 and n = 3.
     fn put(cx: &mut OpCx<'_>) -> Put {
-        let plan = Plan {
+        let plan = WritePlan {
             need: need(2),
             stand_ins: cx.topo.dead.iter().map(|&dead| (dead, NodeId(4))).collect(),
         };

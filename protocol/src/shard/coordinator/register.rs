@@ -14,9 +14,9 @@ use crate::conflict::register::{Outcome, TxnReply, TxnRequest, Update, UpdateId}
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
+use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::coordinator::get::{self, ReadRecipient};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::put::RETRY_OLDER;
 use crate::shard::coordinator::transaction::{Response, Settle};
 use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
 use crate::shard::effects::{RequestHeader, Step};
@@ -64,6 +64,10 @@ impl OpenUpdates {
 }
 
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a box would add an allocation to every read"
+)]
 enum Phase {
     Voting(Votes),
     Forwarded {
@@ -245,7 +249,7 @@ impl RegisterOp {
         self.failure = None;
         if self.request == ProposerRequest::Read {
             let votes = Votes::start(cx, &self.header.request, &self.key, &self.acceptors);
-            self.arm(cx, votes.due);
+            self.arm(cx, votes.due());
             self.phase = Phase::Voting(votes);
         } else {
             self.forward(cx);
@@ -325,7 +329,8 @@ impl RegisterOp {
                 self.on_transaction_reply(cx, from, *reply)
             }
             (kind, Phase::Voting(votes)) => {
-                let count = votes.on_reply(cx, &self.header.request, &self.key, from, floor, kind);
+                let count =
+                    votes.on_reply(cx, &self.header.request, &self.acceptors, from, floor, kind);
                 self.on_count(cx, count)
             }
             (kind, Phase::Forwarded { to, probed, .. }) if *to == from => match kind {
@@ -354,7 +359,7 @@ impl RegisterOp {
             |expiry| expiry > cx.topo.physical.0 || cx.topo.has(Mutant::ExpiryWithoutConsensus);
         match (count, &self.phase) {
             (Count::Pending, Phase::Voting(votes)) => {
-                self.arm(cx, votes.due);
+                self.arm(cx, votes.due());
                 WAIT
             }
             (Count::Absent(absence), _) => {
@@ -396,7 +401,7 @@ impl RegisterOp {
             + cx.latency.crossing(acceptors, self.request.weight());
         match self.phase {
             Phase::Voting(ref mut votes) => {
-                let count = votes.on_timer(cx, &self.header.request, &self.key);
+                let count = votes.on_timer(cx, &self.header.request);
                 return self.on_count(cx, count);
             }
             // A proposer that replies to other requests is only busy, and a rival would add to its load.

@@ -109,7 +109,7 @@ impl Scan {
     /// Returns the nodes whose response is outstanding.
     pub(super) fn awaited(&self) -> Vec<torc_ring::NodeId> {
         match &self.phase {
-            Phase::Gathering(gather) => gather.pending.clone(),
+            Phase::Gathering(gather) => gather.fanout.pending().collect(),
             Phase::Merging(_) => Vec::new(),
         }
     }

@@ -427,8 +427,7 @@ impl OpCx<'_> {
             }
             ClientOp::Verify { key } => {
                 let key = self.record_key(bucket.id, key.clone());
-                let owners = self.all_owners(bucket, &key);
-                Op::Verify(Box::new(Verify::start(self, header, key, owners)))
+                Op::Verify(Box::new(Verify::start(self, header, bucket, key)))
             }
             ClientOp::Scan(op) => {
                 Op::Scan(Scan::start(self, quorums, header, bucket, (**op).clone())?)
@@ -458,9 +457,9 @@ impl OpCx<'_> {
                     prefix: Blob(prefix.clone()),
                     limit: (*limit).clamp(1, replica::LIST_MAX as usize),
                 };
-                let (order, need) = self.list_plan(bucket, *partition, *r);
+                let need = self.list_need(bucket, *partition, *r);
                 self.check_available(&need, &[])?;
-                Op::List(Box::new(List::start(self, header, params, order, need)))
+                Op::List(Box::new(List::start(self, header, params, need)))
             }
         }))
     }

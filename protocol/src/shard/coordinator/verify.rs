@@ -3,11 +3,10 @@
 //! Queries all replicas, in both rings while the partition moves. Responds once all live ones have, or at
 //! the deadline with partial results. It gives no consistency guarantee and repairs nothing.
 
-use std::collections::BTreeMap;
-
-use torc_ring::{NodeId, RingVersion};
+use torc_ring::{Bucket, NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
+use crate::shard::coordinator::fanout::{Fanout, Query};
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
@@ -19,50 +18,49 @@ const AGAIN: u64 = 250 * MS;
 /// Partial results are returned this many microseconds before the client's deadline.
 const MARGIN: u64 = 50 * MS;
 
+#[derive(Debug)]
+struct DigestQuery(RecordKey);
+
+impl Query for DigestQuery {
+    /// The replica's floor and state.
+    type Response = (Hlc, Holding);
+
+    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, _: NodeId, _: bool) -> RequestKind {
+        RequestKind::Read {
+            key: fanout.query.0.clone(),
+            digest_only: true,
+        }
+    }
+}
+
 /// One verify request in flight.
 #[derive(Debug)]
 pub(crate) struct Verify {
     pub(crate) header: OpHeader,
-    pub(crate) key: RecordKey,
-    owners: Vec<NodeId>,
-    held: BTreeMap<NodeId, (Hlc, Holding)>,
+    fanout: Fanout<DigestQuery>,
 }
 
 impl Verify {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
         header: OpHeader,
+        bucket: &Bucket,
         key: RecordKey,
-        owners: Vec<NodeId>,
     ) -> Self {
-        let mut verify = Self {
-            header,
-            key,
-            owners,
-            held: BTreeMap::new(),
-        };
-        verify.ask_silent(cx);
-        verify.arm(cx);
+        let ring = header.request.ring;
+        let fanout = Fanout::new(DigestQuery(key), Vec::new());
+        let mut verify = Self { header, fanout };
+        verify.restart(cx, ring, bucket);
         verify
     }
 
-    /// Restarts under another ring version, discarding all responses.
-    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, owners: Vec<NodeId>) {
+    /// Asks all replicas under `ring`, discarding earlier responses.
+    pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, bucket: &Bucket) {
         self.header.request.ring = ring;
-        self.owners = owners;
-        self.held.clear();
-        self.ask_silent(cx);
+        self.fanout
+            .reset(cx.all_owners(bucket, &self.fanout.query.0));
+        self.fanout.ask_all(cx, &self.header.request);
         self.arm(cx);
-    }
-
-    fn ask_silent(&self, cx: &mut OpCx<'_>) {
-        for &node in self.owners.iter().filter(|o| !self.held.contains_key(o)) {
-            let kind = RequestKind::Read {
-                key: self.key.clone(),
-                digest_only: true,
-            };
-            cx.fx.request(cx.now, node, &self.header.request, kind);
-        }
     }
 
     pub(crate) fn on_reply(
@@ -90,24 +88,21 @@ impl Verify {
             | ReplyKind::Register(_)
             | ReplyKind::Changed => return Step::Wait,
         };
-        if self.owners.contains(&from) {
-            self.held.insert(from, (floor, holding));
-        }
-        let missing =
-            |owner: &NodeId| !self.held.contains_key(owner) && !cx.topo.dead.contains(owner);
-        if self.owners.iter().any(missing) {
+        self.fanout.on_response(from, (floor, holding));
+        if self
+            .fanout
+            .pending()
+            .any(|node| !cx.topo.dead.contains(&node))
+        {
             return Step::Wait;
         }
         self.finish(cx)
     }
 
     fn finish(&mut self, cx: &mut OpCx<'_>) -> Step {
-        let held = self.owners.iter().map(|&node| {
-            let (floor, holding) = self
-                .held
-                .get(&node)
-                .copied()
-                .unwrap_or((Hlc(0), Holding::Silent));
+        let held = self.fanout.asked().map(|node| {
+            let response = self.fanout.response(node).copied();
+            let (floor, holding) = response.unwrap_or((Hlc(0), Holding::Silent));
             Held {
                 node,
                 floor,
@@ -117,7 +112,7 @@ impl Verify {
         let reply = ClientReply::Verified {
             held: held.collect(),
         };
-        let asked = self.owners.len() as u8;
+        let asked = self.fanout.asked().len() as u8;
         self.header.answer(cx, asked, reply);
         Step::Done
     }
@@ -127,7 +122,7 @@ impl Verify {
         if cx.now.mono.plus(MARGIN) >= self.header.request.deadline {
             return self.finish(cx);
         }
-        self.ask_silent(cx);
+        self.fanout.resend(cx, &self.header.request);
         self.arm(cx);
         Step::Wait
     }
@@ -135,7 +130,7 @@ impl Verify {
     fn arm(&mut self, cx: &mut OpCx<'_>) {
         let now = cx.now.mono;
         let end = Mono(self.header.request.deadline.0.saturating_sub(MARGIN)).max(now.plus(1));
-        let round_trip = cx.latency.farthest(self.owners.iter().copied());
+        let round_trip = cx.latency.farthest(self.fanout.asked());
         let at = end.min(now.plus(AGAIN + round_trip));
         self.header.arm(cx, at);
     }

@@ -10,37 +10,47 @@ use torc_ring::{Bucket, NodeId};
 use crate::io::client::ClientError;
 use crate::io::stream::{ChangeCursor, ChangesOp};
 use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::fanout::{Fanout, Query, worst_shortfall};
 use crate::shard::coordinator::scan::{QuorumCache, Quorums};
 use crate::shard::effects::RequestHeader;
 use crate::shard::topology::Topology;
-use crate::types::quorum::{Tally, Verdict};
+use crate::types::quorum::Verdict;
 use crate::types::time::{MS, Mono};
 use crate::wire::Blob;
 use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::message::{Refusal, ReplyKind, RequestKind};
 
-/// Requests are sent again after this many microseconds. The interval doubles each time.
-const RESEND: u64 = 50 * MS;
 /// How long a poll that has its majorities waits for another member, in microseconds.
 const PATIENCE: u64 = 500 * MS;
 /// The same for a member that is still applying the config.
 const PATIENCE_BEHIND: u64 = 100 * MS;
 
 #[derive(Debug)]
-struct Pending {
+struct PolledMember {
     request: LogRequest,
     /// Once the poll has its majorities, it waits for this member until then.
     awaited_until: Mono,
 }
 
 #[derive(Debug)]
+struct LogQuery {
+    members: BTreeMap<NodeId, PolledMember>,
+}
+
+impl Query for LogQuery {
+    type Response = ();
+
+    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, node: NodeId, _: bool) -> RequestKind {
+        RequestKind::ReadLog(Box::new(fanout.query.members[&node].request.clone()))
+    }
+}
+
+#[derive(Debug)]
 pub(super) struct Poll {
     quorums: Quorums,
-    pending: BTreeMap<NodeId, Pending>,
+    fanout: Fanout<LogQuery>,
     pages: BTreeMap<NodeId, LogPage>,
     started: Mono,
-    resend_at: Mono,
-    sends: u32,
 }
 
 /// Returns the cursor's members that are neither dead nor being removed by force.
@@ -82,7 +92,7 @@ impl Poll {
         let now = cx.now.mono;
         let round_trip = cx.latency.farthest(reachable(cx.topo, cursor));
         let patience = (PATIENCE + round_trip).min(header.deadline.since(now) / 2);
-        let pending = reachable(cx.topo, cursor).map(|node| {
+        let members = reachable(cx.topo, cursor).map(|node| {
             let request = LogRequest {
                 bucket: bucket.id,
                 after: cursor.position(node),
@@ -93,45 +103,52 @@ impl Poll {
             let awaited_until = now.plus(if is_awaited { patience } else { 0 });
             (
                 node,
-                Pending {
+                PolledMember {
                     request,
                     awaited_until,
                 },
             )
         });
+        let query = LogQuery {
+            members: members.collect(),
+        };
         Ok(Self {
             quorums,
-            pending: pending.collect(),
+            fanout: Fanout::new(query, reachable(cx.topo, cursor).collect()),
             pages: BTreeMap::new(),
             started: now,
-            resend_at: now,
-            sends: 0,
         })
     }
 
     pub(super) fn on_reply(&mut self, from: NodeId, kind: ReplyKind) {
-        let Some(pending) = self.pending.get_mut(&from) else {
+        let is_pending = self.fanout.is_pending(from);
+        let Some(member) = self
+            .fanout
+            .query
+            .members
+            .get_mut(&from)
+            .filter(|_| is_pending)
+        else {
             return;
         };
         match kind {
             // Otherwise it answers an earlier poll of this operation.
-            ReplyKind::Log(page) if page.after == pending.request.after => {
-                self.pending.remove(&from);
+            ReplyKind::Log(page) if page.after == member.request.after => {
+                self.fanout.on_response(from, ());
                 self.pages.insert(from, *page);
             }
             ReplyKind::Refused(Refusal::RingVersion { .. } | Refusal::Expired) => {
                 // A member without a position is worth the full wait: it would count as lost.
-                let patience = pending.request.after.map_or(PATIENCE, |_| PATIENCE_BEHIND);
-                pending.awaited_until = self.started.plus(patience).min(pending.awaited_until);
+                let patience = member.request.after.map_or(PATIENCE, |_| PATIENCE_BEHIND);
+                member.awaited_until = self.started.plus(patience).min(member.awaited_until);
             }
-            ReplyKind::Refused(_) => _ = self.pending.remove(&from),
+            ReplyKind::Refused(_) => _ = self.fanout.on_refusal(from),
             _ => {}
         }
     }
 
-    fn tallies(&self) -> Vec<Tally> {
-        let answered: Vec<NodeId> = self.pages.keys().copied().collect();
-        self.quorums.tallies(&answered, &[])
+    fn awaited_until(&self, node: NodeId) -> Mono {
+        self.fanout.query.members[&node].awaited_until
     }
 
     /// Sends the requests that are due. Returns when to call it again, or `None` if the poll is complete.
@@ -141,31 +158,33 @@ impl Poll {
         header: &RequestHeader,
     ) -> Result<Option<Mono>, ClientError> {
         let now = cx.now.mono;
-        let awaited = self.pending.values().map(|it| it.awaited_until).max();
-        let awaited = awaited.filter(|until| *until > now);
-        if awaited.is_none() && self.sends > 0 {
-            if self.tallies().iter().all(|it| it.verdict() == Verdict::Met) {
-                for (&node, pending) in &self.pending {
-                    if pending.awaited_until.since(self.started) >= PATIENCE {
+        let is_new = self.fanout.rounds() == 0;
+        if is_new {
+            self.fanout.ask_all(cx, header);
+            self.fanout.back_off(cx, 1);
+        }
+        let last = self.fanout.pending().map(|it| self.awaited_until(it)).max();
+        let awaited = last.filter(|until| *until > now);
+        if awaited.is_none() && !is_new {
+            let tallies = self.quorums.tallies(&self.fanout);
+            if tallies.iter().all(|it| it.verdict() == Verdict::Met) {
+                for node in self.fanout.pending() {
+                    if self.awaited_until(node).since(self.started) >= PATIENCE {
                         cx.latency.mark_silent(node);
                     }
                 }
                 return Ok(None);
             }
-            if self.pending.is_empty() {
+            if self.fanout.pending().next().is_none() {
                 return Err(self.error());
             }
         }
-        if now >= self.resend_at {
-            for (&node, pending) in &self.pending {
-                let kind = RequestKind::ReadLog(Box::new(pending.request.clone()));
-                cx.fx.request(cx.now, node, header, kind);
-            }
-            let round_trip = cx.latency.farthest(self.pending.keys().copied());
-            self.resend_at = now.plus((RESEND << self.sends.min(3)) + round_trip);
-            self.sends += 1;
+        if now >= self.fanout.hedge_at {
+            self.fanout.resend(cx, header);
+            self.fanout.back_off(cx, 1);
         }
-        Ok(Some(self.resend_at.min(awaited.unwrap_or(self.resend_at))))
+        let resend_at = self.fanout.hedge_at;
+        Ok(Some(resend_at.min(awaited.unwrap_or(resend_at))))
     }
 
     pub(super) fn take_pages(&mut self) -> BTreeMap<NodeId, LogPage> {
@@ -174,13 +193,6 @@ impl Poll {
 
     /// Describes the partition that is furthest from its majority.
     pub(super) fn error(&self) -> ClientError {
-        let missing = |tally: &Tally| tally.required().saturating_sub(tally.received());
-        let worst = self.tallies().into_iter().max_by_key(missing);
-        let worst = worst.unwrap_or_default();
-        ClientError::Quorum {
-            required: worst.required(),
-            received: worst.received(),
-            maybe_applied: false,
-        }
+        worst_shortfall(self.quorums.tallies(&self.fanout))
     }
 }

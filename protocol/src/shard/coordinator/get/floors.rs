@@ -18,10 +18,9 @@ impl Get {
             return Hlc(0);
         }
         let aside = cx.topo.has(Mutant::FloorOfNoAnswer);
-        let counts = |answer: &Answer| aside || answer.digest().is_some();
-        let answers = self.answers.iter().filter(|(_, answer)| counts(answer));
-        let floors = answers.filter_map(|(node, _)| self.floor_of(*node));
-        floors.max().unwrap_or_default()
+        let counts = |node| aside || self.fanout.response(node).is_some();
+        let floors = self.floors.iter().filter(|(node, _)| counts(*node));
+        floors.map(|(_, floor)| *floor).max().unwrap_or_default()
     }
 
     /// Returns the floor of the replica's last response.
@@ -36,8 +35,8 @@ impl Get {
         let highest = self.floor(cx);
         let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
         let answers = || {
-            let digest = |(node, answer): &(NodeId, Answer)| Some((*node, answer.digest()?));
-            self.answers.iter().filter_map(digest)
+            let answers = self.fanout.responses();
+            answers.map(|(node, answer)| (node, answer.digest()))
         };
         let held = |digest: &Digest| {
             let mut highest_only = answers().filter(|(node, _)| floor(node) >= highest);
@@ -57,10 +56,10 @@ impl Get {
     pub(super) fn without_collected(&self, cx: &OpCx<'_>, record: &Record) -> Record {
         let highest = self.floor(cx);
         let witnesses = self
-            .answers
-            .iter()
+            .fanout
+            .responses()
             .filter_map(|(node, answer)| match answer {
-                Answer::Full(held) if self.floor_of(*node) == Some(highest) => held.as_ref(),
+                Answer::Full(held) if self.floor_of(node) == Some(highest) => held.as_ref(),
                 _ => None,
             });
         conflict::sibling_set::without_collected(record, highest, witnesses)

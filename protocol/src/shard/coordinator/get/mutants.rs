@@ -13,10 +13,8 @@ impl Get {
             return false;
         }
         let mut tally = self.plan.need.clone().lessened().tally();
-        for (node, answer) in &self.answers {
-            if answer.digest().is_some() {
-                tally.ack(*node);
-            }
+        for (node, _) in self.fanout.responses() {
+            tally.ack(node);
         }
         tally.verdict() == Verdict::Met
     }

@@ -5,21 +5,13 @@
 //! highest state that n−r+1 replicas have reached is at least as new, and no later read finds an older one. It is
 //! returned only if it meets the usual repair quorum, which it does not when half of an even n holds the newer state.
 
-use torc_ring::NodeId;
-
 use super::{Answer, Get, Outcome, Phase};
 use crate::conflict;
 use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::fanout::no_quorum;
 use crate::shard::effects::Step;
 use crate::types::record::Record;
 use crate::types::version::Digest;
-
-impl Phase {
-    /// Whether only full records are useful in this phase.
-    pub(super) fn wants_values(&self) -> bool {
-        matches!(self, Self::Collect { all_full: true } | Self::All)
-    }
-}
 
 impl Get {
     /// Whether reading all replicas is valid: the quorum is one count, and no replica may have lost records.
@@ -33,32 +25,21 @@ impl Get {
     /// Requests the full record from every replica.
     pub(super) fn ask_all(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         self.phase = Phase::All;
-        let since = cx.now.mono;
-        for node in self.plan.need.nodes().to_vec() {
-            match self.answers.iter_mut().find(|(of, _)| *of == node) {
-                Some((_, Answer::Full(_))) => continue,
-                Some((_, answer)) => *answer = Answer::Asked { since },
-                None => self.answers.push((node, Answer::Asked { since })),
+        self.fanout.query.wants_values = true;
+        for &node in self.plan.need.nodes() {
+            if !matches!(self.fanout.response(node), Some(Answer::Full(_))) {
+                self.fanout.ask(cx, &self.header.request, node);
             }
-            self.send_read(cx, node, false);
         }
         self.arm(cx);
         self.settle_all(cx)
     }
 
     pub(super) fn settle_all(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
-        let silent = |node: &NodeId, answer: &Answer| match answer {
-            Answer::Refused => true,
-            Answer::Asked { .. } => cx.topo.dead.contains(node),
-            Answer::Full(_) | Answer::Digest(_) => false,
-        };
         let owners = self.plan.need.nodes().len();
-        if self
-            .answers
-            .iter()
-            .any(|(node, answer)| silent(node, answer))
-        {
-            let error = super::no_quorum(owners as u8, self.answered().received());
+        let is_dead = |node| cx.topo.dead.contains(&node);
+        if self.fanout.has_refusals() || self.fanout.pending().any(is_dead) {
+            let error = no_quorum(owners as u8, self.answered().received());
             return self.finish(cx, Err(error));
         }
         let judged = self.judged(cx);
@@ -75,7 +56,7 @@ impl Get {
         let held = states.iter().filter(|&&held| held >= state).count();
         let enough = self.plan.repair_need.tally().required();
         if held < usize::from(enough) {
-            let error = super::no_quorum(enough, held as u8);
+            let error = no_quorum(enough, held as u8);
             return self.finish(cx, Err(error));
         }
         let record = self

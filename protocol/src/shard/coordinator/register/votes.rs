@@ -7,33 +7,41 @@ use torc_ring::NodeId;
 
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::fanout::{Fanout, Query, ValueFrom};
 use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
-use crate::types::time::{MS, Mono};
+use crate::types::time::Mono;
 use crate::types::version::Version;
 use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{AcceptorRequest, RegisterReply};
 
-/// How long to wait for the remaining acceptors when a majority disagrees, in microseconds.
-const STRAGGLERS: u64 = 50 * MS;
+#[derive(Debug)]
+struct VoteQuery(RecordKey);
+
+impl Query for VoteQuery {
+    type Response = ();
+
+    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, _: NodeId, with_value: bool) -> RequestKind {
+        RequestKind::Acceptor {
+            key: fanout.query.0.clone(),
+            request: AcceptorRequest::Read { with_value },
+        }
+    }
+}
 
 /// The replies of the acceptors so far.
 #[derive(Debug)]
 pub(super) struct Votes {
-    acceptors: Need,
+    /// Each of its rounds goes to all remaining acceptors, after the first majority did not suffice.
+    fanout: Fanout<VoteQuery>,
     /// The voters for each ballot.
     ballots: Vec<(Option<Version>, Tally)>,
     values: Vec<(Option<Version>, Option<Record>)>,
     replied: Tally,
     /// The highest floor of an acceptor that has no register.
     floor: Hlc,
-    /// Requests without a reply, and when each was sent.
-    pending: Vec<(NodeId, Mono)>,
-    /// The number of rounds sent to all acceptors after the first majority did not suffice.
-    retries: u32,
-    pub(super) due: Mono,
 }
 
 /// Identifies a state without a value or tombstone. Two reads with equal results had no write between them, not
@@ -64,59 +72,30 @@ impl Votes {
         key: &RecordKey,
         acceptors: &Need,
     ) -> Self {
-        let mut votes = Self {
-            acceptors: acceptors.clone(),
+        let mut fanout = Fanout::new(VoteQuery(key.clone()), cx.best_first(acceptors));
+        fanout.ask_enough(cx, header, &mut [acceptors.tally()], ValueFrom::First);
+        let delays = fanout.asked().map(|node| cx.latency.hedge_after(node));
+        fanout.hedge_at = cx.now.mono.plus(delays.max().unwrap_or(0));
+        Self {
+            fanout,
             ballots: Vec::new(),
             values: Vec::new(),
             replied: acceptors.tally(),
             floor: Hlc(0),
-            pending: Vec::new(),
-            retries: 0,
-            due: cx.now.mono,
-        };
-        let mut asked = acceptors.tally();
-        for node in cx.best_first(acceptors) {
-            if asked.helps(node) {
-                votes.send(cx, header, key, node, !asked.any());
-                votes.due = votes
-                    .due
-                    .max(cx.now.mono.plus(cx.latency.hedge_after(node)));
-                asked.ack(node);
-            }
         }
-        votes
-    }
-
-    fn send(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        header: &RequestHeader,
-        key: &RecordKey,
-        node: NodeId,
-        with_value: bool,
-    ) {
-        let kind = RequestKind::Acceptor {
-            key: key.clone(),
-            request: AcceptorRequest::Read { with_value },
-        };
-        cx.fx.request(cx.now, node, header, kind);
-        self.pending.push((node, cx.now.mono));
     }
 
     pub(super) fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
-        key: &RecordKey,
+        acceptors: &Need,
         from: NodeId,
         floor: Hlc,
         reply: ReplyKind,
     ) -> Count {
-        if let Some(at) = self.pending.iter().position(|&(node, _)| node == from) {
-            let micros = cx.now.mono.since(self.pending.remove(at).1);
-            cx.latency.observe(from, micros);
-            cx.fx.event(Event::PeerLatency { peer: from, micros });
-        }
+        self.fanout.observe_latency(cx, from);
+        self.fanout.on_response(from, ());
         self.replied.ack(from);
         if let ReplyKind::Register(RegisterReply::Vote {
             ballot,
@@ -132,7 +111,7 @@ impl Votes {
             }
             let known = self.ballots.iter().position(|(known, _)| *known == ballot);
             let at = known.unwrap_or_else(|| {
-                self.ballots.push((ballot, self.acceptors.tally()));
+                self.ballots.push((ballot, acceptors.tally()));
                 self.ballots.len() - 1
             });
             let voters = &mut self.ballots[at].1;
@@ -144,61 +123,50 @@ impl Votes {
                 return value.clone().map_or(Count::Absent(absence), Count::Chosen);
             }
         }
-        match (self.pending.is_empty(), self.retries) {
-            (false, _) => Count::Pending,
-            (true, 0) => self.ask_the_rest(cx, header, key),
-            (true, _) => Count::Undecided,
+        match self.count() {
+            Count::Undecided if self.fanout.rounds() == 0 => self.ask_the_rest(cx, header),
+            count => count,
         }
     }
 
-    pub(super) fn on_timer(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        header: &RequestHeader,
-        key: &RecordKey,
-    ) -> Count {
-        if self.retries == 0 {
+    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) -> Count {
+        if self.fanout.rounds() == 0 {
             cx.fx.event(Event::Hedged);
-            for &(node, since) in &self.pending {
+            for (node, since) in self.fanout.pending_since() {
                 cx.latency.waited(node, cx.now.mono.since(since));
             }
         } else if self.replied.verdict() == Verdict::Met {
             return Count::Undecided;
         } else {
-            self.pending.clear();
+            self.fanout.forget_pending();
         }
-        self.ask_the_rest(cx, header, key)
+        self.ask_the_rest(cx, header)
     }
 
-    fn ask_the_rest(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        header: &RequestHeader,
-        key: &RecordKey,
-    ) -> Count {
-        for node in self.replied.clone().missing() {
-            if !cx.topo.dead.contains(&node) && self.pending.iter().all(|&(asked, _)| asked != node)
-            {
-                self.send(cx, header, key, node, true);
+    fn ask_the_rest(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) -> Count {
+        for node in self.replied.missing() {
+            if !cx.topo.dead.contains(&node) && !self.fanout.is_pending(node) {
+                self.fanout.ask(cx, header, node);
             }
         }
-        let round_trip = cx
-            .latency
-            .farthest(self.pending.iter().map(|&(node, _)| node));
-        self.due = cx
-            .now
-            .mono
-            .plus((STRAGGLERS << self.retries.min(3)) + round_trip);
-        self.retries += 1;
-        if self.pending.is_empty() {
-            Count::Undecided
-        } else {
-            Count::Pending
+        self.fanout.back_off(cx, 1);
+        self.count()
+    }
+
+    /// Returns the result while no state is known to be chosen.
+    fn count(&self) -> Count {
+        match self.fanout.pending().next() {
+            Some(_) => Count::Pending,
+            None => Count::Undecided,
         }
+    }
+
+    pub(super) fn due(&self) -> Mono {
+        self.fanout.hedge_at
     }
 
     pub(super) fn awaited(&self) -> Vec<NodeId> {
-        self.pending.iter().map(|&(node, _)| node).collect()
+        self.fanout.pending().collect()
     }
 
     pub(super) fn received(&self) -> u8 {

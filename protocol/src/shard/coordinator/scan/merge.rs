@@ -103,7 +103,10 @@ pub(super) struct Merge {
 impl Merge {
     pub(super) fn new(cx: &OpCx<'_>, gather: &mut Gather, bucket: &Bucket, op: &ScanOp) -> Self {
         let range = &op.range;
-        let ends = gather.pages.iter().filter_map(|page| page.next.clone());
+        let ends = gather
+            .pages
+            .iter()
+            .filter_map(|(_, page)| page.next.clone());
         let reached = if cx.topo.has(Mutant::ScanOverreaches) {
             ends.max_by(|a, b| range.order(&a.0, &b.0))
         } else {
@@ -115,7 +118,7 @@ impl Merge {
             covered.truncate(end);
         }
         let mut entries = Vec::new();
-        for (&node, page) in gather.answered.iter().zip(gather.pages.drain(..)) {
+        for (node, page) in gather.pages.drain(..) {
             let inside = page
                 .entries
                 .into_iter()
@@ -185,7 +188,7 @@ impl Merge {
             now_micros: if is_register {
                 0
             } else {
-                gather.request.now_micros
+                gather.fanout.query.now_micros
             },
         }
     }

@@ -8,6 +8,7 @@ use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum, Replicas};
 use crate::io::shard::View;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::fanout::{Fanout, Query};
 use crate::shard::topology::placement_key;
 use crate::types::quorum::{Need, Tally};
 
@@ -109,19 +110,8 @@ impl Quorums {
         &self.needs[self.groups.as_ref().map_or(0, group)]
     }
 
-    /// Returns each quorum's tally of these responses and refusals.
-    pub(crate) fn tallies(&self, acked: &[NodeId], failed: &[NodeId]) -> Vec<Tally> {
-        let tally = |need: &Need| {
-            let mut tally = need.tally();
-            for &node in need.nodes() {
-                if acked.contains(&node) {
-                    tally.ack(node);
-                } else if failed.contains(&node) {
-                    tally.fail(node);
-                }
-            }
-            tally
-        };
-        self.needs.iter().map(tally).collect()
+    /// Returns each quorum's tally of the responses and refusals.
+    pub(in crate::shard::coordinator) fn tallies(&self, fanout: &Fanout<impl Query>) -> Vec<Tally> {
+        self.needs.iter().map(|need| fanout.tally(need)).collect()
     }
 }

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use torc_ring::{NodeId, RingVersion};
+use torc_ring::{BucketId, NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
 use crate::io::shard::Event;
+use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
@@ -17,6 +18,7 @@ use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod changes;
 mod deletions;
+mod drive;
 mod fanout;
 mod forward;
 mod get;
@@ -25,7 +27,6 @@ mod latency;
 mod list;
 mod multi_step;
 mod op;
-mod overdue;
 mod plan;
 mod proposer;
 mod put;
@@ -118,6 +119,12 @@ impl Coordinator {
         })
     }
 
+    /// Returns whether a write that was admitted while its bucket was writable is still in flight.
+    pub(crate) fn has_writes(&self, bucket: BucketId) -> bool {
+        let mut headers = self.ops.values().map(Op::header);
+        headers.any(|header| header.bucket == bucket && header.caller.may_write)
+    }
+
     pub(crate) fn op_ids(&self) -> Vec<OpId> {
         self.ops.keys().copied().collect()
     }
@@ -169,7 +176,9 @@ impl Coordinator {
         }
         let mut outcome = None;
         let step = match op {
-            Op::Forward(_) => return self.on_forward_reply(cx, from, reply),
+            Op::Forward(_) => {
+                return self.update_forward(cx, reply.op, |op, cx| op.on_reply(cx, from, reply));
+            }
             Op::Scan(_) => {
                 return self.update_scan(cx, reply.op, |scan, cx, _| {
                     scan.on_reply(cx, from, reply.kind);
@@ -218,7 +227,7 @@ impl Coordinator {
         let before = op.header().has_client();
         let mut outcome = None;
         let step = match op {
-            Op::Forward(_) => return self.on_forward_timer(cx, id),
+            Op::Forward(_) => return self.update_forward(cx, id, Forward::on_timer),
             Op::Scan(_) => return self.update_scan(cx, id, |scan, cx, _| scan.on_timer(cx)),
             Op::RangeWatch(_) => return self.end_range_watch(cx, id, ClientReply::Changed),
             Op::Changes(_) => {

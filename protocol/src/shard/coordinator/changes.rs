@@ -10,12 +10,9 @@ use self::poll::Poll;
 use self::reads::Reads;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::stream::{CHANGES_LIMIT_MAX, ChangeCursor, ChangePage, ChangesOp};
-use crate::mutant::Mutant;
-use crate::shard::coordinator::get::{Get, Outcome, ReadRecipient};
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::register::has_registers;
+use crate::shard::coordinator::get::Outcome;
 use crate::shard::coordinator::scan::QuorumCache;
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::RequestHeader;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::Blob;
@@ -43,7 +40,7 @@ enum Phase {
 #[derive(Debug)]
 pub(crate) struct Changes {
     pub(super) header: OpHeader,
-    bucket: Bucket,
+    pub(super) bucket: Bucket,
     /// The request, without its cursor.
     op: ChangesOp,
     /// Advances past entries that need no read.
@@ -56,7 +53,7 @@ pub(crate) struct Changes {
 }
 
 /// Returns the quorum of polls and reads. A bucket that is read locally keeps its stream while regions are cut off.
-fn quorum(bucket: &Bucket) -> Quorum {
+pub(super) fn quorum(bucket: &Bucket) -> Quorum {
     if bucket.r == Quorum::LOCAL {
         Quorum::LOCAL
     } else {
@@ -137,6 +134,12 @@ impl Changes {
         }
     }
 
+    pub(super) fn on_read(&mut self, cx: &mut OpCx<'_>, read: OpId, outcome: Outcome) {
+        if let Phase::Reading(reads) = &mut self.phase {
+            reads.on_read(cx, &self.bucket, read, outcome);
+        }
+    }
+
     /// Ends the wait, because the node shuts down.
     pub(super) fn stop_waiting(&mut self) {
         self.op.wait_us = 0;
@@ -148,7 +151,7 @@ impl Changes {
     }
 
     /// Does what is due. Returns the reads to start.
-    fn advance(
+    pub(super) fn advance(
         &mut self,
         cx: &mut OpCx<'_>,
         cache: &mut QuorumCache,
@@ -232,78 +235,5 @@ impl Changes {
 
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>, error: ClientError) {
         self.header.answer(cx, 0, ClientReply::Failed(error));
-    }
-}
-
-impl Coordinator {
-    /// Applies `change` to a page, starts the reads that it needs, and removes it once it has no client.
-    pub(super) fn update_changes(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut Changes, &mut OpCx<'_>),
-    ) {
-        let Some(Op::Changes(changes)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(changes, cx);
-        let reads = changes.advance(cx, &mut self.quorums);
-        let reads = reads.unwrap_or_else(|error| {
-            changes.fail(cx, error);
-            Vec::new()
-        });
-        if !changes.header.has_client() {
-            self.streams.remove(&id);
-            return self.remove(cx, id);
-        }
-        if reads.is_empty() {
-            return;
-        }
-        let (parent, bucket) = (changes.header.request.clone(), changes.bucket.clone());
-        for (op, key) in reads {
-            // A read that fails at once may have ended the page.
-            if !self.streams.contains(&id) {
-                return;
-            }
-            let request = RequestHeader {
-                op,
-                ..parent.clone()
-            };
-            let destination = ReadRecipient::Changes(id);
-            let r = Some(Quorum::One);
-            // A joint quorum would ask a second replica for a digest, which is a different bug.
-            if cx.topo.has(Mutant::UnchosenDelivered)
-                && has_registers(&bucket)
-                && let plan = cx.get_plan(&bucket, &key, r, ReadRecipient::Client)
-                && !plan.need.is_joint()
-            {
-                let header = OpHeader::internal(request, bucket.id, cx.now.mono);
-                let get = Get::start(cx, header, key, destination, plan, r);
-                self.insert(cx, op, Op::Get(Box::new(get)));
-            } else {
-                self.start_read(
-                    cx,
-                    request,
-                    key,
-                    destination,
-                    &bucket,
-                    Some(quorum(&bucket)),
-                );
-            }
-        }
-    }
-
-    pub(super) fn on_changes_read(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        read: OpId,
-        outcome: Outcome,
-    ) {
-        self.update_changes(cx, id, |changes, cx| {
-            if let Phase::Reading(reads) = &mut changes.phase {
-                reads.on_read(cx, &changes.bucket, read, outcome);
-            }
-        });
     }
 }

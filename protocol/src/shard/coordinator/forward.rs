@@ -8,13 +8,12 @@ use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::shard::coordinator::fanout::RETRY_OLDER;
-use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::put::{Put, WriteOptions};
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
-use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, RequestKind, SiblingWrite};
+use crate::wire::message::{RecordKey, Refusal, Reply, ReplyKind, RequestKind, SiblingWrite};
 
 /// A write that waits for its dot.
 #[derive(Debug)]
@@ -29,6 +28,12 @@ pub(super) struct Forward {
     refusals: Vec<(NodeId, Refusal)>,
 }
 
+/// The operation that continues a write, under a new id.
+pub(super) enum NextAttempt {
+    Forward(Box<Forward>),
+    Replicate(Box<Put>),
+}
+
 impl Forward {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
@@ -37,7 +42,7 @@ impl Forward {
         key: RecordKey,
         write: SiblingWrite,
         choice: WriteOptions,
-    ) -> Result<Op, ClientError> {
+    ) -> Result<Box<Self>, ClientError> {
         let plan = cx.put_plan(bucket, &key, choice);
         cx.check_available(&plan.need, &plan.stand_ins)?;
         let required = plan.need.tally().required();
@@ -51,7 +56,7 @@ impl Forward {
             refusals: Vec::new(),
         };
         match forward.try_next_owner(cx) {
-            Step::Wait => Ok(Op::Forward(Box::new(forward))),
+            Step::Wait => Ok(Box::new(forward)),
             // Fallback replicas cannot mint dots.
             Step::Done => Err(ClientError::Unavailable { required, alive: 0 }),
         }
@@ -120,89 +125,68 @@ impl Forward {
         };
         self.header.answer(cx, required, ClientReply::Failed(error));
     }
-}
 
-impl Coordinator {
-    fn take_forward(&mut self, cx: &mut OpCx<'_>, id: OpId) -> Option<Box<Forward>> {
-        self.open = self.open.saturating_sub(1);
-        let Op::Forward(mut forward) = self.ops.remove(&id)? else {
-            return None;
-        };
-        forward.header.disarm(cx);
-        Some(forward)
-    }
-
-    pub(super) fn on_forward_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
-        let Some(mut forward) = self.take_forward(cx, reply.op) else {
-            return;
-        };
+    /// Returns `None` if the write has failed.
+    pub(super) fn on_reply(
+        mut self: Box<Self>,
+        cx: &mut OpCx<'_>,
+        from: NodeId,
+        reply: Reply,
+    ) -> Option<NextAttempt> {
         match reply.kind {
             ReplyKind::Full {
                 record: Some(record),
-            } => self.replicate(cx, *forward, from, record, reply.floor),
+            } => return self.replicate(cx, from, record, reply.floor),
             ReplyKind::Refused(refusal) if refusal != Refusal::Storage => {
-                forward.asked = None;
-                forward.refusals.push((from, refusal));
-                if refusal == Refusal::TooManySiblings {
-                    forward.fail(cx);
-                } else {
-                    self.forward_again(cx, forward);
+                self.asked = None;
+                self.refusals.push((from, refusal));
+                if refusal != Refusal::TooManySiblings {
+                    return self.try_again(cx);
                 }
             }
-            _ => forward.fail(cx),
+            _ => {}
         }
+        self.fail(cx);
+        None
     }
 
-    pub(super) fn on_forward_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
-        let Some(forward) = self.take_forward(cx, id) else {
-            return;
-        };
-        if let Some(owner) = forward.asked {
+    /// Returns `None` if the write has failed.
+    pub(super) fn on_timer(self: Box<Self>, cx: &mut OpCx<'_>) -> Option<NextAttempt> {
+        if let Some(owner) = self.asked {
             // Later writes prefer another replica, even before this one is known to be dead.
-            cx.latency
-                .waited(owner, cx.now.mono.since(forward.header.caller.started));
+            let waited = cx.now.mono.since(self.header.caller.started);
+            cx.latency.waited(owner, waited);
         }
-        self.forward_again(cx, forward);
+        self.try_again(cx)
     }
 
-    fn forward_again(&mut self, cx: &mut OpCx<'_>, mut forward: Box<Forward>) {
-        let id = cx.fx.new_op();
-        forward.header.request.op = id;
-        if cx.now.mono < forward.header.request.deadline && forward.try_next_owner(cx) == Step::Wait
-        {
-            self.insert(cx, id, Op::Forward(forward));
-        } else {
-            forward.fail(cx);
+    fn try_again(mut self: Box<Self>, cx: &mut OpCx<'_>) -> Option<NextAttempt> {
+        self.header.request.op = cx.fx.new_op();
+        if cx.now.mono < self.header.request.deadline && self.try_next_owner(cx) == Step::Wait {
+            return Some(NextAttempt::Forward(self));
         }
+        self.fail(cx);
+        None
     }
 
     /// Replicates the set that `minter` has stored, and has read at `floor`.
     fn replicate(
-        &mut self,
+        mut self,
         cx: &mut OpCx<'_>,
-        mut forward: Forward,
         minter: NodeId,
         record: Record,
         floor: Hlc,
-    ) {
-        let Some(bucket) = forward.bucket(cx) else {
-            return forward.fail(cx);
+    ) -> Option<NextAttempt> {
+        let Some(bucket) = self.bucket(cx) else {
+            self.fail(cx);
+            return None;
         };
-        let Forward {
-            mut header,
-            key,
-            choice,
-            ..
-        } = forward;
-        let (op, ring) = (cx.fx.new_op(), cx.topo.ring_version());
-        let plan = cx.put_plan(bucket, &key, choice);
-        let acked = (header.request.ring == ring).then_some(minter);
-        (header.request.op, header.request.ring) = (op, ring);
-        let mut put = Put::new(cx, header, key, record, &plan, choice);
+        let (request, ring) = (&mut self.header.request, cx.topo.ring_version());
+        let acked = (request.ring == ring).then_some(minter);
+        (request.op, request.ring) = (cx.fx.new_op(), ring);
+        let plan = cx.put_plan(bucket, &self.key, self.choice);
+        let mut put = Put::new(cx, self.header, self.key, record, &plan, self.choice);
         put.replicate(cx, plan, acked, floor);
-        self.open += 1;
-        let step = put.settle(cx);
-        self.ops.insert(op, Op::Put(Box::new(put)));
-        self.after(cx, op, true, step);
+        Some(NextAttempt::Replicate(Box::new(put)))
     }
 }

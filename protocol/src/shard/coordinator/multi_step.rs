@@ -16,10 +16,8 @@ use self::list_live::ListLive;
 use self::resolve_change::ResolveChange;
 use crate::io::client::{ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, StepId};
 use crate::io::shard::Output;
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::types::time::{MS, Mono};
-use crate::wire::message::OpId;
 
 mod delete_range;
 mod delete_siblings;
@@ -111,24 +109,6 @@ impl Steps<'_, '_> {
         };
         self.answer(ClientReply::Failed(error));
     }
-
-    /// Sets the timer to the first timeout of a step. Returns whether any is in flight.
-    fn arm(&mut self) -> bool {
-        let first = self
-            .pending
-            .by_number
-            .values()
-            .map(|step| step.timeout)
-            .min();
-        match first {
-            Some(at) => self.header.arm(self.cx, at),
-            None => assert!(
-                !self.header.has_client(),
-                "a procedure responds before it ends"
-            ),
-        }
-        first.is_some()
-    }
 }
 
 /// One multi-step operation in flight.
@@ -146,7 +126,7 @@ impl MultiStep {
         mut header: OpHeader,
         bucket: &Bucket,
         op: &MultiStepOp,
-    ) -> Result<Option<Op>, ClientError> {
+    ) -> Result<Option<Box<Self>>, ClientError> {
         let (mode, mut pending) = (bucket.conflict, PendingSteps::default());
         let steps = &mut Steps {
             cx,
@@ -186,17 +166,33 @@ impl MultiStep {
                 Box::new(ResolveChange::start(steps, mode, change))
             }
         };
-        let is_running = steps.arm();
-        Ok(is_running.then(|| {
-            Op::MultiStep(Box::new(Self {
-                header,
-                pending,
-                procedure,
-            }))
-        }))
+        let mut op = Box::new(Self {
+            header,
+            pending,
+            procedure,
+        });
+        Ok(op.arm(cx).then_some(op))
     }
 
-    fn on_step(&mut self, cx: &mut OpCx<'_>, number: u64, reply: ClientReply) {
+    /// Sets the timer to the first timeout of a step. Returns whether any is in flight.
+    pub(super) fn arm(&mut self, cx: &mut OpCx<'_>) -> bool {
+        let first = self
+            .pending
+            .by_number
+            .values()
+            .map(|step| step.timeout)
+            .min();
+        match first {
+            Some(at) => self.header.arm(cx, at),
+            None => assert!(
+                !self.header.has_client(),
+                "a procedure responds before it ends"
+            ),
+        }
+        first.is_some()
+    }
+
+    pub(super) fn on_step(&mut self, cx: &mut OpCx<'_>, number: u64, reply: ClientReply) {
         if let Some(step) = self.pending.by_number.remove(&number) {
             let steps = &mut Steps {
                 cx,
@@ -222,34 +218,6 @@ impl MultiStep {
                 maybe_applied,
             };
             self.on_step(cx, number, ClientReply::Failed(error));
-        }
-    }
-}
-
-impl Coordinator {
-    pub(crate) fn on_step(&mut self, cx: &mut OpCx<'_>, step: StepId, reply: ClientReply) {
-        self.update_multi_step(cx, step.op, |op, cx| op.on_step(cx, step.number, reply));
-    }
-
-    /// Applies `change` to a multi-step operation, and removes it once it has no step in flight.
-    pub(super) fn update_multi_step(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut MultiStep, &mut OpCx<'_>),
-    ) {
-        let Some(Op::MultiStep(op)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(op, cx);
-        let mut steps = Steps {
-            cx,
-            header: &mut op.header,
-            pending: &mut op.pending,
-        };
-        if !steps.arm() {
-            self.multi_steps -= 1;
-            self.remove(cx, id);
         }
     }
 }

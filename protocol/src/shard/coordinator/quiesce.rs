@@ -9,12 +9,11 @@
 
 use std::collections::BTreeSet;
 
-use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
+use torc_ring::{NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::ClientReply;
-use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::has_registers;
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::quorum::Verdict;
 use crate::types::time::MS;
@@ -133,13 +132,5 @@ impl Quiesce {
         };
         !view.config.is_read_only(bucket.id)
             || (has_registers(bucket) && (0..view.ring.partitions()).all(has_majority))
-    }
-}
-
-impl Coordinator {
-    /// Returns whether a write that was admitted while its bucket was writable is still in flight.
-    pub(crate) fn has_writes(&self, bucket: BucketId) -> bool {
-        let mut headers = self.ops.values().map(Op::header);
-        headers.any(|header| header.bucket == bucket && header.caller.may_write)
     }
 }

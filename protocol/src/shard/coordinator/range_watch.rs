@@ -4,10 +4,9 @@
 
 use torc_ring::{Bucket, NodeId};
 
-use crate::io::client::{ClientReply, RangeWatchOp};
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
-use crate::wire::message::{OpId, RequestKind};
+use crate::io::client::RangeWatchOp;
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::wire::message::RequestKind;
 
 #[derive(Debug)]
 pub(crate) struct RangeWatch {
@@ -49,25 +48,4 @@ fn replicas(cx: &OpCx<'_>, bucket: &Bucket, op: &RangeWatchOp) -> Vec<NodeId> {
     };
     nodes.retain(|node| !cx.topo.dead.contains(node));
     nodes
-}
-
-impl Coordinator {
-    /// Tracks a range watch, which replaces the previous one of its watcher.
-    pub(super) fn add_range_watch(&mut self, cx: &mut OpCx<'_>, watch: Box<RangeWatch>) {
-        if let Some(&previous) = self.range_watches.get(&watch.watcher) {
-            self.end_range_watch(cx, previous, ClientReply::Changed);
-        }
-        self.range_watches
-            .insert(watch.watcher, watch.header.request.op);
-        self.ops
-            .insert(watch.header.request.op, Op::RangeWatch(watch));
-    }
-
-    pub(super) fn end_range_watch(&mut self, cx: &mut OpCx<'_>, id: OpId, reply: ClientReply) {
-        if let Some(Op::RangeWatch(watch)) = self.ops.get_mut(&id) {
-            self.range_watches.remove(&watch.watcher);
-            watch.header.answer(cx, 0, reply);
-            self.remove(cx, id);
-        }
-    }
 }

@@ -16,16 +16,15 @@ use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::coordinator::get::{self, ReadRecipient};
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::transaction::{Response, Settle};
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::transaction::Settle;
+use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
-use crate::wire::message::{OpId, RecordKey, ReplyKind, RequestKind};
+use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{ProposerRequest, RegisterReply};
 
 mod blocked;
@@ -379,6 +378,11 @@ impl RegisterOp {
         }
     }
 
+    /// Whether the request has had to wait for an intent.
+    pub(super) fn was_blocked(&self) -> bool {
+        self.wait.is_some()
+    }
+
     /// Returns the nodes whose response is outstanding. This node's own proposer waits for others.
     pub(super) fn awaited(&self, own: NodeId) -> Vec<NodeId> {
         match &self.phase {
@@ -481,38 +485,5 @@ impl RegisterOp {
     fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {
         let at = at.min(self.header.request.deadline);
         self.header.arm(cx, at);
-    }
-}
-
-impl Coordinator {
-    /// Applies `change` to a register operation, starts the task that it needs, and passes its result on.
-    pub(super) fn update_register(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut RegisterOp, &mut OpCx<'_>) -> Progress,
-    ) {
-        let Some(Op::Register(op)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        let waited = op.header.has_client();
-        let (step, outcome) = change(op, cx);
-        if let Some(settle) = op.settle.take() {
-            let (bucket, trace) = (op.key.bucket, op.header.request.trace.clone());
-            return self.start_settle(cx, bucket, trace, *settle, Some(id));
-        }
-        let (destination, result, absence) = (op.destination, op.result.take(), op.absence);
-        let was_blocked = op.wait.is_some();
-        self.after(cx, id, waited, step);
-        match (destination, result, outcome) {
-            (ReadRecipient::Task(task), Some(reply), _) => {
-                self.on_call(cx, task, id, Ok(Response::Reply(reply, was_blocked)));
-            }
-            (ReadRecipient::Task(task), _, Some(Ok(value))) => {
-                self.on_call(cx, task, id, Ok(Response::Value(value, absence)));
-            }
-            (_, _, Some(outcome)) => self.on_read_outcome(cx, id, destination, outcome),
-            _ => {}
-        }
     }
 }

@@ -12,11 +12,9 @@ use self::merge::{Merge, Read};
 pub(super) use self::quorums::{QuorumCache, Quorums};
 use crate::io::client::{ClientError, ClientReply, ScanOp};
 use crate::io::shard::View;
-use crate::shard::coordinator::get::{Outcome, ReadRecipient};
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::register::RegisterOp;
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
-use crate::shard::effects::{RequestHeader, Step};
+use crate::shard::coordinator::get::Outcome;
+use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::effects::RequestHeader;
 use crate::wire::message::{OpId, ReplyKind};
 use crate::wire::scan::ScanRequest;
 
@@ -35,7 +33,7 @@ enum Phase {
 pub(crate) struct Scan {
     pub(super) header: OpHeader,
     pub(super) bucket: Bucket,
-    op: ScanOp,
+    pub(super) op: ScanOp,
     required: u8,
     phase: Phase,
 }
@@ -106,6 +104,12 @@ impl Scan {
         }
     }
 
+    pub(super) fn on_read(&mut self, read: OpId, outcome: Outcome) {
+        if let Phase::Merging(merge) = &mut self.phase {
+            merge.on_read(read, outcome);
+        }
+    }
+
     /// Returns the nodes whose response is outstanding.
     pub(super) fn awaited(&self) -> Vec<torc_ring::NodeId> {
         match &self.phase {
@@ -135,7 +139,7 @@ impl Scan {
     }
 
     /// Answers if the page is complete. Otherwise sets the timer, and returns the reads to start.
-    fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<Read> {
+    pub(super) fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<Read> {
         let (mut reads, mut at) = (Vec::new(), self.header.request.deadline);
         if !self.header.has_client() {
             return reads;
@@ -155,57 +159,5 @@ impl Scan {
         }
         self.header.arm(cx, at);
         reads
-    }
-}
-
-impl Coordinator {
-    /// Applies `change` to a scan, starts the reads that it needs, and removes it once it is answered.
-    pub(super) fn update_scan(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut Scan, &mut OpCx<'_>, &mut QuorumCache),
-    ) {
-        let Some(Op::Scan(scan)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(scan, cx, &mut self.quorums);
-        let reads = scan.advance(cx);
-        if !scan.header.has_client() {
-            return self.after(cx, id, true, Step::Done);
-        }
-        if reads.is_empty() {
-            return;
-        }
-        let (parent, bucket, r) = (scan.header.request.clone(), scan.bucket.clone(), scan.op.r);
-        for read in reads {
-            let (op, key) = (read.op, cx.record_key(bucket.id, read.key));
-            let request = RequestHeader {
-                op,
-                ..parent.clone()
-            };
-            if read.needs_consensus {
-                match RegisterOp::read_by_consensus(cx, request, key, ReadRecipient::Scan(id)) {
-                    Ok(read) => self.insert(cx, op, Op::Register(read)),
-                    Err(error) => self.on_scan_read(cx, id, op, Err(error)),
-                }
-            } else {
-                self.start_read(cx, request, key, ReadRecipient::Scan(id), &bucket, r);
-            }
-        }
-    }
-
-    pub(super) fn on_scan_read(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        read: OpId,
-        result: Outcome,
-    ) {
-        self.update_scan(cx, id, |scan, _, _| {
-            if let Phase::Merging(merge) = &mut scan.phase {
-                merge.on_read(read, result);
-            }
-        });
     }
 }

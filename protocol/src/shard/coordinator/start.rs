@@ -13,7 +13,7 @@ use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::changes::Changes;
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::get::{Get, Outcome, ReadRecipient};
+use crate::shard::coordinator::get::{Get, ReadRecipient};
 use crate::shard::coordinator::list::{List, ListParams};
 use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
@@ -22,9 +22,9 @@ use crate::shard::coordinator::quiesce::Quiesce;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
 use crate::shard::coordinator::scan::{QuorumCache, Scan};
-use crate::shard::coordinator::transaction::{Response, Task};
+use crate::shard::coordinator::transaction::Task;
 use crate::shard::coordinator::verify::Verify;
-use crate::shard::coordinator::watch::{RENEW, Watch};
+use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, OpHeader, Parked};
 use crate::shard::effects::{Notice, RequestHeader};
 use crate::shard::replica::{self};
@@ -178,115 +178,6 @@ impl Coordinator {
         }
         Ok(bucket)
     }
-
-    /// Adds the client of a new watch to an equal watch, or starts it.
-    pub(super) fn add_watch(&mut self, cx: &mut OpCx<'_>, mut new: Box<Watch>) {
-        self.watches += 1;
-        let of_key = self.watched.entry(new.key.clone()).or_default();
-        let shared = of_key
-            .iter()
-            .copied()
-            .find(|id| match self.ops.get_mut(id) {
-                Some(Op::Watch(watch)) => watch.absorb(cx.now.mono, &mut new),
-                _ => false,
-            });
-        let id = shared.unwrap_or(new.header.request.op);
-        if shared.is_none() {
-            of_key.push(id);
-            self.ops.insert(id, Op::Watch(new));
-        }
-        self.update_watch(cx, id, |_, _| {});
-    }
-
-    /// Applies `change` to a watch, runs any work that is due, and removes the watch once it has no clients.
-    pub(super) fn update_watch(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut Watch, &mut OpCx<'_>),
-    ) {
-        let Some(Op::Watch(watch)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        let before = watch.clients();
-        change(watch, cx);
-        let starts_read = watch.advance(cx);
-        self.watches -= before - watch.clients();
-        if starts_read {
-            self.read_for_watch(cx, id);
-        } else if watch.clients() == 0 {
-            if let Some(of_key) = self.watched.get_mut(&watch.key) {
-                of_key.retain(|&other| other != id);
-                if of_key.is_empty() {
-                    self.watched.remove(&watch.key);
-                }
-            }
-            self.remove(cx, id);
-        }
-    }
-
-    fn read_for_watch(&mut self, cx: &mut OpCx<'_>, op: OpId) {
-        let Some(Op::Watch(watch)) = self.ops.get(&op) else {
-            return;
-        };
-        let (key, r, ring) = (watch.key.clone(), watch.r, cx.topo.ring_version());
-        let (deadline, trace) = (cx.now.mono.plus(RENEW), watch.header.request.trace.clone());
-        let Some(bucket) = cx
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(key.bucket))
-            .cloned()
-        else {
-            return;
-        };
-        let request = RequestHeader {
-            op: cx.fx.new_op(),
-            ring,
-            deadline,
-            trace,
-        };
-        self.start_read(cx, request, key, ReadRecipient::Watch(op), &bucket, r);
-    }
-
-    /// Starts a read on behalf of another operation.
-    pub(super) fn start_read(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        request: RequestHeader,
-        key: RecordKey,
-        destination: ReadRecipient,
-        bucket: &Bucket,
-        r: Option<Quorum>,
-    ) {
-        let read = request.op;
-        let header = OpHeader::internal(request, key.bucket, cx.now.mono);
-        match cx.start_get(header, key, destination, bucket, r) {
-            Ok(get) => self.insert(cx, read, get),
-            Err(error) => self.on_read_outcome(cx, read, destination, Err(error)),
-        }
-    }
-
-    /// Hands the result of a read to the operation that started it.
-    pub(super) fn on_read_outcome(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        read: OpId,
-        destination: ReadRecipient,
-        outcome: Outcome,
-    ) {
-        match destination {
-            ReadRecipient::Client => {}
-            ReadRecipient::Watch(op) => {
-                self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
-            }
-            ReadRecipient::Scan(op) => self.on_scan_read(cx, op, read, outcome),
-            ReadRecipient::Task(op) => {
-                self.on_call(cx, op, read, outcome.map(|it| Response::Value(it, None)));
-            }
-            ReadRecipient::Changes(op) => self.on_changes_read(cx, op, read, outcome),
-        }
-    }
 }
 
 /// Returns the quorum that an operation asks for, or its bucket's default.
@@ -399,7 +290,7 @@ impl OpCx<'_> {
                     sloppy: *sloppy,
                     fsync: *fsync,
                 };
-                Forward::start(self, header, bucket, key, write, choice)?
+                Op::Forward(Forward::start(self, header, bucket, key, write, choice)?)
             }
             ClientOp::Prepare { value, context, .. } => {
                 let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
@@ -432,7 +323,9 @@ impl OpCx<'_> {
             ClientOp::Scan(op) => {
                 Op::Scan(Scan::start(self, quorums, header, bucket, (**op).clone())?)
             }
-            ClientOp::MultiStep(op) => return Ok(MultiStep::start(self, header, bucket, op)?),
+            ClientOp::MultiStep(op) => {
+                return Ok(MultiStep::start(self, header, bucket, op)?.map(Op::MultiStep));
+            }
             ClientOp::Quiesce { ring } => {
                 Op::Quiesce(Box::new(Quiesce::start(self, header, *ring)))
             }
@@ -495,7 +388,7 @@ impl OpCx<'_> {
         Ok(Op::Put(Box::new(put)))
     }
 
-    fn start_get(
+    pub(super) fn start_get(
         &mut self,
         header: OpHeader,
         key: RecordKey,

@@ -32,11 +32,11 @@ const DELETIONS_MAX: usize = 512;
 
 /// A key that must be read singly.
 #[derive(Debug)]
-pub(super) struct Read {
-    pub(super) op: OpId,
-    pub(super) key: Bytes,
+pub(crate) struct Read {
+    pub(crate) op: OpId,
+    pub(crate) key: Bytes,
     /// Counting the votes of its acceptors again would not help.
-    pub(super) needs_consensus: bool,
+    pub(crate) needs_consensus: bool,
 }
 
 #[derive(Debug)]

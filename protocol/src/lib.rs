@@ -10,6 +10,7 @@ mod fixture;
 pub mod io;
 pub mod mutant;
 pub mod paxos;
+pub mod scan;
 pub mod shard;
 pub mod types;
 pub mod wire;

@@ -27,10 +27,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
 use torc_protocol::queued::QueueKey;
 use torc_protocol::record::{KEY_LEN_MAX, Record};
+use torc_protocol::scan::RecentCursors;
 use torc_protocol::shard_io::View;
 use torc_protocol::time::Mono;
 use torc_protocol::version::{Digest, Version};
@@ -51,7 +53,6 @@ use self::range_watch::RangeWatches;
 pub(crate) use self::token_scan::TokenScan;
 use self::transaction::Overdrafts;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
-use self::walk::RecentCursors;
 pub(crate) use self::write::{Change, Delivery, Precondition, Write, WriteOptions, Written};
 use super::audit::{AuditEntry, DenialLog};
 use super::auth::Caller;
@@ -76,7 +77,7 @@ struct Inner {
     admission: Admission,
     denials: DenialLog,
     retries: RetryQueues,
-    cursors: RecentCursors,
+    cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
     overdrafts: Overdrafts,
     /// Signing keys, derived on first use from the cluster secret, which never changes.
@@ -132,7 +133,7 @@ impl Keys {
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
             retries: RetryQueues::default(),
-            cursors: RecentCursors::default(),
+            cursors: Mutex::default(),
             range_watches: RangeWatches::default(),
             overdrafts: Overdrafts::default(),
             context_key: OnceLock::new(),

@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, MultiStepOp, RequestId, Value};
+use torc_protocol::client::{
+    ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, RequestId, Value,
+};
 use torc_protocol::message::{Cursor, OpId, RecordKey};
 use torc_protocol::record::{Kind, Record};
 
@@ -22,6 +24,7 @@ use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_
 mod answers;
 mod bank;
 mod consumers;
+mod iterations;
 mod local;
 mod multi_step;
 mod probes;
@@ -77,6 +80,7 @@ pub(crate) struct Clients {
     registers: registers::Registers,
     siblings: siblings::Siblings,
     newest: scans::Newest,
+    iterations: iterations::Iterations,
     multi_steps: multi_step::MultiSteps,
     transactions: transactions::Transactions,
     consumers: Vec<consumers::Consumer>,
@@ -241,6 +245,9 @@ impl World {
         if self.plan.has_transactions() && self.transaction_turn(client, node) {
             return;
         }
+        if self.plan.has_long_scans() && self.iteration_turn(client, node) {
+            return;
+        }
         if self.plan.has_multi_steps() && self.rng.chance(100) {
             return self.multi_step_turn(client, node);
         }
@@ -400,6 +407,11 @@ impl World {
     }
 
     fn ask(&mut self, client: Option<usize>, node: usize, op: ClientOp, what: What) -> RequestId {
+        let deadline = self.draw_deadline(client);
+        self.submit(client, node, op, what, deadline)
+    }
+
+    fn draw_deadline(&mut self, client: Option<usize>) -> u64 {
         let patience = if !self.plan.orderly && self.rng.chance(100) {
             self.rng.below(100 * MS)
         } else {
@@ -415,7 +427,7 @@ impl World {
         } else {
             0
         };
-        self.submit(client, node, op, what, self.now + patience + wan)
+        self.now + patience + wan
     }
 
     /// Records a request and sends it to its shard.
@@ -441,7 +453,13 @@ impl World {
             ),
             What::List(Listing { partition, .. }) => {
                 let known = self.clients.floors.range(..self.plan.keys);
-                let listed = known.filter(|(key, _)| self.partition_of(**key) == *partition);
+                let after = match &op {
+                    ClientOp::List { after, .. } => after.as_ref(),
+                    _ => None,
+                };
+                let listed = known.filter(|(key, _)| {
+                    self.partition_of(**key) == *partition && self.is_after(**key, after)
+                });
                 let listed = listed.map(|(key, floor)| (*key, Arc::clone(floor)));
                 (*partition, BUCKET, listed.collect())
             }
@@ -511,7 +529,7 @@ impl World {
                     let consumer = asked.consumer;
                     self.schedule(MS, Ev::Consumer { consumer });
                 }
-                _ => {}
+                _ => self.on_iteration_reply(id, &ClientReply::Failed(ClientError::NotReady)),
             }
         }
     }
@@ -586,8 +604,8 @@ impl World {
                     return;
                 }
             }
-            (What::Scan(scan), ClientReply::Scanned { items, next }) => {
-                if self.on_scanned(at, &op, scan, items, next.as_ref()) {
+            (What::Scan(scan), ClientReply::Scanned { .. } | ClientReply::Failed(_)) => {
+                if self.on_scan_reply(at, &op, scan, reply) {
                     return;
                 }
             }
@@ -602,6 +620,7 @@ impl World {
                 ));
             }
         }
+        self.on_iteration_reply(id, reply);
         if let Some(client) = op.client {
             let after = self.rng.below(2 * self.plan.think + 1);
             self.schedule(after, Ev::Client { client });

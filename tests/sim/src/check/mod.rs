@@ -16,6 +16,7 @@ pub mod mint;
 pub mod order;
 pub mod register;
 pub mod rounds;
+pub mod scans;
 pub mod serial;
 pub mod siblings;
 pub mod stream;

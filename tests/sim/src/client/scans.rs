@@ -1,26 +1,43 @@
-//! Clients that scan a key range. A page is checked as a read of every key that it covers.
+//! Clients that scan a key range. They assemble each page with the core's [`PageScan`], as a node does. Each step is
+//! checked as a read of every key that it covers, and the page is checked against its steps.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
-use torc_protocol::client::{ClientOp, ClientReply, RequestId, ScanItem, ScanOp};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId, ScanItem, ScanOp};
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::record::Record;
+use torc_protocol::scan::{EtagKind, Page, PageScan};
+use torc_protocol::time::Mono;
 use torc_protocol::version::Version;
 use torc_ring::Quorum;
 
 use super::registers::Attempt;
 use super::{Op, What};
 use crate::check::order::{self, Part};
+use crate::check::scans::{self, Scanned};
 use crate::check::{Invariant, Violation};
 use crate::world::{BUCKET, Place, World, number_of_bytes};
 
-/// One page of a scan.
+/// One step of a scan.
 #[derive(Clone, Debug)]
 pub(super) struct Scanning {
     pub(super) op: ScanOp,
-    /// In a `linearizable` bucket: the read that the page stands for in each key's history.
+    /// In a `linearizable` bucket: the read that the step stands for in each key's history.
     reads: Vec<Attempt>,
+    /// The client's page, if the step belongs to one.
+    page: Option<Box<Assembly>>,
+}
+
+/// A client's page in progress.
+#[derive(Clone, Debug)]
+struct Assembly {
+    request: ScanOp,
+    deadline: Mono,
+    scan: PageScan,
+    /// The results of the steps so far.
+    steps: Scanned,
 }
 
 /// The newest version of a value that any disk was sent, by key.
@@ -61,7 +78,7 @@ impl World {
             values: !is_lww || self.rng.chance(500),
             r: self.own_quorum(),
         };
-        self.ask_scan(Some(client), node, op);
+        self.request_scan_page(client, node, op);
     }
 
     /// The checker's own scan of the first keys.
@@ -73,20 +90,39 @@ impl World {
             values: true,
             r: Some(quorum),
         };
-        self.ask_scan(None, node, op)
+        let what = What::Scan(self.begin_scan(op.clone()));
+        self.ask(None, node, ClientOp::Scan(Box::new(op)), what)
     }
 
-    fn ask_scan(&mut self, client: Option<usize>, node: usize, op: ScanOp) -> RequestId {
-        let scanning = self.begin_scan(op.clone());
-        self.ask(
-            client,
-            node,
-            ClientOp::Scan(Box::new(op)),
-            What::Scan(scanning),
-        )
+    fn request_scan_page(&mut self, client: usize, node: usize, request: ScanOp) {
+        let (now, end) = (self.clock(node), Mono(self.draw_deadline(Some(client))));
+        let is_long = self.plan.has_long_scans();
+        // A page that is due at once has a single step.
+        let deadline = if is_long { end } else { now.mono };
+        let mut scan = PageScan::new(request.clone(), EtagKind::Version, now, deadline);
+        if !is_long || self.rng.chance(300) {
+            scan = scan.with_step_timeout(Duration::from_micros(end.since(now.mono)));
+        }
+        let page = Assembly {
+            request,
+            deadline,
+            scan,
+            steps: Scanned::default(),
+        };
+        self.submit_scan_step(client, node, Box::new(page));
     }
 
-    /// Records the reads that a page stands for.
+    fn submit_scan_step(&mut self, client: usize, node: usize, page: Box<Assembly>) {
+        let (op, deadline) = page.scan.request(Mono(self.now));
+        let what = What::Scan(Scanning {
+            page: Some(page),
+            ..self.begin_scan(op.clone())
+        });
+        let op = ClientOp::Scan(Box::new(op));
+        self.submit(Some(client), node, op, what, deadline.0);
+    }
+
+    /// Records the reads that a step stands for.
     pub(super) fn begin_scan(&mut self, op: ScanOp) -> Scanning {
         let mut reads = Vec::new();
         if self.has_registers() {
@@ -94,7 +130,11 @@ impl World {
                 reads.push(self.begin_call(key, None));
             }
         }
-        Scanning { op, reads }
+        Scanning {
+            op,
+            reads,
+            page: None,
+        }
     }
 
     /// Returns the numbers of the keys in a range, in scan order.
@@ -109,27 +149,83 @@ impl World {
         keys
     }
 
-    /// Checks a page. Returns whether the client asks for the next one.
-    pub(super) fn on_scanned(
+    /// Like [`Self::keys_in`], for the part of the range before the position `next`.
+    pub(super) fn keys_up_to(&self, range: &KeyRange, next: Option<&Bytes>) -> Vec<u64> {
+        let mut covered = range.clone();
+        if let Some(next) = next {
+            covered.truncate(next);
+        }
+        self.keys_in(&covered)
+    }
+
+    /// Checks a step, and the page that it completes. Returns whether the client has another request in flight.
+    pub(super) fn on_scan_reply(
+        &mut self,
+        at: Place,
+        op: &Op,
+        step: &Scanning,
+        reply: &ClientReply,
+    ) -> bool {
+        let (mut page, mut next_node) = (step.page.clone(), at.node);
+        if let ClientReply::Scanned { items, next } = reply {
+            self.check_scan_step(at, op, step, items, next.as_ref());
+            next_node = self.rng.below(self.nodes.len() as u64) as usize;
+            if let Some(page) = &mut page {
+                let covered = self.keys_up_to(&step.op.range, next.as_ref());
+                page.steps.covered.extend(covered);
+                page.steps.items.extend_from_slice(items);
+            }
+        }
+        let (Some(client), Some(mut page)) = (op.client, page) else {
+            return false;
+        };
+        let (now, mut has_failed) = (Mono(self.now), matches!(reply, ClientReply::Failed(_)));
+        let mut result = page.scan.on_reply(reply.clone(), now);
+        if result.is_none() && !self.nodes[at.node].is_open() {
+            let refusal = ClientReply::Failed(ClientError::NotReady);
+            (result, has_failed) = (page.scan.on_reply(refusal, now), true);
+        }
+        let Page { items, next, .. } = match result {
+            Some(Ok(assembled)) => assembled,
+            Some(Err(_)) => return false,
+            None => {
+                self.count("rare: page of several steps");
+                self.submit_scan_step(client, at.node, page);
+                return true;
+            }
+        };
+        let covered = self.keys_up_to(&page.request.range, next.as_ref());
+        let must_be_full = next.is_some() && !has_failed && now < page.deadline;
+        let returned = Scanned { covered, items };
+        self.check(scans::page(
+            &page.request,
+            &returned,
+            &page.steps,
+            must_be_full,
+        ));
+        let Some(next) = next.filter(|_| self.goes_on() && self.nodes[next_node].is_open()) else {
+            return false;
+        };
+        page.request.range.advance(&next);
+        self.request_scan_page(client, next_node, page.request);
+        true
+    }
+
+    fn check_scan_step(
         &mut self,
         at: Place,
         op: &Op,
         scan: &Scanning,
         items: &[ScanItem],
         next: Option<&Bytes>,
-    ) -> bool {
-        let (mut covered, mut rest) = (scan.op.range.clone(), scan.op.clone());
-        if let Some(next) = next {
-            covered.truncate(next);
-            rest.range.advance(next);
-        }
+    ) {
         if self
             .placed_at(at)
             .is_some_and(|placed| placed.view.config.target.is_some())
         {
             self.count("rare: scan while the ring changes");
         }
-        let keys = self.keys_in(&covered);
+        let keys = self.keys_up_to(&scan.op.range, next);
         if let [ScanItem::Folder(_)] = items {
             self.count("rare: folder listed");
             self.check_folder(at, op, scan, &keys);
@@ -145,20 +241,17 @@ impl World {
                 self.fail(Violation::new(Invariant::Genuine, what));
             }
         }
-        if next.is_some() && (rest == scan.op || items.len() > scan.op.limit) {
+        let mut rest = scan.op.range.clone();
+        if let Some(next) = next {
+            rest.advance(next);
+        }
+        if next.is_some() && (rest == scan.op.range || items.len() > scan.op.limit) {
             let what = format!(
                 "a page of {:?} ignores its limit or makes no progress",
                 scan.op
             );
             self.fail(Violation::new(Invariant::Bounded, what));
         }
-        let node = self.rng.below(self.nodes.len() as u64) as usize;
-        let continues =
-            op.client.is_some() && next.is_some() && self.goes_on() && self.nodes[node].is_open();
-        if continues {
-            self.ask_scan(op.client, node, rest);
-        }
-        continues
     }
 
     fn check_scanned(

@@ -7,7 +7,8 @@ use super::Plan;
 /// The seeds that draw scans. Of every four, one has a `linearizable` and one a `siblings` bucket.
 pub const SCAN_SEEDS: Range<u64> = 4_000_000_000_000..5_000_000_000_000;
 
-/// Like [`SCAN_SEEDS`], and clients also use multi-step operations.
+/// Like [`SCAN_SEEDS`], and clients also use multi-step operations, get pages of several steps, and iterate over the
+/// bucket.
 pub const MULTI_STEP_SEEDS: Range<u64> = 5_000_000_000_000..6_000_000_000_000;
 
 impl Plan {
@@ -41,6 +42,12 @@ impl Plan {
             || (self.archives_receipts() && self.seed % 4 == 2)
             || self.scans_among_transactions()
             || self.regions.as_ref().is_some_and(|it| it.has_scans)
+    }
+
+    /// Returns whether a page of a scan has time for several steps, and clients iterate over the bucket.
+    #[must_use]
+    pub fn has_long_scans(&self) -> bool {
+        MULTI_STEP_SEEDS.contains(&self.seed)
     }
 
     /// Returns whether operators add and remove the bucket's index.

@@ -13,6 +13,9 @@ mod aside {
             "rare: live keys listed",
             "rare: change resolved",
             "rare: multi-step failure",
+            "rare: page of several steps",
+            "rare: listing in several pages",
+            "rare: walk in several pages",
         ];
         crate::check_seeds(seeds, |seed| Plan::draw(seed, 500), &states);
     }

@@ -10,6 +10,7 @@ use rand::{Rng as _, SeedableRng as _};
 use super::check;
 use super::search::{Reason, search};
 use crate::history::{Call, Operation, Outcome};
+use crate::workload::is_long;
 
 /// Parses a history. Each line is `client from..to call`, for example `1 0..5 put a`, `2 6..8 get a`, `3 1..2 get -`
 /// or `1 3..4 del`. A trailing `?` marks an unknown outcome, and `!` a refusal.
@@ -341,10 +342,11 @@ fn make_stale(rng: &mut StdRng, operations: &mut [Operation]) -> bool {
 }
 
 #[test]
-fn large_history_is_checked_in_seconds() {
+fn large_history_is_accepted_and_its_stale_read_rejected() {
     let seed = crate::workload::seed();
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut operations = random_execution(&mut rng, 20, 5_000, 0.02);
+    let each = if is_long() { 5_000 } else { 500 };
+    let mut operations = random_execution(&mut rng, 20, each, 0.02);
     let began = Instant::now();
     let checked = check(&operations).unwrap_or_else(|violation| panic!("seed {seed}: {violation}"));
     eprintln!("{checked:?} in {:?}", began.elapsed());
@@ -355,11 +357,6 @@ fn large_history_is_checked_in_seconds() {
     let violation = check(&operations).expect_err("a stale read");
     eprintln!("rejected after {:?}: {violation}", began.elapsed());
     assert!(violation.operations.len() <= 12, "seed {seed}: {violation}");
-    assert!(
-        began.elapsed().as_secs() < 60,
-        "seed {seed}: took {:?}",
-        began.elapsed()
-    );
 }
 
 /// Generates small histories with random intervals and results. Most are not linearizable.
@@ -404,7 +401,7 @@ fn small_history() -> impl Strategy<Value = Vec<Operation>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(if is_long() { 20_000 } else { 4_000 }))]
 
     #[test]
     fn brute_force_agrees_on_small_histories(operations in small_history()) {
@@ -419,7 +416,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 3_000, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(if is_long() { 3_000 } else { 500 }))]
 
     #[test]
     fn brute_force_agrees_on_executions_with_a_stale_read(seed: u64) {

@@ -2,14 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use crate::cluster::READY_MAX;
 use crate::history::{Call, Operation, Outcome, Recorder, Value};
 use crate::http::{Client, HttpError, Request, Response};
 use crate::node::Node;
+use crate::wait;
 
 /// Failures that are kept for the report; later ones are only counted.
 const FAILURES_KEPT: usize = 1_000;
@@ -162,6 +164,7 @@ pub struct Load {
     targets: Arc<Mutex<Vec<SocketAddr>>>,
     filling: Arc<AtomicU32>,
     recorder: Arc<Recorder>,
+    successes: Arc<AtomicUsize>,
     failures: Arc<Mutex<Failures>>,
     waits: Arc<Mutex<Vec<(u64, u64)>>>,
     stop: Arc<AtomicBool>,
@@ -181,6 +184,7 @@ impl Load {
             targets: Arc::new(Mutex::new(nodes.to_vec())),
             filling: Arc::new(AtomicU32::new(if extras.fill { mix.clients } else { 0 })),
             recorder: Arc::new(Recorder::new()),
+            successes: Arc::default(),
             failures: Arc::default(),
             waits: Arc::default(),
             stop: Arc::default(),
@@ -198,6 +202,7 @@ impl Load {
                 targets: Arc::clone(&load.targets),
                 nodes: BTreeMap::new(),
                 recorder: Arc::clone(&load.recorder),
+                successes: Arc::clone(&load.successes),
                 failures: Arc::clone(&load.failures),
                 due_ns: None,
                 waits: Vec::new(),
@@ -244,6 +249,25 @@ impl Load {
         self.recorder.len()
     }
 
+    /// Waits until `more` further operations have succeeded.
+    #[track_caller]
+    pub fn wait_for_successes(&self, more: usize) {
+        self.wait_for_total_successes(self.successes.load(Ordering::Relaxed) + more);
+    }
+
+    /// Waits until `total` operations have succeeded since the load began.
+    #[track_caller]
+    pub fn wait_for_total_successes(&self, total: usize) {
+        wait::until(
+            &format!("{total} successful operations"),
+            2 * READY_MAX,
+            || {
+                let count = self.successes.load(Ordering::Relaxed);
+                (count >= total).then_some(()).ok_or(count)
+            },
+        );
+    }
+
     /// How many operations have failed.
     pub fn failures_so_far(&self) -> usize {
         self.failures
@@ -259,7 +283,7 @@ impl Load {
         self.join();
         for (offset, reader) in readers.iter().enumerate() {
             let id = self.mix.clients + offset as u32;
-            let mut client = Client::new(*reader, self.mix.timeout);
+            let mut client = Client::new(*reader, self.mix.timeout.max(READY_MAX));
             for key in self.mix.keys() {
                 let request = Request::get(&format!("/kv/{}/{key}?r=quorum", self.mix.bucket));
                 let mut failed = None;
@@ -346,7 +370,7 @@ fn read_all(
     mix: &Mix,
     keys: &[Arc<str>],
 ) -> Option<String> {
-    let mut client = Client::new(reader, mix.timeout);
+    let mut client = Client::new(reader, mix.timeout.max(READY_MAX));
     for key in keys {
         let request = Request::get(&format!("/kv/{}/{key}?r=quorum", mix.bucket));
         let mut failed = None;
@@ -373,6 +397,7 @@ struct Worker {
     targets: Arc<Mutex<Vec<SocketAddr>>>,
     nodes: BTreeMap<SocketAddr, Client>,
     recorder: Arc<Recorder>,
+    successes: Arc<AtomicUsize>,
     failures: Arc<Mutex<Failures>>,
     /// The due time of the next operation, if the load has a target rate.
     due_ns: Option<u64>,
@@ -483,7 +508,8 @@ impl Worker {
             }
             drop(failures);
             thread::sleep(FAILURE_BACKOFF);
-        } else if !self.mix.pace.is_zero() {
+        } else {
+            self.successes.fetch_add(1, Ordering::Relaxed);
             thread::sleep(self.mix.pace);
         }
     }

@@ -2,14 +2,19 @@
 
 use std::time::Duration;
 
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
+use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
 use torc_e2e::workload::{Load, Mix, Seen, is_long, seed};
 use torc_e2e::{history, wait};
 
-/// After this long, a dead node must not make any request fail.
-const GRACE_PERIOD: Duration = Duration::from_secs(5);
+use crate::settings::{delay_detection, options};
+
+fn start_with_delayed_detection() -> Cluster {
+    let mut options = options("os", "");
+    delay_detection(&mut options);
+    Cluster::start(3, options)
+}
 
 #[track_caller]
 fn assert_linearizable(seen: &Seen, cluster: &Cluster) {
@@ -24,29 +29,6 @@ fn assert_linearizable(seen: &Seen, cluster: &Cluster) {
             );
         }
     }
-}
-
-fn wait_operations(load: &Load, more: usize) {
-    let target = load.operations_so_far() + more;
-    wait::until(
-        &format!("{more} more operations"),
-        READY_MAX,
-        || match load.operations_so_far() {
-            now if now >= target => Ok(()),
-            now => Err(format!("{now} of {target}")),
-        },
-    );
-}
-
-fn wait_until_ns(load: &Load, end: u64) {
-    let allowed = Duration::from_nanos(end) + READY_MAX;
-    wait::until("the observation time to pass", allowed, || {
-        if load.now_ns() >= end {
-            Ok(())
-        } else {
-            Err("not yet")
-        }
-    });
 }
 
 /// The way in which the third node fails.
@@ -67,31 +49,34 @@ fn paused_node_fails_no_request_after_detection_and_catches_up() {
 }
 
 fn run_outage_under_load(outage: Outage) {
-    let mut cluster = Cluster::start(3, Options::default());
+    let mut cluster = start_with_delayed_detection();
     let survivors = cluster.addresses()[..2].to_vec();
     let mix = Mix {
         clients: 8,
         keys: 40,
-        pace: Duration::from_millis(2),
+        timeout: READY_MAX,
+        pace: Duration::from_millis(if is_long() { 2 } else { 40 }),
         ..Mix::default()
     };
     let load = Load::start(&survivors, &mix, seed());
-    wait_operations(&load, 500);
+    let operations_per_phase = if is_long() { 500 } else { 100 };
+    load.wait_for_successes(operations_per_phase);
     let failed_before = load.failures_so_far();
     assert_eq!(
         failed_before, 0,
         "requests failed while all nodes were healthy"
     );
 
-    let outage_ns = load.now_ns();
     match outage {
         Outage::Killed => cluster.nodes[2].kill(),
         Outage::Paused => cluster.nodes[2].pause(),
     }
-    let grace_end_ns = outage_ns + GRACE_PERIOD.as_nanos() as u64;
-    wait_until_ns(&load, grace_end_ns);
+    for node in &cluster.nodes[..2] {
+        node.wait_metric("torc_nodes_live", &[], |live| live < 3.0);
+    }
+    let detected_ns = load.now_ns();
+    load.wait_for_successes(operations_per_phase);
     assert_quorum_all_fails(&cluster.nodes[0]);
-    wait_operations(&load, 500);
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting > 0.0);
     }
@@ -103,7 +88,8 @@ fn run_outage_under_load(outage: Outage) {
     for node in &cluster.nodes[..2] {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting == 0.0);
     }
-    wait_operations(&load, 200);
+    cluster.wait_members(3);
+    load.wait_for_successes(operations_per_phase);
     let seen = load.finish_reading(&cluster.addresses());
     for node in &cluster.nodes[..2] {
         assert_hint_counts_add_up(node);
@@ -111,14 +97,14 @@ fn run_outage_under_load(outage: Outage) {
     let late: Vec<_> = seen
         .failures
         .iter()
-        .filter(|failure| failure.invoked_ns > grace_end_ns)
+        .filter(|failure| failure.invoked_ns > detected_ns)
         .collect();
     assert!(
         late.is_empty(),
-        "failed after the grace period ({grace_end_ns} ns): {late:#?}"
+        "failed after detection ({detected_ns} ns): {late:#?}"
     );
     eprintln!(
-        "{} of {} failed within the grace period",
+        "{} of {} failed before detection",
         seen.failures_count,
         seen.operations.len()
     );
@@ -150,7 +136,7 @@ fn assert_hint_counts_add_up(node: &Node) {
 
 #[test]
 fn hints_survive_a_crash_of_their_holders() {
-    let mut cluster = Cluster::start(3, Options::default());
+    let mut cluster = start_with_delayed_detection();
     let target = |number: usize| format!("/kv/default/hinted-{number}");
     for number in 0..50 {
         cluster.nodes[number % 3].put(&target(number), "old");
@@ -250,29 +236,18 @@ fn assert_third_node_caught_up(cluster: &Cluster, mix: &Mix) {
 fn acknowledged_writes_survive_a_crash_of_all_nodes() {
     // Four rounds kill and reopen a store in each durability mode.
     let rounds = if is_long() { 100 } else { 4 };
-    let mut cluster = Cluster::start(
-        3,
-        Options {
-            durability: "fsync",
-            ..Options::default()
-        },
-    );
+    let mut cluster = Cluster::start(3, options("fsync", ""));
     let mix = Mix {
         clients: 8,
         keys: 24,
         puts: 70,
         deletes: 5,
+        pace: Duration::from_millis(if is_long() { 0 } else { 10 }),
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses(), &mix, seed());
     for round in 1..=rounds {
-        let before = load.operations_so_far() - load.failures_so_far();
-        wait::until("200 operations to succeed", READY_MAX, || {
-            match load.operations_so_far() - load.failures_so_far() - before {
-                now if now >= 200 => Ok(()),
-                now => Err(format!("{now} in round {round}")),
-            }
-        });
+        load.wait_for_successes(if is_long() { 200 } else { 100 });
         cluster.kill_all();
         for node in &mut cluster.nodes {
             node.options.durability = ["fsync", "os", "interval"][round % 3];

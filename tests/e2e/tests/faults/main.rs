@@ -14,5 +14,6 @@ mod linearizable;
 mod operator_errors;
 mod power_loss;
 mod regions;
+mod settings;
 mod slow_disk;
 mod transactions;

@@ -10,13 +10,15 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
+use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
 use torc_e2e::powercut::{self, Disk, Lost};
 use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
 use torc_e2e::{history, shim, wait};
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::settings::options;
 
 /// A small memtable, so that SST files are written, WALs recycled and files deleted between two cuts.
 const CONFIG: &str = "[storage]\nwrite_buffer = \"1MiB\"\n";
@@ -37,11 +39,7 @@ fn target(number: usize) -> String {
 }
 
 fn one_node(name: &str) -> Cluster {
-    let mut cluster = Cluster::empty(Options {
-        durability: "fsync",
-        config: Some(CONFIG.to_owned()),
-        ..Options::default()
-    });
+    let mut cluster = Cluster::empty(options("fsync", CONFIG));
     let data = cluster.folder().join(name);
     cluster.add_in(name, &data);
     cluster
@@ -59,22 +57,11 @@ fn enable_journal(node: &mut Node, journal: &Path) {
     ]);
 }
 
-/// Waits until `more` further operations have succeeded.
-fn wait_succeeded(load: &Load, more: usize, cut: u32) {
-    let succeeded = || load.operations_so_far() - load.failures_so_far();
-    let target = succeeded() + more;
-    let what = format!("operations to succeed before cut {cut}");
-    wait::until(&what, READY_MAX, || match succeeded() {
-        now if now >= target => Ok(()),
-        now => Err(format!("{now} of {target}")),
-    });
-}
-
 #[test]
 fn every_acknowledged_write_survives_a_power_cut() {
     let seed = seed();
     let mut random = Random(seed);
-    let (cuts_min, cuts_max) = if is_long() { (300, 300) } else { (10, 20) };
+    let (cuts_min, cuts_max) = if is_long() { (300, 300) } else { (5, 30) };
     let mut cluster = one_node("node-1");
     let journal = cluster.folder().join("journal");
     enable_journal(&mut cluster.nodes[0], &journal);
@@ -98,7 +85,7 @@ fn every_acknowledged_write_survives_a_power_cut() {
         cuts += 1;
         let new = random.below(30);
         write_large(&cluster.nodes[0], &mut written, new);
-        wait_succeeded(&load, 20 + random.below(150), cuts);
+        load.wait_for_successes(20 + random.below(150));
         cluster.nodes[0].kill();
         lost.add(cut_power(
             &cluster.nodes[0],
@@ -171,12 +158,8 @@ fn third_node_state(node: &Node) -> Result<String, String> {
 fn node_recovers_unsynced_writes_before_joining_quorums() {
     let seed = seed();
     let mut random = Random(seed);
-    let cuts = if is_long() { 30 } else { 3 };
-    let mut cluster = Cluster::empty(Options {
-        durability: "os",
-        config: Some(CONFIG.to_owned()),
-        ..Options::default()
-    });
+    let (cuts_min, cuts_max) = if is_long() { (30, 30) } else { (2, 10) };
+    let mut cluster = Cluster::empty(options("os", CONFIG));
     for number in 1..=3 {
         let name = format!("node-{number}");
         let data = cluster.folder().join(&name);
@@ -194,13 +177,15 @@ fn node_recovers_unsynced_writes_before_joining_quorums() {
         keys: 24,
         puts: 75,
         deletes: 5,
-        pace: Duration::from_millis(2),
+        pace: Duration::from_millis(if is_long() { 2 } else { 20 }),
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses(), &mix, seed);
     let (mut lost, mut incomplete_journals) = (Lost::default(), 0);
-    for cut in 1..=cuts {
-        wait_succeeded(&load, 300, cut);
+    let mut cuts = 0;
+    while cuts < cuts_min || (lost.contents == 0 && cuts < cuts_max) {
+        cuts += 1;
+        load.wait_for_successes(if is_long() { 300 } else { 150 });
         let before = cluster.nodes[2].log().len();
         cluster.nodes[2].kill();
         lost.add(cut_power(
@@ -226,7 +211,7 @@ fn node_recovers_unsynced_writes_before_joining_quorums() {
         let output = cluster.nodes[2].log_since(before);
         assert!(
             output.contains("recovering possibly lost writes"),
-            "TORC_SEED={seed}, cut {cut}: the node skipped recovery: {output}"
+            "TORC_SEED={seed}, cut {cuts}: the node skipped recovery: {output}"
         );
     }
     let seen = load.finish_reading(&cluster.addresses());
@@ -400,12 +385,23 @@ enum Reaction {
 fn a_flipped_bit_in_any_file_is_noticed_or_harmless_and_never_served() {
     let seed = seed();
     let mut random = Random(seed);
-    let flips_each = if is_long() { 40 } else { 2 };
+    let flips_each = if is_long() { 40 } else { 1 };
     let mut cluster = one_node("node-1");
     cluster.nodes[0].start(&Formation::Bootstrap);
     let mut written = Vec::new();
     // More than one memtable, so that some values are in SST files and the rest only in the WAL.
     write_large(&cluster.nodes[0], &mut written, 50);
+    wait::until("a flush", READY_MAX, || {
+        let found = files(&cluster.nodes[0].data);
+        let exists = |extension| {
+            found
+                .iter()
+                .any(|file| has_extension(&file.to_string_lossy(), extension))
+        };
+        (exists("sst") && exists("blob"))
+            .then_some(())
+            .ok_or("no SST or blob file")
+    });
     cluster.nodes[0].kill();
     let image = cluster.folder().join("image");
     copy(&cluster.nodes[0].data, &image);

@@ -1,5 +1,6 @@
 //! The faults: each is injected, lasts for a while under load, and is undone.
 
+use std::thread;
 use std::time::Duration;
 
 use torc_e2e::cluster::Formation;
@@ -64,8 +65,8 @@ pub(crate) fn inject(scenario: &mut Scenario, fault: Fault) -> bool {
         Fault::Isolate => isolate(scenario, victim),
         Fault::Kill => {
             scenario.cluster.nodes[victim].kill();
-            let down = scenario.random_duration(300, 3_000);
-            scenario.run_for(down);
+            let down = scenario.fault_duration(300, 3_000);
+            thread::sleep(down);
             start(scenario, victim);
         }
         Fault::KillAll => {
@@ -78,23 +79,23 @@ pub(crate) fn inject(scenario: &mut Scenario, fault: Fault) -> bool {
         }
         Fault::Pause => {
             scenario.cluster.nodes[victim].pause();
-            let paused = scenario.random_duration(300, 5_000);
-            scenario.run_for(paused);
+            let paused = scenario.fault_duration(300, 5_000);
+            thread::sleep(paused);
             scenario.cluster.nodes[victim].resume();
         }
         Fault::PauseMajority => {
             scenario.cluster.nodes[victim].pause();
             scenario.cluster.nodes[other].pause();
-            let paused = scenario.random_duration(300, 1_500);
-            scenario.run_for(paused);
+            let paused = scenario.fault_duration(300, 1_500);
+            thread::sleep(paused);
             scenario.cluster.nodes[other].resume();
-            scenario.run_for(paused);
+            thread::sleep(paused);
             scenario.cluster.nodes[victim].resume();
         }
         Fault::CutOneWay => {
             scenario.net.set_cut(victim, other, true);
-            let cut = scenario.random_duration(500, 4_000);
-            scenario.run_for(cut);
+            let cut = scenario.fault_duration(500, 4_000);
+            thread::sleep(cut);
             scenario.net.set_cut(victim, other, false);
         }
         Fault::CutPair => {
@@ -102,8 +103,8 @@ pub(crate) fn inject(scenario: &mut Scenario, fault: Fault) -> bool {
             for (from, to) in both {
                 scenario.net.set_cut(from, to, true);
             }
-            let cut = scenario.random_duration(500, 4_000);
-            scenario.run_for(cut);
+            let cut = scenario.fault_duration(500, 4_000);
+            thread::sleep(cut);
             for (from, to) in both {
                 scenario.net.set_cut(from, to, false);
             }
@@ -143,7 +144,7 @@ fn isolate(scenario: &mut Scenario, victim: usize) {
     };
     both(true);
     live(scenario, 2.0);
-    scenario.run_for(Duration::from_millis(500));
+    thread::sleep(Duration::from_millis(500));
     both(false);
     live(scenario, 3.0);
 }
@@ -160,8 +161,8 @@ fn bad_links(scenario: &mut Scenario) -> bool {
     if !scenario.net.set_bad(Some(bad)) {
         return false;
     }
-    let time = scenario.random_duration(2_000, 5_000);
-    scenario.run_for(time);
+    let time = scenario.fault_duration(2_000, 5_000);
+    thread::sleep(time);
     scenario.net.set_bad(None)
 }
 
@@ -172,8 +173,8 @@ fn jump_clock(scenario: &mut Scenario, victim: usize, by_ms: i64, from_ms: u64, 
             .unwrap_or_else(|error| panic!("set a clock: {error}"));
     };
     set(scenario, by_ms);
-    let time = scenario.random_duration(from_ms, to_ms);
-    scenario.run_for(time);
+    let time = scenario.fault_duration(from_ms, to_ms);
+    thread::sleep(time);
     set(scenario, 0);
 }
 
@@ -192,7 +193,7 @@ fn full_disk(scenario: &mut Scenario) -> bool {
     });
     // The other two nodes keep working, but a write that needs the third replica must fail.
     let write_to_all = || {
-        let request = Request::put("/kv/default/full-disk?w=all", "x");
+        let request = Request::put("/kv/default/full-disk?w=all&deadline=2s", "x");
         node.ask(&request).map(|response| response.status)
     };
     let refused = write_to_all();
@@ -200,7 +201,11 @@ fn full_disk(scenario: &mut Scenario) -> bool {
         matches!(refused, Ok(503 | 507)),
         "w=all on a full disk: {refused:?}"
     );
-    scenario.run_for(Duration::from_millis(1_500));
+    thread::sleep(Duration::from_millis(if scenario.long {
+        1_500
+    } else {
+        500
+    }));
     std::fs::remove_file(&squeeze).unwrap_or_else(|error| panic!("free disk space: {error}"));
     wait::until(
         "writes to be accepted again",

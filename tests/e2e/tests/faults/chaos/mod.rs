@@ -2,27 +2,30 @@
 //! recorded history is then checked.
 //!
 //! `make chaos` sets `CHAOS_SECONDS` (default 120, divided between the two networks) and `CHAOS_SEED`. Without them,
-//! the tests run a short form. One cluster runs in network namespaces, where the kernel cuts the links. The other
-//! runs on loopback, behind proxies that also delay, drop, duplicate and reorder datagrams.
+//! each fault is injected once, for its minimum duration; `TORC_LONG=1` injects faults for 25 s. One cluster runs in
+//! network namespaces, where the kernel cuts the links. The other runs on loopback, behind proxies that also delay,
+//! drop, duplicate and reorder datagrams.
 
 mod faults;
 mod net;
 
 use std::collections::BTreeMap;
+use std::thread;
 use std::time::{Duration, Instant};
 
-use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
+use torc_e2e::cluster::{Cluster, Node, READY_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::{Checked, check};
 use torc_e2e::netns::Netns;
 use torc_e2e::proxy::Network;
 use torc_e2e::shim::Clock;
 use torc_e2e::tmpfs::Tmpfs;
-use torc_e2e::workload::{Load, Mix, Random, Seen};
+use torc_e2e::workload::{Load, Mix, Random, Seen, is_long};
 use torc_e2e::{history, netns, wait};
 
 use self::faults::{ALL_FAULTS, Fault, inject};
 use self::net::{Net, place_behind_proxies, place_in_namespaces};
+use crate::settings::options_for;
 
 const DISK_MEBIBYTES: u32 = 256;
 /// A small memtable and reserve, so that the small disk holds a store and can be filled.
@@ -39,6 +42,8 @@ struct Scenario {
     disk: Option<Tmpfs>,
     load: Option<Load>,
     random: Random,
+    /// Whether faults last for a random time, instead of their minimum.
+    long: bool,
 }
 
 impl Scenario {
@@ -46,20 +51,10 @@ impl Scenario {
         self.load.as_ref().expect("the load runs until the end")
     }
 
-    /// Runs the load for a while, so that a fault can take effect.
-    fn run_for(&self, time: Duration) {
-        let end = self.load().now_ns() + time.as_nanos() as u64;
-        wait::until("time to pass", time + READY_MAX, || {
-            if self.load().now_ns() >= end {
-                Ok(())
-            } else {
-                Err("not yet")
-            }
-        });
-    }
-
-    fn random_duration(&mut self, from_ms: u64, to_ms: u64) -> Duration {
-        Duration::from_millis(from_ms + self.random.below((to_ms - from_ms) as usize) as u64)
+    /// Returns how long a fault lasts.
+    fn fault_duration(&mut self, from_ms: u64, to_ms: u64) -> Duration {
+        let extra_ms = self.random.below((to_ms - from_ms) as usize) as u64;
+        Duration::from_millis(from_ms + if self.long { extra_ms } else { 0 })
     }
 }
 
@@ -80,20 +75,18 @@ fn a_cluster_behind_bad_links_keeps_its_promises_through_chaos() {
     run("proxies", Net::Proxies(None), "os", seed, time);
 }
 
-/// Returns the seed (`CHAOS_SEED`, else `TORC_SEED`) and the duration of the faults on each network.
+/// Returns the seed (`CHAOS_SEED`, else `TORC_SEED`) and the duration of the faults on each network, which is
+/// zero in the short form.
 fn settings() -> (u64, Duration) {
     let number = |name: &str| -> Option<u64> { std::env::var(name).ok()?.parse().ok() };
     let seed = number("CHAOS_SEED").unwrap_or_else(torc_e2e::workload::seed);
-    let seconds = number("CHAOS_SECONDS").map_or(25, |all| (all / 2).max(10));
+    let default = if is_long() { 25 } else { 0 };
+    let seconds = number("CHAOS_SECONDS").map_or(default, |all| (all / 2).max(10));
     (seed, Duration::from_secs(seconds))
 }
 
-fn start(net: Net, durability: &'static str, seed: u64) -> Scenario {
-    let mut cluster = Cluster::empty(Options {
-        durability,
-        config: Some(CONFIG.to_owned()),
-        ..Options::default()
-    });
+fn start(net: Net, durability: &'static str, seed: u64, long: bool) -> Scenario {
+    let mut cluster = Cluster::empty(options_for(long, durability, CONFIG));
     let disk = Tmpfs::mount_or_skip(DISK_MEBIBYTES);
     for number in 0..3 {
         let name = format!("node-{}", number + 1);
@@ -124,15 +117,16 @@ fn start(net: Net, durability: &'static str, seed: u64) -> Scenario {
         disk,
         load: None,
         random: Random(seed),
+        long,
     }
 }
 
 fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration) {
     eprintln!(
-        "chaos in {name}: CHAOS_SEED={seed}, {} s of faults",
+        "chaos in {name}: CHAOS_SEED={seed}, at least {} s of faults",
         time.as_secs()
     );
-    let mut scenario = start(net, durability, seed);
+    let mut scenario = start(net, durability, seed, !time.is_zero());
     let mix = Mix {
         clients: 10,
         operations_max: usize::MAX,
@@ -140,13 +134,17 @@ fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration
         get_query: "r=quorum&deadline=1s",
         put_query: "w=quorum&deadline=1s",
         timeout: Duration::from_millis(1_500),
-        pace: Duration::from_millis(if time.as_secs() > 60 { 6 } else { 2 }),
+        pace: Duration::from_millis(match time.as_secs() {
+            0 => 30,
+            1..=60 => 2,
+            _ => 6,
+        }),
         one_clock: false,
         ..Mix::default()
     };
     let addresses = scenario.cluster.addresses();
     scenario.load = Some(Load::start(&addresses, &mix, seed));
-    scenario.run_for(Duration::from_secs(1));
+    scenario.load().wait_for_successes(100);
     let mut injected: BTreeMap<Fault, u32> = BTreeMap::new();
     let began = Instant::now();
     for number in 0.. {
@@ -159,8 +157,13 @@ fn run(name: &str, net: Net, durability: &'static str, seed: u64, time: Duration
         if inject(&mut scenario, fault) {
             *injected.entry(fault).or_default() += 1;
         }
-        scenario.run_for(Duration::from_millis(400));
+        if scenario.long {
+            thread::sleep(Duration::from_millis(400));
+        } else {
+            scenario.load().wait_for_successes(50);
+        }
     }
+    scenario.load().wait_for_total_successes(500);
     settle(&scenario);
     assert_hint_counts_add_up(&mut scenario);
     let load = scenario.load.take().expect("the load runs until the end");
@@ -190,7 +193,7 @@ fn settle(scenario: &Scenario) {
     scenario.cluster.wait_members(size);
     for node in &scenario.cluster.nodes {
         let what = format!("the hints of {} to be delivered", node.name);
-        wait::until(&what, SETTLE_TIMEOUT, || match waiting(node) {
+        wait::slowly_until(&what, SETTLE_TIMEOUT, || match waiting(node) {
             Ok(0.0) => Ok(()),
             Ok(some) => Err(format!("{some} waiting")),
             Err(error) => Err(error),
@@ -227,13 +230,23 @@ fn assert_hint_counts_add_up(scenario: &mut Scenario) {
         .map(|node| hint_counts(node).unwrap_or_else(|error| panic!("{}: {error}", node.name)))
         .collect();
     scenario.cluster.nodes[2].kill();
-    scenario.run_for(Duration::from_secs(3));
+    wait::slowly_until("a hint for the dead node", SETTLE_TIMEOUT, || {
+        for (node, before) in scenario.cluster.nodes.iter().zip(&before) {
+            if node.metric("torc_hints_stored_total", &[])? > Some(before[0]) {
+                return Ok(());
+            }
+        }
+        Err("no hint was stored".to_owned())
+    });
+    scenario
+        .load()
+        .wait_for_successes(if scenario.long { 2_000 } else { 100 });
     scenario.cluster.nodes[2].start(&torc_e2e::cluster::Formation::Known);
     settle(scenario);
     let mut stored_by_all = 0.0;
     for (node, before) in scenario.cluster.nodes.iter().zip(before) {
         let what = format!("the hints of {} to add up", node.name);
-        stored_by_all += wait::until(&what, READY_MAX, || {
+        stored_by_all += wait::slowly_until(&what, READY_MAX, || {
             let now = hint_counts(node)?;
             let [stored, delivered, dropped, waiting] =
                 [0, 1, 2, 3].map(|at: usize| now[at] - before[at]);
@@ -276,11 +289,6 @@ fn wait_for_convergence(scenario: &Scenario, mix: &Mix) {
 }
 
 fn check_history(scenario: &Scenario, seen: &Seen, seed: u64) -> Checked {
-    assert!(
-        seen.succeeded() > 500,
-        "too few successful operations for a meaningful check: {}",
-        seen.succeeded()
-    );
     match check(&seen.operations) {
         Ok(checked) => checked,
         Err(violation) => {

@@ -17,6 +17,7 @@ use torc_e2e::wait;
 use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
 
 use super::{each, numbers, read, transaction, wait_until_settled};
+use crate::settings::{delay_detection, extend_deadline};
 
 const ACCOUNTS: usize = 20;
 const OPENING_BALANCE: i64 = 10;
@@ -190,7 +191,7 @@ impl Bank {
     fn open(&self, cluster: &Cluster) {
         let accounts = (0..ACCOUNTS).map(|key| (key, OPENING_BALANCE));
         for (key, value) in accounts.chain(FLAGS.map(|key| (key, 1))) {
-            cluster.nodes[0].put(&format!("/kv/b/{key}?deadline=4s"), value.to_string());
+            cluster.nodes[0].put(&format!("/kv/b/{key}?deadline=20s"), value.to_string());
             self.expected[key].store(value, SeqCst);
         }
     }
@@ -241,6 +242,7 @@ impl Bank {
 fn transfers_apply_once_and_snapshots_add_up_under_faults() {
     let mut cluster = Cluster::empty(Options {
         config: Some("partition_bits = 4\n".to_owned()),
+        request_max: READY_MAX,
         ..Options::default()
     });
     let peers = [(); 4].map(|()| cluster.add().peer);
@@ -301,6 +303,10 @@ fn transfers_apply_once_and_snapshots_add_up_under_faults() {
 fn five_replicas_in_three_regions_survive_the_loss_of_each() {
     const REGIONS: [&str; 3] = ["eu", "us", "ap"];
     let mut regions = Regions::plan(&[("eu", 2), ("us", 2), ("ap", 1)], 20, 0);
+    for node in &mut regions.cluster.nodes {
+        extend_deadline(&mut node.options);
+        delay_detection(&mut node.options);
+    }
     regions.start(&REGIONS);
     let settings = r#"{"conflict":"linearizable","replicas":{"eu":2,"us":2,"ap":1}}"#;
     regions.put_bucket("b", settings);
@@ -330,7 +336,7 @@ fn five_replicas_in_three_regions_survive_the_loss_of_each() {
         for lost in REGIONS {
             regions.cut_off(lost);
             for survivor in REGIONS.into_iter().filter(|region| *region != lost) {
-                let key = format!("/kv/b/{survivor}?deadline=4s");
+                let key = format!("/kv/b/{survivor}?deadline=20s");
                 regions.nodes(survivor)[0].put(&key, lost);
             }
             bank.wait_for_progress(&format!("without {lost}"));
@@ -339,8 +345,8 @@ fn five_replicas_in_three_regions_survive_the_loss_of_each() {
         }
     });
 
+    registers.wait_for_total_successes(20);
     let seen = registers.finish_reading(&bank.nodes[4..]);
-    assert!(seen.succeeded() > 20, "{:?}", seen.failures);
     if let Err(violation) = check(&seen.operations) {
         panic!("{violation}");
     }

@@ -1,5 +1,6 @@
 //! Eight clients increment a key, by compare-and-set and by `incr`, while nodes are killed, paused and
 //! partitioned and the ring changes. A second key gets the same with idempotency keys and retries.
+//! Each fault hits one node; with `TORC_LONG=1`, every node, and so the proposer of each key.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::proxy::{Link, Network};
 use torc_e2e::wait;
-use torc_e2e::workload::{Random, seed};
+use torc_e2e::workload::{Random, is_long, seed};
 
 const TIMEOUT: Duration = Duration::from_millis(700);
 
@@ -81,6 +82,16 @@ impl Load {
         );
     }
 
+    fn wait_for_unknown_outcomes(&self) {
+        for counter in [&self.plain, &self.keyed] {
+            wait::until("an unknown outcome", READY_MAX, || {
+                (counter.unknown.load(SeqCst) > 0)
+                    .then_some(())
+                    .ok_or("none")
+            });
+        }
+    }
+
     fn wait_for_progress(&self, during: &str) {
         let counts = || [&self.plain, &self.keyed].map(|counter| counter.acknowledged.load(SeqCst));
         let before = counts();
@@ -93,92 +104,85 @@ impl Load {
     }
 }
 
-mod heavy {
-    use super::*;
+#[test]
+fn no_increment_is_lost_or_applied_twice() {
+    let mut cluster = Cluster::empty(Options {
+        config: Some("partition_bits = 4\n".to_owned()),
+        request_max: READY_MAX,
+        ..Options::default()
+    });
+    let peers = [(); 4].map(|()| cluster.add().peer);
+    let network = Network::start(&peers, seed());
+    let fronts = [0, 1, 2, 3].map(|node| network.front(node));
+    for (node, front) in cluster.nodes.iter_mut().zip(fronts) {
+        node.options
+            .arguments
+            .extend(["--advertise-peer".to_owned(), front.to_string()]);
+    }
+    let load = Arc::new(Load {
+        nodes: cluster.addresses(),
+        ..Load::default()
+    });
+    let joiner = cluster.nodes.pop().expect("four nodes");
+    cluster.form(&fronts);
+    cluster.create_linearizable_bucket("counters");
+    let clients: Vec<_> = (0..8)
+        .map(|client| {
+            let load = Arc::clone(&load);
+            thread::spawn(move || load.client(client))
+        })
+        .collect();
 
-    #[test]
-    fn no_increment_is_lost_or_applied_twice() {
-        let mut cluster = Cluster::empty(Options {
-            config: Some("partition_bits = 4\n".to_owned()),
-            ..Options::default()
-        });
-        let peers = [(); 4].map(|()| cluster.add().peer);
-        let network = Network::start(&peers, seed());
-        let fronts = [0, 1, 2, 3].map(|node| network.front(node));
-        for (node, front) in cluster.nodes.iter_mut().zip(fronts) {
-            node.options
-                .arguments
-                .extend(["--advertise-peer".to_owned(), front.to_string()]);
+    for round in 0..if is_long() { 3 } else { 1 } {
+        let [paused, isolated, killed] = [0, 1, 2].map(|node| (node + round) % 3);
+        load.wait_for_progress("without faults");
+        cluster.nodes[paused].pause();
+        load.wait_for_progress("while a node is paused");
+        load.wait_for_unknown_outcomes();
+        cluster.nodes[paused].resume();
+        for other in 0..3 {
+            let cut = Link {
+                cut: true,
+                ..Link::default()
+            };
+            network.set(isolated, other, cut);
+            network.set(other, isolated, cut);
         }
-        let load = Arc::new(Load {
-            nodes: cluster.addresses(),
-            ..Load::default()
-        });
-        let joiner = cluster.nodes.pop().expect("four nodes");
-        cluster.form(&fronts);
-        cluster.create_linearizable_bucket("counters");
-        let clients: Vec<_> = (0..8)
-            .map(|client| {
-                let load = Arc::clone(&load);
-                thread::spawn(move || load.client(client))
-            })
-            .collect();
+        load.wait_for_progress("during a partition");
+        network.set_all(Link::default());
+        cluster.nodes[killed].kill();
+        load.wait_for_progress("while a node is dead");
+        cluster.nodes[killed].start(&Formation::Known);
+    }
+    cluster.nodes.push(joiner);
+    cluster.nodes[3].start(&Formation::Join(fronts[..3].to_vec()));
+    cluster.wait_members(4);
+    let leave = Request::new("POST", "/ring/commit")
+        .header("content-type", "application/json")
+        .body(r#"{"changes":[{"change":"leave","node":"node-1"}]}"#);
+    assert_eq!(
+        cluster.nodes[1]
+            .ask_admin(&leave)
+            .map(|response| response.status),
+        Ok(200)
+    );
+    cluster.nodes[0].wait_exit(READY_MAX);
+    load.wait_for_progress("after the ring changes");
+    load.stop.store(true, SeqCst);
+    for client in clients {
+        client.join().expect("a client");
+    }
 
-        // Each fault hits every node in turn, and so the proposer of each key.
-        for victim in 0..3 {
-            load.wait_for_progress("without faults");
-            cluster.nodes[victim].pause();
-            load.wait_for_progress("while a node is paused");
-            cluster.nodes[victim].resume();
-            for other in 0..3 {
-                let cut = Link {
-                    cut: true,
-                    ..Link::default()
-                };
-                network.set(victim, other, cut);
-                network.set(other, victim, cut);
-            }
-            load.wait_for_progress("during a partition");
-            network.set_all(Link::default());
-            cluster.nodes[victim].kill();
-            load.wait_for_progress("while a node is dead");
-            cluster.nodes[victim].start(&Formation::Known);
-        }
-        cluster.nodes.push(joiner);
-        cluster.nodes[3].start(&Formation::Join(fronts[..3].to_vec()));
-        cluster.wait_members(4);
-        let leave = Request::new("POST", "/ring/commit")
-            .header("content-type", "application/json")
-            .body(r#"{"changes":[{"change":"leave","node":"node-1"}]}"#);
-        assert_eq!(
-            cluster.nodes[1]
-                .ask_admin(&leave)
-                .map(|response| response.status),
-            Ok(200)
+    for (key, counter, exact) in [("plain", &load.plain, false), ("keyed", &load.keyed, true)] {
+        let value = cluster.nodes[3]
+            .get(&format!("/kv/counters/{key}?deadline=20s"))
+            .expect("a counter");
+        let total: u64 = String::from_utf8_lossy(&value).parse().expect("a number");
+        let (acknowledged, unknown) = (
+            counter.acknowledged.load(SeqCst),
+            counter.unknown.load(SeqCst),
         );
-        cluster.nodes[0].wait_exit(READY_MAX);
-        load.wait_for_progress("after the ring changes");
-        load.stop.store(true, SeqCst);
-        for client in clients {
-            client.join().expect("a client");
-        }
-
-        for (key, counter, exact) in [("plain", &load.plain, false), ("keyed", &load.keyed, true)] {
-            let value = cluster.nodes[3]
-                .get(&format!("/kv/counters/{key}"))
-                .expect("a counter");
-            let total: u64 = String::from_utf8_lossy(&value).parse().expect("a number");
-            let (acknowledged, unknown) = (
-                counter.acknowledged.load(SeqCst),
-                counter.unknown.load(SeqCst),
-            );
-            eprintln!(
-                "{key}: total {total}, acknowledged {acknowledged}, unknown at first {unknown}"
-            );
-            assert!(unknown > 0, "the faults caused no unknown outcome");
-            assert!(
-                (acknowledged..=acknowledged + if exact { 0 } else { unknown }).contains(&total)
-            );
-        }
+        eprintln!("{key}: total {total}, acknowledged {acknowledged}, unknown at first {unknown}");
+        assert!((acknowledged..=acknowledged + if exact { 0 } else { unknown }).contains(&total));
     }
 }

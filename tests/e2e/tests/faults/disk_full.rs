@@ -3,27 +3,37 @@
 //! The data directory is on a small tmpfs, so the test needs root, and reports a skip without it.
 
 use std::fs;
+use std::sync::LazyLock;
 use std::time::Instant;
 
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
+use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
+use torc_e2e::workload::{Random, is_long};
 
-const DISK_MEBIBYTES: u32 = 192;
-const BALLAST_BYTES: u64 = 64 * 1024 * 1024;
+use crate::settings::options;
+
 /// Less than the reserve, but enough for the writes that the reserve exists for.
 const FREE_BYTES: u64 = 12 * 1024 * 1024;
 const VALUE_BYTES: usize = 64 * 1024;
 /// A small memtable, so that the WAL does not fill the disk before anything is flushed.
 const CONFIG: &str = "[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"24MiB\"\n";
 
+fn disk_mebibytes() -> u32 {
+    if is_long() { 192 } else { 96 }
+}
+
+/// Returns a different slice of one random block for each number. It is incompressible, so it takes its full size on
+/// disk.
 fn value(number: usize) -> Vec<u8> {
-    // Incompressible, so that a value takes its full size on disk.
-    let mut random = torc_e2e::workload::Random(number as u64);
-    (0..VALUE_BYTES / 8)
-        .flat_map(|_| random.next_u64().to_le_bytes())
-        .collect()
+    static BLOCK: LazyLock<Vec<u8>> = LazyLock::new(|| {
+        let mut random = Random(1);
+        (0..2 * VALUE_BYTES / 8)
+            .flat_map(|_| random.next_u64().to_le_bytes())
+            .collect()
+    });
+    BLOCK[number..number + VALUE_BYTES].to_vec()
 }
 
 fn put(node: &Node, number: usize) -> Result<u16, String> {
@@ -42,7 +52,8 @@ fn put(node: &Node, number: usize) -> Result<u16, String> {
 /// Writes values, numbered from `from`, until the disk is full. Returns the number of the first refused one.
 #[track_caller]
 fn fill(node: &Node, from: usize) -> usize {
-    let limit = from + (DISK_MEBIBYTES as usize * 1024 * 1024) / VALUE_BYTES + 1;
+    let mebibytes = disk_mebibytes();
+    let limit = from + (mebibytes as usize * 1024 * 1024) / VALUE_BYTES + 1;
     let (mut number, mut accepted_at) = (from, Instant::now());
     while number < limit {
         assert!(
@@ -58,7 +69,7 @@ fn fill(node: &Node, from: usize) -> usize {
             Err(error) => panic!("write {number} while the disk fills up: {error}"),
         }
     }
-    panic!("{limit} values of {VALUE_BYTES} bytes fitted on a disk of {DISK_MEBIBYTES} MiB");
+    panic!("{limit} values of {VALUE_BYTES} bytes fitted on a disk of {mebibytes} MiB");
 }
 
 #[track_caller]
@@ -81,15 +92,11 @@ fn check_small_write_refused(node: &Node) -> Result<(), String> {
 
 #[test]
 fn full_disk_refuses_writes_serves_reads_and_recovers() {
-    let Some(disk) = Tmpfs::mount_or_skip(DISK_MEBIBYTES) else {
+    let Some(disk) = Tmpfs::mount_or_skip(disk_mebibytes()) else {
         return;
     };
-    let ballast = disk.ballast(BALLAST_BYTES);
-    let options = Options {
-        config: Some(CONFIG.to_owned()),
-        ..Options::default()
-    };
-    let mut cluster = Cluster::empty(options);
+    let ballast = disk.ballast(u64::from(disk_mebibytes() / 3) << 20);
+    let mut cluster = Cluster::empty(options("os", CONFIG));
     cluster.add_in("node-1", &disk.path().join("data"));
     cluster.nodes[0].start(&Formation::Bootstrap);
 

@@ -11,7 +11,7 @@ use torc_e2e::http::Request;
 use torc_e2e::process::torc;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
-use torc_e2e::workload::Random;
+use torc_e2e::workload::{Random, is_long};
 
 const VALUE_BYTES: u64 = 256 << 10;
 /// Too small for blob files.
@@ -157,7 +157,7 @@ fn recovers_from_a_full_disk(remove: impl Fn(&Cluster, u64)) {
 
 fn fill_and_recover(value_bytes: u64, remove: impl Fn(&Cluster, u64)) {
     // The long run uses the default settings, and about 400 MiB of data.
-    let long = std::env::var_os("TORC_LONG").is_some();
+    let long = is_long();
     let Some(disk) = Tmpfs::mount_or_skip(if long { 540 } else { 72 }) else {
         return;
     };
@@ -170,12 +170,14 @@ fn fill_and_recover(value_bytes: u64, remove: impl Fn(&Cluster, u64)) {
     node.put("/kv/default/kept", "value");
     // A running compaction fills the disk only for a while.
     let (mut written, mut accepted, value) = (0, Instant::now(), &value()[..value_bytes as usize]);
-    while accepted.elapsed() < Duration::from_secs(2) {
+    loop {
         let put = Request::put(&format!("/kv/big/{written}"), value.to_vec());
         if until_status(node, &put, &[204, 507]) == 204 {
             (written, accepted) = (written + 1, Instant::now());
-        } else {
+        } else if accepted.elapsed() < Duration::from_secs(2) {
             std::thread::sleep(Duration::from_millis(100));
+        } else {
+            break;
         }
     }
     eprintln!("full after {} MiB", (written * value_bytes) >> 20);

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle};
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MAX};
@@ -16,9 +17,13 @@ use torc_e2e::wait;
 /// Deleted keys are collected after about 9 s.
 const CONFIG: &str = "partition_bits = 3\ndeadline_max = \"5s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n[floor]\ninterval = \"1s\"\n";
 
+/// Pause after a refused transaction, to avoid a busy loop.
+const REFUSAL_BACKOFF: Duration = Duration::from_millis(20);
+
 fn start() -> Cluster {
     let options = Options {
         config: Some(CONFIG.to_owned()),
+        request_max: READY_MAX,
         ..Options::default()
     };
     let cluster = Cluster::start(3, options);
@@ -93,7 +98,10 @@ impl Incrementer {
             while !shared.stop.load(SeqCst) {
                 let count = match http::send(node, &request, REQUEST_MAX) {
                     Ok(response) if response.status == 200 => &shared.committed,
-                    Ok(response) if response.json()["outcome"] == "not-written" => continue,
+                    Ok(response) if response.json()["outcome"] == "not-written" => {
+                        thread::sleep(REFUSAL_BACKOFF);
+                        continue;
+                    }
                     Err(error) if !error.may_have_had_effect() => return,
                     _ => &shared.unknown,
                 };
@@ -206,7 +214,7 @@ fn killed_coordinator_frees_its_keys_and_leaves_nothing() {
     cluster.nodes[0].start(&Formation::Known);
     let (keys, node) = (groups.concat(), &cluster.nodes[1]);
     for key in &keys {
-        let deleted = node.ask(&Request::delete(&format!("/kv/b/{key}")));
+        let deleted = node.ask(&Request::delete(&format!("/kv/b/{key}?deadline=5s")));
         assert_eq!(deleted.map(|response| response.status), Ok(204));
     }
     for key in &keys {
@@ -246,7 +254,10 @@ fn read_only_bucket_holds_whole_transactions() {
     let node = &cluster.nodes[1];
     node.assert_command("bucket update b --read-only true", 0, "");
     // A backup reads one key at a time, while the clients keep trying.
-    let value = |key: &String| node.get(&format!("/kv/b/{key}")).expect("a counter");
+    let value = |key: &String| {
+        node.get(&format!("/kv/b/{key}?deadline=5s"))
+            .expect("a counter")
+    };
     let copied: Vec<_> = groups.concat().iter().map(value).collect();
     drop(clients);
     let sums = read(node, &groups.concat());

@@ -136,10 +136,11 @@ x-rabbitmq: &rabbitmq
   command: []
   secrets: [rabbitmq_password, rabbitmq_cookie]
   environment:
-    # Idle schedulers sleep instead of spinning: brokers share cores with everything else.
     RABBITMQ_CONFIG_FILES: /tmp/torc/*.conf
     RABBITMQ_LOG_BASE: /tmp/log
+    # Idle schedulers sleep instead of spinning: brokers and their tools share cores with everything else.
     RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: "+S 2:2 +sbwt none +sbwtdcpu none +sbwtdio none"
+    RABBITMQ_CTL_ERL_ARGS: "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
   tmpfs:
     - /tmp:mode=1777,size=16m
   stop_grace_period: 30s

@@ -11,30 +11,31 @@ use std::time::Duration;
 use serde_json::Value;
 use torc_e2e::http::{self, Client, HttpError, Request, Response};
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
-use super::stack::{Compose, Stack, docker, has_engine};
-use super::{RESPONSE_MAX, enqueue};
+use super::stack::{Stack, docker};
+use super::{RESPONSE_MAX, enqueue, poll};
 
 /// The timeout for the autoscaler to decide on a change and complete it.
 const CHANGE_MAX: Duration = Duration::from_secs(240);
 const WRITERS: usize = 4;
 const KEYS: usize = 100;
-const QUEUED: usize = 600;
 
-/// The autoscaler's settings. Load is measured as key requests per second per node over a few scrapes, which the load
-/// generator controls regardless of the machine's speed.
-const VARIABLES: [(&str, &str); 8] = [
+/// The autoscaler's settings. Load is synchronous writes per second per node between the last two scrapes. The writers
+/// exceed the band even on a slow machine, and reads and queued writes do not count.
+pub(super) const VARIABLES: [(&str, &str); 9] = [
     ("TORC_DOCKER_SOCKET", "/var/run/docker.sock"),
     (
         "TORC_AUTOSCALE_NODE_LOAD",
-        "sum(rate(torc_http_requests_total{route=\"/kv/{bucket}/{key}\"}[15s])) / count(torc_ready)",
+        "sum(irate(torc_http_requests_total{method=\"PUT\",route=\"/kv/{bucket}/{key}\",status=\"204\"}[30s])) / count(torc_ready)",
     ),
-    ("TORC_AUTOSCALE_NODE_BAND", "1..8"),
+    ("TORC_AUTOSCALE_NODE_BAND", "0.1..0.5"),
     ("TORC_AUTOSCALE_NODES", "3..4"),
-    ("TORC_AUTOSCALE_QUEUE_BAND", "5..50"),
+    ("TORC_AUTOSCALE_QUEUE_BAND", "2..10"),
     ("TORC_AUTOSCALE_WORKERS", "2..3"),
     ("TORC_AUTOSCALE_SUSTAIN", "5s"),
-    ("TORC_AUTOSCALE_COOLDOWN", "10s"),
+    ("TORC_AUTOSCALE_COOLDOWN", "5s"),
+    ("TORC_AUTOSCALE_INTERVAL", "2s"),
 ];
 
 /// Sends a request, with one retry for each of two cases. The first is a connection that closes before any response:
@@ -130,7 +131,7 @@ fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> WriteResults 
             )),
             Err(error) => failures.push(format!("GET {key}: {error}")),
         }
-        thread::sleep(Duration::from_millis(20));
+        thread::sleep(Duration::from_millis(if is_long() { 20 } else { 200 }));
     }
     (acknowledged, failures)
 }
@@ -168,7 +169,7 @@ fn name(member: &Value) -> &str {
 
 /// Waits for a fourth member that owns a share of the ring and receives requests. Returns its name.
 fn wait_joined(stack: &Stack) -> String {
-    let joined = wait::slowly_until("a node to join", CHANGE_MAX, || {
+    let joined = poll("a node to join", CHANGE_MAX, || {
         let members = members(stack)?;
         let base = ["node-1", "node-2", "node-3"];
         let added = members.iter().find(|member| !base.contains(&name(member)));
@@ -181,12 +182,12 @@ fn wait_joined(stack: &Stack) -> String {
         }
     });
     let query = "count(torc_ring_share{job=\"torc\"} > 0)";
-    wait::slowly_until("its metrics", CHANGE_MAX, || match number(stack, query)? {
+    poll("its metrics", CHANGE_MAX, || match number(stack, query)? {
         four if four > 3.5 => Ok(()),
         fewer => Err(format!("{fewer}")),
     });
     let query = "min(rate(torc_http_requests_total{method=\"PUT\",route=\"/kv/{bucket}/{key}\",status=\"204\"}[20s]))";
-    wait::slowly_until("its share of the requests", CHANGE_MAX, || {
+    poll("its share of the requests", CHANGE_MAX, || {
         let count = number(
             stack,
             "count(torc_http_requests_total{method=\"PUT\",route=\"/kv/{bucket}/{key}\",status=\"204\"})",
@@ -202,7 +203,7 @@ fn wait_joined(stack: &Stack) -> String {
 /// Waits until three members remain and the node's container and volume are gone. The container must keep running while
 /// the node is a member.
 fn wait_left(stack: &Stack, node: &str) {
-    wait::slowly_until("the node to leave", CHANGE_MAX, || {
+    poll("the node to leave", CHANGE_MAX, || {
         // List the containers before the members: a stopped node must already have left.
         let running = docker(&["ps", "--format", "{{.Names}}"]);
         let members = members(stack)?;
@@ -226,17 +227,14 @@ fn wait_left(stack: &Stack, node: &str) {
 
 /// Pauses the workers so that the queue grows, waits for an added worker to drain it, then resumes them.
 fn workers_follow_the_queue(stack: &Stack) {
+    // The two paused workers prefetch 64 messages each, which do not count as queued.
+    let queued: usize = if is_long() { 600 } else { 180 };
     let signal = |signal: &str, worker: &str| {
         docker(&["kill", "--signal", signal, worker]);
     };
     let base = ["worker-1", "worker-2"].map(|worker| stack.container(worker));
     for worker in &base {
         signal("STOP", worker);
-    }
-    for at in 0..QUEUED {
-        let target = format!("/kv/default/queued-{at}");
-        let request = Request::put(&target, at.to_string()).header("prefer", "respond-async");
-        enqueue(stack, request);
     }
     let added = || -> Vec<String> {
         let added = stack.added();
@@ -246,10 +244,20 @@ fn workers_follow_the_queue(stack: &Stack) {
         let workers = containers.filter(|name| name.contains("-worker-"));
         workers.map(str::to_owned).collect()
     };
-    wait::slowly_until("an added worker", CHANGE_MAX, || {
-        added().pop().ok_or("no worker was added")
+    thread::scope(|scope| {
+        // The worker can be removed again before the last write is queued.
+        scope.spawn(|| {
+            poll("an added worker", CHANGE_MAX, || {
+                added().pop().ok_or("no worker was added")
+            });
+        });
+        for at in 0..queued {
+            let target = format!("/kv/default/queued-{at}");
+            let request = Request::put(&target, at.to_string()).header("prefer", "respond-async");
+            enqueue(stack, request);
+        }
     });
-    wait::slowly_until("the queue to be empty", CHANGE_MAX, || {
+    poll("the queue to be empty", CHANGE_MAX, || {
         match number(stack, "max(torc_queue_depth{job=\"torc\"})")? {
             depth if depth < 0.5 => Ok(()),
             depth => Err(format!("{depth}")),
@@ -258,7 +266,7 @@ fn workers_follow_the_queue(stack: &Stack) {
     for worker in &base {
         signal("CONT", worker);
     }
-    for at in 0..QUEUED {
+    for at in 0..queued {
         let target = format!("/kv/default/queued-{at}");
         wait::until(&target, CHANGE_MAX, || {
             match http::send(stack.http, &Request::get(&target), RESPONSE_MAX) {
@@ -268,7 +276,7 @@ fn workers_follow_the_queue(stack: &Stack) {
             }
         });
     }
-    wait::slowly_until("the worker to be removed", CHANGE_MAX, || {
+    poll("the worker to be removed", CHANGE_MAX, || {
         let remaining = added();
         if remaining.is_empty() {
             Ok(())
@@ -278,19 +286,12 @@ fn workers_follow_the_queue(stack: &Stack) {
     });
 }
 
-#[test]
-fn nodes_and_workers_scale_without_losing_writes() {
-    if !has_engine() {
-        return;
-    }
-    let mut stack = Stack::new(Compose::One.or_other());
-    stack.variables = [&VARIABLES[..], &[("TORC_AUTOSCALE_INTERVAL", "2s")]].concat();
-    stack.up("full");
+fn nodes_follow_the_load(stack: &Stack) {
     let writers = Writers::start(stack.http);
-    let node = wait_joined(&stack);
+    let node = wait_joined(stack);
     eprintln!("{node} has joined");
     let (acknowledged, mut failures) = writers.finish();
-    wait_left(&stack, &node);
+    wait_left(stack, &node);
     eprintln!("{node} has left");
     for (key, number) in &acknowledged {
         let response = get_json(stack.http, &format!("/kv/default/{key}?deadline=20s"));
@@ -307,17 +308,24 @@ fn nodes_and_workers_scale_without_losing_writes() {
         failures.len(),
         &failures[..failures.len().min(5)]
     );
-    workers_follow_the_queue(&stack);
+}
+
+/// Needs a stack that was started with [`VARIABLES`].
+pub(super) fn nodes_and_workers_scale_without_losing_writes(stack: &Stack) {
+    thread::scope(|scope| {
+        scope.spawn(|| workers_follow_the_queue(stack));
+        nodes_follow_the_load(stack);
+    });
     for kind in ["node", "worker"] {
         for change in ["add", "remove"] {
             let selector =
                 format!("torc_autoscale_changes_total{{kind=\"{kind}\",change=\"{change}\"");
-            wait::slowly_until(
+            poll(
                 &format!("{change} {kind} in the metrics"),
                 CHANGE_MAX,
                 || {
-                    let done = number(&stack, &format!("{selector},outcome=\"done\"}}"))?;
-                    let failed = number(&stack, &format!("{selector},outcome=\"failed\"}}"))?;
+                    let done = number(stack, &format!("{selector},outcome=\"done\"}}"))?;
+                    let failed = number(stack, &format!("{selector},outcome=\"failed\"}}"))?;
                     assert!(failed < 0.5, "{failed} failed");
                     if done > 0.5 {
                         Ok(())
@@ -328,6 +336,4 @@ fn nodes_and_workers_scale_without_losing_writes() {
             );
         }
     }
-    stack.down();
-    assert_eq!(stack.resources(), [""; 0]);
 }

@@ -1,8 +1,8 @@
 //! Loss of a broker's volume.
 
 use torc_e2e::services::SERVICE_MAX;
-use torc_e2e::wait;
 
+use super::poll;
 use super::stack::{Stack, docker};
 
 pub(super) fn the_first_broker_rejoins_after_losing_its_volume(stack: &Stack) {
@@ -30,11 +30,13 @@ pub(super) fn the_first_broker_rejoins_after_losing_its_volume(stack: &Stack) {
         .concat(),
     );
     docker(&["start", &broker]);
-    wait::slowly_until("the broker to be healthy", SERVICE_MAX, || {
-        match inspect("{{.State.Health.Status}}") {
+    poll(
+        "the broker to be healthy",
+        2 * SERVICE_MAX,
+        || match inspect("{{.State.Health.Status}}") {
             status if status == "healthy" => Ok(()),
             status => Err(status),
-        }
-    });
+        },
+    );
     super::the_queue_is_on_three_brokers(stack);
 }

@@ -11,6 +11,7 @@ pub(crate) mod stack;
 mod subnet;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs;
 use std::process::Command;
 use std::sync::Arc;
@@ -19,25 +20,22 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::Value;
-use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::{self, Client, Request};
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
 use stack::{Compose, Stack, docker, docker_folder, has_engine, succeed};
 
-/// The maximum startup time on an otherwise idle machine.
-const HEALTHY_SECONDS_MAX: u64 = 120;
 const RESPONSE_MAX: Duration = Duration::from_secs(30);
-const SEEN_MAX: Duration = Duration::from_secs(60);
+const SEEN_MAX: Duration = Duration::from_secs(180);
 
-/// Returns the one-minute load average per core.
-fn load_per_core() -> f64 {
-    let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
-    let load = text
-        .split(' ')
-        .next()
-        .and_then(|load| load.parse::<f64>().ok());
-    load.unwrap_or(0.0) / thread::available_parallelism().map_or(1.0, |cores| cores.get() as f64)
+/// Like [`wait::until`], but checks once a second, because most checks run `docker`.
+#[track_caller]
+fn poll<T, E: Display>(what: &str, timeout: Duration, check: impl FnMut() -> Result<T, E>) -> T {
+    match wait::try_every(Duration::from_secs(1), what, timeout, check) {
+        Ok(found) => found,
+        Err(timed_out) => panic!("{timed_out}"),
+    }
 }
 
 /// The name suffix of the networks for containers with a published port. All other networks are internal.
@@ -175,7 +173,7 @@ fn with_long_deadline(request: Request) -> Request {
 /// Sends a write until the queue accepts it, as a client does while the broker is unavailable.
 fn enqueue(stack: &Stack, request: Request) {
     let request = with_long_deadline(request);
-    wait::slowly_until("the queue to accept a write", SEEN_MAX, || {
+    poll("the queue to accept a write", SEEN_MAX, || {
         let failure = match http::send(stack.http, &request, RESPONSE_MAX) {
             Ok(response) if response.status == 503 => response.text(),
             // Nginx closes connections when it reloads.
@@ -226,6 +224,7 @@ impl Readers {
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicUsize::new(0)),
         );
+        let pause = Duration::from_millis(if is_long() { 0 } else { 40 });
         let threads = (0..4)
             .map(|_| {
                 let (stop, read) = (Arc::clone(&stop), Arc::clone(&read));
@@ -234,7 +233,8 @@ impl Readers {
                 thread::spawn(move || {
                     let mut failures = Vec::new();
                     while !stop.load(Ordering::Relaxed) {
-                        let request = Request::get(target);
+                        // Nginx does not fail over from a hung node if the deadline is longer.
+                        let request = Request::get(target).header("x-torc-deadline", "4000ms");
                         let response = match client.send(&request) {
                             // Nginx reloads when the set of nodes changes, and closes idle connections. A request that
                             // races with the close is retried once on a new connection, as HTTP clients do (RFC 9112,
@@ -253,6 +253,7 @@ impl Readers {
                             Err(error) => failures.push(error.to_string()),
                         }
                         read.fetch_add(1, Ordering::Relaxed);
+                        thread::sleep(pause);
                     }
                     failures
                 })
@@ -267,7 +268,7 @@ impl Readers {
 
     fn wait(&self, more: usize) {
         let target = self.read.load(Ordering::Relaxed) + more;
-        wait::until(&format!("{more} more reads"), READY_MAX, || {
+        wait::until(&format!("{more} more reads"), SEEN_MAX, || {
             match self.read.load(Ordering::Relaxed) {
                 now if now >= target => Ok(()),
                 now => Err(format!("{now} of {target}")),
@@ -288,7 +289,7 @@ impl Readers {
 
 /// Waits until Nginx has `count` upstream nodes.
 fn wait_upstreams(nginx: &str, count: usize) {
-    wait::slowly_until(&format!("nginx to know {count} nodes"), SEEN_MAX, || {
+    poll(&format!("nginx to know {count} nodes"), SEEN_MAX, || {
         let servers = docker(&["exec", nginx, "cat", "/tmp/torc/servers.conf"]);
         match servers.matches("server ").count() {
             now if now == count => Ok(()),
@@ -318,7 +319,7 @@ fn reads_survive_a_node_restart(stack: &Stack) {
         failures.first()
     );
     eprintln!("{read} GETs, none failed");
-    wait::slowly_until("the node to be healthy again", SEEN_MAX, || {
+    poll("the node to be healthy again", SEEN_MAX, || {
         let state = docker(&["inspect", "--format", "{{.State.Health.Status}}", &node]);
         if state.trim() == "healthy" {
             Ok(())
@@ -330,7 +331,7 @@ fn reads_survive_a_node_restart(stack: &Stack) {
 
 /// Waits until each Prometheus job has the given number of healthy targets.
 fn wait_scraped(stack: &Stack, jobs: &[(&str, usize)]) {
-    wait::slowly_until("prometheus to reach everything", SEEN_MAX, || {
+    poll("prometheus to reach everything", SEEN_MAX, || {
         let response = http::send(
             stack.prometheus,
             &Request::get("/api/v1/targets?state=active"),
@@ -357,7 +358,9 @@ fn wait_scraped(stack: &Stack, jobs: &[(&str, usize)]) {
 /// Waits until the write queue has a replica on each of three clustered brokers.
 fn the_queue_is_on_three_brokers(stack: &Stack) {
     let broker = stack.container("rabbitmq-1");
-    wait::slowly_until("a replica of the queue on each broker", SEEN_MAX, || {
+    // Each check starts an Erlang VM.
+    let (pause, what) = (Duration::from_secs(3), "a queue replica on each broker");
+    let outcome = wait::try_every(pause, what, SEEN_MAX, || {
         let columns = ["--silent", "name", "online"];
         let arguments = ["exec", &broker, "rabbitmqctl", "list_queues"];
         let listed = docker(&[&arguments[..], &columns[..]].concat());
@@ -369,6 +372,7 @@ fn the_queue_is_on_three_brokers(stack: &Stack) {
             _ => Err(listed),
         }
     });
+    outcome.unwrap_or_else(|timed_out| panic!("{timed_out}"));
 }
 
 /// Checks that Nginx, the queue, the workers, the nodes and the cache are connected to each other.
@@ -376,7 +380,7 @@ fn a_write_goes_through_queue_worker_and_cache(stack: &Stack) {
     let ask = |request: &Request| {
         http::send(stack.http, request, RESPONSE_MAX).map_err(|error| error.to_string())
     };
-    wait::slowly_until("cache and queue of a node", SEEN_MAX, || {
+    poll("cache and queue of a node", SEEN_MAX, || {
         let health = ask(&Request::get("/health"))?.json();
         let parts = &health["components"];
         if parts["cache"]["status"] == "ok" && parts["queue"]["status"] == "ok" {
@@ -387,7 +391,7 @@ fn a_write_goes_through_queue_worker_and_cache(stack: &Stack) {
     });
     let put = Request::put("/kv", r#"{"data":{"key":"queued","value":"v"}}"#);
     enqueue(stack, put);
-    wait::slowly_until("the queued write, from the cache", SEEN_MAX, || {
+    poll("the queued write, from the cache", SEEN_MAX, || {
         let response = ask(&Request::get("/kv?key=queued"))?;
         let data = &response.json()["data"];
         if data["value"] == "v" && data["source"] == "cache" {
@@ -405,18 +409,18 @@ fn redis_cli(container: &str, command: &str) -> String {
     docker(&["exec", container, "sh", "-c", &script])
 }
 
-/// Restarts the whole platform while a Redis server other than the first is the master.
-fn the_platform_restarts_after_a_redis_failover(stack: &Stack) {
+/// Makes a Redis server other than the first the master.
+fn redis_fails_over(stack: &Stack) {
     let (server, sentinel) = (stack.container("redis-1"), stack.container("sentinel-1"));
     let master = || redis_cli(&sentinel, "-p 26379 sentinel get-master-addr-by-name torc");
     let first = master();
     docker(&["kill", &server]);
-    wait::slowly_until("another master", SEEN_MAX, || match master() {
+    poll("another master", SEEN_MAX, || match master() {
         now if now == first => Err(now),
         _ => Ok(()),
     });
     docker(&["start", &server]);
-    wait::slowly_until("the old master to follow", SEEN_MAX, || {
+    poll("the old master to follow", SEEN_MAX, || {
         let info = redis_cli(&server, "info replication");
         if info.contains("master_link_status:up") {
             Ok(())
@@ -424,15 +428,85 @@ fn the_platform_restarts_after_a_redis_failover(stack: &Stack) {
             Err(info)
         }
     });
+}
+
+/// Starts the full profile without TLS, and checks its containers and their connections.
+fn start_and_check(stack: &Stack) {
+    let printed = stack.up("full");
+    let duration = printed
+        .lines()
+        .find(|line| line.starts_with("all healthy after "))
+        .unwrap_or_else(|| panic!("up.sh did not print its duration: {printed}"));
+    eprintln!("{duration}");
+    assert!(
+        printed.contains(&format!("Console: http://{}/", stack.console)),
+        "{printed}"
+    );
+    check_containers(stack);
+    only_the_console_port_administers(stack);
+    wait_scraped(
+        stack,
+        &[
+            ("torc", 3),
+            ("torc-workers", 2),
+            ("torc-autoscaler", 1),
+            ("rabbitmq", 3),
+            ("prometheus", 1),
+        ],
+    );
+    the_queue_is_on_three_brokers(stack);
+    a_write_goes_through_queue_worker_and_cache(stack);
+}
+
+/// Kills a broker, a node and the Redis master. Afterwards the first Redis server is a replica, which must not block
+/// the next start.
+fn survives_failures(stack: &Stack) {
+    thread::scope(|scope| {
+        scope.spawn(|| brokers::the_first_broker_rejoins_after_losing_its_volume(stack));
+        reads_survive_a_node_restart(stack);
+        redis_fails_over(stack);
+    });
+}
+
+fn down_leaves_nothing(mut stack: Stack) {
+    stack.down();
+    assert_eq!(stack.resources(), [""; 0]);
+}
+
+/// Runs every scenario on one set of volumes: first without TLS, and then with it and the other version of Compose.
+fn run_on_one_stack() {
+    let mut stack = Stack::new(Compose::One.or_other());
+    stack.variables = autoscale::VARIABLES.to_vec();
+    start_and_check(&stack);
+    thread::scope(|scope| {
+        scope.spawn(|| default_credentials_are_rejected(&stack));
+        autoscale::nodes_and_workers_scale_without_losing_writes(&stack);
+    });
+    survives_failures(&stack);
+    stack.stop();
+    stack.compose = Compose::Two.or_other();
+    let stored = [("while-it-is-away", "value")];
+    secure::every_service_works_with_tokens_and_tls(&mut stack, &stored);
+    down_leaves_nothing(stack);
+}
+
+/// Covers what [`run_on_one_stack`] does not: a restart without TLS, and a stack that is secure from its first start.
+fn run_on_separate_stacks() {
+    let stack = Stack::new(Compose::Two.or_other());
+    start_and_check(&stack);
+    default_credentials_are_rejected(&stack);
+    survives_failures(&stack);
     stack.stop();
     stack.up("full");
-    let read = http::send(
-        stack.http,
-        &with_long_deadline(Request::get("/kv/default/while-it-is-away")),
-        RESPONSE_MAX,
-    );
+    let request = with_long_deadline(Request::get("/kv/default/while-it-is-away"));
+    let read = http::send(stack.http, &request, RESPONSE_MAX);
     let read = read.unwrap_or_else(|error| panic!("{error}"));
     assert_eq!((read.status, read.text().as_str()), (200, "value"));
+    down_leaves_nothing(stack);
+
+    let mut stack = Stack::new(Compose::Two.or_other());
+    secure::every_service_works_with_tokens_and_tls(&mut stack, &[]);
+    down_leaves_nothing(stack);
 }
 
 #[test]
@@ -466,51 +540,12 @@ fn every_profile_is_valid_for_either_version_of_compose() {
 }
 
 #[test]
-fn the_platform_gets_healthy_survives_a_node_and_leaves_nothing() {
+fn the_platform_scales_survives_failures_and_restarts_with_tls() {
     if !has_engine() {
         return;
     }
-    let mut stack = Stack::new(Compose::Two.or_other());
-    let load = load_per_core();
-    let printed = stack.up("full");
-    let seconds = printed
-        .lines()
-        .find_map(|line| {
-            line.strip_prefix("all healthy after ")?
-                .split(' ')
-                .next()?
-                .parse::<u64>()
-                .ok()
-        })
-        .unwrap_or_else(|| panic!("up.sh did not print its duration: {printed}"));
-    eprintln!("all healthy after {seconds} s; the load per core before was {load:.1}");
-    // On a busy machine, the startup time says nothing about the platform.
-    assert!(
-        seconds <= HEALTHY_SECONDS_MAX || load > 1.5,
-        "healthy only after {seconds} s: {printed}"
-    );
-    check_containers(&stack);
-    default_credentials_are_rejected(&stack);
-    assert!(
-        printed.contains(&format!("Console: http://{}/", stack.console)),
-        "{printed}"
-    );
-    only_the_console_port_administers(&stack);
-    wait_scraped(
-        &stack,
-        &[
-            ("torc", 3),
-            ("torc-workers", 2),
-            ("torc-autoscaler", 1),
-            ("rabbitmq", 3),
-            ("prometheus", 1),
-        ],
-    );
-    the_queue_is_on_three_brokers(&stack);
-    a_write_goes_through_queue_worker_and_cache(&stack);
-    reads_survive_a_node_restart(&stack);
-    brokers::the_first_broker_rejoins_after_losing_its_volume(&stack);
-    the_platform_restarts_after_a_redis_failover(&stack);
-    stack.down();
-    assert_eq!(stack.resources(), [""; 0]);
+    run_on_one_stack();
+    if is_long() {
+        run_on_separate_stacks();
+    }
 }

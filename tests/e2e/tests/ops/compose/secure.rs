@@ -1,17 +1,11 @@
 //! `make up SECURE=1`.
 
-use torc_e2e::wait;
-
 use super::super::shell::{fail, root, sh};
-use super::stack::{Compose, Stack, has_engine, succeed};
-use super::{SEEN_MAX, check_containers, wait_scraped};
+use super::stack::{Stack, succeed};
+use super::{SEEN_MAX, check_containers, poll, wait_scraped};
 
-#[test]
-fn every_service_works_with_tokens_and_tls() {
-    if !has_engine() {
-        return;
-    }
-    let mut stack = Stack::new(Compose::Two.or_other());
+/// Starts the stack with `SECURE=1`. Its volumes must already hold the keys and values in `stored`.
+pub(super) fn every_service_works_with_tokens_and_tls(stack: &mut Stack, stored: &[(&str, &str)]) {
     stack.variables = vec![("SECURE", "1")];
     let output = stack.up("full");
     let ca = output
@@ -19,15 +13,20 @@ fn every_service_works_with_tokens_and_tls() {
         .find(|word| word.contains("-ca.pem"))
         .expect("the CA's path")
         .trim_end_matches('.');
-    let url = format!("https://{}/kv/default/k", stack.http);
-    let curl = |options: &str| {
+    let address = stack.http;
+    let curl_key = |key: &str, options: &str| {
+        let url = format!("'https://{address}/kv/default/{key}?deadline=20s'");
         sh(
             &root(),
             &format!("curl -sS -m 30 --noproxy '*' --cacert {ca} {options} {url}"),
         )
     };
+    let curl = |options: &str| curl_key("k", options);
     let token = "--oauth2-bearer $(cat docker/secrets/admin_token)";
-    check_containers(&stack);
+    check_containers(stack);
+    for (key, value) in stored {
+        assert_eq!(succeed(&mut curl_key(key, token)), *value, "{key}");
+    }
     assert!(fail(&mut curl("-f")).contains("401"));
     assert!(
         fail(&mut curl(
@@ -38,7 +37,7 @@ fn every_service_works_with_tokens_and_tls() {
     succeed(&mut curl(&format!(
         "-f --retry 20 {token} -X PUT -H 'Prefer: respond-async' -d queued"
     )));
-    wait::slowly_until("a worker to apply the write", SEEN_MAX, || {
+    poll("a worker to apply the write", SEEN_MAX, || {
         match succeed(&mut curl(token)) {
             value if value == "queued" => Ok(()),
             other => Err(other),
@@ -52,7 +51,7 @@ fn every_service_works_with_tokens_and_tls() {
     assert!(fail(&mut tokens("")).contains("401"));
     assert!(succeed(&mut tokens(token)).contains("autoscaler"));
     wait_scraped(
-        &stack,
+        stack,
         &[("torc", 3), ("torc-workers", 2), ("torc-autoscaler", 1)],
     );
 
@@ -60,6 +59,4 @@ fn every_service_works_with_tokens_and_tls() {
     stack.variables.clear();
     stack.up("full");
     assert_eq!(succeed(&mut curl(token)), "queued");
-    stack.down();
-    assert_eq!(stack.resources(), [""; 0]);
 }

@@ -140,7 +140,7 @@ pub(crate) fn docker(arguments: &[&str]) -> String {
 
 pub(crate) struct Stack {
     project: String,
-    compose: Compose,
+    pub(crate) compose: Compose,
     pub(crate) http: SocketAddr,
     pub(crate) console: SocketAddr,
     pub(crate) prometheus: SocketAddr,

@@ -26,6 +26,7 @@ pub struct Rabbit {
     directory: TempDir,
     epmd: SocketAddr,
     brokers: Vec<Broker>,
+    settings: String,
     // Dropped after the brokers.
     _name_server: Service,
 }
@@ -41,6 +42,11 @@ struct Broker {
 impl Rabbit {
     /// `count` brokers; more than one form a cluster. Waits until all accept connections.
     pub fn start(count: usize) -> Self {
+        Self::with_settings(count, "")
+    }
+
+    /// Like [`Self::start`], with further lines of `rabbitmq.conf`.
+    pub fn with_settings(count: usize, settings: &str) -> Self {
         let directory = TempDir::with_prefix("torc-rabbit-")
             .unwrap_or_else(|error| panic!("create a directory for RabbitMQ: {error}"));
         let epmd = ports::free();
@@ -62,6 +68,7 @@ impl Rabbit {
             directory,
             epmd,
             brokers,
+            settings: settings.to_owned(),
             _name_server: name_server,
         };
         for at in 0..count {
@@ -101,21 +108,6 @@ impl Rabbit {
         }
     }
 
-    /// Runs `rabbitmqctl` on the first running broker, and returns its output if it succeeds.
-    pub fn control(&self, arguments: &[&str]) -> Option<String> {
-        let at = self
-            .brokers
-            .iter()
-            .position(|broker| broker.service.is_some())?;
-        let mut command = script("rabbitmqctl");
-        self.environment(&mut command, at);
-        let output = command.args(arguments).output().ok()?;
-        output
-            .status
-            .success()
-            .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
-    }
-
     fn launch(&mut self, at: usize) {
         let config = self.config(at);
         let mut command = script("rabbitmq-server");
@@ -139,8 +131,8 @@ impl Rabbit {
         let broker = &self.brokers[at];
         let mut text = format!(
             "listeners.tcp.1 = {}\nlog.console = true\nlog.console.level = warning\n\
-             disk_free_limit.absolute = 50MB\n",
-            broker.address
+             disk_free_limit.absolute = 50MB\n{}\n",
+            broker.address, self.settings
         );
         if self.brokers.len() > 1 {
             text += "cluster_formation.peer_discovery_backend = classic_config\n";

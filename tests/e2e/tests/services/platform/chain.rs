@@ -11,7 +11,7 @@ use torc_e2e::wait;
 use super::support::{Platform, PlatformOptions, WAIT_MAX};
 
 /// Cache entries outlive the test, so only invalidation removes them. The time budget allows for a busy machine,
-/// because these tests check the path and not its speed.
+/// because this test checks the path and not its speed.
 const OPTIONS: PlatformOptions = PlatformOptions {
     cache: "ttl = \"1h\"\nbudget = \"1s\"",
     brokers: 1,
@@ -43,7 +43,14 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
         return;
     }
     let mut platform = Platform::start(&OPTIONS);
+    http_client_queues_a_write_and_a_delete(&mut platform);
+    if !Browser::is_missing() {
+        platform.worker = None;
+        console_queues_a_write_and_a_delete(&mut platform);
+    }
+}
 
+fn http_client_queues_a_write_and_a_delete(platform: &mut Platform) {
     let put = Request::put("/kv/default/chain", "first").header("prefer", "respond-async");
     let accepted = platform.ask(&put);
     let write = location(&accepted);
@@ -61,7 +68,7 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
     for node in &platform.cluster.nodes {
         assert_eq!(node.get("/kv/default/chain"), None, "{}", node.name);
     }
-    assert_eq!(legacy_get(&platform, "older"), None);
+    assert_eq!(legacy_get(platform, "older"), None);
 
     platform.start_worker();
     platform.wait_state(&write, "applied");
@@ -81,12 +88,12 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
     // The value is cached: Redis serves it, whichever node Nginx picks.
     let hits = platform.hits();
     for _ in 0..6 {
-        let found = legacy_get(&platform, "chain");
+        let found = legacy_get(platform, "chain");
         assert_eq!(found, Some(("first".into(), "cache".into())));
     }
     assert_eq!(platform.hits(), hits + 6);
     wait::until("the legacy write", WAIT_MAX, || {
-        match legacy_get(&platform, "older") {
+        match legacy_get(platform, "older") {
             Some((value, source)) if value == "second" && source == "cache" => Ok(()),
             other => Err(format!("{other:?}")),
         }
@@ -97,7 +104,7 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
     let deletion = location(&platform.ask(&delete));
     platform.wait_state(&deletion, "applied");
     assert_eq!(platform.wait_state(&write, "applied")["superseded"], true);
-    assert_eq!(legacy_get(&platform, "chain"), None);
+    assert_eq!(legacy_get(platform, "chain"), None);
     for node in &platform.cluster.nodes {
         for target in ["/kv/default/chain", "/kv/default/chain?r=one"] {
             assert_eq!(node.get(target), None, "{} {target}", node.name);
@@ -109,7 +116,7 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
         (202, &json!("queued"))
     );
     wait::until("the legacy deletion", WAIT_MAX, || {
-        match legacy_get(&platform, "older") {
+        match legacy_get(platform, "older") {
             None => Ok(()),
             Some(found) => Err(format!("{found:?}")),
         }
@@ -121,12 +128,7 @@ fn screenshot_directory() -> PathBuf {
     Path::new(env!("CARGO_TARGET_TMPDIR")).join("platform")
 }
 
-#[test]
-fn console_queues_a_write_and_a_delete_through_nginx() {
-    if torc_e2e::lacks(&["nginx", "redis-sentinel", "rabbitmq-server"]) || Browser::is_missing() {
-        return;
-    }
-    let mut platform = Platform::start(&OPTIONS);
+fn console_queues_a_write_and_a_delete(platform: &mut Platform) {
     let mut browser = Browser::start();
     browser.keep_pictures_in(screenshot_directory());
     browser.look(1280, 1000, "light");
@@ -135,19 +137,19 @@ fn console_queues_a_write_and_a_delete_through_nginx() {
     browser.shows("#health", "healthy");
 
     browser.click("#queued");
-    browser.fill("#key", "chain");
+    browser.fill("#key", "page");
     browser.fill("#value", "from the page");
     browser.click("#put");
     browser.shows("#result", "waiting for a worker");
     for node in &platform.cluster.nodes {
-        assert_eq!(node.get("/kv/default/chain"), None, "{}", node.name);
+        assert_eq!(node.get("/kv/default/page"), None, "{}", node.name);
     }
     browser.picture("1-queued.png");
     platform.start_worker();
     browser.shows("#result", "by a worker");
     for node in &platform.cluster.nodes {
         assert_eq!(
-            node.get("/kv/default/chain").as_deref(),
+            node.get("/kv/default/page").as_deref(),
             Some(&b"from the page"[..]),
             "{}",
             node.name
@@ -165,11 +167,11 @@ fn console_queues_a_write_and_a_delete_through_nginx() {
 
     browser.click("#delete");
     browser.click("dialog .confirm");
-    browser.shows("#result", "Deleted chain, by a worker");
+    browser.shows("#result", "Deleted page, by a worker");
     browser.click("#get");
     browser.shows("#result", "It was deleted");
     for node in &platform.cluster.nodes {
-        assert_eq!(node.get("/kv/default/chain?r=one"), None, "{}", node.name);
+        assert_eq!(node.get("/kv/default/page?r=one"), None, "{}", node.name);
     }
     browser.picture("4-deleted.png");
     assert_eq!(browser.complaints(), <&[String]>::default());

@@ -4,15 +4,16 @@
 use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
-use torc_e2e::cluster::READY_MAX;
+use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::services::beside::Autoscaler;
 use torc_e2e::services::prometheus::{Prometheus, Scraped};
 use torc_e2e::services::redis::Redis;
-use torc_e2e::workload::{Load, Mix, seed};
+use torc_e2e::workload::{Load, Mix, is_long, seed};
 use torc_e2e::{ports, wait};
 
 use super::support::{Platform, PlatformOptions, WAIT_MAX};
+use crate::queue::writes::queue_survives_a_killed_broker;
 
 /// The workload. Its deadlines allow for a busy machine, so that only the loss of a service can cause a failure.
 const MIX: Mix = Mix {
@@ -31,8 +32,10 @@ const MIX: Mix = Mix {
     one_clock: true,
 };
 
-/// The number of operations that must succeed during each outage.
-const OUTAGE_OPERATIONS: usize = 200;
+/// Returns the number of operations that must succeed during each outage.
+fn outage_operations() -> usize {
+    if is_long() { 200 } else { 30 }
+}
 
 struct Clients {
     quorum: Load,
@@ -43,22 +46,26 @@ struct Clients {
 impl Clients {
     fn start(platform: &Platform) -> Self {
         let nodes = platform.cluster.addresses();
+        let quorum = Mix {
+            pace: if is_long() { MIX.pace } else { MIX.pace * 6 },
+            ..MIX
+        };
         let cached = Mix {
             prefix: "c-",
             get_query: "r=one&deadline=20s",
-            ..MIX
+            ..quorum
         };
         Self {
-            quorum: Load::start(&nodes, &MIX, seed()),
+            quorum: Load::start(&nodes, &quorum, seed()),
             cached: Load::start(&nodes, &cached, seed()),
         }
     }
 
-    /// Waits for [`OUTAGE_OPERATIONS`] more operations, and asserts that none failed.
+    /// Waits for [`outage_operations`] more operations, and asserts that none failed.
     #[track_caller]
     fn assert_progress(&self, phase: &str) {
         for load in [&self.quorum, &self.cached] {
-            let target = load.operations_so_far() + OUTAGE_OPERATIONS;
+            let target = load.operations_so_far() + outage_operations();
             wait::until(&format!("operations {phase}"), READY_MAX * 4, || match load
                 .operations_so_far()
             {
@@ -81,10 +88,9 @@ impl Clients {
 
 /// Sends an asynchronous write to a node, and retries until it is accepted, because the node may just have lost its
 /// broker. Returns the write's status URL.
-fn enqueue(platform: &Platform, key: &str, value: &str) -> String {
+fn enqueue(node: &Node, key: &str, value: &str) -> String {
     let request =
         Request::put(&format!("/kv/default/{key}"), value).header("prefer", "respond-async");
-    let node = &platform.cluster.nodes[0];
     wait::until(&format!("{key} to be accepted"), WAIT_MAX, || {
         let response = node.ask(&request)?;
         match (response.status, response.header("location")) {
@@ -121,7 +127,7 @@ fn worker(platform: &mut Platform, clients: &Clients) {
         worker.service.kill();
     }
     let writes: Vec<_> = (0..20)
-        .map(|number| enqueue(platform, &format!("w-{number}"), "queued"))
+        .map(|number| enqueue(&platform.cluster.nodes[0], &format!("w-{number}"), "queued"))
         .collect();
     clients.assert_progress("without a worker");
     platform.start_worker();
@@ -131,13 +137,15 @@ fn worker(platform: &mut Platform, clients: &Clients) {
 }
 
 fn broker(platform: &mut Platform, clients: &Clients) {
-    let before = enqueue(platform, "b-before", "1");
-    platform.rabbit.kill(0);
-    clients.assert_progress("without a broker");
-    let during = enqueue(platform, "b-meanwhile", "1");
-    platform.rabbit.restart(0);
-    let after = enqueue(platform, "b-after", "1");
-    for write in [before, during, after] {
+    let node = &platform.cluster.nodes[0];
+    let worker = platform.worker.as_ref().expect("a worker");
+    let mut writes = vec![enqueue(node, "b-before", "1")];
+    queue_survives_a_killed_broker(&mut platform.rabbit, node, worker, || {
+        clients.assert_progress("without a broker");
+        writes.push(enqueue(node, "b-meanwhile", "1"));
+    });
+    writes.push(enqueue(node, "b-after", "1"));
+    for write in writes {
         platform.wait_state(&write, "applied");
     }
 }
@@ -235,7 +243,7 @@ impl Monitoring {
 
     fn wait_scraped(&self, after: u64) {
         let query = scraped_after(after);
-        wait::until("metrics of each node", WAIT_MAX, || {
+        wait::slowly_until("metrics of each node", WAIT_MAX, || {
             self.prometheus.finds(&query)
         });
     }

@@ -72,7 +72,7 @@ impl Platform {
     pub(crate) fn wait_connected(&self) {
         for node in &self.cluster.nodes {
             for metric in ["torc_cache_connected", "torc_queue_connected"] {
-                wait::until(
+                wait::slowly_until(
                     &format!("{metric} of {}", node.name),
                     WAIT_MAX,
                     || match node.metric(metric, &[])? {

@@ -1,22 +1,21 @@
 //! The change feed: every applied change is published at least once, despite broker and node outages.
 
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use torc_e2e::cluster::{Cluster, Formation, Options};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options};
 use torc_e2e::http::Request;
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
 use super::support::{EventLog, WAIT_MAX, config, listen, wait_connected};
 
-/// Starts three nodes that publish their changes, and a subscriber.
-fn start_with_subscriber() -> (Rabbit, Cluster, EventLog) {
-    let rabbit = Rabbit::start(1);
-    let config = config(&rabbit, "changes = true");
-    let cluster = Cluster::start(3, Options::with_broker(&config));
+/// Starts nodes that publish their changes, with further settings of the queue.
+fn start(rabbit: &Rabbit, size: usize, settings: &str) -> Cluster {
+    let config = config(rabbit, &format!("changes = true\n{settings}"));
+    let cluster = Cluster::start(size, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
-    let feed = listen(rabbit.addresses()[0], "default.#");
-    (rabbit, cluster, feed)
+    cluster
 }
 
 /// An event describes all values of the key, and is a delete only if none remains.
@@ -45,14 +44,46 @@ fn assert_sibling_events(rabbit: &Rabbit, cluster: &Cluster) {
     assert_eq!(publish(Request::delete(key))["op"], "delete");
 }
 
+/// Three clusters with distinct keys share one broker and its outage, because a broker is slow to start.
 #[test]
-fn changes_are_published_despite_broker_and_node_outages() {
+fn changes_are_published_despite_outages_overflow_and_a_leaving_node() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
-    let (mut rabbit, mut cluster, feed) = start_with_subscriber();
+    let mut rabbit = Rabbit::start(1);
+    let mut cluster = start(&rabbit, 3, "");
+    let mut shrinking = start(&rabbit, 3, "");
+    let small = start(&rabbit, 1, "changes_max = 10");
+    let feed = listen(rabbit.addresses()[0], "default.#");
+    let feed_with_gaps = listen(rabbit.addresses()[0], "#");
+    assert_lww_events(&cluster, &feed);
+    assert_linearizable_events(&rabbit, &cluster);
+    assert_sibling_events(&rabbit, &cluster);
 
-    // The content and routing key of events.
+    rabbit.stop(0);
+    let mut leaver = write_and_leave(&mut shrinking);
+    let left = Instant::now();
+    overflow_the_backlog(&small.nodes[0]);
+    let written = write_and_restart(&mut cluster);
+    // The other nodes keep their pending changes for ten seconds, and then discard them.
+    thread::sleep(Duration::from_secs(12).saturating_sub(left.elapsed()));
+    assert!(!leaver.has_ended(), "it still has changes to publish");
+
+    rabbit.restart(0);
+    // Changes are published when the broker returns, even by nodes that were killed.
+    for (number, etag) in written.iter().enumerate() {
+        let versions = feed.wait_versions(&format!("away-{number}"), 1);
+        assert_eq!(versions.len(), 1, "one write, one version: {versions:?}");
+        assert!(versions.contains(etag), "{versions:?} has no {etag}");
+    }
+    assert_gap_is_published(&small.nodes[0], &feed_with_gaps);
+    assert_leaver_publishes_and_exits(&mut leaver, &feed);
+    drop((leaver, shrinking, small));
+    others_publish_for_a_dead_node(&mut cluster, &feed);
+}
+
+/// Checks the content and routing key of events.
+fn assert_lww_events(cluster: &Cluster, feed: &EventLog) {
     let put = cluster.nodes[0].put("/kv/default/k%2e1?ttl=1h", "value");
     let etag = put.header("etag").unwrap_or("?").to_owned();
     let versions = feed.wait_versions("k.1", 1);
@@ -70,8 +101,10 @@ fn changes_are_published_despite_broker_and_node_outages() {
             .iter()
             .any(|event| event["op"] == "delete")
     );
+}
 
-    // A linearizable bucket publishes only decided values, not promises or failed writes.
+/// A linearizable bucket publishes only decided values, not promises or failed writes.
+fn assert_linearizable_events(rabbit: &Rabbit, cluster: &Cluster) {
     cluster.create_linearizable_bucket("atomic");
     let decided = listen(rabbit.addresses()[0], "atomic.#");
     let first = cluster.nodes[0].put("/kv/atomic/k", "value");
@@ -91,27 +124,23 @@ fn changes_are_published_despite_broker_and_node_outages() {
             "{event}"
         );
     }
+}
 
-    assert_sibling_events(&rabbit, &cluster);
-
-    // Writes continue while the broker is down. They are published when it returns, even by nodes that were killed.
-    rabbit.stop(0);
+/// Writes while the broker is down, and then kills and restarts all nodes. Returns the ETags.
+fn write_and_restart(cluster: &mut Cluster) -> Vec<String> {
     let mut written = Vec::new();
     for number in 0..60 {
         let node = &cluster.nodes[number % 3];
         let put = node.put(&format!("/kv/default/away-{number}"), "x");
-        written.push((number, put.header("etag").unwrap_or("?").to_owned()));
+        written.push(put.header("etag").unwrap_or("?").to_owned());
     }
     cluster.kill_all();
     cluster.restart_all();
-    rabbit.restart(0);
-    for (number, etag) in &written {
-        let versions = feed.wait_versions(&format!("away-{number}"), 1);
-        assert_eq!(versions.len(), 1, "one write, one version: {versions:?}");
-        assert!(versions.contains(etag), "{versions:?} has no {etag}");
-    }
+    written
+}
 
-    // While a node stays down, the others publish the changes that it was responsible for.
+/// While a node stays down, the others publish the changes that it was responsible for.
+fn others_publish_for_a_dead_node(cluster: &mut Cluster, feed: &EventLog) {
     cluster.nodes[2].kill();
     for number in 0..30 {
         cluster.nodes[number % 2].put(&format!("/kv/default/without-{number}"), "x");
@@ -123,7 +152,7 @@ fn changes_are_published_despite_broker_and_node_outages() {
     cluster.wait_members(3);
     // Eventually no node has a pending change.
     for node in &cluster.nodes {
-        wait::until("no pending change", WAIT_MAX, || {
+        wait::slowly_until("no pending change", WAIT_MAX, || {
             match node.metric("torc_changes_waiting", &[])? {
                 Some(waiting) if waiting < 0.5 => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -132,18 +161,8 @@ fn changes_are_published_despite_broker_and_node_outages() {
     }
 }
 
-#[test]
-fn backlog_overflow_is_counted_and_published_as_a_gap() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
-    let mut rabbit = Rabbit::start(1);
-    let config = config(&rabbit, "changes = true\nchanges_max = 10");
-    let cluster = Cluster::start(1, Options::with_broker(&config));
-    let node = &cluster.nodes[0];
-    wait_connected(node);
-    let feed = listen(rabbit.addresses()[0], "#");
-    rabbit.stop(0);
+/// Writes 15 more changes than the backlog holds, while the broker is down.
+fn overflow_the_backlog(node: &Node) {
     wait::until("the outage to be detected", WAIT_MAX, || {
         match node.metric("torc_queue_connected", &[])? {
             Some(connected) if connected < 0.5 => Ok(()),
@@ -159,7 +178,9 @@ fn backlog_overflow_is_counted_and_published_as_a_gap() {
         node.log().contains("change feed backlog is full"),
         "the drop is logged"
     );
-    rabbit.restart(0);
+}
+
+fn assert_gap_is_published(node: &Node, feed: &EventLog) {
     let gap = wait::until("the gap", WAIT_MAX, || {
         // A gap event has no key.
         feed.events("?").first().cloned().ok_or("nothing")
@@ -173,13 +194,8 @@ fn backlog_overflow_is_counted_and_published_as_a_gap() {
     feed.wait_versions("later", 1);
 }
 
-#[test]
-fn leaving_node_publishes_its_last_changes_first() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
-    let (mut rabbit, mut cluster, feed) = start_with_subscriber();
-    rabbit.stop(0);
+/// Writes while the broker is down, and then decommissions a node. Returns that node.
+fn write_and_leave(cluster: &mut Cluster) -> Node {
     for number in 0..60 {
         cluster.nodes[0].put(&format!("/kv/default/last-{number}"), "x");
     }
@@ -188,15 +204,15 @@ fn leaving_node_publishes_its_last_changes_first() {
         .body(r#"{"changes":[{"change":"leave","node":"node-3"}]}"#);
     let committed = cluster.nodes[0].ask_admin(&leave);
     assert_eq!(committed.map(|response| response.status), Ok(200));
-    let mut leaver = cluster.nodes.pop().expect("three nodes");
-    wait::until("node-3 to have left", WAIT_MAX, || {
+    let leaver = cluster.nodes.pop().expect("three nodes");
+    wait::slowly_until("node-3 to have left", WAIT_MAX, || {
         let log = leaver.log();
         log.contains("left the ring").then_some(()).ok_or(log)
     });
-    // The other nodes keep their pending changes for ten seconds, and then discard them.
-    std::thread::sleep(Duration::from_secs(12));
-    assert!(!leaver.has_ended(), "it still has changes to publish");
-    rabbit.restart(0);
+    leaver
+}
+
+fn assert_leaver_publishes_and_exits(leaver: &mut Node, feed: &EventLog) {
     for number in 0..60 {
         feed.wait_versions(&format!("last-{number}"), 1);
     }

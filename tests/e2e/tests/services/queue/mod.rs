@@ -3,4 +3,4 @@
 mod changes;
 mod oversized;
 mod support;
-mod writes;
+pub(crate) mod writes;

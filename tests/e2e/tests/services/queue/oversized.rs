@@ -7,15 +7,11 @@ use torc_e2e::services::rabbit::Rabbit;
 
 use super::support::{config, put_async, wait_connected};
 
-#[test]
-fn an_oversized_write_gets_413_and_fails_no_other_write() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
-    let rabbit = Rabbit::start(1);
-    let limit = "application:set_env(rabbit, max_message_size, 500000), persistent_term:put(max_message_size, 500000).";
-    rabbit.control(&["eval", limit]).expect("set the limit");
-    let cluster = Cluster::start(1, Options::with_broker(&config(&rabbit, "")));
+/// The broker setting that the check needs.
+pub(super) const LIMIT: &str = "max_message_size = 500000";
+
+pub(super) fn oversized_write_gets_413_and_fails_no_other_write(rabbit: &Rabbit) {
+    let cluster = Cluster::start(1, Options::with_broker(&config(rabbit, "")));
     let node = &cluster.nodes[0];
     wait_connected(node);
     thread::scope(|threads| {

@@ -35,7 +35,7 @@ pub(crate) fn config(rabbit: &Rabbit, more: &str) -> String {
 }
 
 pub(crate) fn wait_connected(node: &Node) {
-    wait::until("the node's queue", WAIT_MAX, || {
+    wait::slowly_until("the node's queue", WAIT_MAX, || {
         match node.metric("torc_queue_connected", &[])? {
             Some(connected) if connected > 0.0 => Ok(()),
             other => Err(format!("{other:?}\n{}", node.log_end())),
@@ -78,7 +78,7 @@ pub(crate) fn wait_state(node: &Node, location: &str, wanted: &str) -> Value {
 
 /// Waits until the queue is empty, as nodes see it.
 pub(crate) fn wait_drained(node: &Node) {
-    wait::until("the queue to be empty", WAIT_MAX, || {
+    wait::slowly_until("the queue to be empty", WAIT_MAX, || {
         match node.metric("torc_queue_depth", &[])? {
             Some(depth) if depth < 0.5 => Ok(()),
             other => Err(format!("{other:?}")),

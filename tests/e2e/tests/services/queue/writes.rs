@@ -9,14 +9,16 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::services::beside::Worker;
 use torc_e2e::services::rabbit::Rabbit;
-use torc_e2e::wait;
+use torc_e2e::workload::is_long;
+use torc_e2e::{ports, wait};
 
+use super::oversized;
 use super::support::{
     WAIT_MAX, config, location, publish, put_async, state, wait_connected, wait_drained, wait_state,
 };
 
 #[test]
-fn worker_applies_a_queued_write_and_all_nodes_report_it() {
+fn queued_writes_take_effect_once_despite_failures() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
@@ -24,6 +26,24 @@ fn worker_applies_a_queued_write_and_all_nodes_report_it() {
     let config = config(&rabbit, "");
     let mut cluster = Cluster::start(3, Options::with_broker(&config));
     cluster.nodes.iter().for_each(wait_connected);
+    let mut worker = worker_applies_a_queued_write_and_all_nodes_report_it(&cluster, &config);
+    legacy_clients_use_the_queue(&cluster.nodes[0], &cluster.nodes[1]);
+    accepted_writes_survive_failures(&mut rabbit, &mut cluster, &mut worker, &config);
+    poison_goes_to_the_dead_letters(&rabbit, &cluster.nodes[0], &worker);
+    write_states_survive_a_restart_of_all_nodes(&mut cluster);
+    worker_shuts_down_gracefully(worker);
+}
+
+fn start_worker(cluster: &Cluster, config: &str) -> Worker {
+    let nodes = cluster.addresses();
+    Worker::start(cluster.folder(), config, &nodes, &["--prefetch", "32"])
+}
+
+/// Returns the worker, which it starts.
+fn worker_applies_a_queued_write_and_all_nodes_report_it(
+    cluster: &Cluster,
+    config: &str,
+) -> Worker {
     let [one, two, three] = &cluster.nodes[..] else {
         unreachable!("three nodes")
     };
@@ -37,7 +57,7 @@ fn worker_applies_a_queued_write_and_all_nodes_report_it() {
         assert_eq!(state(node, &at)["state"], "pending");
         assert_eq!(node.get("/kv/default/k"), None, "nothing is stored yet");
     }
-    let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);
+    let worker = start_worker(cluster, config);
     let status = wait_state(two, &at, "applied");
     assert_eq!(
         (&status["superseded"], &status["key"]),
@@ -69,12 +89,11 @@ fn worker_applies_a_queued_write_and_all_nodes_report_it() {
             .check_problem()
             .unwrap_or_else(|error| panic!("{bad}: {error}"));
     }
+    worker
+}
 
-    legacy_clients_use_the_queue(one, two);
-    poison_goes_to_the_dead_letters(&rabbit, one, &worker);
-    broker_outage_fails_only_asynchronous_writes(&mut rabbit, &cluster);
-
-    // Write states survive a restart of all nodes, as messages survive a restart of the broker.
+fn write_states_survive_a_restart_of_all_nodes(cluster: &mut Cluster) {
+    let one = &cluster.nodes[0];
     let survivor = one
         .ask(&put_async("/kv/default/again", "1"))
         .unwrap_or_else(|error| panic!("{error}"));
@@ -83,7 +102,6 @@ fn worker_applies_a_queued_write_and_all_nodes_report_it() {
     cluster.kill_all();
     cluster.restart_all();
     assert_eq!(state(&cluster.nodes[2], &survivor)["state"], "applied");
-    worker_shuts_down_gracefully(worker);
 }
 
 fn legacy_clients_use_the_queue(one: &Node, two: &Node) {
@@ -140,7 +158,7 @@ fn poison_goes_to_the_dead_letters(rabbit: &Rabbit, node: &Node, worker: &Worker
     for poison in [&b""[..], b"no queued write", &[1; 100]] {
         publish(broker, poison);
     }
-    wait::until("dead letters", WAIT_MAX, || {
+    wait::slowly_until("dead letters", WAIT_MAX, || {
         match node.metric("torc_queue_dead", &[])? {
             Some(dead) if dead >= 3.0 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -166,16 +184,12 @@ fn broker_outage_fails_only_asynchronous_writes(rabbit: &mut Rabbit, cluster: &C
     assert!(refused.header("retry-after").is_some(), "{refused:?}");
     let document = refused.check_problem().unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(document["outcome"], "not-written");
-    let started = Instant::now();
-    let legacy = node
-        .ask(&Request::put("/kv", r#"{"data":{"key":"a","value":"b"}}"#))
-        .unwrap_or_else(|error| panic!("{error}"));
+    // The deadline is longer than the client's timeout, so a node that waited for the broker would not respond.
+    let legacy =
+        Request::put("/kv", r#"{"data":{"key":"a","value":"b"}}"#).header("x-torc-deadline", "50s");
+    let legacy = node.ask(&legacy).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(legacy.status, 503);
     assert!(legacy.json()["detail"].is_string(), "{}", legacy.text());
-    assert!(
-        started.elapsed() < REQUEST_MAX,
-        "requests fail fast while the broker is down"
-    );
     // Other requests are unaffected.
     node.put("/kv/default/direct", "1");
     assert_eq!(node.get("/kv/default/direct").as_deref(), Some(&b"1"[..]));
@@ -199,23 +213,30 @@ fn broker_outage_fails_only_asynchronous_writes(rabbit: &mut Rabbit, cluster: &C
 fn worker_shuts_down_gracefully(mut worker: Worker) {
     let live = http::send(worker.http, &Request::get("/health/live"), REQUEST_MAX);
     assert_eq!(live.map(|response| response.status).ok(), Some(200));
-    let started = Instant::now();
     worker.service.stop();
+    let log = worker.service.log_end();
+    assert!(log.contains("stopped"), "{log}");
     assert!(
-        started.elapsed() < Duration::from_secs(15),
-        "{:?}",
-        started.elapsed()
+        !log.contains("messages in flight will be redelivered"),
+        "the shutdown timed out: {log}"
     );
-    assert!(worker.service.log_end().contains("stopped"));
 }
 
 #[test]
-fn expired_write_fails_and_is_dead_lettered() {
+fn queue_enforces_its_limits() {
     if torc_e2e::lacks(&["rabbitmq-server"]) {
         return;
     }
-    let rabbit = Rabbit::start(1);
-    let config = config(&rabbit, "lifetime = \"15s\"");
+    let rabbit = Rabbit::with_settings(1, oversized::LIMIT);
+    // The first check counts messages, so it needs an empty queue. The last one leaves its messages in the queue.
+    expired_write_fails_and_is_dead_lettered(&rabbit);
+    worker_with_another_length_setting_uses_the_existing_queue(&rabbit);
+    oversized::oversized_write_gets_413_and_fails_no_other_write(&rabbit);
+}
+
+fn expired_write_fails_and_is_dead_lettered(rabbit: &Rabbit) {
+    let seconds = if is_long() { 15 } else { 6 };
+    let config = config(rabbit, &format!("lifetime = \"{seconds}s\""));
     let cluster = Cluster::start(1, Options::with_broker(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
@@ -224,7 +245,7 @@ fn expired_write_fails_and_is_dead_lettered() {
         .unwrap_or_else(|error| panic!("{error}"));
     let at = location(&accepted).unwrap_or_else(|| panic!("{accepted:?}"));
     // A write that no worker has consumed is unknown once its lifetime has passed.
-    wait::until("the write to expire", WAIT_MAX, || {
+    wait::slowly_until("the write to expire", WAIT_MAX, || {
         let response = node.ask(&Request::get(&at))?;
         if response.status == 404 {
             Ok(())
@@ -232,12 +253,19 @@ fn expired_write_fails_and_is_dead_lettered() {
             Err(response.text())
         }
     });
-    let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);
+    // The failure is also reported only for that long, so poll from the start.
+    let worker = Worker::launch(
+        ports::free(),
+        cluster.folder(),
+        &config,
+        &cluster.addresses(),
+        &[],
+    );
     let status = wait_state(node, &at, "failed");
     let reason = status["reason"].as_str().unwrap_or_default();
     assert!(reason.contains("accepted more than"), "{status}");
     assert_eq!(node.get("/kv/default/late"), None);
-    wait::until("the dead letter", WAIT_MAX, || {
+    wait::slowly_until("the dead letter", WAIT_MAX, || {
         match node.metric("torc_queue_dead", &[])? {
             Some(dead) if dead >= 1.0 => Ok(()),
             other => Err(format!("{other:?}")),
@@ -249,16 +277,11 @@ fn expired_write_fails_and_is_dead_lettered() {
     );
 }
 
-#[test]
-fn worker_with_another_length_setting_uses_the_existing_queue() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
-    let rabbit = Rabbit::start(1);
-    let cluster = Cluster::start(1, Options::with_broker(&config(&rabbit, "")));
+fn worker_with_another_length_setting_uses_the_existing_queue(rabbit: &Rabbit) {
+    let cluster = Cluster::start(1, Options::with_broker(&config(rabbit, "")));
     let node = &cluster.nodes[0];
     wait_connected(node);
-    let other = config(&rabbit, "length = 1000");
+    let other = config(rabbit, "length = 1000");
     let worker = Worker::start(cluster.folder(), &other, &cluster.addresses(), &[]);
     let accepted = node
         .ask(&put_async("/kv/default/k", "v"))
@@ -283,7 +306,7 @@ fn write_all(nodes: &[SocketAddr], writer: usize, count: u32) -> Outcomes {
     let mut outcomes = Outcomes::default();
     let mut clients: Vec<_> = nodes
         .iter()
-        .map(|&node| http::Client::new(node, REQUEST_MAX * 4))
+        .map(|&node| http::Client::new(node, REQUEST_MAX * 6))
         .collect();
     let (mut number, mut failures) = (0_u32, 0_u32);
     while outcomes.accepted.len() < count as usize {
@@ -325,28 +348,21 @@ fn write_all(nodes: &[SocketAddr], writer: usize, count: u32) -> Outcomes {
 
 /// Returns the number of writes: few by default, and many with `TORC_LONG=1`.
 fn count() -> u32 {
-    if std::env::var_os("TORC_LONG").is_some() {
-        100_000
-    } else {
-        1_200
-    }
+    if is_long() { 100_000 } else { 1_200 }
 }
 
 /// The number of concurrent writers. Each waits for its response, so the writers are the bottleneck, not the worker.
 const WRITERS: usize = 16;
 
-#[test]
-fn accepted_writes_take_effect_once_despite_worker_and_broker_failures() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
+/// Kills the worker and restarts the broker under load, and then kills a node.
+fn accepted_writes_survive_failures(
+    rabbit: &mut Rabbit,
+    cluster: &mut Cluster,
+    worker: &mut Worker,
+    config: &str,
+) {
     let per_writer = count() / WRITERS as u32;
-    let mut rabbit = Rabbit::start(1);
-    let config = config(&rabbit, "");
-    let mut cluster = Cluster::start(3, Options::with_broker(&config));
-    cluster.nodes.iter().for_each(wait_connected);
     let nodes = cluster.addresses();
-    let mut worker = Worker::start(cluster.folder(), &config, &nodes, &["--prefetch", "32"]);
     let started = Instant::now();
     let outcomes = thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS)
@@ -374,10 +390,9 @@ fn accepted_writes_take_effect_once_despite_worker_and_broker_failures() {
         // Under load, kill a worker with messages in flight, and then restart the broker.
         wait_applied(f64::from(count()) * 0.1);
         worker.service.kill();
-        worker = Worker::start(cluster.folder(), &config, &nodes, &["--prefetch", "32"]);
+        *worker = start_worker(cluster, config);
         wait_applied(f64::from(count()) * 0.3);
-        rabbit.stop(0);
-        rabbit.restart(0);
+        broker_outage_fails_only_asynchronous_writes(rabbit, cluster);
         let mut all = Outcomes::default();
         for writer in writers {
             let outcomes = writer.join().unwrap_or_else(|_| panic!("a writer failed"));
@@ -430,20 +445,17 @@ fn accepted_writes_take_effect_once_despite_worker_and_broker_failures() {
     );
 }
 
-#[test]
-fn three_broker_queue_survives_a_killed_broker() {
-    if torc_e2e::lacks(&["rabbitmq-server"]) {
-        return;
-    }
-    let mut rabbit = Rabbit::start(3);
-    let config = config(&rabbit, "");
-    let cluster = Cluster::start(1, Options::with_broker(&config));
-    let node = &cluster.nodes[0];
-    wait_connected(node);
-    let worker = Worker::start(cluster.folder(), &config, &cluster.addresses(), &[]);
-    let nodes = cluster.addresses();
+/// Kills the first of three brokers, runs `meanwhile`, and restarts the broker. No accepted write may be lost.
+pub(crate) fn queue_survives_a_killed_broker(
+    rabbit: &mut Rabbit,
+    node: &Node,
+    worker: &Worker,
+    meanwhile: impl FnOnce(),
+) {
+    let nodes = [node.http];
     let before = write_all(&nodes, 0, 50).accepted;
     rabbit.kill(0);
+    meanwhile();
     let after = write_all(&nodes, 1, 50).accepted;
     worker.wait_ready();
     for ((key, number), etag) in before.iter().chain(&after) {

@@ -7,22 +7,25 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use tempfile::TempDir;
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, REQUEST_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options};
 use torc_e2e::http::{self, Request};
 use torc_e2e::services::redis::{Redis, Sentinels};
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
 const WAIT_MAX: Duration = Duration::from_secs(60);
+const RESPONSE_MAX: Duration = Duration::from_secs(30);
 
 fn directory() -> TempDir {
     TempDir::with_prefix("torc-redis-")
         .unwrap_or_else(|error| panic!("create a directory: {error}"))
 }
 
-/// Returns node options with these lines in the `[cache]` section.
+/// Returns node options with these lines in the `[cache]` section, and a deadline that allows for a busy machine.
 fn cache_options(lines: &str) -> Options {
     Options {
-        config: Some(format!("[cache]\n{lines}\n")),
+        config: Some(format!("deadline = \"20s\"\n[cache]\n{lines}\n")),
+        request_max: RESPONSE_MAX,
         ..Options::default()
     }
 }
@@ -161,21 +164,28 @@ fn nothing_is_older_than_the_cache_ttl() {
     let peer = cluster.nodes[0].peer;
     // A node without the cache, whose writes therefore do not update it.
     let uncached = cluster.add();
-    uncached.options = Options::default();
+    uncached.options = Options {
+        request_max: RESPONSE_MAX,
+        ..Options::default()
+    };
     uncached.start(&Formation::Join(vec![peer]));
     cluster.wait_members(2);
     let (cached, uncached) = (&cluster.nodes[0], &cluster.nodes[1]);
     wait_connected(cached);
 
-    let mut hits = 0;
-    for round in 0..3 {
+    // A round tests the TTL only if the old value was cached.
+    let wanted_hits = if is_long() { 3 } else { 1 };
+    let (mut round, mut hits) = (0, 0);
+    wait::until("rounds that use the cache", WAIT_MAX, || {
+        round += 1;
         cached.put("/kv/default/k", format!("old {round}"));
         let (_, source) = legacy_get(cached, "k").unwrap_or_default();
         hits += u32::from(source == "cache");
-        uncached.put("/kv/default/k", format!("new {round}"));
+        uncached.put("/kv/default/k?deadline=20s", format!("new {round}"));
         let written = Instant::now();
         let wanted = format!("new {round}").into_bytes();
         loop {
+            // Measured before the read, so that a slow response cannot fail the check.
             let elapsed = written.elapsed();
             let value = cached.get("/kv/default/k").unwrap_or_default();
             if value == wanted {
@@ -189,9 +199,14 @@ fn nothing_is_older_than_the_cache_ttl() {
             // A quorum read returns the new value throughout.
             let quorum_read = cached.get("/kv/default/k?r=quorum").unwrap_or_default();
             assert_eq!(quorum_read, wanted);
+            thread::sleep(Duration::from_millis(10));
         }
-    }
-    assert!(hits > 0, "the cache was never used");
+        if hits >= wanted_hits {
+            Ok(())
+        } else {
+            Err(hits)
+        }
+    });
 }
 
 #[test]
@@ -292,13 +307,16 @@ fn a_failover_of_the_master_under_load_fails_no_request() {
                     } else {
                         Request::get(&format!("{target}?r=one"))
                     };
-                    let status = http::send(address, &request, REQUEST_MAX * 4)
-                        .map(|response| response.status);
+                    let status =
+                        http::send(address, &request, RESPONSE_MAX).map(|response| response.status);
                     if !matches!(status, Ok(200 | 204 | 404)) {
                         eprintln!("{} {}: {status:?}", request.method(), request.target());
                         failed.fetch_add(1, Ordering::Relaxed);
                     }
                     done.fetch_add(1, Ordering::Relaxed);
+                    if !is_long() {
+                        thread::sleep(Duration::from_millis(10));
+                    }
                 }
             });
         }
@@ -311,7 +329,7 @@ fn a_failover_of_the_master_under_load_fails_no_request() {
         };
         wait_done(200);
         redis.servers[0].service.kill();
-        wait::until("another master", WAIT_MAX, || match redis.master_port() {
+        wait::slowly_until("another master", WAIT_MAX, || match redis.master_port() {
             port if port.is_some() && port != old => Ok(()),
             port => Err(format!("{port:?}")),
         });

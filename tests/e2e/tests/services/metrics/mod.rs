@@ -188,7 +188,7 @@ fn every_query_returns_data_from_a_live_cluster() {
         keys: 200,
         prefix: "metrics-",
         timeout: Duration::from_secs(10),
-        pace: Duration::from_millis(5),
+        pace: Duration::from_millis(15),
         ..Mix::default()
     };
     let load = Load::start(&cluster.addresses()[..2], &mix, seed());
@@ -202,20 +202,27 @@ fn every_query_returns_data_from_a_live_cluster() {
     cluster.nodes[2].kill();
 
     let mut pending = queries.clone();
-    let outcome = wait::try_until("every query to return data", FOUND_MAX, || {
-        side::use_queue_and_cache(&cluster.nodes[0]);
-        let listed = cluster.nodes[0].ask(&Request::get("/kv/default?prefix=metrics-&limit=10"));
-        let listed = listed.map(|response| response.status);
-        for number in 0..LARGE_VALUES {
-            let _ = cluster.nodes[0].ask(&Request::get(&large(number)));
-        }
-        pending.retain(|query| prometheus.finds(&query.expression).is_err());
-        if pending.is_empty() {
-            Ok(())
-        } else {
-            Err(format!("{} pending, listing: {listed:?}", pending.len()))
-        }
-    });
+    let scrape_interval = Duration::from_secs(1);
+    let outcome = wait::try_every(
+        scrape_interval,
+        "every query to return data",
+        FOUND_MAX,
+        || {
+            side::use_queue_and_cache(&cluster.nodes[0]);
+            let listed =
+                cluster.nodes[0].ask(&Request::get("/kv/default?prefix=metrics-&limit=10"));
+            let listed = listed.map(|response| response.status);
+            for number in 0..LARGE_VALUES {
+                let _ = cluster.nodes[0].ask(&Request::get(&large(number)));
+            }
+            pending.retain(|query| prometheus.finds(&query.expression).is_err());
+            if pending.is_empty() {
+                Ok(())
+            } else {
+                Err(format!("{} pending, listing: {listed:?}", pending.len()))
+            }
+        },
+    );
     load.finish();
     let broken: Vec<_> = pending
         .iter()
@@ -245,7 +252,7 @@ fn down_node_raises_its_alert() {
         nodes: vec![cluster.nodes[0].admin],
         ..Scraped::default()
     });
-    wait::until("the node to be scraped", FOUND_MAX, || {
+    wait::slowly_until("the node to be scraped", FOUND_MAX, || {
         prometheus.finds("up{job=\"torc\"} == 1")
     });
     let state = |name: &str| {
@@ -257,7 +264,7 @@ fn down_node_raises_its_alert() {
     };
     assert_eq!(state("TorcNodeDown").as_deref(), Some("inactive"));
     cluster.nodes[0].kill();
-    wait::until("the alert to activate", FOUND_MAX, || {
+    wait::slowly_until("the alert to activate", FOUND_MAX, || {
         match state("TorcNodeDown").as_deref() {
             Some("pending" | "firing") => Ok(()),
             other => Err(format!("{other:?}")),

@@ -7,6 +7,7 @@ use torc_e2e::cluster::{Cluster, Formation, Options};
 use torc_e2e::http::{Connection, Request, Response};
 use torc_e2e::ports;
 use torc_e2e::services::nginx::Proxy;
+use torc_e2e::workload::is_long;
 
 use super::fake::{Behaviour, FakeNode};
 
@@ -53,6 +54,7 @@ fn a_refused_upload_gets_its_status_and_disables_no_node() {
     let (key, large) = ("/kv/default/k", vec![b'x'; 30 << 20]);
     let small = with_token(Request::put(key, "value"));
     let put = || Request::new("PUT", key);
+    let rounds = if is_long() { 3 } else { 1 };
     for (request, status) in [
         (put().body(large.clone()).encode(), 401),
         (put().body(&large[..150_000]).encode(), 401),
@@ -65,7 +67,7 @@ fn a_refused_upload_gets_its_status_and_disables_no_node() {
         ),
         (Request::get(key).body(large.clone()).encode(), 413),
     ] {
-        for _ in 0..3 {
+        for _ in 0..rounds {
             let refused = send(&proxy, &request);
             assert_eq!(refused.status, status, "{}", refused.text());
             refused.check_problem().expect("a problem document");

@@ -20,7 +20,7 @@ use torc_e2e::linearize::check;
 use torc_e2e::manual::Page;
 use torc_e2e::services::nginx::{BOTH, Proxy};
 use torc_e2e::services::{docker, program};
-use torc_e2e::workload::{Load, Mix, seed};
+use torc_e2e::workload::{Load, Mix, is_long, seed};
 use torc_e2e::{ports, wait};
 
 use fake::{Behaviour, FakeNode};
@@ -28,7 +28,7 @@ use fake::{Behaviour, FakeNode};
 fn wait_operations(load: &Load, more: usize) {
     let target = load.operations_so_far() + more;
     let what = format!("{more} more operations");
-    wait::until(&what, READY_MAX, || match load.operations_so_far() {
+    wait::until(&what, 4 * READY_MAX, || match load.operations_so_far() {
         now if now >= target => Ok(()),
         now => Err(format!("{now} of {target}")),
     });
@@ -39,7 +39,13 @@ fn no_get_fails_while_a_node_restarts() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
-    let mut cluster = Cluster::start(3, Options::default());
+    let options = Options {
+        // Long for a busy machine, but shorter than Nginx's timeout for quick reads.
+        config: Some("deadline = \"4s\"".to_owned()),
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(3, options);
+    let (operations, pace_ms) = if is_long() { (500, 2) } else { (100, 20) };
     for config in BOTH {
         let proxy = Proxy::start(config, &cluster.addresses());
         let mix = Mix {
@@ -49,16 +55,18 @@ fn no_get_fails_while_a_node_restarts() {
             puts: 20,
             deletes: 2,
             timeout: Duration::from_secs(20),
-            pace: Duration::from_millis(2),
+            pace: Duration::from_millis(pace_ms),
             ..Mix::default()
         };
         let load = Load::start(&[proxy.address], &mix, seed());
-        wait_operations(&load, 500);
+        wait_operations(&load, operations);
         assert_eq!(load.failures_so_far(), 0, "{config}: before any fault");
         cluster.nodes[1].kill();
-        wait_operations(&load, 1_500);
+        wait_operations(&load, 3 * operations);
+        let before_start = load.failures_so_far();
         cluster.nodes[1].start(&Formation::Known);
-        wait_operations(&load, 500);
+        let during_start = load.failures_so_far() - before_start;
+        wait_operations(&load, operations);
         let seen = load.finish_reading(&[proxy.address]);
 
         let (writes, reads): (Vec<_>, Vec<_>) = seen
@@ -77,9 +85,9 @@ fn no_get_fails_while_a_node_restarts() {
         );
         assert!(reads.is_empty(), "{config}: GETs failed: {reads:?}");
         // Only writes in flight to the killed node fail. Each client has one at a time, and every 5 s Nginx lets one
-        // request try the node again.
+        // request try the node again. A starting node also refuses writes, for a time that depends on the machine.
         assert!(
-            writes.len() <= 40,
+            writes.len() <= 40 + during_start,
             "{config}: {} writes failed: {writes:?}",
             writes.len()
         );

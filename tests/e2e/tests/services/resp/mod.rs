@@ -30,6 +30,12 @@ impl Nodes {
     }
 
     fn with_buckets(size: usize, config: &str, buckets: &str) -> Self {
+        // A long deadline allows for a busy machine. Larger clusters lose nodes, and need requests to time out.
+        let config = if size == 1 && config.is_empty() {
+            "deadline = \"20s\""
+        } else {
+            config
+        };
         let mut cluster = Cluster::empty(Options {
             config: Some(format!("partition_bits = 4\n{config}")),
             ..Options::default()

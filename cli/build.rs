@@ -1,4 +1,4 @@
-//! Finds the commit for `torc --version`.
+//! Finds the commit and the kind of build for `torc --version`.
 
 use std::env;
 use std::path::Path;
@@ -10,6 +10,24 @@ fn main() {
         "cargo::rustc-env=BUILD_COMMIT={:.12}",
         commit().as_deref().unwrap_or("unknown")
     );
+    println!("cargo::rustc-env=BUILD_KIND={}", kind());
+    // A shared RocksDB outside the loader's path must be found without `LD_LIBRARY_PATH`.
+    println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
+    if let Ok(directory) = env::var("ROCKSDB_LIB_DIR") {
+        println!("cargo::rustc-link-arg-bins=-Wl,-rpath,{directory}");
+    }
+}
+
+/// Describes the optimization. `scripts/packaging/dist.sh` reads this text.
+fn kind() -> &'static str {
+    let has = |name, text| env::var(name).is_ok_and(|value| value.contains(text));
+    if !has("PROFILE", "release") {
+        "light build"
+    } else if has("CARGO_ENCODED_RUSTFLAGS", "profile-use") {
+        "optimized, with compiler profile"
+    } else {
+        "optimized, no compiler profile"
+    }
 }
 
 /// Returns the commit from `BUILD_COMMIT`, from the stamp that `git archive` fills in, or from the checkout.

@@ -21,3 +21,17 @@ pub(crate) mod writes;
 /// The release and the commit.
 pub(crate) const VERSION: &str =
     concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")");
+
+/// [`VERSION`], followed by how the binary was optimized.
+pub(crate) const VERSION_AND_BUILD: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " (",
+    env!("BUILD_COMMIT"),
+    ") ",
+    env!("BUILD_KIND")
+);
+
+/// Whether this is the lightly optimized build of `make demo` and the tests.
+pub(crate) fn is_light_build() -> bool {
+    env!("BUILD_KIND") == "light build"
+}

@@ -14,10 +14,16 @@ use std::process::ExitCode;
 use torc_loadtest::report::Environment;
 
 use self::args::{BenchArgs, BenchCommand};
-use crate::support::VERSION;
+use crate::support::{VERSION_AND_BUILD, is_light_build};
 
 pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
-    let environment = Environment::capture(VERSION);
+    if is_light_build() {
+        eprintln!(
+            "warning: this is the light build of torc, which is several times slower than the optimized one. \
+             To measure torc, run both the nodes and the benchmark from `make build` or `make install`."
+        );
+    }
+    let environment = Environment::capture(VERSION_AND_BUILD);
     match args.command {
         BenchCommand::Run(args) => run::run(&args, &environment).await,
         BenchCommand::Sweep(args) => sweep::run(&args, &environment).await,

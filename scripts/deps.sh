@@ -124,7 +124,9 @@ rocksdb_built() {
   return 1
 }
 # What has been compiled once lies in the compiler cache, where this folder of rocksdb-c++ is too.
-if ! rocksdb_built && [ ! -d "$TORC_CACHE_DIR/rocksdb-groups" ]; then
-  say "the first build compiles RocksDB from source: about 8 minutes on 2 cores, fewer on more."
+if [ -n "${ROCKSDB_LIB_DIR+set}" ]; then
+  scripts/check-rocksdb.sh
+elif ! rocksdb_built && [ ! -d "$TORC_CACHE_DIR/rocksdb-groups" ]; then
+  say "the first build compiles RocksDB from source: about 4 minutes on 2 cores, fewer on more."
   say "It happens once: the result is kept in $TORC_CACHE_DIR."
 fi

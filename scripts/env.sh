@@ -37,6 +37,10 @@ if [ -z "${BINDGEN_EXTRA_CLANG_ARGS:-}" ] && command -v gcc >/dev/null 2>&1; the
   BINDGEN_EXTRA_CLANG_ARGS="-isystem $(gcc -print-file-name=include)"
   export BINDGEN_EXTRA_CLANG_ARGS
 fi
+# Test executables find a shared RocksDB through this path. The torc binary records it (cli/build.rs).
+if [ -n "${ROCKSDB_LIB_DIR:-}" ] && [ -z "${ROCKSDB_STATIC+set}" ]; then
+  export LD_LIBRARY_PATH="$ROCKSDB_LIB_DIR${LD_LIBRARY_PATH:+:$LD_LIBRARY_PATH}"
+fi
 torc_bin="${CARGO_HOME:-${HOME:-/root}/.cargo}/bin"
 case ":$PATH:" in
   *":$torc_bin:"*) ;;

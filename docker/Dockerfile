@@ -38,7 +38,7 @@ FROM ${DEBIAN_IMAGE} AS outline
 WORKDIR /outline
 COPY . .
 RUN find . -type f ! -name 'Cargo.*' ! -path './.cargo/*' ! -path ./scripts/env.sh ! -path './scripts/rocksdb-c++' \
-      ! -path ./scripts/release.sh ! -path './scripts/profile/*' \
+      ! -path ./scripts/release.sh ! -path ./scripts/stable-rustc ! -path './scripts/profile/*' \
       ! -path '*/src/lib.rs' ! -path '*/src/main.rs' ! -path '*/benches/*.rs' -delete \
  && find . -type d -empty -delete \
  && find . -name '*.rs' -exec sh -c 'for file; do echo "fn main() { }" >"$file"; done' sh {} +

@@ -14,7 +14,7 @@ merge=${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$target/bin/llvm-pro
 [ -x "$merge" ] || { echo "profile.sh: no $merge: run 'rustup component add llvm-tools', or set LLVM_PROFDATA" >&2; exit 1; }
 
 raw=$CARGO_TARGET_DIR/profile/raw
-cargo build --release -p torc --target-dir "$CARGO_TARGET_DIR/profile" \
+RUSTC_WRAPPER=$PWD/scripts/stable-rustc cargo build --release -p torc --target-dir "$CARGO_TARGET_DIR/profile" \
   --config "target.$target.rustflags = ['-Cprofile-generate=$raw']"
 # Build scripts were measured too.
 rm -rf "$raw"
@@ -25,5 +25,4 @@ rm -f scripts/profile/*.profdata.gz
 out=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
 "$merge" merge --sparse -o "$out" "$raw"
 gzip --best --no-name "$out"
-sha256sum Cargo.toml Cargo.lock >scripts/profile/inputs.sha256
 echo "wrote $out.gz"

@@ -4,7 +4,8 @@
 #   scripts/release.sh -p torc
 #
 # A profile of a cluster at work (scripts/profile.sh) tells the compiler which code runs together. It fits the compiler
-# that it was made with; with another one, or on another kind of machine, this is a plain release build.
+# that it was made with; with another one, or on another kind of machine, this is a plain release build, or an
+# error if NEEDS_PROFILE is set.
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -12,11 +13,14 @@ cd "$(dirname "$0")/.."
 target=x86_64-unknown-linux-gnu
 profile=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata.gz
 if [ ! -e "$profile" ] || [ "$(rustc -vV | sed -n 's/^host: //p')" != "$target" ]; then
+  if [ -n "${NEEDS_PROFILE:-}" ]; then
+    echo "release: no compiler profile fits $(rustc --version) on this machine. There is one for Rust" \
+      "$(basename scripts/profile/*.profdata.gz .profdata.gz) on $target. WITHOUT_PROFILE=1 packages a slower binary." >&2
+    exit 1
+  fi
   echo "release: building without a compiler profile: there is none for this compiler" >&2
-elif ! sha256sum --status --check scripts/profile/inputs.sha256; then
-  # Symbol names depend on these files, so little of the profile would apply.
-  echo "release: building without the compiler profile: it predates Cargo.toml or Cargo.lock (CONTRIBUTING.md)" >&2
 else
+  export RUSTC_WRAPPER="$PWD/scripts/stable-rustc"
   # A copy under a name of its own: cargo compiles again when this name changes, not when the checkout's does.
   copy=$TORC_CACHE_DIR/tools/$(sha256sum "$profile" | cut -c 1-16).profdata
   if [ ! -e "$copy" ]; then

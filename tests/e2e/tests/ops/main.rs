@@ -1,6 +1,7 @@
 //! Operator tools and deployment files.
 
 mod bench;
+mod build;
 mod cloud;
 mod compose;
 mod data;

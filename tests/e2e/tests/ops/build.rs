@@ -1,0 +1,80 @@
+//! The scripts behind `make build`.
+
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::Path;
+
+use super::compose::stack::succeed;
+use super::shell::{fail, sh};
+
+/// Builds a library with one dependency, both at `version`, and returns the library's symbol names.
+fn symbols(directory: &Path, version: &str, wrapper: &str) -> String {
+    for (name, dependencies, source) in [
+        (
+            "torc-example",
+            "helper = { path = \"../helper\" }",
+            "#[inline(never)] pub fn call() -> u8 { helper::value() }",
+        ),
+        ("helper", "", "#[inline(never)] pub fn value() -> u8 { 1 }"),
+    ] {
+        let package = directory.join(name);
+        fs::create_dir_all(package.join("src")).expect("create the package");
+        fs::write(package.join("src/lib.rs"), source).expect("write the source");
+        let manifest = format!(
+            "[package]\nname = \"{name}\"\nversion = \"{version}\"\nedition = \"2021\"\n[dependencies]\n{dependencies}\n"
+        );
+        fs::write(package.join("Cargo.toml"), manifest).expect("write the manifest");
+    }
+    let script = format!(
+        "cd torc-example; rm -rf target
+        RUSTC_WRAPPER={wrapper} cargo build --offline --release --target-dir target
+        grep -aoE '_(ZN|R)[[:alnum:]_]*(call|value)[[:alnum:]_]*' target/release/libtorc_example.rlib | sort -u"
+    );
+    succeed(&mut sh(directory, &script))
+}
+
+#[test]
+fn symbol_names_survive_manifest_edits() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let build = |wrapper| ["1.0.0", "1.1.0"].map(|it| symbols(directory.path(), it, wrapper));
+    let [before, after] = build("");
+    assert_ne!(before, after, "the wrapper is no longer needed");
+    let [before, after] = build("\"$ROOT/scripts/stable-rustc\"");
+    assert!(
+        before.contains("call") && before.contains("value"),
+        "{before}"
+    );
+    assert_eq!(before, after);
+}
+
+#[test]
+fn a_prebuilt_rocksdb_must_be_the_right_release() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    let check = |variables: &str| {
+        let script = format!(
+            "env -u ROCKSDB_STATIC -u ROCKSDB_INCLUDE_DIR ROCKSDB_LIB_DIR=$PWD {variables} \"$ROOT/scripts/check-rocksdb.sh\""
+        );
+        sh(path, &script)
+    };
+    assert!(fail(&mut check("")).contains("has no librocksdb.so"));
+    assert!(fail(&mut check("ROCKSDB_STATIC=1")).contains("has no librocksdb.a"));
+
+    let install = |major: u8, minor: u8| {
+        let library = format!("librocksdb.so.{major}.{minor}.1");
+        fs::create_dir_all(path.join("include/rocksdb")).expect("create the directory");
+        let header = format!("#define ROCKSDB_MAJOR {major}\n#define ROCKSDB_MINOR {minor}\n");
+        for name in [&library, "librocksdb.a", "include/rocksdb/version.h"] {
+            fs::write(path.join(name), &header).expect("write the file");
+        }
+        symlink(library, path.join("link")).expect("link");
+        fs::rename(path.join("link"), path.join("librocksdb.so")).expect("rename");
+    };
+    for variables in ["", "ROCKSDB_STATIC=1"] {
+        install(7, 8);
+        let error = fail(&mut check(variables));
+        assert!(error.contains("has RocksDB 7.8"), "{error}");
+        install(11, 8);
+        succeed(&mut check(variables));
+    }
+}

@@ -1,18 +1,24 @@
 #!/bin/bash
 # scripts/packaging/dist.sh BINARY DIRECTORY: writes a tarball, a .deb, the debug symbols and SHA256SUMS for a binary that
-# runs on this machine. GZIP_LEVEL (1 to 9) trades size for time.
+# runs on this machine. GZIP_LEVEL (1 to 9) trades size for time. WITHOUT_PROFILE=1 accepts a binary that was built
+# without the compiler profile.
 set -euo pipefail
 umask 022
 fail() { echo "dist: $*" >&2; exit 1; }
 
 [ $# -eq 2 ] || fail "usage: $0 BINARY DIRECTORY"
 [[ -f $1 && -x $1 ]] || fail "$1 is not an executable file"
-for tool in objcopy dpkg-deb dpkg-shlibdeps; do
+for tool in objcopy objdump dpkg-deb dpkg-shlibdeps; do
   command -v "$tool" >/dev/null || fail "$tool is missing. As root: apt-get install dpkg-dev"
 done
 binary=$(realpath "$1")
-[[ $("$binary" --version) =~ ^torc\ ([0-9][^[:space:]]*) ]] || fail "$1 is not a torc binary"
+description=$("$binary" --version) || fail "$1 is not a torc binary"
+[[ $description =~ ^torc\ ([0-9][^[:space:]]*) ]] || fail "$1 is not a torc binary"
 version=${BASH_REMATCH[1]}
+[[ $description == *"with compiler profile"* || ${WITHOUT_PROFILE:-} == 1 ]] ||
+  fail "$1 was built without the compiler profile: $description. WITHOUT_PROFILE=1 packages it anyway."
+[[ $(objdump -p "$binary") != *NEEDED*librocksdb* ]] ||
+  fail "$1 needs a shared RocksDB library, which the packages do not include. Build it without ROCKSDB_LIB_DIR."
 mkdir -p "$2"
 out=$(realpath "$2")
 source=$(realpath "$(dirname "$0")/../..")

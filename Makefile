@@ -33,9 +33,11 @@ LOCKED := $(if $(CI),--locked)
 ENV := . scripts/env.sh &&
 PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc
+# Selecting a test makes cargo enable the same features as for `make test`, which then reuses everything.
+LIGHT := --workspace --bin torc --test cli
 PARTS := fmt-check length purity script-lint deny clippy fuzz-check doc-check
 
-.PHONY: help deps services build install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build light install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -54,12 +56,16 @@ install: build ## install torc, its man pages and completions under PREFIX (~/.l
 	@$(ENV) scripts/install.sh "$$CARGO_TARGET_DIR/release/torc" "$(PREFIX)"
 
 .PHONY: dist
-dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary)
+dist: export NEEDS_PROFILE = $(if $(filter 1,$(WITHOUT_PROFILE)),,1)
+dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary; WITHOUT_PROFILE=1)
 	@$(ENV) scripts/packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
 
-demo: deps ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
-	@$(ENV) $(RELEASE) && \
-	  exec "$$CARGO_TARGET_DIR/release/torc" demo --nodes $(NODES) $(DEMO_ARGS)
+light: deps ## build the lightly optimized binary of `make demo` and the tests, as target/bin/torc
+	@$(ENV) $(CARGO) build $(LOCKED) $(LIGHT) && mkdir -p target/bin && \
+	  ln -sf "$$(realpath "$$CARGO_TARGET_DIR")/debug/torc" target/bin/torc
+
+demo: light ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
+	@$(ENV) exec target/bin/torc demo --nodes $(NODES) $(DEMO_ARGS)
 
 up: ## start the Compose stack and wait until it is healthy (PROFILE=core or full; SECURE=1 for tokens and TLS; RESP=1 for Redis clients)
 	@docker/up.sh $(PROFILE)
@@ -77,7 +83,7 @@ test-long: deps services ## run the long version of every test, with new seeds (
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
 
 mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants
-	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) -p torc-sim --test sim every_deliberate_bug -- --nocapture
+	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) --workspace --test sim every_deliberate_bug -- --nocapture
 
 # Selecting the CLI's tests makes cargo build the binary, with the same features as `make test`.
 reference: deps ## regenerate docs/reference from the code
@@ -134,13 +140,13 @@ fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=
 upgrade-test: deps ## test a rolling upgrade from each release under load (RELEASES="0.1.0 0.2.0")
 	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
-chaos: deps ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
-	@$(ENV) $(CARGO) build $(LOCKED) -p torc && CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
-	  $(CARGO) test $(LOCKED) -p torc-e2e --test faults chaos:: -- --nocapture --test-threads=1
+chaos: light ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
+	@$(ENV) CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
+	  $(CARGO) test $(LOCKED) --workspace --test faults chaos:: -- --nocapture --test-threads=1
 
-soak: deps ## check a cluster under steady load for resource leaks (SOAK_SECONDS=86400)
-	@$(ENV) $(CARGO) build $(LOCKED) -p torc && SOAK_SECONDS=$(SOAK_SECONDS) \
-	  $(CARGO) test $(LOCKED) -p torc-e2e --test cluster soak:: -- --nocapture
+soak: light ## check a cluster under steady load for resource leaks (SOAK_SECONDS=86400)
+	@$(ENV) SOAK_SECONDS=$(SOAK_SECONDS) \
+	  $(CARGO) test $(LOCKED) --workspace --test cluster soak:: -- --nocapture
 
 clean: ## remove build output; compiled RocksDB objects stay in the compiler cache
 	@$(ENV) cargo clean && echo "kept $$CCACHE_DIR and $$TORC_CACHE_DIR/tools; remove $$TORC_CACHE_DIR to start from nothing"

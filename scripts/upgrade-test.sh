@@ -23,7 +23,7 @@ build() {
 }
 
 [[ -z ${TORC_OLD_BIN:-} || ${#releases[@]} == 1 ]] || fail "TORC_OLD_BIN needs one release, such as RELEASES=0.2.0"
-"$cargo" build "$@" -p torc
+make --no-print-directory CARGO="$cargo" light
 for release in "${releases[@]}"; do
   commit=${commits[$release]:-}
   [[ -n $commit ]] || fail "unknown release $release; choose from ${!commits[*]}"
@@ -32,5 +32,5 @@ for release in "${releases[@]}"; do
   old=$(realpath -e "$old")
   echo "Upgrading from $release"
   TORC_OLD_BIN=$old TORC_OLD_CLUSTER_VERSION=${cluster_versions[$release]} \
-    "$cargo" test "$@" -p torc-e2e --test rolling_upgrade -- --nocapture
+    "$cargo" test "$@" --workspace --test rolling_upgrade -- --nocapture
 done

@@ -114,6 +114,11 @@ fn a_run_with_a_killed_node_ends_in_a_report() {
             "{field}"
         );
     }
+    let says_light = |text: &[u8]| String::from_utf8_lossy(text).contains("light build");
+    let version = torc(home.path()).arg("--version").output();
+    let is_light = says_light(&version.expect("torc runs").stdout);
+    assert_eq!(says_light(&output.stderr), is_light);
+    assert_eq!(says_light(page.as_bytes()), is_light);
 }
 
 /// A running `torc demo`. Its nodes stop when it is killed.

@@ -1,7 +1,7 @@
 //! `make dist`, and its `.deb` in an empty Debian 12.
 
 use super::compose::stack::{has_engine, succeed};
-use super::shell::{fail, root, sh};
+use super::shell::{fail, root, sh, write_executable};
 
 #[test]
 fn a_file_that_is_not_torc_is_not_packaged() {
@@ -19,6 +19,31 @@ fn a_file_that_is_not_torc_is_not_packaged() {
         ));
         assert!(error.contains(message), "{error}");
         assert!(!directory.path().join("out").exists());
+    }
+}
+
+#[test]
+fn packaging_needs_the_compiler_profile() {
+    let directory = tempfile::tempdir().expect("a directory");
+    if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
+        return;
+    }
+    let (binary, dist) = (directory.path().join("torc"), directory.path().join("dist"));
+    for kind in ["light build", "optimized, no compiler profile"] {
+        write_executable(
+            &binary,
+            &format!("#!/bin/sh\necho 'torc 1.0.0 (abc) {kind}'\n"),
+        );
+        let error = fail(
+            sh(&root(), "make dist WITHOUT_PROFILE=")
+                .env("TORC_BIN", &binary)
+                .env("DIST_DIR", &dist),
+        );
+        assert!(
+            error.contains(kind) && error.contains("WITHOUT_PROFILE=1"),
+            "{error}"
+        );
+        assert!(!dist.exists());
     }
 }
 
@@ -47,9 +72,12 @@ mod heavy {
         let directory = tempfile::tempdir().expect("a directory");
         let dist = directory.path();
         succeed(
-            sh(&root(), "umask 077; GZIP_LEVEL=1 make dist")
-                .env("TORC_BIN", torc_e2e::binary::torc())
-                .env("DIST_DIR", dist),
+            sh(
+                &root(),
+                "umask 077; GZIP_LEVEL=1 make dist WITHOUT_PROFILE=1",
+            )
+            .env("TORC_BIN", torc_e2e::binary::torc())
+            .env("DIST_DIR", dist),
         );
         let checked = succeed(&mut sh(dist, &Page::read("SECURITY.md").script()));
         assert_eq!(checked.matches(": OK\n").count(), 3, "{checked}");

@@ -6,8 +6,9 @@ use std::ops::Range;
 use torc_sim::swarm::{Summary, swarm};
 use torc_sim::{Plan, run};
 
-/// The number of seeds, and of operations for each, in the short and in the long form.
-const SHORT_SEEDS: u64 = 40;
+/// Together these seeds reach every state in [`goals`]. If they no longer do, the test searches for more.
+const SHORT_SEEDS: &[u64] = &[0];
+/// Operations per seed.
 const SHORT_OPS: u64 = 1_000;
 const LONG_SEEDS: u64 = 2_000;
 const LONG_OPS: u64 = 2_000;
@@ -104,7 +105,7 @@ fn seeds_from_torc_seed_on_keep_every_invariant() {
 mod aside {
     use super::*;
 
-    /// The short form has too few seeds for the coverage goals. It prints which seed first reaches each state.
+    /// The long form checks how often each state is reached. The short form reaches each at least once.
     #[test]
     fn swarm_keeps_every_invariant() {
         if crate::is_long() {
@@ -117,19 +118,20 @@ mod aside {
             return;
         }
         let mut missing: Vec<&str> = goals().map(|(name, _)| name).collect();
-        for seed in 0..SHORT_SEEDS {
+        let others = (0..LONG_SEEDS).filter(|seed| !SHORT_SEEDS.contains(seed));
+        for seed in SHORT_SEEDS.iter().copied().chain(others) {
+            let is_listed = SHORT_SEEDS.contains(&seed);
+            if missing.is_empty() && !is_listed {
+                break;
+            }
             let summary = run_seeds(seed..seed + 1, SHORT_OPS);
-            missing.retain(|state| {
-                let is_reached = summary.counts.contains_key(*state);
-                if is_reached {
-                    println!("seed {seed} reaches `{state}`");
-                }
-                !is_reached
-            });
+            let before = missing.len();
+            missing.retain(|state| !summary.counts.contains_key(*state));
+            if missing.len() < before && !is_listed {
+                println!("NOTE: add seed {seed} to SHORT_SEEDS in swarm.rs");
+            }
         }
-        if !missing.is_empty() {
-            println!("NOTE: the short swarm does not reach {missing:?}");
-        }
+        assert_eq!(missing, [""; 0], "no seed reached these states");
     }
 
     #[test]

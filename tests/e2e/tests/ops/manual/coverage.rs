@@ -17,7 +17,7 @@ const PROGRAMS: &[&str] = &["torc", "curl", "make", "cargo", "docker", "helm", "
 #[rustfmt::skip]
 const RUN_BY: &[(&str, &str, &str)] = &[
     ("README.md", "make demo", "scripts/clean-machine.sh"),
-    ("README.md", "# Write through one node", "tests/e2e/tests/ops/manual/guides.rs"),
+    ("README.md", "export PATH", "tests/e2e/tests/ops/manual/guides.rs"),
     ("SECURITY.md", "sha256sum", "tests/e2e/tests/ops/packaging.rs"),
     ("client/python/README.md", "import torc", "tests/e2e/tests/api/python_client.py"),
     ("docs/SETUP.md", "torc pki init", "tests/e2e/tests/ops/manual/setup.rs"),

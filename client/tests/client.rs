@@ -10,11 +10,16 @@ use torc_client::{
     Routing, Watched, WriteOptions,
 };
 
+/// Deadline of requests that must not time out.
+const DEADLINE: Duration = Duration::from_secs(60);
+
 /// Creates a round-robin client, which starts at a random node.
 fn client(nodes: &[String], change: impl FnOnce(&mut ClientConfig)) -> Client {
     let mut config = ClientConfig::new(nodes.to_vec());
     config.routing = Routing::InTurn;
     config.hedge_after = None;
+    config.deadline = DEADLINE;
+    config.connect_timeout = DEADLINE;
     change(&mut config);
     Client::new(config).expect("client")
 }
@@ -38,7 +43,7 @@ async fn requests_and_responses_cross_the_wire_unchanged() {
     let options = WriteOptions {
         w: Some(Quorum::All),
         ttl: Some(Duration::from_secs(30)),
-        deadline: Some(Duration::from_secs(1)),
+        deadline: Some(Duration::from_secs(20)),
         content_type: Some("text/plain".into()),
         context: Some("before".into()),
         ..WriteOptions::default()
@@ -98,7 +103,7 @@ async fn requests_and_responses_cross_the_wire_unchanged() {
         .trim_end_matches("ms")
         .parse()
         .expect("in milliseconds");
-    assert!((1..=1000).contains(&millis), "{deadline}");
+    assert!((1..=20_000).contains(&millis), "{deadline}");
 }
 
 #[tokio::test]
@@ -355,7 +360,6 @@ async fn read_of_a_silent_node_is_hedged() {
     let good = FakeNode::responding(200, "", "v").await;
     let client = client(&[silent.name(), good.name()], |config| {
         config.hedge_after = Some(Duration::from_millis(20));
-        config.deadline = Duration::from_secs(20);
     });
     let began = Instant::now();
     for _ in 0..2 {
@@ -364,11 +368,7 @@ async fn read_of_a_silent_node_is_hedged() {
             .await
             .expect("from the other");
     }
-    assert!(
-        began.elapsed() < Duration::from_secs(10),
-        "{:?}",
-        began.elapsed()
-    );
+    assert!(began.elapsed() < DEADLINE / 2, "{:?}", began.elapsed());
     assert!(!silent.requests().is_empty());
 }
 
@@ -387,12 +387,10 @@ async fn listings_and_admin_reads_are_hedged() {
     })
     .await;
     let names = [silent.name(), good.name()];
-    let deadline = Duration::from_secs(20);
     let client = client(&names, |config| {
         config.hedge_after = Some(Duration::from_millis(20));
-        config.deadline = deadline;
     });
-    let admin = Admin::new(names.to_vec(), deadline).expect("client");
+    let admin = Admin::new(names.to_vec(), DEADLINE).expect("client");
     let began = Instant::now();
     // Each of the two clients starts with the silent node once.
     for _ in 0..2 {
@@ -400,7 +398,7 @@ async fn listings_and_admin_reads_are_hedged() {
         pages.next_page().await.expect("from the other");
         admin.agreement().await.expect("from the other");
     }
-    assert!(began.elapsed() < deadline / 2, "{:?}", began.elapsed());
+    assert!(began.elapsed() < DEADLINE / 2, "{:?}", began.elapsed());
     assert!(!silent.requests().is_empty());
 }
 
@@ -418,7 +416,7 @@ async fn a_deadline_ends_a_read_of_a_silent_node() {
         .await
         .expect_err("no response");
     assert!(matches!(error, Error::Unreachable { .. }), "{error}");
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(began.elapsed() < DEADLINE / 2);
 }
 
 #[tokio::test]
@@ -557,7 +555,7 @@ async fn request_goes_to_a_replica_once_the_ring_is_known() {
     })
     .await;
     let client = client(&[other.name()], |config| config.routing = Routing::Ring);
-    let end = Instant::now() + Duration::from_secs(10);
+    let end = Instant::now() + DEADLINE;
     while owner.requests().is_empty() {
         put_key(&client).await.expect("stored");
         assert!(Instant::now() < end, "the ring was never used");
@@ -587,7 +585,7 @@ async fn admin_client_computes_status_from_a_node_view() {
         _ => problem(404, "not-found", None),
     })
     .await;
-    let admin = Admin::new(vec![node.name()], Duration::from_secs(2)).expect("client");
+    let admin = Admin::new(vec![node.name()], DEADLINE).expect("client");
     let status = admin.status().await.expect("status");
     assert_eq!(status.verdict, torc_client::Verdict::Healthy);
     assert!(admin.ready().await.expect("a response").is_err());

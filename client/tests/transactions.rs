@@ -6,6 +6,7 @@ mod fake;
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
 
 use fake::{Action, FakeNode, problem};
 use torc_client::{BatchLine, Client, ClientConfig, Error, Outcome, Routing, TransactOptions};
@@ -23,6 +24,8 @@ async fn start(script: Vec<Action>) -> (FakeNode, Client) {
     .await;
     let mut config = ClientConfig::new([node.name()]);
     (config.routing, config.hedge_after) = (Routing::InOrder, None);
+    config.deadline = Duration::from_secs(60);
+    config.connect_timeout = config.deadline;
     (node, Client::new(config).expect("a client"))
 }
 

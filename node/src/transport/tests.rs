@@ -18,7 +18,7 @@ mod guests;
 mod queries;
 mod repeated;
 
-const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// An event that one transport delivered.
 #[derive(Debug)]

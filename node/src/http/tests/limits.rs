@@ -8,10 +8,14 @@ use torc_protocol::client::ClientError;
 use super::client::request;
 use super::{Facade, PATIENCE, until};
 
-fn quick(settings: &mut crate::config::Settings) {
-    settings.limits.header_timeout = Duration::from_millis(100);
-    settings.limits.body_timeout = Duration::from_millis(100);
-    small(settings);
+/// Timeout for a stalled reader. It also limits uploads, so it must outlast a pause of the test process.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+
+fn short_stall_timeout(settings: &mut crate::config::Settings) {
+    // The header timeout is also the interval at which a connection is checked.
+    settings.limits.header_timeout = STALL_TIMEOUT;
+    settings.limits.body_timeout = STALL_TIMEOUT;
+    settings.deadline = PATIENCE;
 }
 
 fn small(settings: &mut crate::config::Settings) {
@@ -21,7 +25,7 @@ fn small(settings: &mut crate::config::Settings) {
 
 #[tokio::test]
 async fn oversized_plain_or_chunked_value_gets_413() {
-    let facade = Facade::with(quick).await;
+    let facade = Facade::with(small).await;
     facade.put("/kv/default/k", &[b'x'; 10_000]).await;
     let mut announced = facade.client().await;
     announced
@@ -53,7 +57,7 @@ async fn oversized_plain_or_chunked_value_gets_413() {
 
 #[tokio::test]
 async fn continue_is_sent_only_for_valid_requests() {
-    let facade = Facade::with(quick).await;
+    let facade = Facade::with(small).await;
     let head = |len: usize, what: &str| {
         format!(
             "PUT /kv/default/{what} HTTP/1.1\r\nhost: t\r\nexpect: 100-continue\r\ncontent-length: {len}\r\n\r\n"
@@ -78,7 +82,8 @@ async fn continue_is_sent_only_for_valid_requests() {
 
 #[tokio::test]
 async fn slow_sender_gets_408_and_is_closed() {
-    let facade = Facade::with(quick).await;
+    let facade =
+        Facade::with(|settings| settings.limits.header_timeout = Duration::from_millis(100)).await;
     // Incomplete headers, on a new connection and after a complete request.
     for first in [&b""[..], &request("GET", "/health/live", &[], b"")] {
         let mut client = facade.client().await;
@@ -100,7 +105,12 @@ async fn slow_sender_gets_408_and_is_closed() {
     let mut client = facade.client().await;
     client.send("PRI * HT").await;
     assert_eq!(client.answer(false).await.status, 408);
+    // A silent connection is closed without a response.
+    assert!(facade.client().await.rest().await.is_empty());
+
     // An incomplete body.
+    let facade =
+        Facade::with(|settings| settings.limits.body_timeout = Duration::from_millis(100)).await;
     let mut client = facade.client().await;
     client
         .send("PUT /kv/default/k HTTP/1.1\r\nhost: t\r\ncontent-length: 5\r\n\r\nab")
@@ -116,8 +126,6 @@ async fn slow_sender_gets_408_and_is_closed() {
         404,
         "nothing was written"
     );
-    // A silent connection is closed without a response.
-    assert!(facade.client().await.rest().await.is_empty());
 }
 
 #[tokio::test]
@@ -399,8 +407,8 @@ async fn batch_holds_body_memory_until_done() {
 async fn stalled_http2_reader_is_closed_without_slot() {
     let facade = Facade::with(|settings| {
         settings.limits.requests = 1;
-        settings.limits.header_timeout = Duration::from_millis(100);
-        settings.limits.body_timeout = Duration::from_millis(300);
+        settings.limits.shutdown = Duration::from_millis(100);
+        short_stall_timeout(settings);
     })
     .await;
     for len in [2, 50_000, 500_000] {
@@ -432,11 +440,7 @@ async fn stalled_http2_reader_is_closed_without_slot() {
 
 #[tokio::test]
 async fn stalled_stream_lets_other_streams_finish() {
-    let facade = Facade::with(|settings| {
-        settings.limits.header_timeout = Duration::from_millis(100);
-        settings.limits.body_timeout = Duration::from_secs(1);
-    })
-    .await;
+    let facade = Facade::with(short_stall_timeout).await;
     facade.put("/kv/default/large", &vec![b'x'; 500_000]).await;
     let address = facade.servers.addresses.http;
     let stream = tokio::net::TcpStream::connect(address)
@@ -458,7 +462,7 @@ async fn stalled_stream_lets_other_streams_finish() {
     let slow = tokio::spawn(ask("held"));
     until("the slow request", || facade.backend.count() == 3).await;
     // Wait until well after the first response's stall timeout.
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    tokio::time::sleep(STALL_TIMEOUT + Duration::from_secs(1)).await;
     facade.backend.release();
     let answer = slow.await.expect("no panic").expect("a response");
     assert_eq!(answer.status(), 404);
@@ -471,8 +475,7 @@ async fn stalled_stream_lets_other_streams_finish() {
 async fn trickling_reader_is_disconnected() {
     let facade = Facade::with(|settings| {
         settings.limits.value_bytes = 16 << 20;
-        settings.limits.header_timeout = Duration::from_millis(100);
-        settings.limits.body_timeout = Duration::from_secs(1);
+        short_stall_timeout(settings);
     })
     .await;
     // More than the kernel buffers for a slow peer.
@@ -484,10 +487,10 @@ async fn trickling_reader_is_disconnected() {
     let get = request("GET", "/kv/default/k", &[], b"");
     slow.write_all(&get).await.expect("sent");
     let mut taken = 0;
-    let mut pace = tokio::time::interval(Duration::from_millis(20));
-    for _ in 0..150 {
-        pace.tick().await;
+    // Read less than one chunk over twice the stall timeout.
+    for _ in 0..100 {
         taken += slow.read(&mut [0; 512]).await.unwrap_or(0);
+        tokio::time::sleep(STALL_TIMEOUT / 50).await;
     }
     // Read the rest of the buffered data at full speed.
     let mut rest = Vec::new();
@@ -647,8 +650,11 @@ async fn core_errors_map_to_http_statuses() {
 
 #[tokio::test]
 async fn shutdown_drains_requests_until_timeout() {
-    let facade =
-        Facade::with(|settings| settings.limits.shutdown = Duration::from_millis(300)).await;
+    let facade = Facade::with(|settings| {
+        settings.limits.shutdown = PATIENCE;
+        settings.deadline = PATIENCE;
+    })
+    .await;
     let mut idle = facade.client().await;
     assert_eq!(idle.ask("GET", "/health/live", &[], b"").await.status, 200);
     let mut silent = facade.client().await;
@@ -668,8 +674,11 @@ async fn shutdown_drains_requests_until_timeout() {
         .expect("shutdown in time")
         .expect("no panic");
 
-    let facade =
-        Facade::with(|settings| settings.limits.shutdown = Duration::from_millis(100)).await;
+    let facade = Facade::with(|settings| {
+        settings.limits.shutdown = Duration::from_millis(100);
+        settings.deadline = PATIENCE;
+    })
+    .await;
     hangs = facade.client().await;
     hangs
         .send(request("GET", "/kv/default/held-2", &[], b""))

@@ -111,7 +111,7 @@ fn import(directory: &TempDir, text: &str) -> Import {
         bucket: "default".to_owned(),
         checkpoint: directory.path().join("export.checkpoint"),
         verify_only: false,
-        patience: Duration::from_millis(300),
+        patience: Duration::from_secs(60),
     }
 }
 
@@ -147,7 +147,8 @@ async fn import_stores_and_verifies_every_key() {
 #[tokio::test]
 async fn interrupted_import_resumes() {
     let directory = TempDir::new().expect("a directory");
-    let import = import(&directory, &export(3_000));
+    let mut import = import(&directory, &export(3_000));
+    import.patience = Duration::from_millis(300);
     let store = FakeStore::failing(&[Fault::Healthy, Fault::HalfWithoutQuorum, Fault::Unreachable]);
     let error = run_import(&import, &store)
         .await

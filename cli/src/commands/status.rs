@@ -139,7 +139,7 @@ async fn safe_to_stop(admin: &Admin, node: &str, output: Output) -> anyhow::Resu
     Ok(success_if(reason.is_none()))
 }
 
-/// A status with the findings that leave its verdict alone.
+/// A status, with findings that do not affect its verdict.
 #[derive(serde::Serialize)]
 struct Report<'a> {
     #[serde(flatten)]

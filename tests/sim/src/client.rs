@@ -101,7 +101,7 @@ struct Op {
     /// For a watch or a page of changes: the ring version of its shard when it began. The response may contain data
     /// read at that time.
     watched: Option<RingVersion>,
-    what: What,
+    what: OpKind,
     /// The known versions of the request's keys when it began, in order.
     floors: Vec<(u64, Arc<Floor>)>,
 }
@@ -117,7 +117,7 @@ impl Op {
 }
 
 #[derive(Clone, Debug)]
-enum What {
+enum OpKind {
     Write(Written),
     /// A write that gets its version now and is stored later.
     Prepare(Written),
@@ -314,7 +314,7 @@ impl World {
         } else {
             ClientOp::Get { key: bytes, r: own }
         };
-        self.ask(Some(client), node, op, What::Read { key, r: own });
+        self.ask(Some(client), node, op, OpKind::Read { key, r: own });
     }
 
     /// Returns a digest that some client might know for a key.
@@ -369,13 +369,13 @@ impl World {
                 value,
                 context,
             };
-            self.ask(Some(client), node, op, What::Prepare(written));
+            self.ask(Some(client), node, op, OpKind::Prepare(written));
         } else {
             self.ask(
                 Some(client),
                 node,
                 written.op(bytes, value),
-                What::Write(written),
+                OpKind::Write(written),
             );
         }
     }
@@ -403,10 +403,10 @@ impl World {
             limit: listing.limit,
             r: None,
         };
-        self.ask(Some(client), node, op, What::List(listing))
+        self.ask(Some(client), node, op, OpKind::List(listing))
     }
 
-    fn ask(&mut self, client: Option<usize>, node: usize, op: ClientOp, what: What) -> RequestId {
+    fn ask(&mut self, client: Option<usize>, node: usize, op: ClientOp, what: OpKind) -> RequestId {
         let deadline = self.draw_deadline(client);
         self.submit(client, node, op, what, deadline)
     }
@@ -436,22 +436,22 @@ impl World {
         client: Option<usize>,
         node: usize,
         op: ClientOp,
-        what: What,
+        what: OpKind,
         deadline: u64,
     ) -> RequestId {
         let id = RequestId(self.clients.next);
         self.clients.next += 1;
         let (partition, bucket, floors) = match &what {
-            What::Write(Written { key, .. })
-            | What::Prepare(Written { key, .. })
-            | What::Register(registers::Attempt { key, .. })
-            | What::Replay(replays::Replay { key, .. })
-            | What::Read { key, .. } => (
+            OpKind::Write(Written { key, .. })
+            | OpKind::Prepare(Written { key, .. })
+            | OpKind::Register(registers::Attempt { key, .. })
+            | OpKind::Replay(replays::Replay { key, .. })
+            | OpKind::Read { key, .. } => (
                 self.partition_of(*key),
                 bucket_of(*key),
                 vec![(*key, self.clients.floor(*key))],
             ),
-            What::List(Listing { partition, .. }) => {
+            OpKind::List(Listing { partition, .. }) => {
                 let known = self.clients.floors.range(..self.plan.keys);
                 let after = match &op {
                     ClientOp::List { after, .. } => after.as_ref(),
@@ -463,15 +463,16 @@ impl World {
                 let listed = listed.map(|(key, floor)| (*key, Arc::clone(floor)));
                 (*partition, BUCKET, listed.collect())
             }
-            What::MultiStep(_) | What::Quiesce(_) | What::Transaction(_) | What::Bank(_) => {
-                (id.0 as u16, BUCKET, Vec::new())
-            }
-            What::Consume(_) => {
+            OpKind::MultiStep(_)
+            | OpKind::Quiesce(_)
+            | OpKind::Transaction(_)
+            | OpKind::Bank(_) => (id.0 as u16, BUCKET, Vec::new()),
+            OpKind::Consume(_) => {
                 let known = self.clients.floors.range(..self.plan.keys);
                 let floors = known.map(|(key, floor)| (*key, Arc::clone(floor)));
                 (id.0 as u16, BUCKET, floors.collect())
             }
-            What::Scan(scan) => {
+            OpKind::Scan(scan) => {
                 let keys = self.keys_in(&scan.op.range).into_iter();
                 let floors = keys.map(|key| (key, self.clients.floor(key))).collect();
                 // Any shard coordinates a scan.
@@ -525,7 +526,7 @@ impl World {
                     self.count("op: lost with its node");
                     self.schedule(MS, Ev::Client { client });
                 }
-                Some((_, What::Consume(asked))) => {
+                Some((_, OpKind::Consume(asked))) => {
                     let consumer = asked.consumer;
                     self.schedule(MS, Ev::Consumer { consumer });
                 }
@@ -575,41 +576,41 @@ impl World {
             self.check_expiry_time(at.node, *now_micros);
         }
         match (&op.what, reply) {
-            (What::Write(written), _) if self.has_siblings() => {
+            (OpKind::Write(written), _) if self.has_siblings() => {
                 self.on_sibling_written(at, &op, written, reply);
             }
-            (What::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
+            (OpKind::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
                 self.on_siblings_found(at, &op, *key, *r, record.as_ref());
             }
-            (What::Consume(asked), _) => self.on_consumed(at, &op, asked, reply),
-            (What::MultiStep(parent), _) => self.check_multi_step(id, parent, reply),
-            (What::Register(attempt), _) => self.on_register_reply(*attempt, reply),
-            (What::Replay(replay), _) => self.check_replay(*replay, reply),
-            (What::Quiesce(version), _) => self.on_quiesced(*version, reply),
-            (What::Transaction(index), _) => {
+            (OpKind::Consume(asked), _) => self.on_consumed(at, &op, asked, reply),
+            (OpKind::MultiStep(parent), _) => self.check_multi_step(id, parent, reply),
+            (OpKind::Register(attempt), _) => self.on_register_reply(*attempt, reply),
+            (OpKind::Replay(replay), _) => self.check_replay(*replay, reply),
+            (OpKind::Quiesce(version), _) => self.on_quiesced(*version, reply),
+            (OpKind::Transaction(index), _) => {
                 self.on_transaction_reply(op.client.unwrap_or_default(), *index, reply);
             }
-            (What::Bank(request), _) => self.on_bank_reply(op.client, request, reply),
-            (What::Write(written), ClientReply::Stored { digest, superseded }) => {
+            (OpKind::Bank(request), _) => self.on_bank_reply(op.client, request, reply),
+            (OpKind::Write(written), ClientReply::Stored { digest, superseded }) => {
                 self.on_stored(at, &op, written, *digest, *superseded);
             }
-            (What::Prepare(written), ClientReply::Prepared { record }) => {
+            (OpKind::Prepare(written), ClientReply::Prepared { record }) => {
                 self.on_prepared(*written, record);
             }
-            (What::Read { key, r }, ClientReply::Found { record, .. }) => {
+            (OpKind::Read { key, r }, ClientReply::Found { record, .. }) => {
                 self.on_found(at, &op, *key, *r, record.as_ref());
             }
-            (What::List(listing), ClientReply::Listed { keys, next }) => {
+            (OpKind::List(listing), ClientReply::Listed { keys, next }) => {
                 if self.on_listed(at, &op, listing.clone(), keys, next.as_ref()) {
                     return;
                 }
             }
-            (What::Scan(scan), ClientReply::Scanned { .. } | ClientReply::Failed(_)) => {
+            (OpKind::Scan(scan), ClientReply::Scanned { .. } | ClientReply::Failed(_)) => {
                 if self.on_scan_reply(at, &op, scan, reply) {
                     return;
                 }
             }
-            (What::Write(written), ClientReply::Failed(error)) => {
+            (OpKind::Write(written), ClientReply::Failed(error)) => {
                 self.on_write_failed(written, *error);
             }
             (_, ClientReply::Failed(_)) => {}

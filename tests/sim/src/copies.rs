@@ -96,7 +96,11 @@ impl World {
     }
 
     /// Reduces a read's replica counts to the replicas that have not lost a file.
-    pub(crate) fn whole(&self, mut asked: Vec<Part>, sets: &[Set<'_>]) -> Vec<Part> {
+    pub(crate) fn without_damaged_replicas(
+        &self,
+        mut asked: Vec<Part>,
+        sets: &[Set<'_>],
+    ) -> Vec<Part> {
         for (part, set) in asked.iter_mut().zip(sets) {
             let of = |node: &&Node| node.relics && set.nodes.contains(&node.member.id);
             part.count = part

@@ -58,12 +58,12 @@ impl World {
             self.wait_until_formed();
         }
         self.drain_hints();
-        if self.goes_on() {
+        if self.should_continue() {
             self.check_accounting();
             self.check_rings();
             self.check_fallback_writes();
         }
-        if self.goes_on() && self.loses_no_hint() {
+        if self.should_continue() && self.loses_no_hint() {
             self.check_hints_delivered();
         }
         self.converge_by_comparison();
@@ -76,7 +76,7 @@ impl World {
         };
         self.check_indexes(quorum);
         self.read_all(quorum);
-        if self.goes_on() && self.plan.has_accounts() && !self.plan.majority_lost {
+        if self.should_continue() && self.plan.has_accounts() && !self.plan.majority_lost {
             let node = self.any_serving();
             self.succeed("audited", node, |world, node| world.audit(None, node));
         }
@@ -92,7 +92,7 @@ impl World {
                     .min(self.plan.drift_max.max(LEAD_AWAITED_MAX)),
             );
             for node in 0..self.nodes.len() {
-                if self.goes_on() && self.nodes[node].serving {
+                if self.should_continue() && self.nodes[node].serving {
                     let key = self.rng.below(self.plan.keys);
                     self.succeed("written", node, |world, node| {
                         world.write_at(node, key, quorum)
@@ -107,13 +107,13 @@ impl World {
             self.read_all(quorum);
             self.pass(SECOND);
         }
-        if self.goes_on() {
+        if self.should_continue() {
             self.check_converged();
         }
         self.check_collected();
         self.check_mirrors();
         self.check_logs_fit();
-        if self.goes_on() && self.plan.faults.long_jumps > 0 && self.lost_members() == 0 {
+        if self.should_continue() && self.plan.faults.long_jumps > 0 && self.lost_members() == 0 {
             self.check_clock_recovery();
         }
         self.stop_all();
@@ -122,7 +122,7 @@ impl World {
     /// Checks that members settle the remains of transactions, even though no client touches those keys.
     pub(crate) fn check_settled(&mut self) {
         let end = self.now + SETTLE_MAX;
-        while self.goes_on()
+        while self.should_continue()
             && self.plan.has_transactions()
             && let Some(what) = self.unsettled()
         {
@@ -156,7 +156,7 @@ impl World {
     /// Checks that indexes are complete, serve scans, and keep no entries of dropped partitions.
     fn check_indexes(&mut self, quorum: Quorum) {
         let end = self.now + FORM_MAX;
-        while self.goes_on()
+        while self.should_continue()
             && self.plan.scans()
             && self.plan.antientropy
             && let Some(what) = self.unswept_entry()
@@ -170,7 +170,7 @@ impl World {
             self.check_indexed(node);
         }
         let is_ordered = self.agreed.latest().is_some_and(|it| it.is_ordered(BUCKET));
-        if self.goes_on() && self.plan.scans() && is_ordered {
+        if self.should_continue() && self.plan.scans() && is_ordered {
             let node = self.any_serving();
             self.succeed("scanned", node, |world, node| world.scan_at(node, quorum));
         }
@@ -178,7 +178,7 @@ impl World {
 
     fn read_all(&mut self, quorum: Quorum) {
         for key in 0..self.plan.keys {
-            if self.goes_on() && (self.stored_anywhere(key) || self.has_siblings()) {
+            if self.should_continue() && (self.stored_anywhere(key) || self.has_siblings()) {
                 let node = self.any_serving();
                 self.succeed("read", node, |world, node| world.read_at(node, key, quorum));
             }
@@ -192,7 +192,7 @@ impl World {
         }
         let end = self.now + STOP_MAX;
         let stops = |node: &Node| node.stopping != Stopping::No;
-        while self.goes_on() && self.nodes.iter().any(stops) {
+        while self.should_continue() && self.nodes.iter().any(stops) {
             if self.now > end {
                 let what = "a stopping node never exits";
                 self.fail(Violation::new(Invariant::Progress, what));
@@ -211,7 +211,7 @@ impl World {
         let is_held = self.has_registers() && self.clock_offset() > 0;
         let hold = u64::from(is_held) * (IDEMPOTENCY_WINDOW + 2 * self.plan.drift_max);
         let end = self.now + COLLECT_MAX + hold;
-        while self.goes_on()
+        while self.should_continue()
             && let Some((node, what)) = self.uncollected(Hlc::from_micros(oldest))
         {
             if self.now > end {
@@ -221,7 +221,7 @@ impl World {
             }
             self.pass(SECOND);
         }
-        if self.goes_on() {
+        if self.should_continue() {
             self.count("rare: everything collected");
         }
     }
@@ -265,7 +265,7 @@ impl World {
     fn wait_until_formed(&mut self) {
         let end = self.now + FORM_MAX;
         let mut tidy_at = self.now + TIDY_EVERY;
-        while self.goes_on() && !(self.is_formed() && self.is_tidy()) {
+        while self.should_continue() && !(self.is_formed() && self.is_tidy()) {
             if self.now > end {
                 let what = format!(
                     "the members do not serve under one config long after faults have ended: {}",
@@ -316,7 +316,7 @@ impl World {
         let version = |world: &Self| world.agreed.latest().map(|config| config.version);
         let before = version(self);
         let end = self.now + FORM_MAX;
-        while self.goes_on() && version(self) == before {
+        while self.should_continue() && version(self) == before {
             if self.now > end {
                 let what = "no new config is agreed on long after faults have ended";
                 self.fail(Violation::new(Invariant::Progress, what));
@@ -327,7 +327,7 @@ impl World {
             self.pass(SECOND);
         }
         self.wait_until_formed();
-        if self.goes_on() && self.plan.faults.changes > 0 {
+        if self.should_continue() && self.plan.faults.changes > 0 {
             let node = self.any_serving();
             self.last_change(node);
             self.pass(SECOND);
@@ -347,7 +347,7 @@ impl World {
 
     pub(crate) fn pass(&mut self, span: u64) {
         let end = self.now + span;
-        while self.goes_on() && self.now < end {
+        while self.should_continue() && self.now < end {
             self.step();
         }
     }
@@ -360,7 +360,7 @@ impl World {
 
     pub(crate) fn drain_hints(&mut self) {
         let end = self.now + DRAIN_MAX;
-        while self.goes_on() && self.hints_on_disk() > 0 {
+        while self.should_continue() && self.hints_on_disk() > 0 {
             if self.now > end {
                 let left = self.hints_on_disk();
                 let what = format!("{left} hints are not delivered long after faults have ended");
@@ -521,7 +521,7 @@ impl World {
             LATENCY_MAX
         });
         let end = self.now + COMPARE_MAX;
-        while self.goes_on() && self.differing().is_some() {
+        while self.should_continue() && self.differing().is_some() {
             if self.now > end {
                 if let Some((key, states)) = self.differing() {
                     let what = format!(
@@ -597,16 +597,16 @@ impl World {
             let before = successes(self);
             let id = ask(self, node);
             let end = self.now + 6 * SECOND + self.plan.wan_allowance();
-            while self.goes_on() && self.clients.is_waiting(id) && self.now < end {
+            while self.should_continue() && self.clients.is_waiting(id) && self.now < end {
                 self.step();
             }
-            if !self.goes_on() || successes(self) > before {
+            if !self.should_continue() || successes(self) > before {
                 return;
             }
             // A node that has just found its clock set distrusts it for ten seconds.
             self.pass(5 * SECOND);
         }
-        if !self.goes_on() {
+        if !self.should_continue() {
             return;
         }
         let what = format!("a key cannot be {what} through n{node} long after faults have ended");

@@ -25,7 +25,7 @@ const FRESH_KEY: u64 = 3_000;
 impl World {
     pub(crate) fn rehearse_regions(&mut self) {
         let rehearses = self.plan.regions.as_ref().is_some_and(|it| it.rehearses);
-        if !rehearses || !self.goes_on() || !self.is_formed() || self.lost_members() > 0 {
+        if !rehearses || !self.should_continue() || !self.is_formed() || self.lost_members() > 0 {
             return;
         }
         // Cuts that began before the faults ended have their ends scheduled.
@@ -140,7 +140,7 @@ impl World {
             let life = self.nodes[node].life;
             let is_back = |world: &Self| world.nodes[node].life > life && world.nodes[node].serving;
             let end = self.now + RESTART_MAX + 10 * SECOND * u64::from(!self.plan.fsync);
-            while self.goes_on() && self.now < end && !is_back(self) {
+            while self.should_continue() && self.now < end && !is_back(self) {
                 self.step();
             }
             let what =
@@ -156,7 +156,10 @@ impl World {
     fn use_every_node(&mut self) {
         let shape = self.shape();
         for node in 0..self.nodes.len() {
-            if self.goes_on() && self.nodes[node].serving && shape[self.plan.region_of(node)] > 0 {
+            if self.should_continue()
+                && self.nodes[node].serving
+                && shape[self.plan.region_of(node)] > 0
+            {
                 let key = self.rng.below(self.plan.keys.min(USED_KEYS));
                 let neighbours = self.serving_in(self.plan.region_of(node));
                 let reader = self.rng.pick(&neighbours);
@@ -168,7 +171,7 @@ impl World {
                 self.await_reply(write);
                 self.cuts.clear();
                 // A node that has noticed the cut link would lack two replicas at the next one.
-                while self.goes_on() && self.suspects(reader, node) {
+                while self.should_continue() && self.suspects(reader, node) {
                     self.step();
                 }
                 self.pass(20 * MS);

@@ -97,10 +97,10 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
         world.form();
         world.live();
         world.check_registers();
-        if world.goes_on() && plan.faults.disaster > 0 {
+        if world.should_continue() && plan.faults.disaster > 0 {
             world.lose_majority();
         }
-        if world.goes_on() {
+        if world.should_continue() {
             world.finish();
             world.check_registers();
         }
@@ -340,7 +340,7 @@ impl World {
     /// Runs until all nodes are serving members, or until a timeout, and then starts the clients.
     fn form(&mut self) {
         let end = self.now + FORMING_MAX;
-        while self.goes_on() && self.now < end && !self.is_formed() {
+        while self.should_continue() && self.now < end && !self.is_formed() {
             if self.plan.early && self.nodes.iter().any(|node| node.serving) {
                 break;
             }
@@ -355,13 +355,13 @@ impl World {
 
     /// Runs the safety phase, until the clients have completed all their operations.
     fn live(&mut self) {
-        while self.goes_on() && !self.clients.finished(&self.plan) {
+        while self.should_continue() && !self.clients.finished(&self.plan) {
             self.step();
         }
     }
 
     /// Returns whether the run continues: it has no violation, and is still within the fault model.
-    pub(crate) fn goes_on(&self) -> bool {
+    pub(crate) fn should_continue(&self) -> bool {
         self.violation.is_none() && !self.void
     }
 

@@ -30,7 +30,7 @@ pub struct Report {
     pub warnings: Vec<String>,
 }
 
-/// What [`prune`] removed.
+/// The result of [`prune`].
 #[derive(Debug, Default, Serialize)]
 #[non_exhaustive]
 pub struct Pruned {

@@ -45,7 +45,7 @@ struct LastRecord {
     checksum: u64,
 }
 
-/// What an export holds.
+/// A summary of the contents of an export.
 #[derive(Clone, Debug, Default, serde::Serialize)]
 #[non_exhaustive]
 pub struct Contents {
@@ -59,7 +59,7 @@ pub struct Contents {
     pub keys: u64,
     /// Keys among them whose last record has already expired.
     pub expired: u64,
-    /// Checksum of the keys and their last values, whatever their order.
+    /// Checksum of the keys and their last values, independent of order.
     pub checksum_export: String,
     /// Anything that is left out or may be misread.
     pub warnings: Vec<String>,

@@ -8,20 +8,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-/// What a checkpoint says.
+/// The saved progress of an import.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Checkpoint {
     /// Length of the export in bytes.
     pub bytes: u64,
-    /// Bucket that is written to.
+    /// The target bucket.
     pub bucket: String,
-    /// How the export is read, in words: format, table, columns; then the identity of the
-    /// cluster and the bucket.
+    /// A description of the export's format, table and columns, followed by the identity of the cluster and bucket.
     pub reading: String,
-    /// Records that are stored, from the beginning of the export.
+    /// Number of records stored, counted from the start of the export.
     pub stored: u64,
-    /// Checksum over these records, in their order.
+    /// Checksum of the stored records, in order.
     pub checksum: String,
     /// When the first run began, in milliseconds since 1970. Checkpoints of 0.2.0 lack it.
     #[serde(default)]

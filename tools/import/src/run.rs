@@ -49,26 +49,26 @@ pub enum Progress {
     Verified(u64, u64),
 }
 
-/// What came of it.
+/// The result of an import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Summary {
-    /// Records of the export.
+    /// Number of records in the export.
     pub records: u64,
-    /// Different keys among them; of several records of a key the last one counts.
+    /// Number of distinct keys. If a key has several records, the last one wins.
     pub keys: u64,
-    /// Keys that the cluster holds with the value of the export.
+    /// Keys whose value in the cluster matches the export.
     pub equal: u64,
-    /// Keys that it does not hold because they have expired as the export says.
+    /// Keys that are absent because their expiry time in the export has passed.
     pub expired: u64,
-    /// Keys that it does not hold.
+    /// Keys that are missing from the cluster.
     pub missing: u64,
-    /// Keys that it holds with another value.
+    /// Keys that have a different value in the cluster.
     pub different: u64,
     /// The first few keys that are missing or different, as text.
     pub examples: Vec<String>,
-    /// Checksum over keys and values of the export, whatever their order.
+    /// Checksum of the export's keys and values, independent of order.
     pub checksum_export: String,
-    /// The same over what was read back.
+    /// The same checksum of the data read back from the cluster.
     pub checksum_cluster: String,
 }
 

@@ -18,7 +18,7 @@ use crate::support::signals::StopSignals;
 /// Maximum number of targets in a comparison.
 const TARGETS_MAX: usize = 16;
 
-/// Its JSON is an interface.
+/// The result of a comparison. Its JSON is a stable interface.
 #[derive(Debug, Serialize)]
 struct Compared {
     targets: Vec<RunResult>,

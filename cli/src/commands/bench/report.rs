@@ -9,7 +9,7 @@ use torc_loadtest::report::Environment;
 use super::args::ReportArgs;
 use crate::support::output::{self, Output};
 
-/// A result with the circumstances of its run. Its JSON is an interface.
+/// A result and the conditions of its run. Its JSON is a stable interface.
 #[derive(Serialize)]
 struct Report<'a, T> {
     #[serde(flatten)]

@@ -33,30 +33,30 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout of one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The verdict. Its JSON is an interface.
+/// The result of the scenario. Its JSON is a stable interface.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Verdict {
-    /// Whether every promise was kept.
+    /// Whether every guarantee held.
     kept: bool,
     requests: u64,
-    /// Requests that failed, beyond those in the hands of the node that was killed.
+    /// Failed requests, excluding those in flight on the killed node.
     failed: u64,
-    /// Requests in the hands of the node that was killed.
+    /// Failed requests that were in flight on the killed node.
     failed_in_killed_node: u64,
     acknowledged_writes: u64,
-    /// Reads that were compared with what had been acknowledged.
+    /// Reads that were checked against acknowledged writes.
     checks: u64,
     lost_writes: u64,
     seconds: f64,
     p99_before_us: u32,
-    /// The worst of all steps.
+    /// The highest p99 latency of any step.
     p99_during_us: u32,
     steps: Vec<Step>,
-    /// The first failures in words.
+    /// Descriptions of the first failures.
     failures: Vec<String>,
 }
 
-/// One step of the show.
+/// One step of the scenario.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Step {
     what: String,

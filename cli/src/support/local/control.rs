@@ -25,7 +25,7 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of queued requests.
 const PENDING_MAX: usize = 16;
 
-/// What can be done to a node.
+/// An action on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Action {
@@ -46,13 +46,13 @@ pub(crate) enum ControlRequest {
     Add {
         region: Option<String>,
     },
-    /// No links between nodes of different groups; no groups mends all.
+    /// Cuts the links between nodes of different groups. An empty list restores all links.
     Partition {
         groups: Vec<Vec<u16>>,
     },
 }
 
-/// A node in `torc demo ls`; its JSON is an interface.
+/// A node in `torc demo ls`; its JSON is a stable interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeView {
     pub(crate) node: usize,

@@ -12,17 +12,17 @@ use super::ports::Ports;
 use super::regions::Site;
 use crate::support::errors::Usage;
 
-/// What is remembered of a kept cluster: its nodes keep their addresses.
+/// The saved state of a persistent cluster, which lets its nodes keep their addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SavedCluster {
     pub(crate) nodes: Vec<Ports>,
     /// The `--base-port` of its first start, from which its Redis ports follow.
     #[serde(default)]
     pub(crate) base_port: Option<u16>,
-    /// Numbers of those that have left the ring.
+    /// Numbers of the nodes that have left the ring.
     #[serde(default)]
     pub(crate) left: Vec<usize>,
-    /// Of each node; empty without regions.
+    /// The site of each node; empty without regions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) sites: Vec<Site>,
 }

@@ -5,7 +5,7 @@ use torc_protocol::message::Cursor;
 use torc_protocol::record::Record;
 use torc_ring::{Quorum, ReadRepair};
 
-use super::{Listing, Op, What, write_of};
+use super::{Listing, Op, OpKind, write_of};
 use crate::check::order::{self, Part};
 use crate::check::{Invariant, Violation};
 use crate::world::{BUCKET, Place, World, bucket_of, number_of_bytes};
@@ -33,7 +33,7 @@ impl World {
         let partition = record_key.token.partition(self.plan.bits).0;
         let bucket = bucket_of(key);
         let asked = self.asked(op, &placed, &sets, bucket, |bucket| r.unwrap_or(bucket.r));
-        let asked = self.whole(asked, &sets);
+        let asked = self.without_damaged_replicas(asked, &sets);
         let found = digest.map(|d| d.version);
         let result = order::read(&floor, &asked, found).or_else(|wrong| {
             self.deleted
@@ -149,7 +149,7 @@ impl World {
         } else {
             node
         };
-        if !self.goes_on() || !self.nodes[node].is_open() {
+        if !self.should_continue() || !self.nodes[node].is_open() {
             return false;
         }
         let page = self.ask_page(client, node, listing, Some(next.clone()));
@@ -184,7 +184,7 @@ impl World {
         for (key, floor) in &op.floors {
             let sets = placed.groups(&self.record_key(*key));
             let asked = self.asked(op, &placed, &sets, BUCKET, |bucket| bucket.r);
-            let asked = self.whole(asked, &sets);
+            let asked = self.without_damaged_replicas(asked, &sets);
             let required = floor.seen_by(&asked);
             let found = listing.listed.get(key).copied();
             let missing = self.is_reached(*key, next)
@@ -240,28 +240,28 @@ pub(super) fn is_ok(reply: &ClientReply) -> bool {
 }
 
 /// Returns the name under which a reply is counted.
-pub(super) fn outcome(what: &What, reply: &ClientReply) -> &'static str {
+pub(super) fn outcome(what: &OpKind, reply: &ClientReply) -> &'static str {
     match (what, is_ok(reply)) {
-        (What::Write(_), true) => "op: write ok",
-        (What::Write(_), false) => "op: write failed",
-        (What::Prepare(_), true) => "op: prepare ok",
-        (What::Prepare(_), false) => "op: prepare failed",
-        (What::Read { .. }, true) => "op: read ok",
-        (What::Read { .. }, false) => "op: read failed",
-        (What::Register(_), true) => "op: register ok",
-        (What::Register(_), false) => "op: register failed",
-        (What::Replay(_), true) => "op: replay ok",
-        (What::Replay(_), false) => "op: replay failed",
-        (What::Quiesce(_), _) => "op: wait for read-only",
-        (What::List(_), true) => "op: list ok",
-        (What::List(_), false) => "op: list failed",
-        (What::MultiStep(_), true) => "op: multi-step ok",
-        (What::MultiStep(_), false) => "op: multi-step failed",
-        (What::Transaction(_) | What::Bank(_), true) => "op: transaction ok",
-        (What::Transaction(_) | What::Bank(_), false) => "op: transaction failed",
-        (What::Scan(_), true) => "op: scan ok",
-        (What::Scan(_), false) => "op: scan failed",
-        (What::Consume(_), true) => "op: consumer ok",
-        (What::Consume(_), false) => "op: consumer failed",
+        (OpKind::Write(_), true) => "op: write ok",
+        (OpKind::Write(_), false) => "op: write failed",
+        (OpKind::Prepare(_), true) => "op: prepare ok",
+        (OpKind::Prepare(_), false) => "op: prepare failed",
+        (OpKind::Read { .. }, true) => "op: read ok",
+        (OpKind::Read { .. }, false) => "op: read failed",
+        (OpKind::Register(_), true) => "op: register ok",
+        (OpKind::Register(_), false) => "op: register failed",
+        (OpKind::Replay(_), true) => "op: replay ok",
+        (OpKind::Replay(_), false) => "op: replay failed",
+        (OpKind::Quiesce(_), _) => "op: wait for read-only",
+        (OpKind::List(_), true) => "op: list ok",
+        (OpKind::List(_), false) => "op: list failed",
+        (OpKind::MultiStep(_), true) => "op: multi-step ok",
+        (OpKind::MultiStep(_), false) => "op: multi-step failed",
+        (OpKind::Transaction(_) | OpKind::Bank(_), true) => "op: transaction ok",
+        (OpKind::Transaction(_) | OpKind::Bank(_), false) => "op: transaction failed",
+        (OpKind::Scan(_), true) => "op: scan ok",
+        (OpKind::Scan(_), false) => "op: scan failed",
+        (OpKind::Consume(_), true) => "op: consumer ok",
+        (OpKind::Consume(_), false) => "op: consumer failed",
     }
 }

@@ -10,7 +10,7 @@ use torc_protocol::client::{ClientOp, ClientReply, RequestId};
 use torc_protocol::register::{Action, Condition, Expiry, Tags, Update};
 use torc_protocol::transaction::{Transaction, TxnAction, TxnOp, TxnOutcome, TxnResult};
 
-use super::What;
+use super::OpKind;
 use super::transactions::number_in;
 use crate::check::{Invariant, Violation};
 use crate::world::World;
@@ -90,7 +90,7 @@ impl World {
             let customer = self.customer(client);
             customer.in_doubt += i64::from(!transfer.is_retried);
             customer.transfer = Some(transfer);
-            self.ask(Some(client), node, op, What::Bank(BankRequest::Transfer));
+            self.ask(Some(client), node, op, OpKind::Bank(BankRequest::Transfer));
         } else if self.rng.chance(300) {
             self.audit(Some(client), node);
         } else {
@@ -137,7 +137,7 @@ impl World {
             client,
             node,
             ClientOp::Transact(transaction),
-            What::Bank(request),
+            OpKind::Bank(request),
         )
     }
 

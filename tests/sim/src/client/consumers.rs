@@ -8,7 +8,7 @@ use torc_protocol::key_range::KeyRange;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{Config, ConfigVersion, DEFAULT_REGION, PartitionId, Quorum, RingVersion};
 
-use super::{Op, What};
+use super::{Op, OpKind};
 use crate::check::stream::{Mirror, Values, unexpired, values_of};
 use crate::check::{Invariant, Violation};
 use crate::plan::{REGIONS, Region};
@@ -142,7 +142,7 @@ impl World {
                 wait_us,
             })),
         };
-        let what = What::Consume(ConsumerRequest {
+        let what = OpKind::Consume(ConsumerRequest {
             consumer,
             limit,
             bytes,
@@ -316,13 +316,15 @@ impl World {
             .is_some_and(|it| it.change_log(BUCKET).is_some());
         for consumer in 0..self.clients.consumers.len() * usize::from(has_log) {
             let end = self.now + CATCH_UP_MAX;
-            while self.goes_on() {
+            while self.should_continue() {
                 let time = self.expiry_time_max();
                 if !self.has_caught_up(consumer) {
                     let node = self.any_serving();
                     self.consume(consumer, node, 100, 0);
                     let request = self.clients.consumers[consumer].request;
-                    while self.goes_on() && request.is_some_and(|id| self.clients.is_waiting(id)) {
+                    while self.should_continue()
+                        && request.is_some_and(|id| self.clients.is_waiting(id))
+                    {
                         self.step();
                     }
                     self.pass(20 * MS);

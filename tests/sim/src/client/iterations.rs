@@ -19,7 +19,7 @@ use torc_protocol::scan::{
 use torc_protocol::shard_io::View;
 use torc_protocol::time::{MS, Mono, SECOND};
 
-use super::{Listing, What};
+use super::{Listing, OpKind};
 use crate::check::scans;
 use crate::world::{BUCKET, Ev, World, number_of_bytes};
 
@@ -232,7 +232,7 @@ impl World {
             return (id, op);
         }
         let (submitted, what) = match op.clone() {
-            ClientOp::Scan(scan) => (op.clone(), What::Scan(self.begin_scan(*scan))),
+            ClientOp::Scan(scan) => (op.clone(), OpKind::Scan(self.begin_scan(*scan))),
             ClientOp::List {
                 partition,
                 after,
@@ -247,7 +247,7 @@ impl World {
                     limit,
                     r,
                 };
-                (live.clone().into(), What::MultiStep(Box::new(live)))
+                (live.clone().into(), OpKind::MultiStep(Box::new(live)))
             }
             ClientOp::List {
                 partition, limit, ..
@@ -257,7 +257,7 @@ impl World {
                     limit,
                     listed: BTreeMap::new(),
                 };
-                (op.clone(), What::List(listing))
+                (op.clone(), OpKind::List(listing))
             }
             other => panic!("no checker for the step {other:?}"),
         };

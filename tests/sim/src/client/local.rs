@@ -4,7 +4,7 @@ use torc_protocol::client::{ClientError, ClientReply};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{Bucket, Quorum};
 
-use super::{Op, What};
+use super::{Op, OpKind};
 use crate::check::{Invariant, Violation};
 use crate::world::{BUCKET, Place, World, bucket_of};
 
@@ -24,8 +24,10 @@ impl World {
             return;
         };
         let (key, own, default): (_, _, fn(&Bucket) -> Quorum) = match &op.what {
-            What::Write(written) if !written.queued => (written.key, written.w, |bucket| bucket.w),
-            What::Read { key, r } if op.watched.is_none() => (*key, *r, |bucket| bucket.r),
+            OpKind::Write(written) if !written.queued => {
+                (written.key, written.w, |bucket| bucket.w)
+            }
+            OpKind::Read { key, r } if op.watched.is_none() => (*key, *r, |bucket| bucket.r),
             _ => return,
         };
         let (home, id) = (self.plan.region_of(at.node), self.nodes[at.node].member.id);

@@ -15,7 +15,7 @@ use torc_protocol::register::revision;
 use torc_protocol::shard_io::Input;
 use torc_ring::PartitionId;
 
-use super::{Listing, What, Written, is_ok};
+use super::{Listing, OpKind, Written, is_ok};
 use crate::check::siblings::Write;
 use crate::check::{Invariant, Violation};
 use crate::world::{Ev, Place, World, number_of_bytes};
@@ -122,7 +122,7 @@ impl World {
             Some(client),
             node,
             op.clone().into(),
-            What::MultiStep(Box::new(op)),
+            OpKind::MultiStep(Box::new(op)),
         );
     }
 
@@ -147,18 +147,18 @@ impl World {
     }
 
     /// Adds a step to the checkers' histories.
-    fn describe_step(&mut self, parent: RequestId, op: &ClientOp) -> What {
+    fn describe_step(&mut self, parent: RequestId, op: &ClientOp) -> OpKind {
         match op {
             ClientOp::Get { key, .. } if self.has_registers() => {
-                What::Register(self.begin_call(number_of_bytes(key), None))
+                OpKind::Register(self.begin_call(number_of_bytes(key), None))
             }
             ClientOp::Put { key, .. } if self.has_registers() => {
-                What::Register(self.begin_call(number_of_bytes(key), Some(update_of(None))))
+                OpKind::Register(self.begin_call(number_of_bytes(key), Some(update_of(None))))
             }
             ClientOp::Update { key, update } => {
-                What::Register(self.begin_call(number_of_bytes(key), Some((**update).clone())))
+                OpKind::Register(self.begin_call(number_of_bytes(key), Some((**update).clone())))
             }
-            ClientOp::Get { key, r } => What::Read {
+            ClientOp::Get { key, r } => OpKind::Read {
                 key: number_of_bytes(key),
                 r: *r,
             },
@@ -192,7 +192,7 @@ impl World {
                 } else {
                     self.clients.writes.insert(write, key);
                 }
-                What::Write(Written {
+                OpKind::Write(Written {
                     write,
                     key,
                     w: *w,
@@ -204,13 +204,13 @@ impl World {
             }
             ClientOp::List {
                 partition, limit, ..
-            } => What::List(Listing {
+            } => OpKind::List(Listing {
                 partition: partition.0,
                 limit: *limit,
                 listed: BTreeMap::new(),
             }),
-            ClientOp::Scan(scan) => What::Scan(self.begin_scan((**scan).clone())),
-            ClientOp::MultiStep(op) => What::MultiStep(op.clone()),
+            ClientOp::Scan(scan) => OpKind::Scan(self.begin_scan((**scan).clone())),
+            ClientOp::MultiStep(op) => OpKind::MultiStep(op.clone()),
             other => panic!("no checker for the step {other:?}"),
         }
     }

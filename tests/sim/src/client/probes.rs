@@ -5,7 +5,7 @@ use torc_protocol::client::{ClientOp, RequestId, Value};
 use torc_protocol::register::{Action, Expiry, Update};
 use torc_ring::Quorum;
 
-use super::{What, Written};
+use super::{OpKind, Written};
 use crate::world::World;
 
 impl World {
@@ -22,7 +22,7 @@ impl World {
             None,
             node,
             op,
-            What::Read {
+            OpKind::Read {
                 key,
                 r: Some(quorum),
             },
@@ -70,6 +70,6 @@ impl World {
             queued: false,
         };
         let op = written.op(self.record_key(key).key, Some(value));
-        self.ask(None, node, op, What::Write(written))
+        self.ask(None, node, op, OpKind::Write(written))
     }
 }

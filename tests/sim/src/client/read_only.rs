@@ -8,7 +8,7 @@ use torc_protocol::time::SECOND;
 use torc_protocol::transaction::TxnOutcome;
 use torc_ring::{Config, ConfigVersion};
 
-use super::{Op, What};
+use super::{Op, OpKind};
 use crate::check::{Invariant, Violation};
 use crate::world::{BUCKET, World};
 
@@ -42,7 +42,7 @@ impl World {
     /// Makes the bucket writable after the faults.
     pub(crate) fn end_read_only(&mut self, patience: u64) {
         let end = self.now + patience;
-        while self.goes_on()
+        while self.should_continue()
             && let Some(latest) = self
                 .agreed
                 .latest()
@@ -79,7 +79,7 @@ impl World {
         let op = ClientOp::Quiesce {
             ring: latest.ring_version,
         };
-        self.ask(Some(client), node, op, What::Quiesce(latest.version));
+        self.ask(Some(client), node, op, OpKind::Quiesce(latest.version));
         true
     }
 
@@ -114,12 +114,12 @@ impl World {
             return;
         };
         let is_new = match &op.what {
-            What::Write(written) | What::Prepare(written) => {
+            OpKind::Write(written) | OpKind::Prepare(written) => {
                 super::bucket_of(written.key) == BUCKET
             }
             // A retry may learn of an earlier update, and so may a coordinator that was not waited for.
-            What::Register(attempt) => !attempt.is_retry && op.begun > frozen.since,
-            What::Transaction(index) => self.is_first_write(*index) && op.begun > frozen.since,
+            OpKind::Register(attempt) => !attempt.is_retry && op.begun > frozen.since,
+            OpKind::Transaction(index) => self.is_first_write(*index) && op.begun > frozen.since,
             _ => false,
         };
         if is_new {

@@ -14,7 +14,7 @@ use torc_protocol::store::Write;
 use torc_protocol::version::Digest;
 use torc_ring::ConflictMode;
 
-use super::{Clients, What};
+use super::{Clients, OpKind};
 use crate::check::fencing::Fence;
 use crate::check::register::{Call, History, Response, number_of_put};
 use crate::check::{Invariant, Violation};
@@ -211,7 +211,7 @@ impl World {
             },
             None => ClientOp::Get { key, r: None },
         };
-        self.ask(client, node, op, What::Register(attempt))
+        self.ask(client, node, op, OpKind::Register(attempt))
     }
 
     pub(super) fn on_register_reply(&mut self, attempt: Attempt, reply: &ClientReply) {
@@ -331,7 +331,7 @@ impl World {
             let fence = registers.fences.get(&key);
             fence.map_or(Ok(()), |fence| fence.check(key, history))
         });
-        if self.goes_on() {
+        if self.should_continue() {
             self.check(checked);
         }
         self.check_transactions();

@@ -4,7 +4,7 @@
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::register::{Action, IDEMPOTENCY_WINDOW, Outcome};
 
-use super::What;
+use super::OpKind;
 use crate::check::register::Response;
 use crate::check::{Invariant, Violation};
 use crate::world::World;
@@ -46,7 +46,7 @@ impl World {
             Some(client),
             node,
             op,
-            What::Replay(Replay { key, expected }),
+            OpKind::Replay(Replay { key, expected }),
         );
         true
     }

@@ -14,7 +14,7 @@ use torc_protocol::version::Version;
 use torc_ring::Quorum;
 
 use super::registers::Attempt;
-use super::{Op, What};
+use super::{Op, OpKind};
 use crate::check::order::{self, Part};
 use crate::check::scans::{self, Scanned};
 use crate::check::{Invariant, Violation};
@@ -90,7 +90,7 @@ impl World {
             values: true,
             r: Some(quorum),
         };
-        let what = What::Scan(self.begin_scan(op.clone()));
+        let what = OpKind::Scan(self.begin_scan(op.clone()));
         self.ask(None, node, ClientOp::Scan(Box::new(op)), what)
     }
 
@@ -114,7 +114,7 @@ impl World {
 
     fn submit_scan_step(&mut self, client: usize, node: usize, page: Box<Assembly>) {
         let (op, deadline) = page.scan.request(Mono(self.now));
-        let what = What::Scan(Scanning {
+        let what = OpKind::Scan(Scanning {
             page: Some(page),
             ..self.begin_scan(op.clone())
         });
@@ -203,7 +203,8 @@ impl World {
             &page.steps,
             must_be_full,
         ));
-        let Some(next) = next.filter(|_| self.goes_on() && self.nodes[next_node].is_open()) else {
+        let Some(next) = next.filter(|_| self.should_continue() && self.nodes[next_node].is_open())
+        else {
             return false;
         };
         page.request.range.advance(&next);
@@ -327,6 +328,6 @@ impl World {
         let asked = self.asked(op, &placed, &sets, BUCKET, |bucket| {
             scan.op.r.unwrap_or(bucket.r)
         });
-        self.whole(asked, &sets)
+        self.without_damaged_replicas(asked, &sets)
     }
 }

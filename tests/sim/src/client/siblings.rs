@@ -9,7 +9,7 @@ use torc_protocol::siblings::Causal;
 use torc_protocol::version::Version;
 use torc_ring::{ConflictMode, Quorum};
 
-use super::{Op, What, Written};
+use super::{Op, OpKind, Written};
 use crate::check::order::Floor;
 use crate::check::siblings::{History, Write};
 use crate::world::{BUCKET, EPOCH, Place, World};
@@ -120,7 +120,7 @@ impl World {
             queued: false,
         };
         let op = written.op(self.record_key(key).key, value).replacing(seen);
-        self.ask(client, node, op, What::Write(written))
+        self.ask(client, node, op, OpKind::Write(written))
     }
 
     pub(super) fn on_sibling_written(
@@ -197,7 +197,7 @@ impl World {
         let asked = if self.plan.forgets() {
             Vec::new()
         } else {
-            self.whole(asked, &sets)
+            self.without_damaged_replicas(asked, &sets)
         };
         let latest_clock = self.expiry_time_max() - EPOCH;
         let checked =

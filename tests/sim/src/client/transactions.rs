@@ -9,7 +9,7 @@ use torc_protocol::transaction::{
     FailureCause, Transaction, TxnAction, TxnFailure, TxnOp, TxnOutcome, TxnResult,
 };
 
-use super::What;
+use super::OpKind;
 use super::bank::Bank;
 use crate::check::register::{Call, Response};
 use crate::check::serial::{self, CallId};
@@ -185,7 +185,7 @@ impl World {
             state.retryable.insert(client, index);
         }
         let op = ClientOp::Transact(transaction);
-        self.ask(client, node, op, What::Transaction(index))
+        self.ask(client, node, op, OpKind::Transaction(index))
     }
 
     pub(super) fn on_transaction_reply(
@@ -280,7 +280,7 @@ impl World {
     /// Checks the order across keys, and that every client of a contended world has made progress.
     pub(crate) fn check_transactions(&mut self) {
         // A forced recovery may keep half a transaction.
-        if !self.plan.has_transactions() || self.plan.majority_lost || !self.goes_on() {
+        if !self.plan.has_transactions() || self.plan.majority_lost || !self.should_continue() {
             return;
         }
         let state = &self.clients.transactions;

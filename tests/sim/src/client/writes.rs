@@ -7,7 +7,7 @@ use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Digest;
 use torc_ring::NodeId;
 
-use super::{Op, What, Written};
+use super::{Op, OpKind, Written};
 use crate::check::{Invariant, Violation, causal, order};
 use crate::place::Set;
 use crate::world::{Ev, Place, World, bucket_of};
@@ -81,7 +81,7 @@ impl World {
             record,
             w: written.w,
         };
-        self.ask(None, node, op, What::Write(written));
+        self.ask(None, node, op, OpKind::Write(written));
     }
 
     pub(super) fn on_stored(

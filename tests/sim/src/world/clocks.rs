@@ -268,7 +268,7 @@ impl World {
     }
 
     pub(crate) fn await_reply(&mut self, id: RequestId) -> Option<ClientReply> {
-        while self.goes_on() && self.clients.is_waiting(id) {
+        while self.should_continue() && self.clients.is_waiting(id) {
             self.step();
         }
         self.clients.last_reply.take()
@@ -319,7 +319,7 @@ impl World {
     }
 
     pub(crate) fn require(&mut self, holds: bool, invariant: Invariant, otherwise: &str) {
-        if !holds && self.goes_on() {
+        if !holds && self.should_continue() {
             self.fail(Violation::new(invariant, otherwise));
         }
     }

@@ -53,7 +53,9 @@ impl World {
         for (key, version) in surviving {
             let record_key = self.record_key(key);
             let mut nodes = 0..self.nodes.len();
-            if !self.goes_on() || nodes.any(|node| self.is_collected(node, &record_key, version)) {
+            if !self.should_continue()
+                || nodes.any(|node| self.is_collected(node, &record_key, version))
+            {
                 continue;
             }
             self.count("record survived a forced recovery");
@@ -63,7 +65,7 @@ impl World {
                 self.check(covered::complete(id, key, Some(version), found));
             }
         }
-        if self.goes_on() && self.has_registers() {
+        if self.should_continue() && self.has_registers() {
             self.count("registers used after a forced recovery");
             self.plan.ops += OPS_AFTER;
             for client in 0..self.plan.clients as usize {
@@ -150,7 +152,7 @@ impl World {
         });
         let deadline = self.now + RECOVERY_TIMEOUT;
         let mut crashes = self.rng.below(3);
-        while self.goes_on() && !(self.lost_members() == 0 && self.is_formed()) {
+        while self.should_continue() && !(self.lost_members() == 0 && self.is_formed()) {
             if self.now > deadline {
                 let what = format!(
                     "a forced recovery does not finish: {}",

@@ -180,7 +180,7 @@ impl World {
     /// Checks that logs shrink with their setting, and are removed with the setting or their bucket.
     pub(crate) fn check_logs_fit(&mut self) {
         let end = self.now + FIT_MAX;
-        while self.goes_on()
+        while self.should_continue()
             && let Some(what) = self.oversized_log()
         {
             if self.now > end {

@@ -33,6 +33,9 @@ use crate::http::render::problem;
 use crate::metrics::Shed;
 use crate::service::Handle;
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::http::server";
+
 /// Idle connection timeout; longer than that of typical proxies.
 const IDLE_MAX: Duration = Duration::from_secs(120);
 /// How long a closing socket waits for its peer to read the last response.
@@ -81,6 +84,7 @@ impl Listeners {
             && !(settings.http.ip().is_loopback() && settings.admin.ip().is_loopback())
         {
             tracing::warn!(
+                target: LOG_TARGET,
                 "TLS is disabled: tokens and values are sent unencrypted; set --tls-cert and --tls-key"
             );
         }
@@ -185,7 +189,7 @@ async fn listen(
             Ok(accepted) => accepted,
             Err(error) => {
                 // For example, out of file descriptors. Without a pause this loop would spin.
-                tracing::warn!(%error, "failed to accept a connection; pausing for 50 ms");
+                tracing::warn!(target: LOG_TARGET, %error, "failed to accept a connection; pausing for 50 ms");
                 sleep(Duration::from_millis(50)).await;
                 continue;
             }
@@ -264,7 +268,7 @@ impl Accepted {
             return None;
         }
         let stream = Box::pin(tls.accept(stream)).await.inspect_err(
-            |error| tracing::debug!(peer = %conn.peer, %error, "TLS handshake failed"),
+            |error| tracing::debug!(target: LOG_TARGET, peer = %conn.peer, %error, "TLS handshake failed"),
         );
         Some(Guarded::new(Box::new(stream.ok()?), conn, header_bytes))
     }

@@ -27,6 +27,9 @@ use crate::http::routes::route::{Permission, Resource, Route, RouteTable};
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::service::Handle;
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::http::router";
+
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REGION: HeaderName = HeaderName::from_static("x-torc-region");
 /// Requests slower than this are logged.
@@ -118,7 +121,7 @@ pub(super) async fn serve(
             if (side == Side::Data || touches_keys) && !parts.method.is_safe() {
                 refused.ensure_outcome();
             }
-            tracing::debug!(request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
+            tracing::debug!(target: LOG_TARGET, request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
             refused.into_response().map(Body::full)
         }
     };
@@ -293,11 +296,11 @@ fn log(router: &Router, call: &Call<'_>, status: StatusCode, took: Duration, wat
     if notable && !probe {
         let second = call.handle().now().mono.0 / torc_protocol::time::SECOND;
         if let Some(left_out) = router.warnings.admits(second) {
-            tracing::warn!(%request_id, %method, path = path(), status = status.as_u16(), took_us, left_out, "slow or failed request");
+            tracing::warn!(target: LOG_TARGET, %request_id, %method, path = path(), status = status.as_u16(), took_us, left_out, "slow or failed request");
         }
         return;
     }
-    tracing::debug!(%request_id, %method, path = path(), status = status.as_u16(), took_us, "request");
+    tracing::debug!(target: LOG_TARGET, %request_id, %method, path = path(), status = status.as_u16(), took_us, "request");
 }
 
 /// Displays a request id, which is printable ASCII.

@@ -15,6 +15,9 @@ use crate::pki::{self, PkiError};
 use crate::service::Handle;
 use crate::status::HttpsCertificate;
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::http::tls";
+
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// A warning that still applies is repeated this often.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -86,7 +89,7 @@ impl Tls {
                         if key.cert != self.current.0.read().cert {
                             *self.current.0.write() = Arc::new(key);
                             self.expires = expires;
-                            info!(%expires_at, "reloaded the TLS certificate");
+                            info!(target: LOG_TARGET, %expires_at, "reloaded the TLS certificate");
                         }
                         if expires > SystemTime::now() + pki::RENEW_BEFORE {
                             warned = None;
@@ -107,7 +110,7 @@ impl Tls {
                 .as_ref()
                 .is_none_or(|(last, at)| *last != warning || at.elapsed() > WARNING_INTERVAL)
             {
-                warn!("{warning}");
+                warn!(target: LOG_TARGET, "{warning}");
                 warned = Some((warning, Instant::now()));
             }
         }

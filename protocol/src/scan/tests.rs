@@ -259,7 +259,7 @@ fn byte_order_cursor_is_remembered_or_resolved_or_restarts() {
     let (mut first, mut recent) = (walk(true), RecentCursors::default());
     let mut paging = first.start_page(0, 1, &recent);
     let keys = first.on_page(&page(&["a", "b"], Some("c")));
-    let result = paging.on_step(&first, Some(keys), &mut recent, NOW);
+    let result = paging.on_step(&first, Some(keys), record_in(&mut recent), NOW);
     let (keys, next) = result.unwrap();
     assert_eq!(keys, ["a"]);
     let token = view(true).ring.token(BUCKET, b"b");
@@ -287,15 +287,20 @@ fn overdue_page_ends_at_the_position_reached() {
     let (mut first, mut recent) = (walk(false), RecentCursors::default());
     let mut paging = first.start_page(0, 5, &recent);
     let keys = first.on_listed(&listing("", Some(cursor(1 << 62, "")), 6), Some(Vec::new()));
-    assert_eq!(paging.on_step(&first, keys.clone(), &mut recent, NOW), None);
-    let (_, next) = paging.on_step(&first, keys, &mut recent, DEADLINE).unwrap();
+    assert_eq!(
+        paging.on_step(&first, keys.clone(), record_in(&mut recent), NOW),
+        None
+    );
+    let (_, next) = paging
+        .on_step(&first, keys, record_in(&mut recent), DEADLINE)
+        .unwrap();
 
     let mut second = walk(true);
     let mut paging = second.start_page(next, 5, &recent);
     let (after, limit) = (cursor(1 << 62, ""), 6);
     assert_eq!(second.step(), Some(WalkStep::StartListing { after, limit }));
     // A page must advance, however late it is.
-    let result = paging.on_step(&second, Some(Vec::new()), &mut recent, DEADLINE);
+    let result = paging.on_step(&second, Some(Vec::new()), record_in(&mut recent), DEADLINE);
     assert_eq!(result, None);
 }
 
@@ -377,4 +382,8 @@ fn fetch_returns_only_live_values_with_the_given_digest() {
         Some(Found::Records { entries, reached })
     });
     assert_eq!(records, [(3, live)]);
+}
+
+fn record_in(recent: &mut RecentCursors) -> impl FnOnce(BucketId, u64, &[u8]) {
+    |bucket, cursor, key| recent.insert(bucket, cursor, key)
 }

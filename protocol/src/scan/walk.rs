@@ -36,7 +36,8 @@ const RESOLVE_KEYS: usize = 8;
 pub struct RecentCursors(VecDeque<(BucketId, u64, Bytes)>);
 
 impl RecentCursors {
-    fn insert(&mut self, bucket: BucketId, cursor: u64, key: &[u8]) {
+    /// Records the key at which `cursor` continues.
+    pub fn insert(&mut self, bucket: BucketId, cursor: u64, key: &[u8]) {
         self.0.truncate(CURSORS_MAX - 1);
         self.0
             .push_front((bucket, cursor, Bytes::copy_from_slice(key)));
@@ -270,12 +271,12 @@ pub struct WalkPage {
 
 impl WalkPage {
     /// Takes the next keys of `walk`, or `None` at its end. Returns the page and the next cursor, which is 0 at the
-    /// end, or `None` if another step follows.
+    /// end, or `None` if another step follows. `remember` must pass its arguments to [`RecentCursors::insert`].
     pub fn on_step(
         &mut self,
         walk: &Walk,
         keys: Option<Vec<Bytes>>,
-        recent: &mut RecentCursors,
+        remember: impl FnOnce(BucketId, u64, &[u8]),
         now: Mono,
     ) -> Option<(Vec<Bytes>, u64)> {
         let Some(keys) = keys else {
@@ -286,13 +287,13 @@ impl WalkPage {
         let is_next = |at: &usize| walk.cursor_of(&self.keys[*at]) != self.cursor;
         if let Some(at) = (self.count..self.keys.len()).find(is_next) {
             let next = walk.cursor_of(&self.keys[at]);
-            recent.insert(walk.bucket, next, &self.keys[at]);
+            remember(walk.bucket, next, &self.keys[at]);
             self.keys.truncate(at);
             return Some((std::mem::take(&mut self.keys), next));
         }
         let next = walk.overdue_cursor(now).filter(|it| *it != self.cursor)?;
         match &walk.position {
-            Position::ByKey(key) => recent.insert(walk.bucket, next, key),
+            Position::ByKey(key) => remember(walk.bucket, next, key),
             // The next page lists the keys from that token on.
             _ => self.keys.retain(|key| walk.cursor_of(key) < next),
         }

@@ -89,7 +89,8 @@ impl Walk<'_> {
         let mut page = self.state.start_page(cursor, count, &recent.lock());
         loop {
             let keys = self.step().await?;
-            if let Some(page) = page.on_step(&self.state, keys, &mut recent.lock(), self.now()) {
+            let remember = |bucket, next, key: &[u8]| recent.lock().insert(bucket, next, key);
+            if let Some(page) = page.on_step(&self.state, keys, remember, self.now()) {
                 return Ok(page);
             }
         }

@@ -348,7 +348,9 @@ impl World {
             unreachable!("a listing has no steps of a walk");
         };
         let now = Mono(self.now);
-        let (keys, next) = page.on_step(walk, keys, self.recent_cursors(paging.node), now)?;
+        let recent = self.recent_cursors(paging.node);
+        let remember = |bucket, next, key: &[u8]| recent.insert(bucket, next, key);
+        let (keys, next) = page.on_step(walk, keys, remember, now)?;
         Some(Ok((keys, (next != 0).then_some(Resume::Walk(next)))))
     }
 

@@ -51,6 +51,13 @@ fn commands_escape_the_text_of_other_clients() {
     pytest("terminal.py", "TestTerminal", None);
 }
 
+#[test]
+fn the_python_wheel_works_against_a_secured_cluster() {
+    if !lacks(&["curl"]) {
+        pytest("python_client.py", "TestClient", None);
+    }
+}
+
 mod heavy {
     use super::{Rabbit, lacks, pytest, run};
 
@@ -58,13 +65,6 @@ mod heavy {
     fn security_docs_match_behaviour() {
         if !lacks(&["curl"]) {
             pytest("security_promises.py", "TestPromises", None);
-        }
-    }
-
-    #[test]
-    fn the_python_wheel_works_against_a_secured_cluster() {
-        if !lacks(&["curl"]) {
-            pytest("python_client.py", "TestClient", None);
         }
     }
 

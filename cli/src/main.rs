@@ -15,7 +15,7 @@ use crate::commands::{
 };
 use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
-use crate::support::{VERSION, VERSION_AND_BUILD, contexts, errors, transfer};
+use crate::support::{VERSION, contexts, errors, transfer};
 
 /// Also used by RocksDB. Requests make many small, short-lived allocations on several threads, for which the system
 /// allocator takes locks and is slower.
@@ -25,7 +25,7 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 const EXIT_CODES: &str = "Exit codes: 0 success, 1 refused or not found, 2 usage error, 3 cluster unreachable or no quorum.";
 
 #[derive(Debug, Parser)]
-#[command(name = "torc", version = VERSION_AND_BUILD, about = "A leaderless, replicated key-value store", after_help = EXIT_CODES)]
+#[command(name = "torc", version = VERSION, about = "A leaderless, replicated key-value store", after_help = EXIT_CODES)]
 #[command(arg_required_else_help = true, propagate_version = true)]
 struct Cli {
     #[command(subcommand)]

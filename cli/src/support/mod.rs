@@ -18,12 +18,8 @@ pub(crate) mod tokens;
 pub(crate) mod transfer;
 pub(crate) mod writes;
 
-/// The release and the commit.
-pub(crate) const VERSION: &str =
-    concat!(env!("CARGO_PKG_VERSION"), " (", env!("BUILD_COMMIT"), ")");
-
-/// [`VERSION`], followed by how the binary was optimized.
-pub(crate) const VERSION_AND_BUILD: &str = concat!(
+/// The release, the commit and the kind of build.
+pub(crate) const VERSION: &str = concat!(
     env!("CARGO_PKG_VERSION"),
     " (",
     env!("BUILD_COMMIT"),

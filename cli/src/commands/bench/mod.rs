@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use torc_loadtest::report::Environment;
 
 use self::args::{BenchArgs, BenchCommand};
-use crate::support::{VERSION_AND_BUILD, is_light_build};
+use crate::support::{VERSION, is_light_build};
 
 pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
     if is_light_build() {
@@ -23,7 +23,7 @@ pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
              To measure torc, run both the nodes and the benchmark from `make build` or `make install`."
         );
     }
-    let environment = Environment::capture(VERSION_AND_BUILD);
+    let environment = Environment::capture(VERSION);
     match args.command {
         BenchCommand::Run(args) => run::run(&args, &environment).await,
         BenchCommand::Sweep(args) => sweep::run(&args, &environment).await,

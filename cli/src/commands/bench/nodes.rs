@@ -10,7 +10,7 @@ use crate::support::local::cluster::Cluster;
 use crate::support::local::control::{self, Action, ControlReply, ControlRequest, NodeView};
 use crate::support::local::node::{ENDED, LEFT};
 use crate::support::signals::StopSignals;
-use crate::support::{VERSION_AND_BUILD, connect};
+use crate::support::{VERSION, connect};
 
 const UNEXPECTED_REPLY: &str =
     "unexpected response from the demo; check that it runs this version of torc";
@@ -59,7 +59,7 @@ impl Nodes {
             Self::External(_) => None,
         };
         ServerInfo {
-            version: matches!(self, Self::Temporary(..)).then(|| VERSION_AND_BUILD.to_owned()),
+            version: matches!(self, Self::Temporary(..)).then(|| VERSION.to_owned()),
             durability: detected.or_else(|| args.durability.clone()),
         }
     }

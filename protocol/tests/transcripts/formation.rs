@@ -384,7 +384,7 @@ fn skewed_clock_is_distrusted_until_corrected() {
 /// [`World`] checks its invariants at every step, and all nodes must end at the same config.
 #[test]
 fn formation_survives_storms_and_crashes() {
-    let (first, seeds) = (setting("SEED", 0), setting("SEEDS", 2_000));
+    let (first, seeds) = crate::seeds(300, 2_000);
     let (mut refused, mut formed) = (0, 0);
     for seed in first..first + seeds {
         let world = storm(seed);
@@ -396,15 +396,6 @@ fn formation_survives_storms_and_crashes() {
         formed += world.members().len();
     }
     println!("{seeds} worlds: {formed} members, {refused} joiners refused");
-}
-
-/// `SEED=17 SEEDS=1` replays one world.
-#[allow(clippy::disallowed_methods)] // a test's own settings
-fn setting(name: &str, default: u64) -> u64 {
-    std::env::var(name)
-        .ok()
-        .and_then(|given| given.parse().ok())
-        .unwrap_or(default)
 }
 
 fn storm(seed: u64) -> World {

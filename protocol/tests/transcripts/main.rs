@@ -34,3 +34,21 @@ mod transactions;
 mod transfer;
 mod verify;
 mod world;
+
+#[allow(clippy::disallowed_methods)] // a test's own settings
+fn setting(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+fn is_long() -> bool {
+    setting("TORC_LONG") == Some(1)
+}
+
+/// Returns the first seed and the number of seeds. `SEED=17 SEEDS=1` replays one world.
+fn seeds(short: u64, long: u64) -> (u64, u64) {
+    let count = if is_long() { long } else { short };
+    (
+        setting("SEED").unwrap_or(0),
+        setting("SEEDS").unwrap_or(count),
+    )
+}

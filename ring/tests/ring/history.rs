@@ -8,6 +8,11 @@ use proptest::prelude::*;
 use torc_ring::plan::LayoutPlan;
 use torc_ring::{Config, Member, PartitionId, Ring, RingChange};
 
+#[allow(clippy::disallowed_methods)] // a test's own setting
+fn is_long() -> bool {
+    std::env::var("TORC_LONG").is_ok_and(|value| value == "1")
+}
+
 /// Maximum replicas for a fair share: 1.10 times the share, or the share rounded up if that is more.
 fn bound(fair: f64) -> f64 {
     (1.1_f64 * fair + 1e-6).floor().max((fair - 1e-3).ceil())
@@ -117,6 +122,10 @@ fn single_change_moves_at_most_25_percent_extra() {
         (100, 3, UNEVEN, 60),
         (100, 5, UNEVEN, 60),
     ] {
+        if nodes > 100 && !is_long() {
+            continue;
+        }
+        let steps = if nodes > 12 && !is_long() { 20 } else { steps };
         let cost = come_and_go(nodes, zones, weights, 3, steps);
         let what = format!("{nodes} nodes in {zones} zones, {} weights", weights.len());
         assert!(cost.worst <= 1.25, "{what}: worst {:.3}", cost.worst);
@@ -207,7 +216,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(4))]
+    #![proptest_config(ProptestConfig::with_cases(if is_long() { 4 } else { 2 }))]
 
     #[test]
     fn long_history_keeps_ring_invariants(

@@ -7,7 +7,7 @@ use super::*;
 /// complete. At the end, all members must be at the same config with no change in progress.
 #[test]
 fn ring_changes_survive_storms_and_crashes() {
-    let (first, seeds) = (setting("SEED", 0), setting("SEEDS", 300));
+    let (first, seeds) = crate::seeds(100, 300);
     let (mut switched, mut aborted, mut removed) = (0, 0, 0);
     for seed in first..first + seeds {
         let world = storm(seed);
@@ -23,15 +23,6 @@ fn ring_changes_survive_storms_and_crashes() {
     }
     println!("{seeds} worlds: {switched} switches, {aborted} aborts, {removed} nodes gone");
     assert!(seeds < 100 || (switched > 100 && aborted > 10 && removed > 10));
-}
-
-/// `SEED=17 SEEDS=1` replays one world.
-#[allow(clippy::disallowed_methods)] // a test's own settings
-fn setting(name: &str, default: u64) -> u64 {
-    let given = std::env::var(name).ok();
-    given
-        .and_then(|given| given.parse().ok())
-        .unwrap_or(default)
 }
 
 fn storm(seed: u64) -> World {

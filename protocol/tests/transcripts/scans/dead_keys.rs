@@ -72,21 +72,21 @@ fn head(cluster: &mut Cluster, node: NodeId) -> (String, usize, usize) {
 
 #[test]
 fn first_page_cost_is_independent_of_deletes() {
-    const DELETES: usize = 20_000;
+    let deletes = if crate::is_long() { 20_000 } else { 3_000 };
     for mode in MODES {
         let mut cluster = bucket(mode);
-        for number in 0..=DELETES {
+        for number in 0..=deletes {
             add(&mut cluster, &job(number), None);
         }
         let (_, messages, bytes) = head(&mut cluster, A);
-        for number in 0..DELETES {
+        for number in 0..deletes {
             remove(&mut cluster, &job(number));
         }
         for node in [A, B, C] {
             // A scan reads records only for index entries.
             assert_eq!(cluster.index_len(node), 1, "{mode:?}");
         }
-        assert_eq!(head(&mut cluster, A), (job(DELETES), messages, bytes));
+        assert_eq!(head(&mut cluster, A), (job(deletes), messages, bytes));
     }
 }
 

@@ -90,6 +90,6 @@ mod heavy {
     #[test]
     fn the_regions_guide_works_as_written() {
         let flags = "--regions eu,us --rtt 10ms --durability os";
-        follow(23_081, flags, &[Page::read("docs/regions.md")]);
+        follow(25_481, flags, &[Page::read("docs/regions.md")]);
     }
 }

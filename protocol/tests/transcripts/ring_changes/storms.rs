@@ -7,7 +7,7 @@ use super::*;
 /// complete. At the end, all members must be at the same config with no change in progress.
 #[test]
 fn ring_changes_survive_storms_and_crashes() {
-    let (first, seeds) = crate::seeds(100, 300);
+    let (first, seeds) = crate::seeds(300, 300);
     let (mut switched, mut aborted, mut removed) = (0, 0, 0);
     for seed in first..first + seeds {
         let world = storm(seed);

@@ -109,6 +109,20 @@ impl Cluster {
         }
         nodes
     }
+
+    /// Two members with their final connection. If both dialled at once, one could still switch connections, which
+    /// reorders messages.
+    async fn connected_pair(&self) -> (Node, Node) {
+        let (mut a, mut b) = (self.node(1), self.node(2));
+        let members = [a.member.clone(), b.member.clone()];
+        a.transport.set_cluster(ClusterId(7));
+        b.transport.set_cluster(ClusterId(7));
+        a.transport.set_members(&members);
+        a.link(2, true).await;
+        b.link(1, true).await;
+        b.transport.set_members(&members);
+        (a, b)
+    }
 }
 
 impl Node {
@@ -236,10 +250,7 @@ fn membership(number: u64) -> PeerMessage {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn messages_pass_both_ways_in_order() {
     let cluster = Cluster::new();
-    let mut nodes = cluster.nodes(2);
-    let (mut b, mut a) = (nodes.pop().unwrap(), nodes.pop().unwrap());
-    a.link(2, true).await;
-    b.link(1, true).await;
+    let (mut a, mut b) = cluster.connected_pair().await;
     for number in 0..5_000 {
         a.transport
             .send(NodeId(2), value(number, (number % 3_000) as usize));
@@ -257,10 +268,7 @@ async fn messages_pass_both_ways_in_order() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_messages_do_not_wait_behind_a_large_value() {
     let cluster = Cluster::new();
-    let mut nodes = cluster.nodes(2);
-    let (mut b, mut a) = (nodes.pop().unwrap(), nodes.pop().unwrap());
-    a.link(2, true).await;
-    b.link(1, true).await;
+    let (a, mut b) = cluster.connected_pair().await;
     let large: Vec<_> = (0..2).map(|number| value(number, 31 << 20)).collect();
     for message in &large {
         a.transport.send(NodeId(2), message.clone());

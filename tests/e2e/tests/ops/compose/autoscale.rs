@@ -30,9 +30,10 @@ pub(super) const VARIABLES: [(&str, &str); 9] = [
         "sum(irate(torc_http_requests_total{method=\"PUT\",route=\"/kv/{bucket}/{key}\",status=\"204\"}[30s])) / count(torc_ready)",
     ),
     ("TORC_AUTOSCALE_NODE_BAND", "0.1..0.5"),
-    ("TORC_AUTOSCALE_NODES", "3..4"),
+    // The minimums are low, so that an instance that starts slowly is not made up for.
+    ("TORC_AUTOSCALE_NODES", "1..4"),
     ("TORC_AUTOSCALE_QUEUE_BAND", "2..10"),
-    ("TORC_AUTOSCALE_WORKERS", "2..3"),
+    ("TORC_AUTOSCALE_WORKERS", "1..3"),
     ("TORC_AUTOSCALE_SUSTAIN", "5s"),
     ("TORC_AUTOSCALE_COOLDOWN", "5s"),
     ("TORC_AUTOSCALE_INTERVAL", "2s"),

@@ -4,7 +4,7 @@
 //! and threads.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
@@ -41,6 +41,7 @@ struct Sample {
     at: f64,
     usage: Usage,
     disk: u64,
+    sst_files: u64,
 }
 
 /// Returns how long the load takes if the cluster keeps up with [`RATE`].
@@ -87,6 +88,14 @@ fn bytes_in(directory: &Path) -> u64 {
     sizes.sum()
 }
 
+/// Counts the SST files. RocksDB keeps them open, and their number depends on how far compaction lags.
+fn sst_files_in(data: &Path) -> u64 {
+    let entries = fs::read_dir(data.join("db")).expect("the database");
+    let paths = entries.flatten().map(|entry| entry.path());
+    let is_sst = |path: &PathBuf| path.extension().is_some_and(|it| it == "sst");
+    paths.filter(is_sst).count() as u64
+}
+
 /// Samples each node's resource usage until the load ends.
 fn collect_samples(cluster: &Cluster, load: &mut Child, duration: Duration) -> Vec<Vec<Sample>> {
     let began = Instant::now();
@@ -99,10 +108,14 @@ fn collect_samples(cluster: &Cluster, load: &mut Child, duration: Duration) -> V
         if Instant::now() >= next {
             next += pause;
             for (node, samples) in cluster.nodes.iter().zip(&mut samples) {
+                // The larger count, as a flush or a compaction may end in between.
+                let (before, usage) = (sst_files_in(&node.data), node.usage());
+                let sst_files = before.max(sst_files_in(&node.data));
                 samples.push(Sample {
                     at: began.elapsed().as_secs_f64(),
-                    usage: node.usage(),
+                    usage,
                     disk: bytes_in(&node.data),
+                    sst_files,
                 });
             }
         }
@@ -187,13 +200,13 @@ fn assert_no_growth(name: &str, samples: &[Sample], operations: f64, duration: D
         (peak(before), peak(after))
     };
     let (files, threads) = (
-        peaks(|sample| sample.usage.files),
+        peaks(|sample| sample.usage.files.saturating_sub(sample.sst_files)),
         peaks(|sample| sample.usage.threads),
     );
     let disk = peaks(|sample| sample.disk >> 20);
     eprintln!(
         "{name}: {:.1} MiB of memory, {leaked:+.1} bytes for each operation; peaks during and after the warm-up: \
-         files {files:?}, threads {threads:?}, MiB on disk {disk:?}",
+         files other than SSTs {files:?}, threads {threads:?}, MiB on disk {disk:?}",
         size / f64::from(1 << 20)
     );
     assert!(

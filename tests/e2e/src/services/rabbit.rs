@@ -17,7 +17,10 @@ const SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
 /// Returns a script of the Debian package, or of the installation in `RABBITMQ_SCRIPTS`.
 fn script(name: &str) -> Command {
     let directory = std::env::var_os("RABBITMQ_SCRIPTS").unwrap_or_else(|| SCRIPTS.into());
-    Command::new(Path::new(&directory).join(name))
+    // Linux shares the CPU between sessions first. As one of the tests' many threads, a broker can take minutes to start.
+    let mut command = Command::new("setsid");
+    command.arg(Path::new(&directory).join(name));
+    command
 }
 
 /// Brokers and their Erlang name server (epmd).

@@ -116,6 +116,15 @@ if [ -n "$packages" ]; then
   say "all there"
 fi
 
+# --- the shared build directory ----------------------------------------------------------------------
+[ -z "${CARGO_BUILD_TARGET:-}" ] || fail "CARGO_BUILD_TARGET is set, but make builds only for this machine: unset it"
+# Cargo compares the times of files, so it would take another checkout's newer build for this one's.
+if [ "$(cat "$CARGO_TARGET_DIR/checkout" 2>/dev/null)" != "$(pwd -P)" ]; then
+  rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/torc-* "$CARGO_TARGET_DIR"/profile/*/.fingerprint/torc-*
+  mkdir -p "$CARGO_TARGET_DIR"
+  pwd -P >"$CARGO_TARGET_DIR/checkout"
+fi
+
 # --- the one long step, announced --------------------------------------------------------------------
 rocksdb_built() {
   for archive in "$CARGO_TARGET_DIR"/*/build/librocksdb-sys-*/out/librocksdb.a; do

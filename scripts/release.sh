@@ -11,16 +11,22 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 
 target=x86_64-unknown-linux-gnu
-profile=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata.gz
-if [ ! -e "$profile" ] || [ "$(rustc -vV | sed -n 's/^host: //p')" != "$target" ]; then
+profile=scripts/profile/$("${RUSTC:-rustc}" -vV | sed -n 's/^release: //p').profdata.gz
+if [ ! -e "$profile" ] || [ "$("${RUSTC:-rustc}" -vV | sed -n 's/^host: //p')" != "$target" ]; then
   if [ -n "${NEEDS_PROFILE:-}" ]; then
-    echo "release: no compiler profile fits $(rustc --version) on this machine. There is one for Rust" \
+    echo "release: no compiler profile fits $("${RUSTC:-rustc}" --version) on this machine. There is one for Rust" \
       "$(basename scripts/profile/*.profdata.gz .profdata.gz) on $target. WITHOUT_PROFILE=1 packages a slower binary." >&2
     exit 1
   fi
   echo "release: building without a compiler profile: there is none for this compiler" >&2
+elif [ -n "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ]; then
+  if [ -n "${NEEDS_PROFILE:-}" ]; then
+    echo "release: RUSTFLAGS replaces the flags of the compiler profile. Unset it, or pass WITHOUT_PROFILE=1." >&2
+    exit 1
+  fi
+  echo "release: building without the compiler profile: RUSTFLAGS replaces its flags" >&2
 else
-  export RUSTC_WRAPPER="$PWD/scripts/stable-rustc"
+  export TORC_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}" RUSTC_WRAPPER="$PWD/scripts/stable-rustc"
   # A copy under a name of its own: cargo compiles again when this name changes, not when the checkout's does.
   copy=$TORC_CACHE_DIR/tools/$(sha256sum "$profile" | cut -c 1-16).profdata
   if [ ! -e "$copy" ]; then

@@ -227,7 +227,7 @@ fn hint_counts(node: &Node) -> Result<[f64; 4], String> {
 fn assert_hint_counts_add_up(scenario: &mut Scenario) {
     let before: Vec<[f64; 4]> = scenario.cluster.nodes[..2]
         .iter()
-        .map(|node| hint_counts(node).unwrap_or_else(|error| panic!("{}: {error}", node.name)))
+        .map(hint_counts_at_rest)
         .collect();
     scenario.cluster.nodes[2].kill();
     wait::slowly_until("a hint for the dead node", SETTLE_TIMEOUT, || {
@@ -262,6 +262,22 @@ fn assert_hint_counts_add_up(scenario: &mut Scenario) {
         stored_by_all > 0.0,
         "a node was dead under load, but no hint was stored for it"
     );
+}
+
+/// Returns the hint counts once no hint waits and two readings agree. Each count comes from a scrape of its own,
+/// so while hints flow they describe different moments.
+fn hint_counts_at_rest(node: &Node) -> [f64; 4] {
+    let mut previous = None;
+    let what = format!("the hints of {} to be at rest", node.name);
+    wait::slowly_until(&what, SETTLE_TIMEOUT, || {
+        let counts = hint_counts(node)?;
+        let is_unchanged = previous.replace(counts) == Some(counts);
+        if is_unchanged && counts[3] < 0.5 {
+            Ok(counts)
+        } else {
+            Err(format!("{counts:?}"))
+        }
+    })
 }
 
 /// Waits until all replicas of every key agree.

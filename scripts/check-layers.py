@@ -63,6 +63,7 @@ USABLE_DEREF = re.compile(r"(?<!#\[cfg\(not\(test\)\)\]\n)^impl [\w:]*Deref for 
 TEXT = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
 TESTS = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*\{.*?^\}", re.DOTALL | re.MULTILINE)
 PATH_START = re.compile(r"(?<!::)(?<!pub\(in )\b(?:crate|(?:self::)?super)::")
+BRACE = re.compile(r"(?:\bmod (\w+) )?\{|\}")
 TOKEN = re.compile(r"\w+|::|\S")
 
 
@@ -93,6 +94,17 @@ def paths(code: str, start: int) -> Iterator[list[str]]:
         previous = token
 
 
+def inline_modules(code: str, position: int) -> list[str]:
+    """Returns the names of the `mod name { ... }` blocks around `position`, outermost first."""
+    blocks: list[str | None] = []
+    for match in BRACE.finditer(code, 0, position):
+        if match[0] == "}":
+            blocks.pop()
+        else:
+            blocks.append(match[1])
+    return [name for name in blocks if name]
+
+
 def resolve(path: list[str], module: list[str]) -> list[str]:
     """Returns the path relative to the crate root."""
     if path[0] == "crate":
@@ -118,8 +130,9 @@ def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
             continue
         code = TESTS.sub(blank, TEXT.sub(blank, file.read_text(encoding="utf-8")))
         for match in PATH_START.finditer(code):
+            scope = module if match[0] == "crate::" else module + inline_modules(code, match.start())
             for path in paths(code, match.start()):
-                target = resolve(path, module)
+                target = resolve(path, scope)
                 if target[: len(parent)] != parent:
                     continue
                 used = [*target, "self"][len(parent)]

@@ -136,6 +136,6 @@ rocksdb_built() {
 if [ -n "${ROCKSDB_LIB_DIR+set}" ]; then
   scripts/check-rocksdb.sh
 elif ! rocksdb_built && [ ! -d "$TORC_CACHE_DIR/rocksdb-groups" ]; then
-  say "the first build compiles RocksDB from source: about 4 minutes on 2 cores, fewer on more."
+  say "the first build compiles RocksDB from source: 3 to 5 minutes on 2 cores, fewer on more."
   say "It happens once: the result is kept in $TORC_CACHE_DIR."
 fi

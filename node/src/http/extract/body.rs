@@ -38,7 +38,7 @@ pub(crate) async fn gather(
     let was_held = guard.slot.release();
     let timeout = guard.handle.settings().limits.body_timeout;
     let result = tokio::time::timeout(timeout, reading).await;
-    let bytes = result.map_err(|_| Problem::body_too_slow(timeout))??;
+    let bytes = result.map_err(|_| Box::new(Problem::too_slow("body", timeout)))??;
     guard.reauthenticate()?;
     if was_held {
         guard.slot.acquire()?;

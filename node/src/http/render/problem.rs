@@ -347,7 +347,7 @@ pub(crate) fn for_refused_head(status: u16, line: usize, header_bytes: usize) ->
 
 /// Returns the response to a header timeout.
 pub(crate) fn for_slow_head(limit: Duration) -> Bytes {
-    Problem::head_too_slow(limit).into_wire()
+    Problem::too_slow("request headers", limit).into_wire()
 }
 
 /// The response to plain HTTP on a TLS listener.

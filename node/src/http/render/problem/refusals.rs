@@ -372,24 +372,9 @@ impl Problem {
         .boxed()
     }
 
-    pub(crate) fn body_too_slow(limit: Duration) -> Refused {
-        let detail = format!("the body did not arrive within {} ms", limit.as_millis());
-        Self::new(
-            StatusCode::REQUEST_TIMEOUT,
-            "too-slow",
-            "Request too slow",
-            detail,
-        )
-        .with("limit_ms", limit.as_millis() as u64)
-        .closing()
-        .boxed()
-    }
-
-    pub(super) fn head_too_slow(limit: Duration) -> Self {
-        let detail = format!(
-            "the request headers did not arrive within {} ms",
-            limit.as_millis()
-        );
+    /// `part` names what did not arrive in time.
+    pub(crate) fn too_slow(part: &str, limit: Duration) -> Self {
+        let detail = format!("the {part} did not arrive within {} ms", limit.as_millis());
         Self::new(
             StatusCode::REQUEST_TIMEOUT,
             "too-slow",

@@ -77,4 +77,10 @@ fn a_prebuilt_rocksdb_must_be_the_right_release() {
         install(11, 8);
         succeed(&mut check(variables));
     }
+
+    let with_zlib = "echo 'int deflate(); int f() { return deflate(); }' | gcc -xc -c -o zlib.o -
+        rm librocksdb.a; ar rc librocksdb.a zlib.o";
+    succeed(&mut sh(path, with_zlib));
+    let error = fail(&mut check("ROCKSDB_STATIC=1"));
+    assert!(error.contains("a library other than LZ4"), "{error}");
 }

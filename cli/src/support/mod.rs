@@ -27,7 +27,7 @@ pub(crate) const VERSION: &str = concat!(
     env!("BUILD_KIND")
 );
 
-/// Whether this is the lightly optimized build of `make demo` and the tests.
-pub(crate) fn is_light_build() -> bool {
-    env!("BUILD_KIND") == "light build"
+/// Whether a [`VERSION`] names the lightly optimized build of `make demo` and the tests.
+pub(crate) fn is_light_build(version: &str) -> bool {
+    version.contains("light build")
 }

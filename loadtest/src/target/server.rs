@@ -1,7 +1,9 @@
 //! The version and durability of a target's servers, for reports.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
+use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
 use super::http::{Http, HttpRequest};
@@ -28,11 +30,14 @@ impl fmt::Display for ServerInfo {
 }
 
 impl Target {
-    /// Fills in [`Target::server`] for etcd and Redis, as far as they report it. torc's data listener reports neither
-    /// fact, so the caller supplies them.
+    /// Fills in [`Target::server`], as far as the servers report it. torc's data listener does not report its
+    /// durability, so the caller supplies that.
     pub async fn probe_server(&mut self) {
         let (version, durability) = match self.kind {
-            TargetKind::Torc | TargetKind::TorcClient => return,
+            TargetKind::Torc | TargetKind::TorcClient => {
+                self.server.version = torc_versions(self).await;
+                return;
+            }
             // etcd syncs every write, unless it was started with --unsafe-no-fsync, which a client cannot see.
             TargetKind::Etcd | TargetKind::EtcdGrpc => {
                 (etcd_version(self).await, Some("fsync".to_owned()))
@@ -42,15 +47,31 @@ impl Target {
                 described.ok().flatten().unwrap_or_default()
             }
         };
-        let printable = |text: String| {
-            let characters = text.chars().filter(|c| !c.is_control());
-            characters.take(TEXT_CHARS_MAX).collect()
-        };
         self.server = ServerInfo {
-            version: version.map(printable),
-            durability: durability.map(printable),
+            version: version.as_deref().map(printable),
+            durability: durability.as_deref().map(printable),
         };
     }
+}
+
+fn printable(text: &str) -> String {
+    let characters = text.chars().filter(|c| !c.is_control());
+    characters.take(TEXT_CHARS_MAX).collect()
+}
+
+/// Lists the distinct binaries of the nodes that respond.
+async fn torc_versions(target: &Target) -> Option<String> {
+    let probes = (0..target.addresses.len()).map(|index| async move {
+        let mut http = Http::new(target.addresses.clone(), index, PROBE_TIMEOUT)
+            .with_credentials(target.credentials.clone());
+        http.exchange(HttpRequest::get(&["/health"])).await.ok()?;
+        let (_, binary) = http.last_header("x-torc-binary")?;
+        Some(printable(&binary))
+    });
+    let binaries: BTreeSet<String> = join_all(probes).await.into_iter().flatten().collect();
+    binaries
+        .into_iter()
+        .reduce(|all, next| format!("{all}; {next}"))
 }
 
 async fn etcd_version(target: &Target) -> Option<String> {

@@ -11,6 +11,11 @@ use super::Handle;
 use super::admin::{self, Failure};
 use crate::transport::Build;
 
+/// Returns this node's release, commit and kind of build.
+pub(crate) fn own_binary() -> String {
+    Build::own().binary
+}
+
 async fn builds(handle: &Handle) -> BTreeMap<NodeId, Build> {
     let mut builds = BTreeMap::from([(handle.node(), Build::own())]);
     if let Some(parts) = handle.parts() {

@@ -17,10 +17,10 @@ use self::args::{BenchArgs, BenchCommand};
 use crate::support::{VERSION, is_light_build};
 
 pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
-    if is_light_build() {
+    if is_light_build(VERSION) {
         eprintln!(
-            "warning: this is the light build of torc, which is several times slower than the optimized one. \
-             To measure torc, run both the nodes and the benchmark from `make build` or `make install`."
+            "warning: this is the light build of torc, which generates load several times slower than the optimized \
+             one. To measure torc, run the benchmark from `make build` or `make install`."
         );
     }
     let environment = Environment::capture(VERSION);

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use torc_loadtest::target::ServerInfo;
 
 use super::args::NodesArgs;
+use crate::support::connect;
 use crate::support::local::cluster::Cluster;
 use crate::support::local::control::{self, Action, ControlReply, ControlRequest, NodeView};
 use crate::support::local::node::{ENDED, LEFT};
 use crate::support::signals::StopSignals;
-use crate::support::{VERSION, connect};
 
 const UNEXPECTED_REPLY: &str =
     "unexpected response from the demo; check that it runs this version of torc";
@@ -51,17 +50,14 @@ impl Nodes {
         Ok(Self::External(args.node.clone()))
     }
 
-    /// Returns the version and durability of the nodes, as far as they are known.
-    pub(crate) fn server(&self, args: &NodesArgs) -> ServerInfo {
+    /// Returns the durability of the nodes, if it is known.
+    pub(crate) fn durability(&self, args: &NodesArgs) -> Option<String> {
         let detected = match self {
             Self::Temporary(..) => Some(durability_to_start(args).to_owned()),
             Self::Demo(_, views) => views.iter().find_map(|view| durability_of(view.pid?)),
             Self::External(_) => None,
         };
-        ServerInfo {
-            version: matches!(self, Self::Temporary(..)).then(|| VERSION.to_owned()),
-            durability: detected.or_else(|| args.durability.clone()),
-        }
+        detected.or_else(|| args.durability.clone())
     }
 
     /// Returns the data addresses.

@@ -1,7 +1,7 @@
 //! `torc bench run`: one workload, one target.
 
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -15,11 +15,10 @@ use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::nodes::{Nodes, wait_ready};
 use super::report::report;
 use super::watch::{End, watch};
-use crate::support::connect;
 use crate::support::errors::{REFUSED, Unreachable, Usage, refusal_code};
 use crate::support::local::control::Action;
-use crate::support::output;
 use crate::support::signals::StopSignals;
+use crate::support::{connect, is_light_build, output};
 
 pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
     let (plan, workload) = (plan(&args.drive), Arc::new(workload(&args.workload)?));
@@ -124,7 +123,7 @@ async fn with_nodes(
     }
     let mut target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
     if args.target.addresses.is_empty() {
-        target.server = nodes.server(&args.nodes);
+        target.server.durability = nodes.durability(&args.nodes);
     } else {
         target.server.durability.clone_from(&args.nodes.durability);
     }
@@ -179,6 +178,15 @@ pub(crate) async fn probe(
 ) -> anyhow::Result<()> {
     target.probe(drive.allow_remote).await?;
     target.probe_server().await;
+    if target.server.version.as_deref().is_some_and(is_light_build) {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            eprintln!(
+                "warning: the nodes run the light build of torc, which is several times slower than the optimized \
+                 one. To measure torc, start them from `make build` or `make install`."
+            );
+        });
+    }
     if workload.mix.has_scans() {
         target.probe_scans().await?;
     }

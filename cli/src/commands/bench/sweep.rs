@@ -13,7 +13,7 @@ use torc_loadtest::report::{
     SWEEP_COLUMNS, SweepResult, WorkloadView, modes_table,
 };
 use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
-use torc_loadtest::target::{Target, TargetKind, TargetSpec};
+use torc_loadtest::target::{ServerInfo, Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Choice, Workload};
 
 use super::args::{CONFLICT_MODES, RequestArgs, SweepArgs, plan, workload};
@@ -140,7 +140,10 @@ impl Sweep<'_> {
     async fn all_combinations(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
         let mut result = SweepResult {
             addresses: self.nodes.addresses(),
-            server: self.nodes.server(&self.args.nodes),
+            server: ServerInfo {
+                version: None,
+                durability: self.nodes.durability(&self.args.nodes),
+            },
             workload: WorkloadView::of(&self.workload),
             connections: self.plan.connections,
             pace: self.plan.pace,
@@ -160,6 +163,7 @@ impl Sweep<'_> {
             let (reads, writes) = (quorums(&self.args.r), quorums(&self.args.w));
             let mut all = self.target(&bucket.name, None)?;
             probe(&mut all, &self.workload, &self.args.drive).await?;
+            result.server.version.clone_from(&all.server.version);
             self.probe_addresses = self.find_probe_addresses(&all).await;
             if !self.args.workload.no_load {
                 load(&self.plan, &all, &self.workload, &mut self.signals).await?;

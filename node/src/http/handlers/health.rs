@@ -7,8 +7,10 @@ use torc_client::api::{Health, HealthStatus, Probe};
 use crate::http::context::Call;
 use crate::http::extract::legacy;
 use crate::http::render::body::Body;
+use crate::http::render::header_values::BINARY;
 use crate::http::render::problem::Problem;
 use crate::http::render::response::{Reply, json_response, json_status};
+use crate::service::upgrade;
 
 /// Liveness probe
 #[utoipa::path(get, path = "/health/live", tag = "health",
@@ -50,10 +52,15 @@ pub(crate) fn components(call: &Call<'_>) -> Response<Body> {
         HealthStatus::Down => StatusCode::SERVICE_UNAVAILABLE,
         _ => StatusCode::OK,
     };
-    if legacy::applies(call) {
-        return json_status(status, &legacy_health(&health));
+    let mut response = if legacy::applies(call) {
+        json_status(status, &legacy_health(&health))
+    } else {
+        json_status(status, &health)
+    };
+    if let Ok(binary) = upgrade::own_binary().try_into() {
+        response.headers_mut().insert(BINARY, binary);
     }
-    json_status(status, &health)
+    response
 }
 
 /// Renders the body for `--legacy-api`.

@@ -189,6 +189,17 @@ fn a_run_on_a_demo_spans_its_regions() {
     assert_eq!(result["errors"], result["operations"]);
     let local = run(&format!("{bench} -r local"));
     assert!(local.status.success(), "{local:?}");
+
+    // The report names the nodes' build, also if only their addresses are given.
+    let version = String::from_utf8(run("--version").stdout).expect("UTF-8");
+    let version = version.trim().trim_start_matches("torc ");
+    let by_address = bench.replace("--demo", "--node 127.0.0.1:26181");
+    let output = run(&format!("{by_address} -r one -w one --output json"));
+    assert_eq!(json(&output)["server"]["version"], version);
+    assert_eq!(
+        String::from_utf8_lossy(&output.stderr).contains("the nodes run the light build"),
+        version.contains("light build")
+    );
 }
 
 #[test]

@@ -13,7 +13,6 @@ use torc_e2e::cluster::{Cluster, Options, READY_MAX};
 use torc_e2e::process::{spawn, torc};
 use torc_e2e::usage::Usage;
 use torc_e2e::wait;
-use torc_e2e::workload::is_long;
 
 /// Small caches fill up quickly, so that later growth has another cause.
 const CONFIG: &str = "deadline = \"20s\"\n[storage]\nwrite_buffer = \"2MiB\"\nblock_cache = \"4MiB\"\nrecord_cache = \"2MiB\"\n";
@@ -21,8 +20,11 @@ const CONFIG: &str = "deadline = \"20s\"\n[storage]\nwrite_buffer = \"2MiB\"\nbl
 const RECORDS: u32 = 1_000;
 const VALUE_BYTES: u32 = 8 * 1024;
 const RATE: u32 = 400;
+/// The warm-up must include a compaction, which fills the block cache, and the rest must write much more than the
+/// caches hold.
+const DURATION_MIN: Duration = Duration::from_secs(36);
 /// The load ends after a number of operations. A busy machine gets at least this long to complete them.
-const TIME_LIMIT_MIN: Duration = Duration::from_secs(180);
+const TIME_LIMIT_MIN: Duration = Duration::from_secs(360);
 /// The fraction of the run in which caches fill up and threads start.
 const WARM_UP_FRACTION: f64 = 0.4;
 /// Maximum memory growth per operation, in bytes. It is less than one value.
@@ -46,10 +48,9 @@ struct Sample {
 
 /// Returns how long the load takes if the cluster keeps up with [`RATE`].
 fn duration() -> Duration {
-    let minimum = Duration::from_secs(if is_long() { 24 } else { 16 });
     let configured = std::env::var("SOAK_SECONDS").ok();
     let configured = configured.and_then(|seconds| seconds.parse().ok());
-    configured.map_or(minimum, Duration::from_secs).max(minimum)
+    Duration::from_secs(configured.unwrap_or(0)).max(DURATION_MIN)
 }
 
 /// Reads, writes and deletes at a steady rate, each key over and over.

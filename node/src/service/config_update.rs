@@ -10,7 +10,12 @@ use torc_ring::{Config, Extensions};
 use super::Handle;
 
 /// Conflicts with other config changes are retried for this long.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Pauses for a random time, so that competing changes do not collide again.
+pub(super) async fn back_off() {
+    sleep(Duration::from_millis(rand::random_range(20..100))).await;
+}
 
 /// Applies `edit` to the newest config's extensions and returns its result once a majority has stored the
 /// change. `edit` runs again when another change was decided first. The change is the node's own: no token
@@ -50,6 +55,6 @@ pub(super) async fn update_extensions_by<T, E: From<AdminError>>(
                 if Instant::now() < deadline => {}
             Err(error) => return Err(error.into()),
         }
-        sleep(Duration::from_millis(rand::random_range(20..100))).await;
+        back_off().await;
     }
 }

@@ -2,13 +2,15 @@
 
 use std::collections::BTreeMap;
 
+use tokio::time::Instant;
 use torc_client::{Decided, api};
-use torc_protocol::cluster_admin::AdminRequest;
+use torc_protocol::cluster_admin::{AdminError, AdminRequest, ChangePhase};
 use torc_ring::auth::Credential;
 use torc_ring::{ClusterVersion, NodeId};
 
 use super::Handle;
 use super::admin::{self, Failure};
+use super::config_update::{RETRY_TIMEOUT, back_off};
 use crate::transport::Build;
 
 /// Returns this node's release, commit and kind of build.
@@ -56,7 +58,27 @@ pub(crate) async fn status(handle: &Handle) -> Result<api::UpgradeStatus, Failur
     })
 }
 
+/// Finalizes the upgrade. Retries after a collision with another config change: a node that has just restarted
+/// may be publishing its addresses.
 pub(crate) async fn finalize(handle: &Handle, client: Credential) -> Result<Decided, Failure> {
-    let supported = supported(handle).await;
-    admin::decide(handle, client, AdminRequest::Finalize { supported }).await
+    let deadline = Instant::now() + RETRY_TIMEOUT;
+    loop {
+        let supported = supported(handle).await;
+        match admin::decide(handle, client, AdminRequest::Finalize { supported }).await {
+            Err(Failure::Refused { error, .. })
+                if is_collision(&error) && Instant::now() < deadline =>
+            {
+                back_off().await;
+            }
+            result => return result,
+        }
+    }
+}
+
+fn is_collision(error: &AdminError) -> bool {
+    match error {
+        AdminError::Overtaken { .. } => true,
+        AdminError::Busy(status) => status.phase == ChangePhase::Proposing,
+        _ => false,
+    }
 }

@@ -2,11 +2,13 @@
 
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
+use std::sync::Barrier;
+use std::thread;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MAX, shown};
-use torc_e2e::http::{Connection, Request};
+use torc_e2e::http::{self, Connection, Request};
 use torc_e2e::{binary, wait};
 
 use super::disasters::small_cluster;
@@ -275,4 +277,24 @@ fn leave_through_the_leaving_node_succeeds_and_it_exits() {
         cluster.nodes[1].get(&key(0)).as_deref(),
         Some(&b"value"[..])
     );
+}
+
+#[test]
+fn finalizing_succeeds_beside_other_config_changes() {
+    let cluster = Cluster::start(2, Options::default());
+    let finalize = Request::new("POST", "/upgrade/finalize")
+        .header("content-type", "application/json")
+        .body("{}");
+    // On a finalized cluster, each request still commits a config.
+    let barrier = Barrier::new(4);
+    thread::scope(|scope| {
+        for node in cluster.nodes.iter().cycle().take(4) {
+            let (admin, barrier, finalize) = (node.admin, &barrier, &finalize);
+            scope.spawn(move || {
+                barrier.wait();
+                let response = http::send(admin, finalize, READY_MAX).expect("a response");
+                assert_eq!(response.status, 200, "{}", response.text());
+            });
+        }
+    });
 }

@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::wait;
 
@@ -21,8 +21,12 @@ const CONFIG: &str = "partition_bits = 3\ndeadline_max = \"5s\"\n[clock]\ndrift_
 const REFUSAL_BACKOFF: Duration = Duration::from_millis(20);
 
 fn start() -> Cluster {
+    start_with(CONFIG)
+}
+
+fn start_with(config: &str) -> Cluster {
     let options = Options {
-        config: Some(CONFIG.to_owned()),
+        config: Some(config.to_owned()),
         request_max: READY_MAX,
         ..Options::default()
     };
@@ -32,18 +36,22 @@ fn start() -> Cluster {
 }
 
 fn transaction(ops: &Value) -> Request {
-    Request::new("POST", "/kv/b/_txn")
+    transaction_at("/kv/b/_txn", ops)
+}
+
+fn transaction_at(target: &str, ops: &Value) -> Request {
+    Request::new("POST", target)
         .header("content-type", "application/json")
         .body(json!({ "ops": ops }).to_string())
 }
 
+fn ops(op: &str, keys: &[String]) -> Value {
+    let ops = keys.iter().map(|key| json!({"op": op, "key": key}));
+    ops.collect()
+}
+
 fn each(op: &str, keys: &[String]) -> Request {
-    transaction(
-        &keys
-            .iter()
-            .map(|key| json!({"op": op, "key": key}))
-            .collect(),
-    )
+    transaction(&ops(op, keys))
 }
 
 /// Returns the numbers in a snapshot's response. An absent key counts as 0.
@@ -91,12 +99,12 @@ struct Counts {
 }
 
 impl Incrementer {
-    fn start(node: SocketAddr, keys: &[String]) -> Self {
-        let (counts, request) = (Arc::<Counts>::default(), each("incr", keys));
+    fn start(node: SocketAddr, request: Request) -> Self {
+        let counts = Arc::<Counts>::default();
         let shared = Arc::clone(&counts);
         let thread = thread::spawn(move || {
             while !shared.stop.load(SeqCst) {
-                let count = match http::send(node, &request, REQUEST_MAX) {
+                let count = match http::send(node, &request, READY_MAX) {
                     Ok(response) if response.status == 200 => &shared.committed,
                     Ok(response) if response.json()["outcome"] == "not-written" => {
                         thread::sleep(REFUSAL_BACKOFF);
@@ -149,7 +157,7 @@ fn load(node: &Node, count: usize) -> (Vec<Vec<String>>, Vec<Incrementer>) {
     let groups: Vec<Vec<String>> = (0..count).map(keys).collect();
     let clients = groups
         .iter()
-        .map(|keys| Incrementer::start(node.http, keys));
+        .map(|keys| Incrementer::start(node.http, each("incr", keys)));
     let clients: Vec<_> = clients.collect();
     for client in &clients {
         client.wait_for(2);
@@ -159,13 +167,19 @@ fn load(node: &Node, count: usize) -> (Vec<Vec<String>>, Vec<Incrementer>) {
 
 #[test]
 fn opposite_key_orders_all_make_progress() {
-    let cluster = start();
+    let cluster = start_with("partition_bits = 3\ndeadline_max = \"25s\"\n");
     let orders = [["x", "y"], ["y", "x"]].map(|keys| keys.map(str::to_owned));
-    let clients = (0..16).map(|at| Incrementer::start(cluster.nodes[at % 3].http, &orders[at % 2]));
+    let clients = (0..16).map(|at| {
+        // A transaction loses its place in line at its deadline, so the deadline must cover a turn of all clients.
+        let request = transaction_at("/kv/b/_txn?deadline=25s", &ops("incr", &orders[at % 2]));
+        Incrementer::start(cluster.nodes[at % 3].http, request)
+    });
     let clients: Vec<_> = clients.collect();
     // All keep competing until the slowest has its share.
-    for client in &clients {
-        client.wait_for(5);
+    for commits in 1..=5 {
+        for client in &clients {
+            client.wait_for(commits);
+        }
     }
     clients.iter().for_each(Incrementer::finish);
     let bounds: Vec<_> = clients.into_iter().map(Incrementer::stop).collect();

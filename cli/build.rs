@@ -11,6 +11,10 @@ fn main() {
         commit().as_deref().unwrap_or("unknown")
     );
     println!("cargo::rustc-env=BUILD_KIND={}", kind());
+    if has_profile() {
+        // Keeps hot code in its own section, whose size shows how well the profile fits (`scripts/hot-code-size.sh`).
+        println!("cargo::rustc-link-arg-bins=-Wl,-z,keep-text-section-prefix");
+    }
     // A shared RocksDB outside the loader's path must be found without `LD_LIBRARY_PATH`.
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     if let Ok(directory) = env::var("ROCKSDB_LIB_DIR") {
@@ -20,14 +24,17 @@ fn main() {
 
 /// Describes the optimization. `scripts/packaging/dist.sh` reads this text.
 fn kind() -> &'static str {
-    let has = |name, text| env::var(name).is_ok_and(|value| value.contains(text));
-    if !has("PROFILE", "release") {
+    if env::var("PROFILE").as_deref() != Ok("release") {
         "light build"
-    } else if has("CARGO_ENCODED_RUSTFLAGS", "profile-use") {
+    } else if has_profile() {
         "optimized, with compiler profile"
     } else {
         "optimized, no compiler profile"
     }
+}
+
+fn has_profile() -> bool {
+    env::var("CARGO_ENCODED_RUSTFLAGS").is_ok_and(|flags| flags.contains("profile-use"))
 }
 
 /// Returns the commit from `BUILD_COMMIT`, from the stamp that `git archive` fills in, or from the checkout.

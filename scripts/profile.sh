@@ -2,7 +2,7 @@
 # For maintainers: profiles a cluster at work, for scripts/release.sh.
 #
 # Worth it after changes to what each request runs through, and due when the compiler is a new one. Takes the time of
-# a release build and three minutes. Needs llvm-profdata of the compiler's LLVM (`rustup component add llvm-tools`), or
+# two release builds and three minutes. Needs llvm-profdata of the compiler's LLVM (`rustup component add llvm-tools`), or
 # the path of one in LLVM_PROFDATA. Profile-guided optimisation: https://doc.rust-lang.org/rustc/profile-guided-optimization.html
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -25,4 +25,8 @@ rm -f scripts/profile/*.profdata.gz
 out=scripts/profile/$(rustc -vV | sed -n 's/^release: //p').profdata
 "$merge" merge --sparse -o "$out" "$raw"
 gzip --best --no-name "$out"
-echo "wrote $out.gz"
+
+# `make dist` compares later builds with this one, to detect an outdated profile.
+NEEDS_PROFILE=1 scripts/release.sh -p torc
+scripts/hot-code-size.sh "$CARGO_TARGET_DIR/release/torc" >scripts/profile/hot-code-size
+echo "wrote $out.gz and scripts/profile/hot-code-size"

@@ -1,7 +1,7 @@
 #!/bin/bash
 # scripts/packaging/dist.sh BINARY DIRECTORY: writes a tarball, a .deb, the debug symbols and SHA256SUMS for a binary that
 # runs on this machine. GZIP_LEVEL (1 to 9) trades size for time. WITHOUT_PROFILE=1 accepts a binary that was built
-# without the compiler profile.
+# without the compiler profile, or with an outdated one.
 set -euo pipefail
 umask 022
 fail() { echo "dist: $*" >&2; exit 1; }
@@ -15,13 +15,21 @@ binary=$(realpath "$1")
 description=$("$binary" --version) || fail "$1 is not a torc binary"
 [[ $description =~ ^torc\ ([0-9][^[:space:]]*) ]] || fail "$1 is not a torc binary"
 version=${BASH_REMATCH[1]}
-[[ $description == *"with compiler profile"* || ${WITHOUT_PROFILE:-} == 1 ]] ||
-  fail "$1 was built without the compiler profile: $description. WITHOUT_PROFILE=1 packages it anyway."
+source=$(realpath "$(dirname "$0")/../..")
+if [[ ${WITHOUT_PROFILE:-} != 1 ]]; then
+  [[ $description == *"with compiler profile"* ]] ||
+    fail "$1 was built without the compiler profile: $description. WITHOUT_PROFILE=1 packages it anyway."
+  coverage=$((100 * $("$source/scripts/hot-code-size.sh" "$binary") / $(cat "$source/scripts/profile/hot-code-size")))
+  [[ $coverage -ge 80 ]] ||
+    fail "the compiler profile is outdated: it fits $coverage % of the hot code of $1." \
+      "Regenerate it with scripts/profile.sh. WITHOUT_PROFILE=1 packages the binary anyway."
+elif [[ $description == *"light build"* ]]; then
+  echo "dist: warning: $1 is a light build, which is too slow for production" >&2
+fi
 [[ $(objdump -p "$binary") != *NEEDED*librocksdb* ]] ||
   fail "$1 needs a shared RocksDB library, which the packages do not include. Build it without ROCKSDB_LIB_DIR."
 mkdir -p "$2"
 out=$(realpath "$2")
-source=$(realpath "$(dirname "$0")/../..")
 level=${GZIP_LEVEL:-9}
 name=torc-$version-linux-$(uname -m)
 architecture=$(dpkg --print-architecture)

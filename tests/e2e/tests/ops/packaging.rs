@@ -23,13 +23,17 @@ fn a_file_that_is_not_torc_is_not_packaged() {
 }
 
 #[test]
-fn packaging_needs_the_compiler_profile() {
+fn packaging_needs_a_current_compiler_profile() {
     let directory = tempfile::tempdir().expect("a directory");
     if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
         return;
     }
     let (binary, dist) = (directory.path().join("torc"), directory.path().join("dist"));
-    for kind in ["light build", "optimized, no compiler profile"] {
+    for (kind, reason) in [
+        ("light build", "light build"),
+        ("optimized, no compiler profile", "no compiler profile"),
+        ("optimized, with compiler profile", "it fits 0 %"),
+    ] {
         write_executable(
             &binary,
             &format!("#!/bin/sh\necho 'torc 1.0.0 (abc) {kind}'\n"),
@@ -40,7 +44,7 @@ fn packaging_needs_the_compiler_profile() {
                 .env("DIST_DIR", &dist),
         );
         assert!(
-            error.contains(kind) && error.contains("WITHOUT_PROFILE=1"),
+            error.contains(reason) && error.contains("WITHOUT_PROFILE=1"),
             "{error}"
         );
         assert!(!dist.exists());

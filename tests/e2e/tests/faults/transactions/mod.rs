@@ -10,7 +10,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::wait;
 
@@ -99,12 +99,12 @@ struct Counts {
 }
 
 impl Incrementer {
-    fn start(node: SocketAddr, request: Request) -> Self {
+    fn start(node: SocketAddr, request: Request, timeout: Duration) -> Self {
         let counts = Arc::<Counts>::default();
         let shared = Arc::clone(&counts);
         let thread = thread::spawn(move || {
             while !shared.stop.load(SeqCst) {
-                let count = match http::send(node, &request, READY_MAX) {
+                let count = match http::send(node, &request, timeout) {
                     Ok(response) if response.status == 200 => &shared.committed,
                     Ok(response) if response.json()["outcome"] == "not-written" => {
                         thread::sleep(REFUSAL_BACKOFF);
@@ -157,7 +157,7 @@ fn load(node: &Node, count: usize) -> (Vec<Vec<String>>, Vec<Incrementer>) {
     let groups: Vec<Vec<String>> = (0..count).map(keys).collect();
     let clients = groups
         .iter()
-        .map(|keys| Incrementer::start(node.http, each("incr", keys)));
+        .map(|keys| Incrementer::start(node.http, each("incr", keys), REQUEST_MAX));
     let clients: Vec<_> = clients.collect();
     for client in &clients {
         client.wait_for(2);
@@ -172,7 +172,7 @@ fn opposite_key_orders_all_make_progress() {
     let clients = (0..16).map(|at| {
         // A transaction loses its place in line at its deadline, so the deadline must cover a turn of all clients.
         let request = transaction_at("/kv/b/_txn?deadline=25s", &ops("incr", &orders[at % 2]));
-        Incrementer::start(cluster.nodes[at % 3].http, request)
+        Incrementer::start(cluster.nodes[at % 3].http, request, READY_MAX)
     });
     let clients: Vec<_> = clients.collect();
     // All keep competing until the slowest has its share.

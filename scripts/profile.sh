@@ -28,5 +28,6 @@ gzip --best --no-name "$out"
 
 # `make dist` compares later builds with this one, to detect an outdated profile.
 NEEDS_PROFILE=1 scripts/release.sh -p torc
-scripts/hot-code-size.sh "$CARGO_TARGET_DIR/release/torc" >scripts/profile/hot-code-size
+hot=$(scripts/hot-code-size.sh "$CARGO_TARGET_DIR/release/torc")
+echo "$hot" >scripts/profile/hot-code-size
 echo "wrote $out.gz and scripts/profile/hot-code-size"

@@ -19,7 +19,9 @@ source=$(realpath "$(dirname "$0")/../..")
 if [[ ${WITHOUT_PROFILE:-} != 1 ]]; then
   [[ $description == *"with compiler profile"* ]] ||
     fail "$1 was built without the compiler profile: $description. WITHOUT_PROFILE=1 packages it anyway."
-  coverage=$((100 * $("$source/scripts/hot-code-size.sh" "$binary") / $(cat "$source/scripts/profile/hot-code-size")))
+  hot=$("$source/scripts/hot-code-size.sh" "$binary") ||
+    fail "cannot tell whether the compiler profile is current. WITHOUT_PROFILE=1 packages the binary anyway."
+  coverage=$((100 * hot / $(cat "$source/scripts/profile/hot-code-size")))
   [[ $coverage -ge 80 ]] ||
     fail "the compiler profile is outdated: it fits $coverage % of the hot code of $1." \
       "Regenerate it with scripts/profile.sh. WITHOUT_PROFILE=1 packages the binary anyway."

@@ -1,7 +1,9 @@
 //! `make dist`, and its `.deb` in an empty Debian 12.
 
+use std::fs;
+
 use super::compose::stack::{has_engine, succeed};
-use super::shell::{fail, root, sh, write_executable};
+use super::shell::{fail, root, sh};
 
 #[test]
 fn a_file_that_is_not_torc_is_not_packaged() {
@@ -28,26 +30,34 @@ fn packaging_needs_a_current_compiler_profile() {
     if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
         return;
     }
-    let (binary, dist) = (directory.path().join("torc"), directory.path().join("dist"));
-    for (kind, reason) in [
-        ("light build", "light build"),
-        ("optimized, no compiler profile", "no compiler profile"),
-        ("optimized, with compiler profile", "it fits 0 %"),
+    let path = directory.path();
+    let source = r#"int puts(const char *);
+        __attribute__((section(SECTION))) int main(void) { puts("torc 1.0.0 (abc) " KIND); }"#;
+    fs::write(path.join("torc.c"), source).expect("write the source");
+    let package = |kind: &str, section: &str| {
+        let script = format!(
+            r#"gcc -o torc torc.c -DKIND='"{kind}"' -DSECTION='"{section}"' -Wl,--unique=.text.hot
+            make -C "$ROOT" dist TORC_BIN="$PWD/torc" DIST_DIR="$PWD/dist" WITHOUT_PROFILE="#
+        );
+        sh(path, &script)
+    };
+    let with_profile = "optimized, with compiler profile";
+    for (kind, section, reason) in [
+        ("light build", ".text", "light build"),
+        (
+            "optimized, no compiler profile",
+            ".text",
+            "no compiler profile",
+        ),
+        (with_profile, ".text", "has no section of hot code"),
+        (with_profile, ".text.hot", "it fits 0 %"),
     ] {
-        write_executable(
-            &binary,
-            &format!("#!/bin/sh\necho 'torc 1.0.0 (abc) {kind}'\n"),
-        );
-        let error = fail(
-            sh(&root(), "make dist WITHOUT_PROFILE=")
-                .env("TORC_BIN", &binary)
-                .env("DIST_DIR", &dist),
-        );
+        let error = fail(&mut package(kind, section));
         assert!(
             error.contains(reason) && error.contains("WITHOUT_PROFILE=1"),
             "{error}"
         );
-        assert!(!dist.exists());
+        assert!(!path.join("dist").exists());
     }
 }
 
@@ -75,10 +85,10 @@ mod heavy {
         }
         let directory = tempfile::tempdir().expect("a directory");
         let dist = directory.path();
-        succeed(
+        let output = succeed(
             sh(
                 &root(),
-                "umask 077; GZIP_LEVEL=1 make dist WITHOUT_PROFILE=1",
+                "umask 077; GZIP_LEVEL=1 make dist WITHOUT_PROFILE=1 2>&1",
             )
             .env("TORC_BIN", torc_e2e::binary::torc())
             .env("DIST_DIR", dist),
@@ -86,6 +96,11 @@ mod heavy {
         let checked = succeed(&mut sh(dist, &Page::read("SECURITY.md").script()));
         assert_eq!(checked.matches(": OK\n").count(), 3, "{checked}");
         assert!(checked.contains("\ntorc "), "{checked}");
+        assert_eq!(
+            output.contains("too slow for production"),
+            checked.contains("light build"),
+            "{output}"
+        );
         let sections = succeed(&mut sh(
             dist,
             "tar -xf *.tar.gz --strip-components 1; bin/torc --version; readelf -SW bin/torc",

@@ -3,9 +3,10 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
+use std::process::Command;
 
 use super::compose::stack::succeed;
-use super::shell::{fail, sh};
+use super::shell::{fail, sh, write_executable};
 
 /// Builds a library with one dependency, both at `version`, and returns the library's symbol names.
 fn symbols(directory: &Path, version: &str, wrapper: &str) -> String {
@@ -45,6 +46,73 @@ fn symbol_names_survive_manifest_edits() {
         "{before}"
     );
     assert_eq!(before, after);
+}
+
+/// Returns a command that runs `scripts/release.sh` with a cargo that compiles nothing: it prints its arguments, and
+/// calls the compiler wrapper once.
+fn release(directory: &Path, variables: &str) -> Command {
+    fs::create_dir_all(directory.join("bin")).expect("create the directory");
+    for (name, script) in [
+        (
+            "cargo",
+            r#"echo "$*"; ${RUSTC_WRAPPER:-} echo -C metadata=volatile"#,
+        ),
+        (
+            "compiler",
+            r#"echo "release: $(basename scripts/profile/*.profdata.gz .profdata.gz)"
+            echo "host: x86_64-unknown-linux-gnu""#,
+        ),
+        ("wrapper", r#"echo "wrapped: $*""#),
+    ] {
+        let path = directory.join("bin").join(name);
+        write_executable(&path, &format!("#!/bin/sh\n{script}\n"));
+    }
+    let script = format!(
+        r#"unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS RUSTC_WRAPPER NEEDS_PROFILE
+        export CARGO_HOME="$PWD" TORC_CACHE_DIR="$PWD" RUSTC=compiler CARGO_PKG_NAME=torc
+        {variables} "$ROOT/scripts/release.sh""#
+    );
+    sh(directory, &script)
+}
+
+#[test]
+fn the_profile_is_used_with_the_users_compiler_wrapper() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let output = succeed(&mut release(directory.path(), "RUSTC_WRAPPER=wrapper"));
+    assert!(
+        output.contains("-Cprofile-use=") && output.contains("wrapped: echo -C metadata=torc\n"),
+        "{output}"
+    );
+}
+
+#[test]
+fn rustflags_do_not_drop_the_profile_silently() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    let output = succeed(&mut release(path, "RUSTFLAGS=-g 2>&1"));
+    assert!(
+        output.contains("without the compiler profile") && !output.contains("-Cprofile-use="),
+        "{output}"
+    );
+    let error = fail(&mut release(path, "RUSTFLAGS=-g NEEDS_PROFILE=1"));
+    assert!(error.contains("RUSTFLAGS replaces"), "{error}");
+}
+
+#[test]
+fn another_checkouts_build_is_not_reused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    let kept_after = |change: &str| {
+        let script = format!(
+            r#"mkdir -p debug/.fingerprint/tokio-1 debug/.fingerprint/torc-node-1
+            {change}
+            CARGO_TARGET_DIR="$PWD" "$ROOT/scripts/deps.sh" >&2
+            ls debug/.fingerprint"#
+        );
+        succeed(&mut sh(path, &script))
+    };
+    assert_eq!(kept_after("echo /another/checkout >checkout"), "tokio-1\n");
+    assert_eq!(kept_after(""), "tokio-1\ntorc-node-1\n");
 }
 
 #[test]

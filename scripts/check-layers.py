@@ -33,7 +33,7 @@ LAYERS = {
     ),
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"
-        " replica handoff repair gc indexer sweeper coordinator self lag peer"
+        " replica handoff unconfirmed repair gc indexer sweeper coordinator self lag peer"
     ),
     "cli/src": "support commands main self",
     "cli/src/support": (

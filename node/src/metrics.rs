@@ -428,6 +428,7 @@ impl Metrics {
             | Event::Floors { .. }
             | Event::Intents(_)
             | Event::RegionLag(_)
+            | Event::Lag(..)
             | Event::Agreement { .. }
             | Event::Progress { .. }
             | Event::Clock(_)

@@ -99,6 +99,8 @@ pub struct State {
     pub not_ready: Option<NotReady>,
     /// Nodes that are believed to be dead, as seen from here.
     pub dead: Vec<NodeId>,
+    /// Since when each of them is.
+    pub dead_since: BTreeMap<NodeId, Instant>,
     /// The disk is full.
     pub disk_full: bool,
     /// The store has found corrupt data and refuses writes.
@@ -130,6 +132,14 @@ pub struct State {
 }
 
 impl State {
+    pub(crate) fn set_dead(&mut self, dead: Vec<NodeId>) {
+        self.dead_since.retain(|node, _| dead.contains(node));
+        for &node in &dead {
+            self.dead_since.entry(node).or_insert_with(Instant::now);
+        }
+        self.dead = dead;
+    }
+
     /// How many of these members are not believed to be dead.
     #[must_use]
     pub fn alive(&self, members: &[Member]) -> usize {

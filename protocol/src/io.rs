@@ -8,6 +8,7 @@ pub mod cluster;
 pub mod gc;
 pub mod index;
 pub mod index_state;
+pub mod lag;
 pub mod memory_store;
 pub mod refusals;
 pub mod shard;

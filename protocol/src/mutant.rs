@@ -295,4 +295,10 @@ mutants! {
     FloorSkipsRegion = 229,
     /// A majority in the proposer's region decides a register.
     LocalAcceptors = 230,
+    /// A restarted node reports no lag for the writes that it acknowledged before.
+    RestartForgetsLag = 260,
+    /// New replicas count as complete after a ring change.
+    RingChangeForgetsLag = 261,
+    /// An acceptor that misses a chosen state does not count as behind.
+    StragglersForgotten = 262,
 }

@@ -27,6 +27,7 @@ use crate::shard::replica::Replica;
 use crate::shard::replica::early::EarlyRequests;
 use crate::shard::sweeper::Sweeper;
 use crate::shard::topology::Topology;
+use crate::shard::unconfirmed::Unconfirmed;
 use crate::types::time::{MS, Mono, Now};
 
 // Macros rather than methods, so that a context leaves the component itself unborrowed.
@@ -82,6 +83,7 @@ mod replica;
 mod settings;
 mod sweeper;
 pub(crate) mod topology;
+mod unconfirmed;
 
 pub use self::settings::ShardSettings;
 
@@ -107,6 +109,7 @@ pub struct Shard {
     replica: Replica,
     early: EarlyRequests,
     hints: Hints,
+    unconfirmed: Unconfirmed,
     repair: Repair,
     gc: TombstoneGc,
     indexer: Indexer,
@@ -127,6 +130,7 @@ impl Shard {
         let settings = &topo.settings;
         let mut fx = Effects::new(settings);
         fx.schedule(now.mono, Timer::Housekeeping);
+        let hints = Hints::new(settings, totals);
         Self {
             now,
             fx,
@@ -138,7 +142,8 @@ impl Shard {
             clock: ClockGuard::new(now, settings.drift_max),
             replica: Replica::new(settings),
             early: EarlyRequests::default(),
-            hints: Hints::new(settings, totals),
+            unconfirmed: Unconfirmed::new(&hints, now.mono),
+            hints,
             repair: Repair::new(settings, now),
             gc: TombstoneGc::new(settings, now),
             indexer: Indexer::new(settings),
@@ -199,6 +204,9 @@ impl Shard {
                 let before = std::mem::replace(&mut self.topo.dead, dead);
                 for &back in before.difference(&self.topo.dead) {
                     self.latency.heard(back);
+                }
+                if !before.is_subset(&self.topo.dead) {
+                    self.unconfirmed.ask_again_now(now.mono);
                 }
                 self.repair.on_liveness(local!(self), &before);
                 self.hints.housekeeping(cx!(self));
@@ -385,11 +393,17 @@ impl Shard {
     fn route_notices(&mut self) {
         while let Some(notice) = self.fx.next_notice() {
             match notice {
-                Notice::MissedWrite(target, key, record) => {
+                Notice::MissedWrite(target, key, record, since) => {
+                    self.unconfirmed
+                        .on_hint(target, since, record.version().hlc, false);
                     self.hints.store(cx!(self), target, key, record, None);
                 }
                 Notice::HintDropped(partition, target) => {
-                    self.repair.on_hint_dropped(partition, target);
+                    self.unconfirmed
+                        .on_hint_dropped(partition, target, self.now.mono);
+                }
+                Notice::Missed(partition, replica, since) => {
+                    self.unconfirmed.on_missed(partition, replica, since);
                 }
                 Notice::ClientLatency(micros) => {
                     self.repair.on_client_latency(self.now.mono, micros);
@@ -421,6 +435,9 @@ impl Shard {
         self.sweeper.housekeeping(local!(self), recovering);
         self.replica.logs.fit_to_config(local!(self));
         self.coordinator.housekeeping();
+        self.proposer.housekeeping(op!(self));
+        self.route_notices();
+        self.unconfirmed.housekeeping(cx!(self), &self.hints);
         self.report_lag();
         self.unpark();
     }
@@ -459,9 +476,13 @@ impl Shard {
         self.repair.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());
         self.replica.logs.on_config(&self.topo);
-        if ring <= before && before != RingVersion(0) {
-            return;
+        if ring > before || before == RingVersion(0) {
+            self.on_new_ring(ring);
         }
+        self.unconfirmed.on_config(cx!(self), earlier.as_deref());
+    }
+
+    fn on_new_ring(&mut self, ring: RingVersion) {
         self.proposer.on_new_ring(op!(self));
         for id in self.coordinator.op_ids() {
             self.coordinator.restart(op!(self), id, ring);

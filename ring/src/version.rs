@@ -78,6 +78,7 @@ features! {
     Transactions => "transactions",
     ChangeStream => "the bucket setting `changes`",
     Regions => "regions",
+    CatchUp => "measuring replication lag",
 }
 
 impl Feature {

@@ -46,7 +46,13 @@ impl Scrape {
                 Some(live.len() as f64)
             },
         )?;
-        let help = "Age of the oldest write that this node knows a replica in the region to lack";
+        let help = "1 if the region may lack more than torc_region_lag_seconds shows: a member is dead, \
+                    or replicas are being filled or compared";
+        gauge("torc_region_lag_unknown", help, &|region| {
+            let lag = self.lag.as_ref()?.of_region(config?, region);
+            Some(f64::from(!lag.known || !self.state.dead.is_empty()))
+        })?;
+        let help = "Age of this node's oldest write that a replica in the region has not confirmed";
         gauge("torc_region_lag_seconds", help, &|region| {
             Some(
                 self.region_lag

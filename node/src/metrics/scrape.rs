@@ -31,6 +31,7 @@ pub struct Scrape {
     pub(crate) state: State,
     pub(crate) agreement: Agreement,
     pub(crate) region_lag: BTreeMap<String, Duration>,
+    pub(crate) lag: Option<torc_protocol::io::lag::LagReport>,
     pub(crate) floors: FloorStatus,
     pub(crate) intents: IntentStatus,
     pub(crate) backups: BTreeMap<u32, u64>,

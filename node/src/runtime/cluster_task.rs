@@ -442,7 +442,7 @@ impl ClusterTask {
             }
             self.dead.clone_from(&dead);
             self.to_shards(|| Input::Liveness(dead.clone()));
-            self.tools.handle.update_state(|state| state.dead = dead);
+            self.tools.handle.update_state(|state| state.set_dead(dead));
         }
         self.exchange_reports(seen.reports);
         for (node, version) in newer {

@@ -8,6 +8,7 @@ mod findings;
 mod handle;
 pub(crate) mod identity;
 pub(crate) mod join;
+mod lag;
 mod links;
 mod load;
 pub(crate) mod outbox;

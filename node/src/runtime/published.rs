@@ -18,6 +18,7 @@ use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId, Quorum, RingVersi
 
 use super::RuntimeHandle;
 use super::backpressure::Reach;
+use super::lag::ShardLag;
 use super::tokens::TokenIndex;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
@@ -44,6 +45,7 @@ pub(super) struct Published {
     intents: Mutex<BTreeMap<usize, IntentStatus>>,
     /// Transfer progress per shard: joint ring version, partitions done, partitions in total, bytes received.
     progress: Mutex<BTreeMap<usize, (u64, u64, u64, u64)>>,
+    pub(super) lags: Box<[ShardLag]>,
     /// The lag of each region in microseconds, per shard.
     region_lag: Mutex<BTreeMap<usize, Vec<(String, u64)>>>,
     /// This node's region, once the cluster has any.
@@ -60,6 +62,7 @@ impl Published {
     pub(super) fn new(shards: usize) -> Self {
         Self {
             turns: (0..shards).map(|_| AtomicU64::new(0)).collect(),
+            lags: (0..shards).map(|_| ShardLag::default()).collect(),
             state: RwLock::new(State {
                 not_ready: Some(NotReady::NoConfig),
                 clock_trusted: true,
@@ -167,7 +170,7 @@ impl RuntimeHandle {
         self.published().region_lag.lock().insert(shard, lag);
     }
 
-    /// Returns, by region, the age of the oldest write that this node knows a replica there to lack.
+    /// Returns, by region, the age of this node's oldest write that a replica there has not confirmed.
     pub(crate) fn region_lag(&self) -> BTreeMap<String, Duration> {
         let mut oldest = BTreeMap::<String, Duration>::new();
         // Shards stop reporting when one region is left.
@@ -192,6 +195,11 @@ impl RuntimeHandle {
             .store(micros, Ordering::Relaxed);
     }
 
+    /// Returns the longest round trip to another region.
+    pub(crate) fn wan_round_trip(&self) -> Duration {
+        Duration::from_micros(self.published().wan_round_trip.load(Ordering::Relaxed))
+    }
+
     /// Returns the quorum of a write to `bucket`, and whether it waits for another region.
     pub(super) fn reach(&self, bucket: BucketId, w: Option<Quorum>) -> Reach {
         let near = Reach {
@@ -213,10 +221,9 @@ impl RuntimeHandle {
         let stays_local = matches!(w, Quorum::LOCAL | Quorum::One | Quorum::Count(1));
         let is_far = !config.is_stored_in(bucket, region)
             || (!stays_local && (bucket.spans_regions() || is_moving));
-        let micros = self.published().wan_round_trip.load(Ordering::Relaxed);
         Reach {
             w: Some(w),
-            wan_round_trip: is_far.then(|| Duration::from_micros(micros)),
+            wan_round_trip: is_far.then(|| self.wan_round_trip()),
         }
     }
 

@@ -506,7 +506,12 @@ impl Task {
                 age_us,
                 pairs,
                 doubts,
-            } => handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts)),
+                unverified,
+            } => {
+                handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts));
+                handle.set_verified(self.tools.index, *unverified == 0);
+            }
+            Event::Lag(at, report) => handle.set_lag(self.tools.index, *at, report.clone()),
             Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
             Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
             Event::Intents(status) => handle.set_intents(self.tools.index, status.clone()),

@@ -130,6 +130,9 @@ impl Scrape {
             state: handle.state(),
             agreement: handle.agreement(),
             region_lag: handle.keys().runtime().region_lag(),
+            lag: handle
+                .view()
+                .map(|view| handle.keys().runtime().lag(&view.config)),
             floors: handle.floors(),
             intents: handle.keys().runtime().intents(),
             backups: handle.backups().snapshot(),

@@ -273,6 +273,9 @@ pub enum Event {
         pairs: u64,
         /// Pairs that are in doubt, and will be compared first.
         doubts: u64,
+        /// Pairs that have not been verified since the start or the ring change that created them. `age_us` counts
+        /// from then.
+        unverified: u64,
     },
     /// This shard's progress in a ring change.
     Progress {
@@ -345,9 +348,11 @@ pub enum Event {
     Transaction(TxnEvent),
     /// This shard's unfinished transactions. Emitted about once a second while there are any, and once afterwards.
     Intents(IntentStatus),
-    /// For each region, the age in microseconds of the oldest write that this shard knows a replica there to lack;
-    /// 0 if there is none. Emitted about once a second in a cluster with several regions.
+    /// For each region, the highest age in [`Event::Lag`], in microseconds. Emitted about once a second in a cluster
+    /// with several regions.
     RegionLag(Vec<(String, u64)>),
+    /// How far each replica may be behind this shard's writes, as of the given time. Emitted four times a second.
+    Lag(crate::types::time::Mono, crate::io::lag::LagReport),
     /// This replica applied writes to a sibling set.
     SiblingsWritten {
         /// The key's bucket.

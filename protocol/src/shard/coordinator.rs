@@ -115,6 +115,7 @@ impl Coordinator {
         puts.flat_map(|put| {
             put.missed()
                 .into_iter()
+                .chain(put.replaced().iter().copied())
                 .map(|node| (node, put.header.caller.started))
         })
     }
@@ -382,12 +383,18 @@ impl Coordinator {
         }
         if let Op::Put(put) = op {
             put.blame_relays(cx);
-            let missed = put.missed();
-            for target in missed {
+            let started = put.header.caller.started;
+            // A fallback replica cannot tell how long before its hint the write was acknowledged.
+            for &target in put.replaced() {
+                let partition = cx.topo.partition(&put.key);
+                cx.fx.notify(Notice::Missed(partition, target, started));
+            }
+            for target in put.missed() {
                 cx.fx.notify(Notice::MissedWrite(
                     target,
                     put.key.clone(),
                     put.record.clone(),
+                    started,
                 ));
             }
         }

@@ -14,6 +14,7 @@ use crate::types::record::KEY_LEN_MAX;
 use crate::wire::message::{
     PeerBody, PeerMessage, Refusal, Relay, Reply, ReplyKind, Request, RequestKind, Route,
 };
+use crate::wire::sync::{SyncAnswer, SyncBody};
 
 impl Shard {
     pub(super) fn on_peer(&mut self, from: NodeId, message: PeerMessage) {
@@ -24,6 +25,10 @@ impl Shard {
             PeerBody::Relay(relay) => self.on_relay(from, *relay),
             PeerBody::Cluster(_) => {}
             PeerBody::Sync(message) => {
+                if message.body == SyncBody::Answer(SyncAnswer::Noted) {
+                    self.unconfirmed
+                        .on_confirmed(message.partition, message.session);
+                }
                 self.repair.on_message(local!(self), from, message);
             }
             PeerBody::Floor(message) => self.gc.on_message(local!(self), from, message),
@@ -192,6 +197,8 @@ impl Shard {
         else {
             return;
         };
+        self.unconfirmed
+            .on_hint(target, self.now.mono, record.version().hlc, true);
         self.hints.store(
             cx!(self),
             target,

@@ -9,9 +9,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, Feature, NodeId, PartitionId, RingVersion};
 
 use self::budgets::Budgets;
+use self::catch_up::CatchUp;
 use self::receive::is_key;
 use self::serve::{SyncRequest, Waiter};
 use self::session::Session;
@@ -37,6 +38,7 @@ use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal}
 mod antientropy;
 mod budgets;
 mod bulk;
+mod catch_up;
 mod diff;
 mod mutants;
 mod receive;
@@ -50,7 +52,7 @@ mod window;
 pub(crate) use self::session::Purpose;
 pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
 
-/// Maximum number of concurrent anti-entropy sessions, within one region.
+/// Maximum number of concurrent anti-entropy and catch-up sessions, within one region.
 const COMPARES_MAX: usize = 4;
 /// Maximum number of concurrent transfer sessions, within one region.
 const COVERS_MAX: usize = 8;
@@ -64,6 +66,7 @@ pub(crate) struct Repair {
     sessions: BTreeMap<OpId, Session>,
     waiters: Vec<Waiter>,
     schedule: Schedule,
+    catch_up: CatchUp,
     coverage: Option<Coverage>,
     young: EmptyGains,
     /// Ring version for which the schedule and coverage were computed.
@@ -175,6 +178,7 @@ impl Repair {
             sessions: BTreeMap::new(),
             waiters: Vec::new(),
             schedule: Schedule::new(settings, now),
+            catch_up: CatchUp::default(),
             coverage: None,
             young: EmptyGains::default(),
             ring: RingVersion(0),
@@ -207,7 +211,16 @@ impl Repair {
                     SyncAsk::Verified { age_us } if ring == cx.topo.ring_version() => {
                         self.schedule.verified(cx, (partition, from), age_us);
                     }
-                    SyncAsk::Doubt { node } => self.schedule.missed(cx.now, (partition, node)),
+                    SyncAsk::Doubt { node } => self.schedule.doubt(cx.now, (partition, node)),
+                    SyncAsk::CatchUp { age_us, config } => {
+                        // The request's time in transit makes this later, which only asks for more.
+                        let at = Mono(cx.now.mono.0.saturating_sub(age_us));
+                        let is_current =
+                            ring == cx.topo.ring_version() && !cx.topo.is_behind(config);
+                        if !(is_current && self.catch_up.request(cx, partition, at)) {
+                            return self.go_on(cx);
+                        }
+                    }
                     _ => {}
                 }
                 let question = SyncRequest {
@@ -233,9 +246,6 @@ impl Repair {
                     && cx.topo.is_behind(*config)
                 {
                     cx.fx.emit(Output::NewerConfig(from, *config));
-                }
-                if answer == SyncAnswer::Noted {
-                    self.schedule.noted(session, from);
                 }
                 if self
                     .sessions
@@ -405,27 +415,24 @@ impl Repair {
         self.shared.refresher.drop_others(cx.trees);
         self.young.on_config(cx, &view, before);
         self.schedule.rebuild(cx);
+        self.catch_up.on_config(cx);
         if before.is_none() {
             self.schedule.doubt_at_start(cx);
         }
         self.go_on(cx);
     }
 
-    /// Queues anti-entropy with the peers that have come back.
+    /// Queues anti-entropy with the peers that have come back. Another region catches up on request instead, because
+    /// these comparisons would send it each value once for every replica.
     pub(crate) fn on_liveness(&mut self, cx: &mut LocalCx<'_>, before: &BTreeSet<NodeId>) {
-        let back = before.iter().filter(|node| !cx.topo.dead.contains(node));
-        for &node in back {
-            self.schedule.doubt_node(cx.now, node);
+        let view = cx.topo.view.as_ref();
+        let catches_up = view.is_some_and(|view| view.config.supports(Feature::CatchUp));
+        for &node in before.difference(&cx.topo.dead) {
+            if !(catches_up && cx.topo.is_remote(node)) {
+                self.schedule.doubt_node(cx.now, node);
+            }
         }
-    }
-
-    pub(crate) fn on_hint_dropped(&mut self, partition: PartitionId, target: NodeId) {
-        self.schedule.dropped_hints.insert((partition, target));
-    }
-
-    /// Returns the replicas whose dropped hints anti-entropy has yet to replace, each with the time since when.
-    pub(crate) fn unrepaired(&self) -> impl Iterator<Item = (NodeId, Mono)> {
-        self.schedule.unrepaired()
+        self.catch_up.on_liveness(cx, before);
     }
 
     pub(crate) fn on_client_latency(&mut self, now: Mono, micros: u64) {
@@ -440,6 +447,7 @@ impl Repair {
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.housekeeping(cx);
+        self.catch_up.housekeeping(cx);
         if let Some(coverage) = &mut self.coverage {
             coverage.report(cx);
         }
@@ -513,7 +521,15 @@ impl Repair {
             }
         }
         match session.purpose {
-            Purpose::Compare => self.schedule.ended(cx, pair, ok.then_some(session.started)),
+            Purpose::Compare | Purpose::CatchUp => {
+                let started = ok.then_some(session.started);
+                self.catch_up.ended(cx.now.mono, pair, started);
+                if session.purpose == Purpose::Compare {
+                    self.schedule.ended(cx, pair, started);
+                } else if ok {
+                    self.schedule.merged(pair, session.started);
+                }
+            }
             Purpose::Floor(why) => {
                 if let Some(&bucket) = session.buckets.first() {
                     let wanted = GcSessionRequest {
@@ -614,14 +630,35 @@ impl Repair {
                 self.begin(cx, Purpose::Floor(why), pair, vec![tree.0]);
                 continue;
             }
-            if running(Purpose::Compare).count() >= self.shared.window.scale(COMPARES_MAX) {
-                return;
-            }
-            let Some((pair, buckets)) = self.schedule.next(cx) else {
+            let Some((purpose, pair)) = self.next_comparison(cx) else {
                 return;
             };
-            self.begin(cx, Purpose::Compare, pair, buckets);
+            self.begin(cx, purpose, pair, antientropy::shared_buckets(cx, pair));
         }
+    }
+
+    /// Returns the next catch-up or anti-entropy session. Catching up goes first, but leaves one slot to anti-entropy.
+    /// A partition has one session at a time, because two would transfer the same keys twice.
+    fn next_comparison(&mut self, cx: &LocalCx<'_>) -> Option<(Purpose, antientropy::PairId)> {
+        let running = |purpose| {
+            self.sessions
+                .values()
+                .filter(move |it| it.purpose == purpose)
+        };
+        let all = running(Purpose::Compare).chain(running(Purpose::CatchUp));
+        let busy: BTreeSet<PartitionId> = all.map(|it| it.partition).collect();
+        let limit = self.shared.window.scale(COMPARES_MAX);
+        if busy.len() >= limit {
+            return None;
+        }
+        let catch_ups = running(Purpose::CatchUp).count();
+        let catch_up = self.catch_up.next(cx, &busy);
+        let catch_up = catch_up.map(|pair| (Purpose::CatchUp, pair));
+        if catch_up.is_some() && catch_ups < (limit - 1).max(1) {
+            return catch_up;
+        }
+        let compare = self.schedule.next(cx, &busy);
+        compare.map(|pair| (Purpose::Compare, pair)).or(catch_up)
     }
 
     fn begin(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{
-    Bucket, BucketId, Config, ConfigVersion, NodeId, PartitionId, Quorum, RingVersion,
+    Bucket, BucketId, Config, ConfigVersion, NodeId, Owners, PartitionId, Quorum, RingVersion,
 };
 
 use crate::conflict;
@@ -187,6 +187,14 @@ impl Topology {
 
     pub(crate) fn partition(&self, key: &RecordKey) -> PartitionId {
         key.token.partition(self.partition_bits())
+    }
+
+    /// Returns a partition's replicas in each group of buckets with the same replica settings.
+    pub(crate) fn all_owners(&self, partition: PartitionId) -> impl Iterator<Item = Owners<'_>> {
+        self.own.groups.iter().filter_map(move |&id| {
+            let view = self.view.as_ref()?;
+            Some(view.ring.owners_of(view.bucket(id)?, partition))
+        })
     }
 
     /// Returns all of a partition's replicas, and the quorum of a write.

@@ -127,6 +127,15 @@ pub enum SyncAsk {
         #[bincode(with_serde)]
         node: torc_ring::NodeId,
     },
+    /// Merge from all other replicas of the partition. The response comes only once that is complete, so the sender
+    /// repeats the request.
+    CatchUp {
+        /// The sessions must begin less than this many microseconds ago.
+        age_us: u64,
+        /// The sender's config version, whose buckets the sessions must include.
+        #[bincode(with_serde)]
+        config: torc_ring::ConfigVersion,
+    },
 }
 
 impl SyncAsk {
@@ -139,7 +148,10 @@ impl SyncAsk {
             | Self::Pull { bucket, .. }
             | Self::Push { bucket, .. }
             | Self::Page { bucket, .. } => Some(*bucket),
-            Self::Roots { .. } | Self::Verified { .. } | Self::Doubt { .. } => None,
+            Self::Roots { .. }
+            | Self::Verified { .. }
+            | Self::Doubt { .. }
+            | Self::CatchUp { .. } => None,
         }
     }
 }
@@ -173,7 +185,7 @@ pub enum SyncAnswer {
     },
     /// Response to [`SyncAsk::Push`]: the records are fsynced.
     Stored,
-    /// Response to [`SyncAsk::Verified`] and [`SyncAsk::Doubt`].
+    /// Response to [`SyncAsk::Verified`], [`SyncAsk::Doubt`] and [`SyncAsk::CatchUp`].
     Noted,
     /// The request was refused.
     Refused(SyncRefusal),

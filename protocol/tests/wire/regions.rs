@@ -1,11 +1,14 @@
 //! The messages and the config format of regions.
 
 use torc_protocol::cluster_message::ClusterMessage;
-use torc_protocol::message::{PeerBody, Relay, Route};
+use torc_protocol::hlc::Hlc;
+use torc_protocol::message::{OpId, PeerBody, Relay, Route};
+use torc_protocol::sync_message::{SyncAsk, SyncBody, SyncMessage};
 use torc_protocol::wire::{decode_config, encode_config};
 use torc_ring::change::stage;
 use torc_ring::{
-    ClusterId, ClusterVersion, Config, ConfigVersion, Member, NodeId, RingChange, Secret,
+    ClusterId, ClusterVersion, Config, ConfigVersion, Member, NodeId, PartitionId, RingChange,
+    RingVersion, Secret,
 };
 
 pub(crate) fn samples(write: PeerBody, member: Member) -> Vec<(&'static str, PeerBody)> {
@@ -34,6 +37,24 @@ pub(crate) fn samples(write: PeerBody, member: Member) -> Vec<(&'static str, Pee
         ("relay from", relay(Route::From(NodeId(6)))),
         ("join region", PeerBody::Cluster(join)),
     ]
+}
+
+pub(crate) fn catch_up() -> [(&'static str, PeerBody); 1] {
+    let message = SyncMessage {
+        session: OpId(0x70),
+        number: 3,
+        ring: RingVersion(2),
+        partition: PartitionId(6),
+        floor: Hlc(0x60),
+        body: SyncBody::Ask {
+            remaining_us: 1_000,
+            ask: SyncAsk::CatchUp {
+                age_us: 7,
+                config: ConfigVersion(9),
+            },
+        },
+    };
+    [("sync catch up", PeerBody::Sync(message))]
 }
 
 #[test]

@@ -837,7 +837,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(read_only())
         .chain(crate::transactions::samples())
         .chain(change_logs())
-        .chain(crate::regions::samples(requests().remove(0).1, member()));
+        .chain(crate::regions::samples(requests().remove(0).1, member()))
+        .chain(crate::regions::catch_up());
     bodies
         .map(|(name, body)| {
             (

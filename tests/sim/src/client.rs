@@ -575,6 +575,11 @@ impl World {
         if let ClientReply::Found { now_micros, .. } = reply {
             self.check_expiry_time(at.node, *now_micros);
         }
+        if let OpKind::Write(Written { key, .. })
+        | OpKind::Register(registers::Attempt { key, .. }) = op.what
+        {
+            self.note_acknowledged(key, reply);
+        }
         match (&op.what, reply) {
             (OpKind::Write(written), _) if self.has_siblings() => {
                 self.on_sibling_written(at, &op, written, reply);

@@ -66,6 +66,7 @@ impl World {
         if self.should_continue() && self.loses_no_hint() {
             self.check_hints_delivered();
         }
+        self.wait_until_synced();
         self.converge_by_comparison();
         self.check_mirrors();
         // A quorum of all replicas is impossible if one is permanently lost.

@@ -166,6 +166,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::RecoveryIgnoresRegion => &[I::Covered, I::Order, I::Causal],
         Mutant::RemoteStandIn => &[I::Durable, I::Confined],
         Mutant::WriteBackAwaitsRemote => &[I::Regional],
+        Mutant::RestartForgetsLag | Mutant::RingChangeForgetsLag | Mutant::StragglersForgotten => {
+            &[I::Lag]
+        }
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
     }
 }
@@ -180,6 +183,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::PromiseLost
         | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
+        | Mutant::StragglersForgotten
         | Mutant::ExpiryWithoutConsensus => crate::plan::LINEARIZABLE_SEEDS.start,
         Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => {
             crate::plan::READ_ONLY_SEEDS.start
@@ -227,4 +231,5 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::AbsentIgnoresFloor,
     Mutant::EverybodyAborts,
     Mutant::RecountedEarly,
+    Mutant::RingChangeForgetsLag,
 ];

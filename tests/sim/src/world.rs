@@ -41,6 +41,7 @@ mod cluster;
 mod disaster;
 mod disks;
 mod index;
+mod lag;
 mod logs;
 mod network;
 mod node;
@@ -244,6 +245,7 @@ pub(crate) struct World {
     pub(crate) deleted: Deleted,
     pub(crate) marks: Marks,
     pub(crate) logs: logs::Logs,
+    acknowledged: lag::Acknowledged,
     /// The read requests sent so far, so that a repeated one can be lost.
     pub(crate) asked: BTreeSet<(usize, u32, OpId, NodeId)>,
     pub(crate) rounds: Rounds,
@@ -307,6 +309,7 @@ impl World {
             deleted: Deleted::default(),
             marks: Marks::default(),
             logs: logs::Logs::default(),
+            acknowledged: lag::Acknowledged::default(),
             asked: BTreeSet::new(),
             rounds: Rounds::default(),
             exchanges: Exchanges::default(),

@@ -1,14 +1,15 @@
 //! The Paxos proposer of consensus registers: queues each key's requests and decides them in batches.
 //!
 //! Any node may propose for any key. Coordinators prefer the same replica only to avoid conflicts, and so that it can
-//! reuse its last ballot and skip the prepare phase. No state here survives a ring version change.
+//! reuse its last ballot and skip the prepare phase. No ballot survives a ring version change.
 
 use std::collections::BTreeMap;
 
 use torc_ring::{ConflictMode, NodeId};
 
 use self::cache::BallotCache;
-use self::proposal::{ACCEPTOR_TIMEOUT, Proposal, Waiter};
+use self::proposal::{Proposal, Waiter};
+use self::stragglers::Stragglers;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::shard::settings::ShardSettings;
@@ -21,11 +22,10 @@ mod cache;
 mod mutants;
 mod proposal;
 mod replies;
+mod stragglers;
 
 /// Maximum size of all waiting requests, in bytes.
 const QUEUED_BYTES_MAX: usize = 128 << 20;
-/// Maximum number of finished rounds whose late replies are awaited. The others' are ignored.
-const FINISHED_MAX: usize = 1_024;
 
 /// The proposer of all registers in a shard.
 #[derive(Debug)]
@@ -35,10 +35,7 @@ pub(crate) struct Proposer {
     by_key: BTreeMap<RecordKey, OpId>,
     queued_bytes: usize,
     cache: BallotCache,
-    /// Rounds that have their majority, each with its key and the end of the wait. An acceptor in a distant region
-    /// always replies after the majority. If it has promised a higher ballot, it rejects every update until the next
-    /// prepare.
-    finished: BTreeMap<OpId, (RecordKey, Mono)>,
+    stragglers: Stragglers,
 }
 
 impl Proposer {
@@ -48,7 +45,7 @@ impl Proposer {
             by_key: BTreeMap::new(),
             queued_bytes: 0,
             cache: BallotCache::new(settings.count),
-            finished: BTreeMap::new(),
+            stragglers: Stragglers::default(),
         }
     }
 
@@ -96,35 +93,34 @@ impl Proposer {
 
     /// Returns whether replies to this operation belong here.
     pub(crate) fn awaits(&self, op: OpId) -> bool {
-        self.proposals.contains_key(&op) || self.finished.contains_key(&op)
+        self.proposals.contains_key(&op) || self.stragglers.key(op).is_some()
     }
 
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
         let op = reply.op;
         if let Some(mut proposal) = self.take(op) {
-            let is_accepted = reply.kind == ReplyKind::Register(RegisterReply::Accepted);
-            proposal.on_reply(cx, from, reply);
-            if is_accepted && proposal.current_op() != Some(op) && cx.topo.regions().is_some() {
-                self.await_stragglers(cx.now.mono, op, proposal.key());
+            if let Some(round) = proposal.on_reply(cx, from, reply) {
+                self.stragglers.add(cx, round);
             }
-            self.put_back(proposal);
-        } else if let ReplyKind::Register(RegisterReply::Rejected(rival)) = reply.kind
-            && let Some((key, _)) = self.finished.remove(&op)
+            return self.put_back(proposal);
+        }
+        // An acceptor that has promised a higher ballot rejects every update until the next prepare.
+        if let ReplyKind::Register(RegisterReply::Rejected(rival)) = reply.kind
+            && let Some(key) = self.stragglers.key(op).cloned()
         {
             self.on_outbid(&key, rival);
         }
+        let is_accepted = reply.kind == ReplyKind::Register(RegisterReply::Accepted);
+        self.stragglers.on_reply(cx, op, from, is_accepted);
     }
 
-    fn await_stragglers(&mut self, now: Mono, op: OpId, key: &RecordKey) {
-        while let Some(oldest) = self.finished.first_entry()
-            && oldest.get().1 <= now
-        {
-            oldest.remove();
-        }
-        if self.finished.len() < FINISHED_MAX {
-            self.finished
-                .insert(op, (key.clone(), now.plus(ACCEPTOR_TIMEOUT)));
-        }
+    pub(crate) fn housekeeping(&mut self, cx: &mut OpCx<'_>) {
+        self.stragglers.housekeeping(cx);
+    }
+
+    /// Returns the acceptors that have not accepted a chosen state yet, each with the time when it was chosen.
+    pub(crate) fn unreplicated(&self) -> impl Iterator<Item = (NodeId, Mono)> {
+        self.stragglers.unreplicated()
     }
 
     /// Makes the key's next round prepare, unless its ballot is above `rival` by now.
@@ -158,7 +154,6 @@ impl Proposer {
             proposal.abort(cx, &refusal);
         }
         self.by_key.clear();
-        self.finished.clear();
         self.queued_bytes = 0;
         if !cx.topo.has(Mutant::BallotSurvivesConfig) {
             self.cache.clear();

@@ -429,6 +429,11 @@ impl Put {
             .collect()
     }
 
+    /// Returns the replicas whose fallback replica has stored the write.
+    pub(crate) fn replaced(&self) -> &[NodeId] {
+        &self.hinted
+    }
+
     /// Whether the client has its response, and the write only waits for slow replicas.
     pub(crate) fn lingers(&self) -> bool {
         !self.header.has_client()

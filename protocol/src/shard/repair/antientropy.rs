@@ -4,13 +4,12 @@
 //!
 //! A pair is a partition and another replica of it; a session compares all buckets that the two share
 //! there. Pairs are spread over time so that a full round takes a fraction of the target age. A doubt is a
-//! reason to suspect a difference (a dropped hint, a returning node, a restart, a repair request), and is
-//! not paced. Bounds: one entry per pair; [`NOTICES_MAX`] notices for other nodes, beyond which one is
-//! dropped (the regular round covers it). A slow scrub also rereads all leaves, one after another.
+//! reason to suspect a difference (a returning node, a restart, a repair request), and is not paced.
+//! Bounds: one entry per pair. A slow scrub also rereads all leaves, one after another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{Bucket, BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
@@ -18,10 +17,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{Ended, Refresher};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
-use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, SECOND};
-use crate::wire::message::{OpId, PeerBody};
-use crate::wire::sync::{SyncAsk, SyncBody, SyncMessage};
 
 /// Full rounds per target age, when nothing is in doubt.
 const ROUNDS: u64 = 4;
@@ -32,13 +28,6 @@ const BACKOFF_MAX: u64 = 30 * SECOND;
 const TURNS: u32 = 4;
 /// How long a newly started node waits for its peers to start comparing, in microseconds.
 const START_PATIENCE: u64 = 5 * SECOND;
-/// Maximum number of unacknowledged notices to other nodes.
-const NOTICES_MAX: usize = 4_096;
-/// Resend interval of a notice in microseconds, and the maximum number of attempts.
-const NOTICE_EVERY: u64 = 5 * SECOND;
-const NOTICE_TRIES: u32 = 60;
-/// Maximum number of notices sent per housekeeping tick.
-const NOTICES_AT_ONCE: usize = 64;
 /// Interval between reports of the agreement age, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
 /// Leaves that the scrub rereads per step.
@@ -52,13 +41,8 @@ pub(crate) type PairId = (PartitionId, NodeId);
 #[derive(Debug)]
 pub(crate) struct Schedule {
     pairs: BTreeMap<PairId, Pair>,
-    /// Partitions with a running session. Two at once would transfer the same keys twice.
-    busy: BTreeSet<PartitionId>,
     /// Doubts ordered by time, so that the newest is found quickly.
     doubts: BTreeSet<(Mono, PairId)>,
-    notices: BTreeMap<(PartitionId, NodeId, NodeId), Notice>,
-    /// Replicas for which a hint was dropped since the last housekeeping.
-    pub(super) dropped_hints: BTreeSet<PairId>,
     last_start: Mono,
     /// The number of sessions started.
     turn: u32,
@@ -68,21 +52,13 @@ pub(crate) struct Schedule {
 
 #[derive(Clone, Copy, Debug)]
 struct Pair {
-    /// The last time at which both replicas are known to have agreed.
-    verified: Mono,
+    /// The start of the last comparison in both directions, or when the pair was created.
+    compared: Mono,
+    /// The last time at which this replica is known to have had all records of the other.
+    verified: Option<Mono>,
     doubt: Option<Mono>,
-    /// Since when the other replica is known to lack a write, because its hint was dropped.
-    missed: Option<Mono>,
     not_before: Mono,
     failures: u32,
-}
-
-/// Tells a replica that another one may lack writes.
-#[derive(Clone, Copy, Debug)]
-struct Notice {
-    session: OpId,
-    due: Mono,
-    tries: u32,
 }
 
 #[derive(Debug)]
@@ -99,11 +75,8 @@ impl Schedule {
         let rate = settings.scrub_rate;
         Self {
             pairs: BTreeMap::new(),
-            busy: BTreeSet::new(),
             doubts: BTreeSet::new(),
-            notices: BTreeMap::new(),
             last_start: now.mono,
-            dropped_hints: BTreeSet::new(),
             turn: 0,
             reported: now.mono,
             scrub: Scrub {
@@ -133,9 +106,9 @@ impl Schedule {
                 for &peer in owners.current.iter().filter(|&&peer| peer != node) {
                     let id = (partition, peer);
                     let fresh = Pair {
-                        verified: now,
+                        compared: now,
+                        verified: None,
                         doubt: None,
-                        missed: None,
                         not_before: now,
                         failures: 0,
                     };
@@ -160,20 +133,6 @@ impl Schedule {
             self.doubts.remove(&(old, id));
         }
         self.doubts.insert((now.mono, id));
-    }
-
-    /// Marks a pair as different, because a hint for the other replica was dropped.
-    pub(crate) fn missed(&mut self, now: Now, id: PairId) {
-        self.doubt(now, id);
-        if let Some(pair) = self.pairs.get_mut(&id) {
-            pair.missed.get_or_insert(now.mono);
-        }
-    }
-
-    /// Returns the replicas that are known to lack writes, each with the time since when.
-    pub(crate) fn unrepaired(&self) -> impl Iterator<Item = (NodeId, Mono)> {
-        let pairs = self.pairs.iter();
-        pairs.filter_map(|(&(_, node), pair)| Some((node, pair.missed?)))
     }
 
     /// Marks all pairs with `node` as in doubt, since it may have missed any write while it was down.
@@ -212,26 +171,37 @@ impl Schedule {
         self.settle(id, since);
     }
 
+    /// Records that this replica has all records that the other had at `since`.
+    pub(crate) fn merged(&mut self, id: PairId, since: Mono) {
+        if let Some(pair) = self.pairs.get_mut(&id) {
+            pair.verified = pair.verified.max(Some(since));
+        }
+    }
+
     fn settle(&mut self, id: PairId, since: Mono) {
+        self.merged(id, since);
         let Some(pair) = self.pairs.get_mut(&id) else {
             return;
         };
-        pair.verified = pair.verified.max(since);
+        pair.compared = pair.compared.max(since);
         // A doubt raised after the session began remains.
         if let Some(doubt) = pair.doubt.filter(|&doubt| doubt <= since) {
             pair.doubt = None;
             self.doubts.remove(&(doubt, id));
         }
-        pair.missed = pair.doubt.and(pair.missed).map(|at| at.max(since));
     }
 
     // ---- sessions
 
-    /// Returns the next pair to compare, and the buckets that both nodes replicate in its partition.
-    pub(crate) fn next(&mut self, cx: &LocalCx<'_>) -> Option<(PairId, Vec<BucketId>)> {
+    /// Returns the next pair to compare whose partition has no running session.
+    pub(crate) fn next(
+        &mut self,
+        cx: &LocalCx<'_>,
+        busy: &BTreeSet<PartitionId>,
+    ) -> Option<PairId> {
         let now = cx.now.mono;
         let may = |id: PairId, pair: &Pair| {
-            !self.busy.contains(&id.0) && pair.not_before <= now && !cx.topo.dead.contains(&id.1)
+            !busy.contains(&id.0) && pair.not_before <= now && !cx.topo.dead.contains(&id.1)
         };
         let free = |&(_, id): &(Mono, PairId)| {
             let pair = self.pairs.get(&id);
@@ -245,10 +215,8 @@ impl Schedule {
             newest.or_else(|| self.longest_unverified(cx, self.pace(cx), may))?
         };
         self.turn = self.turn.wrapping_add(1);
-        let buckets = shared_buckets(cx, id);
-        self.busy.insert(id.0);
         self.last_start = now;
-        Some((id, buckets))
+        Some(id)
     }
 
     /// Returns the interval between sessions that spreads a round evenly, in microseconds.
@@ -273,22 +241,20 @@ impl Schedule {
             .filter(|&(&id, pair)| {
                 // The node with the higher id waits longer, so it starts only if the other has not.
                 let patience = if cx.topo.node() < id.1 { 4 } else { 2 };
-                now.since(pair.verified) >= target / patience && may(id, pair)
+                now.since(pair.compared) >= target / patience && may(id, pair)
             })
-            .min_by_key(|(_, pair)| pair.verified)?;
+            .min_by_key(|(_, pair)| pair.compared)?;
         Some(id)
     }
 
     /// Records the end of a session. `started` is its start time if it succeeded, and `None` if it failed.
     pub(crate) fn ended(&mut self, cx: &LocalCx<'_>, id: PairId, started: Option<Mono>) {
-        self.busy.remove(&id.0);
         if let Some(pair) = self.pairs.get_mut(&id) {
             if started.is_some() {
                 pair.failures = 0;
             } else {
-                let wait = (BACKOFF << pair.failures.min(8)).min(BACKOFF_MAX);
+                pair.not_before = cx.now.mono.plus(backoff(pair.failures));
                 pair.failures += 1;
-                pair.not_before = cx.now.mono.plus(wait);
             }
         }
         if let Some(started) = started {
@@ -299,92 +265,22 @@ impl Schedule {
     // ---- periodic work
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
-        self.take_doubts(cx);
-        self.send_notices(cx);
         let now = cx.now.mono;
-        if now.since(self.reported) < REPORT_EVERY {
+        if now.since(self.reported) < REPORT_EVERY || cx.topo.view.is_none() {
             return;
         }
         self.reported = now;
-        let oldest = self.pairs.values().map(|pair| pair.verified).min();
+        let pairs = self.pairs.values();
+        let oldest = pairs
+            .clone()
+            .map(|pair| pair.verified.unwrap_or(pair.compared))
+            .min();
         cx.fx.event(Event::Agreement {
             age_us: oldest.map_or(0, |verified| now.since(verified)),
             pairs: self.pairs.len() as u64,
             doubts: self.doubts.len() as u64,
+            unverified: pairs.filter(|pair| pair.verified.is_none()).count() as u64,
         });
-    }
-
-    /// Has the target of each dropped hint compared with every other replica of the partition.
-    fn take_doubts(&mut self, cx: &mut LocalCx<'_>) {
-        let Some(view) = cx.topo.view.clone() else {
-            return;
-        };
-        if self.dropped_hints.is_empty() {
-            return;
-        }
-        let (now, groups) = (cx.now, placement_groups(&view.config));
-        for (partition, target) in std::mem::take(&mut self.dropped_hints) {
-            let of_group = |group: &Vec<&Bucket>| view.ring.owners_of(group[0], partition).current;
-            let owners: BTreeSet<NodeId> = groups.iter().flat_map(of_group).copied().collect();
-            if !owners.contains(&target) {
-                continue;
-            }
-            for &owner in owners.iter().filter(|&&owner| owner != target) {
-                if owner == cx.topo.node() {
-                    self.missed(now, (partition, target));
-                    continue;
-                }
-                if self.notices.len() >= NOTICES_MAX {
-                    self.notices.pop_first();
-                }
-                let notice = Notice {
-                    session: cx.fx.new_op(),
-                    due: now.mono,
-                    tries: 0,
-                };
-                self.notices.insert((partition, target, owner), notice);
-            }
-        }
-    }
-
-    fn send_notices(&mut self, cx: &mut LocalCx<'_>) {
-        let now = cx.now.mono;
-        let due: Vec<_> = self
-            .notices
-            .iter()
-            .filter(|(_, notice)| notice.due <= now)
-            .map(|(&id, _)| id)
-            .take(NOTICES_AT_ONCE)
-            .collect();
-        for id in due {
-            let Some(notice) = self.notices.get_mut(&id) else {
-                continue;
-            };
-            notice.due = now.plus(NOTICE_EVERY);
-            notice.tries += 1;
-            let (partition, node, owner) = id;
-            let message = SyncMessage {
-                session: notice.session,
-                number: 0,
-                ring: cx.topo.ring_version(),
-                partition,
-                floor: Hlc(0),
-                body: SyncBody::Ask {
-                    remaining_us: NOTICE_EVERY as u32,
-                    ask: SyncAsk::Doubt { node },
-                },
-            };
-            if notice.tries >= NOTICE_TRIES {
-                self.notices.remove(&id);
-            }
-            cx.fx.send(owner, PeerBody::Sync(message));
-        }
-    }
-
-    /// Handles a replica's acknowledgement of a notice.
-    pub(crate) fn noted(&mut self, session: OpId, from: NodeId) {
-        self.notices
-            .retain(|&(_, _, owner), notice| (notice.session, owner) != (session, from));
     }
 
     // ---- scrub
@@ -436,8 +332,13 @@ impl Schedule {
 
 const FIRST_TREE: TreeId = (BucketId(0), PartitionId(0));
 
+/// Returns the pause after a failed session that follows this many others, in microseconds.
+pub(super) fn backoff(failures: u32) -> u64 {
+    (BACKOFF << failures.min(8)).min(BACKOFF_MAX)
+}
+
 /// The buckets of which both this node and the other one own the partition.
-fn shared_buckets(cx: &LocalCx<'_>, (partition, peer): PairId) -> Vec<BucketId> {
+pub(super) fn shared_buckets(cx: &LocalCx<'_>, (partition, peer): PairId) -> Vec<BucketId> {
     let Some(view) = cx.topo.view.as_ref() else {
         return Vec::new();
     };
@@ -451,10 +352,10 @@ fn shared_buckets(cx: &LocalCx<'_>, (partition, peer): PairId) -> Vec<BucketId> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixture::{START, events, local_cx, outputs};
-    use crate::io::shard::Output;
+    use crate::fixture::{START, events, local_cx};
 
     const TARGET: u64 = 600 * SECOND;
+    const IDLE: &BTreeSet<PartitionId> = &BTreeSet::new();
 
     fn schedule(cx: &LocalCx<'_>) -> Schedule {
         let mut schedule = Schedule::new(&cx.topo.settings, cx.now);
@@ -464,7 +365,7 @@ mod tests {
 
     /// Takes the next pair, and ends its session successfully.
     fn compared(schedule: &mut Schedule, cx: &LocalCx<'_>) -> Option<PairId> {
-        let (id, _) = schedule.next(cx)?;
+        let id = schedule.next(cx, IDLE)?;
         schedule.ended(cx, id, Some(cx.now.mono));
         Some(id)
     }
@@ -481,7 +382,8 @@ mod tests {
         };
         assert_eq!(schedule.pairs.len(), (0..4).filter(owned).count() * 2);
         schedule.doubt_all(cx.now);
-        while let Some((id, buckets)) = schedule.next(&cx) {
+        while let Some(id) = schedule.next(&cx, IDLE) {
+            let buckets = shared_buckets(&cx, id);
             assert_eq!(buckets, [BucketId(1)], "the other bucket has n = 1");
             schedule.ended(&cx, id, Some(cx.now.mono));
         }
@@ -491,7 +393,7 @@ mod tests {
     fn newest_doubt_first_but_every_fourth_oldest() {
         let mut cx = local_cx(3);
         let mut schedule = schedule(&cx);
-        assert_eq!(schedule.next(&cx), None, "nothing is in doubt");
+        assert_eq!(schedule.next(&cx, IDLE), None, "nothing is in doubt");
         let pairs: Vec<PairId> = schedule.pairs.keys().copied().collect();
         for &pair in &pairs {
             cx.now.mono = cx.now.mono.plus(1);
@@ -511,7 +413,7 @@ mod tests {
         let mut found = Vec::new();
         for (due, peer) in [(TARGET / 4, NodeId(3)), (TARGET / 2, NodeId(1))] {
             cx.now.mono = START.mono.plus(due - 1);
-            assert_eq!(schedule.next(&cx), None);
+            assert_eq!(schedule.next(&cx, IDLE), None);
             cx.now.mono = START.mono.plus(due);
             for _ in 0..4 {
                 let id = compared(&mut schedule, &cx).expect("it is due");
@@ -520,7 +422,7 @@ mod tests {
                 cx.now.mono = cx.now.mono.plus(pace - 1);
                 // Every fourth session is not paced.
                 if schedule.turn % TURNS != TURNS - 1 {
-                    assert_eq!(schedule.next(&cx), None, "not so soon");
+                    assert_eq!(schedule.next(&cx, IDLE), None, "not so soon");
                 }
                 cx.now.mono = cx.now.mono.plus(1);
             }
@@ -536,10 +438,10 @@ mod tests {
         let pair = (PartitionId(0), NodeId(3));
         schedule.doubt(cx.now, pair);
         for wait in [1, 2, 4, 8, 16, 32, 60, 60].map(|halves| halves * SECOND / 2) {
-            assert_eq!(schedule.next(&cx).expect("in doubt").0, pair);
+            assert_eq!(schedule.next(&cx, IDLE).expect("in doubt"), pair);
             schedule.ended(&cx, pair, None);
             cx.now.mono = cx.now.mono.plus(wait - 1);
-            assert_eq!(schedule.next(&cx), None);
+            assert_eq!(schedule.next(&cx, IDLE), None);
             cx.now.mono = cx.now.mono.plus(1);
         }
     }
@@ -554,7 +456,7 @@ mod tests {
         schedule.verified(&cx, pair, SECOND + 1);
         assert_eq!(schedule.doubts.len(), 1, "it predates the doubt");
         schedule.verified(&cx, pair, SECOND);
-        assert_eq!(schedule.next(&cx), None);
+        assert_eq!(schedule.next(&cx, IDLE), None);
     }
 
     #[test]
@@ -564,7 +466,7 @@ mod tests {
         schedule.doubt_at_start(&cx);
         for (wait, peer) in [(START_PATIENCE, NodeId(3)), (2 * START_PATIENCE, NodeId(1))] {
             cx.now.mono = START.mono.plus(wait - 1);
-            assert_eq!(schedule.next(&cx), None);
+            assert_eq!(schedule.next(&cx, IDLE), None);
             cx.now.mono = START.mono.plus(wait);
             for _ in 0..4 {
                 assert_eq!(compared(&mut schedule, &cx).map(|id| id.1), Some(peer));
@@ -587,47 +489,5 @@ mod tests {
             }
         }
         assert_eq!(told, [(SECOND, 8), (2 * SECOND, 8)]);
-    }
-
-    #[test]
-    fn dropped_hint_notice_is_resent_until_acked() {
-        let mut cx = local_cx(5);
-        let mut schedule = schedule(&cx);
-        let view = cx.topo.view.clone().expect("a config");
-        let others = (0..4).map(|index| view.ring.owners(3, PartitionId(index)).to_vec());
-        let mut others = others
-            .enumerate()
-            .filter(|(_, owners)| !owners.contains(&NodeId(2)));
-        let (index, owners) = others.next().expect("a partition of others");
-        schedule
-            .dropped_hints
-            .insert((PartitionId(index as u16), owners[0]));
-        // Returns the recipient and session id of each notice sent.
-        let tell = |schedule: &mut Schedule, cx: &mut LocalCx<'_>, after: u64| {
-            cx.now.mono = cx.now.mono.plus(after);
-            schedule.housekeeping(cx);
-            let mut told = Vec::new();
-            for output in outputs(cx.fx) {
-                if let Output::Send(to, message) = output
-                    && let PeerBody::Sync(message) = message.body
-                {
-                    told.push((to, message.session));
-                }
-            }
-            told.sort_unstable();
-            told
-        };
-        let first = tell(&mut schedule, &mut cx, 0);
-        let mut expected = vec![owners[1], owners[2]];
-        expected.sort_unstable();
-        assert!(first.iter().map(|(to, _)| *to).eq(expected));
-        assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY - 1), []);
-        assert_eq!(tell(&mut schedule, &mut cx, 1), first, "again");
-        // One of them acknowledges; the other never does.
-        schedule.noted(first[0].1, first[0].0);
-        for _ in 2..NOTICE_TRIES {
-            assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY), first[1..]);
-        }
-        assert_eq!(tell(&mut schedule, &mut cx, NOTICE_EVERY), [], "given up");
     }
 }

@@ -177,8 +177,8 @@ pub(super) fn on_question(
                 asker.answer(cx.local, SyncAnswer::Refused(SyncRefusal::Failed));
             }
         }
-        // The schedule has already handled these.
-        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => {
+        // The schedules have already handled these.
+        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } | SyncAsk::CatchUp { .. } => {
             asker.answer(cx.local, SyncAnswer::Noted);
         }
     }
@@ -237,7 +237,7 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         | SyncAsk::Pull { bucket, .. }
         | SyncAsk::Push { bucket, .. }
         | SyncAsk::Page { bucket, .. } => owns(*bucket),
-        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => true,
+        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } | SyncAsk::CatchUp { .. } => true,
     };
     if !owned {
         return Err(SyncRefusal::NotOwner);

@@ -44,6 +44,8 @@ const LEVELS: u8 = 5;
 pub(crate) enum Purpose {
     /// Anti-entropy: both sides get the records that they lack.
     Compare,
+    /// This side gets the records that it lacks, because it has missed writes.
+    CatchUp,
     /// A transfer: this side gets the records that it lacks.
     Cover,
     /// Tombstone GC: a raise, in which both sides get the records that they lack, or a rebuild of this side.
@@ -55,16 +57,20 @@ impl Purpose {
     fn upto(self) -> Hlc {
         match self {
             Self::Floor(GcSessionPurpose::Raise(_, to)) => to,
-            Self::Compare | Self::Cover | Self::Floor(GcSessionPurpose::Rebuild(_)) => {
-                Hlc(u64::MAX)
-            }
+            Self::Compare
+            | Self::CatchUp
+            | Self::Cover
+            | Self::Floor(GcSessionPurpose::Rebuild(_)) => Hlc(u64::MAX),
         }
     }
 
     fn rebuilds(self) -> Option<Hlc> {
         match self {
             Self::Floor(GcSessionPurpose::Rebuild(floor)) => Some(floor),
-            Self::Compare | Self::Cover | Self::Floor(GcSessionPurpose::Raise(..)) => None,
+            Self::Compare
+            | Self::CatchUp
+            | Self::Cover
+            | Self::Floor(GcSessionPurpose::Raise(..)) => None,
         }
     }
 }
@@ -338,7 +344,7 @@ impl Session {
                 Purpose::Floor(GcSessionPurpose::Rebuild(floor)) => {
                     theirs.whole && theirs.floor == floor
                 }
-                Purpose::Compare | Purpose::Cover => true,
+                Purpose::Compare | Purpose::CatchUp | Purpose::Cover => true,
             };
             if !of_use {
                 return Flow::Failed("floor");
@@ -368,8 +374,12 @@ impl Session {
         let Some((bucket, theirs)) = self.todo.pop_front() else {
             self.stage = Stage::Closing;
             match self.purpose {
-                Purpose::Cover if self.is_lower(cx) => return Flow::Failed(HIGHER_FLOOR),
-                Purpose::Cover | Purpose::Floor(_) => return Flow::GcSessionResult,
+                Purpose::CatchUp | Purpose::Cover if self.is_lower(cx) => {
+                    return Flow::Failed(HIGHER_FLOOR);
+                }
+                Purpose::CatchUp | Purpose::Cover | Purpose::Floor(_) => {
+                    return Flow::GcSessionResult;
+                }
                 // They agree only up to the lower floor; the side that has it will rebuild.
                 Purpose::Compare if self.uneven => return Flow::Failed("floor"),
                 Purpose::Compare => {}
@@ -416,7 +426,7 @@ impl Session {
             let ranges = ranges(span, level, &nodes);
             let both = cx.mode(bucket).is_some_and(conflict::needs_both_states);
             let tree = (bucket, self.partition);
-            let push_too = self.purpose != Purpose::Cover;
+            let push_too = !matches!(self.purpose, Purpose::CatchUp | Purpose::Cover);
             let floors = diff::Floors {
                 intake: cx.local.intake(tree),
                 // Unknown until the peer reports it.

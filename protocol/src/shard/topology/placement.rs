@@ -64,6 +64,8 @@ pub(crate) struct Placement {
     len: usize,
     /// Buckets that are new, or whose replicas differ from those of the previous config.
     moved: BTreeSet<BucketId>,
+    /// One bucket of each group with the same replica settings.
+    pub(super) groups: Vec<BucketId>,
 }
 
 impl Placement {
@@ -71,6 +73,7 @@ impl Placement {
         let mut placement = Self::default();
         let before = before.filter(|before| before.config.recovering == view.config.recovering);
         for group in placement_groups(&view.config) {
+            placement.groups.push(group[0].id);
             let owned = |&partition: &PartitionId| {
                 let owners = view.ring.owners_of(group[0], partition);
                 owners.contains(settings.node)
@@ -108,6 +111,11 @@ impl Placement {
     /// Returns the trees of the buckets that the latest config created or moved, in order.
     pub(crate) fn moved_trees(&self) -> impl Iterator<Item = TreeId> {
         self.moved.iter().flat_map(|&bucket| self.of(bucket))
+    }
+
+    /// Returns whether the latest config created or moved any bucket.
+    pub(crate) fn has_moved(&self) -> bool {
+        !self.moved.is_empty()
     }
 
     /// Returns whether the latest config created or moved the bucket, or no longer has it.

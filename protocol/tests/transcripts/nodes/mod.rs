@@ -307,6 +307,10 @@ impl Cluster {
             .unwrap_or_default()
     }
 
+    pub fn lag(&self, id: NodeId) -> Option<torc_protocol::io::lag::LagReport> {
+        self.peek(id).shard.lag(self.now)
+    }
+
     pub fn floor_status(&self, id: NodeId) -> FloorStatus {
         self.peek(id).shard.floor_status()
     }

@@ -45,6 +45,8 @@ fn lag(cluster: &Cluster, node: NodeId) -> Vec<u64> {
 #[test]
 fn local_requests_continue_on_both_sides_of_a_cut() {
     let mut cluster = three_and_three();
+    cluster.repair();
+    cluster.advance(2 * SECOND);
     cut_off(&mut cluster, &US);
     let start = cluster.now;
     for (writer, reader, value) in [(A, C, "eu"), (D, F, "us")] {

@@ -78,6 +78,8 @@ pub enum Invariant {
     Regional,
     /// A bucket is stored only in its regions, and a value crosses into each of them once.
     Confined,
+    /// A replica has every acknowledged write that is older than its reported lag.
+    Lag,
 }
 
 /// A broken invariant.

@@ -59,6 +59,8 @@ pub(crate) struct Slot {
     pub(super) open_commits: usize,
     /// The number of waiting hints by target, as last reported.
     pub(crate) waiting: BTreeMap<NodeId, u64>,
+    /// Its last lag report, and the time of that.
+    pub(super) lag: Option<(Mono, torc_protocol::io::lag::LagReport)>,
 }
 
 impl Slot {
@@ -273,7 +275,11 @@ impl World {
         let seeds = (self.token_seed, SECRET);
         let mut config = Config::bootstrap(ClusterId(1), seeds, self.plan.bits, members[0].clone());
         config.current = members;
-        if self.plan.faults.addresses > 0 || self.plan.faults.long_jumps > 0 {
+        // Half of the plain worlds stay at the first cluster version, which does not account for lag.
+        if self.plan.faults.addresses > 0
+            || self.plan.faults.long_jumps > 0
+            || self.plan.seed % 2 == 1
+        {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
         let bucket = &mut config.buckets[0];
@@ -420,6 +426,7 @@ impl World {
             drain: Drain::default(),
             open_commits: 0,
             waiting,
+            lag: None,
         });
     }
 

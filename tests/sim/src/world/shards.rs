@@ -255,6 +255,7 @@ impl World {
             Event::Clock(Some(ClockFault::IssuedAhead(hlc))) | Event::StoredAhead(hlc) => {
                 self.mail_cluster(at.node, ClusterInput::IssuedAhead(*hlc));
             }
+            Event::Lag(time, report) => self.on_lag(at, *time, report),
             Event::Coordinated { .. } => self.clients.reported += 1,
             _ => {}
         }

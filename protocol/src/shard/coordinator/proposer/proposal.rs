@@ -7,6 +7,7 @@ use bytes::Bytes;
 use torc_ring::{Feature, NodeId};
 
 use super::cache::Chosen;
+use super::stragglers::Round;
 use super::{mutants, replies};
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
 use crate::io::shard::Event;
@@ -26,7 +27,7 @@ use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 /// Silent acceptors get the request again after this many microseconds.
 const RESEND: u64 = 250 * MS;
 /// Timeout of a request to an acceptor, in microseconds. One round serves clients with different deadlines.
-pub(super) const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
+const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
 /// Maximum number of times that the backoff after a conflict doubles, starting from one millisecond.
 const BACKOFF_DOUBLINGS: u32 = 8;
 /// Memory of a waiting request besides its payload, in bytes.
@@ -341,13 +342,20 @@ impl Proposal {
         self.set_timer(cx, Some(cx.now.mono.plus(pause)));
     }
 
-    pub(super) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {
+    /// Handles an acceptor's reply. Returns the round if the reply makes a state chosen.
+    pub(super) fn on_reply(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        from: NodeId,
+        reply: Reply,
+    ) -> Option<Round> {
         let Phase::Asking(request) = &self.phase else {
-            return;
+            return None;
         };
         if reply.ring != self.header.ring || !self.tally.missing().any(|node| node == from) {
-            return;
+            return None;
         }
+        let is_accept = matches!(request, AcceptorRequest::Accept { .. });
         match (
             reply.kind,
             matches!(request, AcceptorRequest::Prepare { .. }),
@@ -367,7 +375,8 @@ impl Proposal {
                 self.tally.ack(from);
             }
             (ReplyKind::Register(RegisterReply::Rejected(ballot)), _) => {
-                return self.on_conflict(cx, ballot.hlc);
+                self.on_conflict(cx, ballot.hlc);
+                return None;
             }
             (ReplyKind::Refused(Refusal::RingVersion { .. } | Refusal::Inheriting), _) => {
                 self.set_timer(cx, self.wake.min(Some(cx.now.mono.plus(RETRY_OLDER))));
@@ -377,11 +386,19 @@ impl Proposal {
                 self.tally.fail(from);
             }
         }
-        match self.tally.verdict() {
+        let verdict = self.tally.verdict();
+        let round = (is_accept && verdict == Verdict::Met).then(|| Round {
+            op: self.header.op,
+            key: self.key.clone(),
+            tally: self.tally.clone(),
+            chosen_at: cx.now.mono,
+        });
+        match verdict {
             Verdict::Met => self.on_majority(cx),
             Verdict::Unreachable => self.give_up(cx),
             Verdict::Pending => {}
         }
+        round
     }
 
     fn on_majority(&mut self, cx: &mut OpCx<'_>) {

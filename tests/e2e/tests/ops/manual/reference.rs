@@ -27,6 +27,7 @@ const IDLE_LABELS: &[(&str, &[&str])] = &[
     ("torc_peer_rtt_seconds", &["peer"]),
     ("torc_region_info", &["region"]),
     ("torc_region_lag_seconds", &["region"]),
+    ("torc_region_lag_unknown", &["region"]),
     ("torc_region_nodes", &["region"]),
     ("torc_region_nodes_live", &["region"]),
     ("torc_shed_total", &["reason"]),

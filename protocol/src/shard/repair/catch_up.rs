@@ -1,0 +1,173 @@
+//! The schedule of catch-up sessions, in which this replica merges from the other replicas of a partition.
+//!
+//! Invariant: only a session that this node started shows what it has, because only then is its start known on this
+//! clock. Sessions only fetch, and those within the region come first, so a value crosses into a region about once.
+//! Bounds: one entry per pair.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use torc_ring::{NodeId, PartitionId};
+
+use super::antientropy::{PairId, backoff};
+use crate::shard::local::LocalCx;
+use crate::shard::topology::shard_partitions;
+use crate::types::rng::Rng;
+use crate::types::time::{Mono, SECOND};
+
+/// Requests within this many microseconds share a turn in the queue.
+const TURN: u64 = 4 * SECOND;
+/// The time for which the set of dead members must be unchanged before their writes are fetched, in microseconds.
+const DEAD_FOR: u64 = 3 * SECOND;
+
+/// A position in the queue: the turn, a number that orders partitions differently on each node so that replicas seldom
+/// fetch the same one at once, and whether the peer is in another region.
+type Rank = (u64, u64, bool);
+
+#[derive(Debug, Default)]
+pub(super) struct CatchUp {
+    /// The start of this node's last successful session with each pair.
+    merged: BTreeMap<PairId, Mono>,
+    /// Sessions that began up to this time may have left out a bucket.
+    valid_after: Mono,
+    wanted: BTreeMap<PairId, Wanted>,
+    queue: BTreeSet<(Rank, PairId)>,
+    /// When to fetch the writes that dead coordinators have left without hints.
+    orphans_due: Option<Mono>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Wanted {
+    /// The session must begin after this time.
+    after: Mono,
+    rank: Rank,
+    not_before: Mono,
+    failures: u32,
+}
+
+impl CatchUp {
+    /// Returns whether this replica has all that the others held at the time `at`. If not, queues the sessions.
+    pub(super) fn request(&mut self, cx: &LocalCx<'_>, partition: PartitionId, at: Mono) -> bool {
+        let Some(peers) = peers(cx, partition) else {
+            return false;
+        };
+        let mut is_complete = true;
+        for peer in peers {
+            is_complete &= !self.want(cx, (partition, peer), at);
+        }
+        is_complete
+    }
+
+    /// Queues a session, unless one has succeeded that began after `after`. Returns whether one is needed.
+    fn want(&mut self, cx: &LocalCx<'_>, id: PairId, after: Mono) -> bool {
+        let after = after.max(self.valid_after);
+        if self.merged.get(&id).is_some_and(|&began| began > after) {
+            return false;
+        }
+        let wanted = self.wanted.entry(id).or_insert_with(|| {
+            let shuffled =
+                Rng::new(cx.topo.node().0.rotate_left(16) ^ u64::from(id.0.0)).next_u64();
+            let rank = (cx.now.mono.0 / TURN, shuffled, cx.topo.is_remote(id.1));
+            self.queue.insert((rank, id));
+            Wanted {
+                after,
+                rank,
+                not_before: Mono(0),
+                failures: 0,
+            }
+        });
+        wanted.after = wanted.after.max(after);
+        true
+    }
+
+    /// Returns the next pair whose partition has no running session.
+    pub(super) fn next(&self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
+        let now = cx.now.mono;
+        let may_start = |wanted: &Wanted| wanted.not_before <= now && wanted.after < now;
+        self.queue.iter().map(|&(_, id)| id).find(|id| {
+            !busy.contains(&id.0)
+                && !cx.topo.dead.contains(&id.1)
+                && self.wanted.get(id).is_some_and(may_start)
+        })
+    }
+
+    /// Records the end of a session that this node started. `started` is `None` if it failed.
+    pub(super) fn ended(&mut self, now: Mono, id: PairId, started: Option<Mono>) {
+        if let Some(started) = started {
+            self.merged.insert(id, started);
+        }
+        let Some(wanted) = self.wanted.get_mut(&id) else {
+            return;
+        };
+        match started {
+            Some(started) if started > wanted.after => {
+                self.queue.remove(&(wanted.rank, id));
+                self.wanted.remove(&id);
+            }
+            Some(_) => wanted.failures = 0,
+            None => {
+                wanted.not_before = now.plus(backoff(wanted.failures));
+                wanted.failures += 1;
+            }
+        }
+    }
+
+    /// Applies a config. Earlier sessions no longer count if it creates or moves a bucket.
+    pub(super) fn on_config(&mut self, cx: &LocalCx<'_>) {
+        if !cx.topo.own.has_moved() {
+            return;
+        }
+        self.valid_after = cx.now.mono;
+        self.merged.clear();
+        self.queue.clear();
+        for id in std::mem::take(&mut self.wanted).into_keys() {
+            if peers(cx, id.0).is_some_and(|peers| peers.contains(&id.1)) {
+                self.want(cx, id, cx.now.mono);
+            }
+        }
+    }
+
+    /// Handles a change of the dead members. `before` are the previous ones.
+    pub(super) fn on_liveness(&mut self, cx: &LocalCx<'_>, before: &BTreeSet<NodeId>) {
+        if *before == cx.topo.dead {
+            return;
+        }
+        self.orphans_due = (!cx.topo.dead.is_empty()).then(|| cx.now.mono.plus(DEAD_FOR));
+        for (id, wanted) in &mut self.wanted {
+            if before.contains(&id.1) {
+                (wanted.not_before, wanted.failures) = (Mono(0), 0);
+            }
+        }
+    }
+
+    /// Fetches from other regions once a member has stayed dead. Only that member knows which of its writes have not
+    /// left their region, and `local` reads here would miss them until the regular round.
+    pub(super) fn housekeeping(&mut self, cx: &LocalCx<'_>) {
+        let now = cx.now.mono;
+        let is_due = self.orphans_due.take_if(|due| *due <= now).is_some();
+        let Some(view) = cx.topo.view.as_ref().filter(|_| is_due) else {
+            return;
+        };
+        for partition in shard_partitions(&cx.topo.settings, view) {
+            let mut peers = peers(cx, partition).unwrap_or_default();
+            peers.retain(|peer| !cx.topo.dead.contains(peer));
+            if peers.iter().any(|&peer| cx.topo.is_remote(peer)) {
+                for peer in peers {
+                    self.want(cx, (partition, peer), now);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the nodes that share a bucket's partition with this one; `None` while one of these partitions moves.
+fn peers(cx: &LocalCx<'_>, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
+    let node = cx.topo.node();
+    let mut peers = BTreeSet::new();
+    for owners in cx.topo.all_owners(partition).filter(|it| it.contains(node)) {
+        if owners.target.is_some() {
+            return None;
+        }
+        peers.extend(owners.current.iter().filter(|&&peer| peer != node));
+    }
+    Some(peers)
+}

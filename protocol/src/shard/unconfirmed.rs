@@ -1,0 +1,374 @@
+//! Accounts for acknowledged writes that a replica has not confirmed, and asks that replica to catch up.
+//!
+//! Invariant: from its acknowledgement until a replica has it, a write is in flight at its coordinator or proposer, in
+//! a hint, or covered by an entry here. An entry ends only when its replica has merged from all other replicas of the
+//! partition, in sessions that began after the write. This state is not stored: a start opens an entry for every replica.
+//! Bounds: one entry per partition and replica, and [`ASKS_MAX`] requests per housekeeping tick.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+
+use torc_ring::{Feature, NodeId, PartitionId};
+
+use crate::io::lag::{Lag, LagReport, is_steady};
+use crate::io::shard::View;
+use crate::mutant::Mutant;
+use crate::shard::effects::Cx;
+use crate::shard::handoff::Hints;
+use crate::shard::topology::shard_partitions;
+use crate::types::hlc::Hlc;
+use crate::types::time::{MS, Mono, SECOND};
+use crate::wire::message::{OpId, PeerBody};
+use crate::wire::sync::{SyncAsk, SyncBody, SyncMessage};
+
+/// Maximum number of requests sent per housekeeping tick.
+const ASKS_MAX: usize = 1_024;
+/// The first and the maximum interval between requests for one entry, in microseconds. It doubles each time.
+const PAUSE: u64 = 250 * MS;
+const PAUSE_MAX: u64 = 2 * SECOND;
+/// The maximum interval while a dead member or a ring change may keep the replica from finishing.
+const PAUSE_MAX_BLOCKED: u64 = 30 * SECOND;
+
+/// The time before which no write of a group was acknowledged.
+#[derive(Clone, Copy, Debug)]
+struct Since {
+    at: Mono,
+    /// If false, `at` is only when the doubt arose, and the writes may be older.
+    known: bool,
+}
+
+impl Since {
+    fn known(at: Mono) -> Self {
+        Self { at, known: true }
+    }
+
+    fn unknown(at: Mono) -> Self {
+        Self { at, known: false }
+    }
+
+    fn min(self, other: Option<Self>) -> Self {
+        other.map_or(self, |other| Self {
+            at: self.at.min(other.at),
+            known: self.known && other.known,
+        })
+    }
+
+    fn lag(self, now: Mono) -> Lag {
+        Lag {
+            age_us: now.since(self.at),
+            known: self.known,
+        }
+    }
+}
+
+/// The writes of one partition that one replica may lack, and for which no hint is left.
+#[derive(Debug)]
+struct Entry {
+    since: Since,
+    request: Option<Request>,
+    /// The writes that were added after `request` began, and need another one.
+    later: Option<Since>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    id: OpId,
+    /// The replica must get all that the others held at this time.
+    covers: Mono,
+    due: Mono,
+    pause: u64,
+}
+
+/// A group of hints. All are gone once the oldest remaining hint has a version above `newest`.
+#[derive(Clone, Copy, Debug)]
+struct HintGroup {
+    since: Since,
+    /// The highest version among them, in microseconds.
+    newest: u64,
+}
+
+impl HintGroup {
+    fn with(self, other: Option<Self>) -> Self {
+        other.map_or(self, |other| Self {
+            since: self.since.min(Some(other.since)),
+            newest: self.newest.max(other.newest),
+        })
+    }
+}
+
+/// The hints of one target. New ones join `later`, so that `first` can end while hints keep arriving.
+#[derive(Clone, Copy, Debug)]
+struct Hinted {
+    first: HintGroup,
+    later: Option<HintGroup>,
+}
+
+impl Hinted {
+    fn all(self) -> HintGroup {
+        self.first.with(self.later)
+    }
+}
+
+/// The unconfirmed writes of one shard.
+#[derive(Debug, Default)]
+pub(crate) struct Unconfirmed {
+    entries: BTreeMap<(PartitionId, NodeId), Entry>,
+    /// The last entry for which a request was sent, so that all get their turn.
+    cursor: Option<(PartitionId, NodeId)>,
+    hinted: BTreeMap<NodeId, Hinted>,
+    /// Hints whose writes may be on no current replica: counted ones, and those from before a restart or a change of
+    /// replicas. Any replica may lack these writes, and can catch up only once the hints are delivered.
+    sole_copies: Option<HintGroup>,
+}
+
+impl Unconfirmed {
+    /// Starts with the hints that were found on disk, whose age is unknown.
+    pub(crate) fn new(hints: &Hints, now: Mono) -> Self {
+        let mut this = Self::default();
+        for (target, _) in hints.oldest() {
+            let (since, newest) = (Since::unknown(now), u64::MAX);
+            this.add_hints(target, HintGroup { since, newest });
+        }
+        this
+    }
+
+    // ---- inputs
+
+    /// Records a hint that is about to be stored, for a write that was acknowledged no earlier than `since`.
+    pub(crate) fn on_hint(&mut self, target: NodeId, since: Mono, version: Hlc, counted: bool) {
+        let (since, newest) = (Since::known(since), version.micros());
+        let group = HintGroup { since, newest };
+        self.add_hints(target, group);
+        if counted {
+            self.sole_copies = Some(group.with(self.sole_copies));
+        }
+    }
+
+    fn add_hints(&mut self, target: NodeId, group: HintGroup) {
+        let first = Hinted {
+            first: group,
+            later: None,
+        };
+        let hinted = self.hinted.entry(target);
+        hinted
+            .and_modify(|it| it.later = Some(group.with(it.later)))
+            .or_insert(first);
+    }
+
+    pub(crate) fn on_hint_dropped(&mut self, partition: PartitionId, target: NodeId, now: Mono) {
+        let since = self.hinted.get(&target).map(|it| it.all().since);
+        self.open(partition, target, since.unwrap_or(Since::unknown(now)));
+    }
+
+    /// Records a write that the replica has not confirmed, and for which this node stores no hint.
+    pub(crate) fn on_missed(&mut self, partition: PartitionId, replica: NodeId, since: Mono) {
+        self.open(partition, replica, Since::known(since));
+    }
+
+    fn open(&mut self, partition: PartitionId, replica: NodeId, since: Since) {
+        let entry = self.entries.entry((partition, replica)).or_insert(Entry {
+            since,
+            request: None,
+            later: None,
+        });
+        if entry.request.is_some() {
+            entry.later = Some(since.min(entry.later));
+        } else {
+            entry.since = since.min(Some(entry.since));
+        }
+    }
+
+    /// Opens an entry for each partition of each of these replicas.
+    fn open_all(&mut self, cx: &Cx<'_>, since: Since, which: impl Fn(NodeId) -> bool) {
+        let view = cx.topo.view.as_ref();
+        let Some(view) = view.filter(|view| view.config.supports(Feature::CatchUp)) else {
+            return;
+        };
+        for partition in shard_partitions(&cx.topo.settings, view) {
+            let owners = cx.topo.all_owners(partition);
+            for &replica in owners.flat_map(|it| it.current).filter(|&&it| which(it)) {
+                self.open(partition, replica, since);
+            }
+        }
+    }
+
+    /// Applies a config, after the writes in flight have become hints. `before` is `None` at the start.
+    pub(crate) fn on_config(&mut self, cx: &mut Cx<'_>, before: Option<&View>) {
+        self.ask_again_now(cx.now.mono);
+        let since = Since::unknown(cx.now.mono);
+        match before {
+            // The previous process may have acknowledged writes of any partition.
+            None if !cx.topo.has(Mutant::RestartForgetsLag) => self.open_all(cx, since, |_| true),
+            // Each member checks its own replicas. That covers the writes of members that have left.
+            Some(before) if have_replicas_changed(cx, before) => {
+                self.open_all(cx, since, |replica| replica == cx.topo.node());
+            }
+            None | Some(_) => return,
+        }
+        for hinted in self.hinted.values() {
+            let newest = hinted.all().newest;
+            self.sole_copies = Some(HintGroup { since, newest }.with(self.sole_copies));
+        }
+    }
+
+    /// Ends the pauses, because a replica that was blocked may be able to finish.
+    pub(crate) fn ask_again_now(&mut self, now: Mono) {
+        let entries = self.entries.values_mut();
+        for request in entries.filter_map(|entry| entry.request.as_mut()) {
+            (request.due, request.pause) = (now, PAUSE);
+        }
+    }
+
+    /// Handles the response to a request about a partition.
+    pub(crate) fn on_confirmed(&mut self, partition: PartitionId, id: OpId) {
+        let replicas = (partition, NodeId(0))..=(partition, NodeId(u64::MAX));
+        let mut entries = self.entries.range_mut(replicas);
+        let is_asked = |entry: &Entry| entry.request.is_some_and(|it| it.id == id);
+        let Some((&key, entry)) = entries.find(|(_, entry)| is_asked(entry)) else {
+            return;
+        };
+        match entry.later.take() {
+            Some(since) => (entry.since, entry.request) = (since, None),
+            None => _ = self.entries.remove(&key),
+        }
+    }
+
+    // ---- periodic work
+
+    /// Forgets delivered hints, and sends the requests that are due. All dropped hints must have been reported.
+    pub(crate) fn housekeeping(&mut self, cx: &mut Cx<'_>, hints: &Hints) {
+        let oldest: BTreeMap<NodeId, u64> = hints.oldest().collect();
+        self.hinted.retain(|target, hinted| {
+            let Some(&oldest) = oldest.get(target) else {
+                return false;
+            };
+            if oldest > hinted.first.newest
+                && let Some(later) = hinted.later.take()
+            {
+                hinted.first = later;
+            }
+            true
+        });
+        let Some(view) = cx.topo.view.as_ref().filter(|_| cx.topo.serving) else {
+            return;
+        };
+        let is_gone = |group: &mut HintGroup| oldest.values().all(|&it| it > group.newest);
+        if let Some(group) = self.sole_copies.take_if(is_gone) {
+            self.open_all(cx, group.since, |_| true);
+        }
+        self.send_requests(cx, view);
+    }
+
+    fn send_requests(&mut self, cx: &mut Cx<'_>, view: &View) {
+        let now = cx.now.mono;
+        let mut due = Vec::new();
+        let start = self.cursor.map_or(Unbounded, Excluded);
+        let wrapped = self.cursor.iter().flat_map(|at| self.entries.range(..=at));
+        for (&key, entry) in self.entries.range((start, Unbounded)).chain(wrapped) {
+            let is_due = if cx.topo.dead.contains(&key.1) {
+                entry.request.is_some() || view.config.member(key.1).is_none()
+            } else {
+                entry.request.is_none_or(|it| it.due <= now)
+            };
+            due.extend(is_due.then_some(key));
+            if due.len() == ASKS_MAX {
+                break;
+            }
+        }
+        let is_blocked = !cx.topo.dead.is_empty() || cx.topo.is_moving();
+        let pause_max = if is_blocked {
+            PAUSE_MAX_BLOCKED
+        } else {
+            PAUSE_MAX
+        };
+        for key @ (partition, replica) in due {
+            self.cursor = Some(key);
+            if !cx.topo.all_owners(partition).any(|it| it.contains(replica)) {
+                self.entries.remove(&key);
+                continue;
+            }
+            let Some(entry) = self.entries.get_mut(&key) else {
+                continue;
+            };
+            // One request after its return covers everything that a dead replica has missed.
+            if cx.topo.dead.contains(&replica) {
+                (entry.since, entry.request) = (entry.since.min(entry.later.take()), None);
+                continue;
+            }
+            let request = entry.request.get_or_insert_with(|| Request {
+                id: cx.fx.new_op(),
+                covers: now,
+                due: now,
+                pause: PAUSE,
+            });
+            request.due = now.plus(request.pause);
+            request.pause = pause_max.min(2 * request.pause);
+            send(cx, view, key, request);
+        }
+    }
+
+    /// Adds these writes to a report.
+    pub(crate) fn report(&self, report: &mut LagReport, now: Mono) {
+        let entries = self.entries.iter();
+        let entries = entries.map(|(&(_, node), entry)| (node, entry.since.min(entry.later)));
+        let hinted = self.hinted.iter().map(|(&node, it)| (node, it.all().since));
+        for (node, since) in entries.chain(hinted) {
+            report.add(node, since.lag(now));
+        }
+        if let Some(group) = self.sole_copies {
+            report.all = report.all.max(group.since.lag(now));
+        }
+    }
+}
+
+/// Returns whether a ring change, a recovery or the upgrade that brings this accounting has just ended.
+fn have_replicas_changed(cx: &Cx<'_>, before: &View) -> bool {
+    let Some(view) = &cx.topo.view else {
+        return false;
+    };
+    let (old, new) = (&before.config, &view.config);
+    let is_moved = |id| view.bucket(id).is_some() && cx.topo.own.has_changed(id);
+    let is_changed = !is_steady(old)
+        || !old.supports(Feature::CatchUp)
+        || old.current.iter().any(|it| new.member(it.id).is_none())
+        || old.buckets.iter().any(|it| is_moved(it.id));
+    is_changed && is_steady(new) && !cx.topo.has(Mutant::RingChangeForgetsLag)
+}
+
+fn send(
+    cx: &mut Cx<'_>,
+    view: &View,
+    (partition, replica): (PartitionId, NodeId),
+    request: &Request,
+) {
+    let message = |ask| {
+        PeerBody::Sync(SyncMessage {
+            session: request.id,
+            number: 0,
+            ring: view.config.ring_version,
+            partition,
+            floor: Hlc(0),
+            body: SyncBody::Ask {
+                remaining_us: request.pause as u32,
+                ask,
+            },
+        })
+    };
+    if view.config.supports(Feature::CatchUp) {
+        let ask = SyncAsk::CatchUp {
+            age_us: cx.now.mono.since(request.covers),
+            config: view.config.version,
+        };
+        return cx.fx.send(replica, message(ask));
+    }
+    // Older nodes only take a notice, which does not tell when the repair is complete.
+    let owners = cx.topo.all_owners(partition).flat_map(|it| it.current);
+    let mut owners: Vec<NodeId> = owners.copied().collect();
+    owners.sort_unstable();
+    owners.dedup();
+    for owner in owners {
+        if owner != replica {
+            cx.fx.send(owner, message(SyncAsk::Doubt { node: replica }));
+        }
+    }
+}

@@ -1,0 +1,144 @@
+//! Lag reports, and catching up without hints.
+
+use torc_protocol::io::lag::{Lag, LagReport};
+
+use super::*;
+
+/// Returns the lag of `nodes` from the reports of `reporters`. The other members count as silent.
+fn lag(cluster: &Cluster, reporters: &[NodeId], nodes: &[NodeId]) -> Lag {
+    let view = cluster.view(reporters[0]);
+    let members = view.config.all_members().map(|it| it.id);
+    let reports = members.map(|id| cluster.lag(id).filter(|_| reporters.contains(&id)));
+    LagReport::combine(&view.config, reports).of(nodes.iter().copied())
+}
+
+fn lag_of(cluster: &Cluster, nodes: &[NodeId]) -> Lag {
+    lag(cluster, &cluster.ids(), nodes)
+}
+
+/// Returns a cluster that has finished the comparisons that follow its start.
+fn synced(conflict: ConflictMode, replicas: &str) -> Cluster {
+    let mut cluster = regions(6, replicas, conflict);
+    cluster.repair();
+    cluster.advance(20 * SECOND);
+    assert_eq!(lag_of(&cluster, &cluster.ids()), Lag::NONE);
+    cluster
+}
+
+fn has_value(cluster: &Cluster, nodes: &[NodeId], key: &[u8]) -> bool {
+    nodes.iter().all(|&id| cluster.stored(id, key).is_some())
+}
+
+#[test]
+fn cut_off_region_does_not_know_its_lag() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+    cut_off(&mut cluster, &US);
+    cluster.write(A, b"k", b"v");
+    assert!(!lag(&cluster, &US, &US).known);
+    for seconds in 1..=5 {
+        cluster.advance(SECOND);
+        assert_eq!(lag_of(&cluster, &US).age_us, seconds * SECOND);
+        assert_eq!(lag_of(&cluster, &EU), Lag::NONE);
+    }
+}
+
+#[test]
+fn writes_of_a_crashed_coordinator_are_repaired_before_the_lag_is_known() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+    cut_off(&mut cluster, &US);
+    cluster.write(A, b"k", b"v");
+    cluster.restart(A);
+    cluster.advance(3 * SECOND);
+    assert_eq!(cluster.hints_on_disk(A), 0);
+    assert!(!lag_of(&cluster, &US).known);
+    cluster.heal();
+    for _ in 0..300 {
+        cluster.advance(100 * MS);
+        assert!(!lag_of(&cluster, &US).known || has_value(&cluster, &US, b"k"));
+    }
+    assert!(has_value(&cluster, &US, b"k"));
+}
+
+#[test]
+fn writes_of_a_coordinator_that_stays_dead_are_repaired() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+    cut_off(&mut cluster, &US);
+    cluster.write(A, b"k", b"v");
+    cluster.heal();
+    cluster.isolate(A);
+    for node in [B, C, D, E, F] {
+        cluster.believe_dead(node, &[A]);
+    }
+    cluster.advance(4 * SECOND);
+    assert!(has_value(&cluster, &US, b"k"));
+}
+
+#[test]
+fn acceptor_that_misses_an_update_is_behind_until_it_catches_up() {
+    let mut cluster = synced(ConflictMode::Linearizable, "eu=3,us=2");
+    cut_off(&mut cluster, &US);
+    assert!(stored(Some(run(&mut cluster, A, put(b"k", b"v")))).is_some());
+    cluster.advance(5 * SECOND);
+    assert!(lag_of(&cluster, &US).age_us >= 5 * SECOND);
+    cluster.heal();
+    cluster.advance(5 * SECOND);
+    let has = |id: &&NodeId| cluster.stored(**id, b"k").is_some();
+    assert_eq!(US.iter().filter(has).count(), 2);
+    assert_eq!(lag_of(&cluster, &US), Lag::NONE);
+}
+
+#[test]
+fn write_through_a_region_without_replicas_counts_as_lag() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3");
+    cluster.isolate(C);
+    cluster.write(D, b"k", b"v");
+    cluster.advance(5 * SECOND);
+    assert_eq!(cluster.hints_on_disk(D), 0);
+    assert_eq!(lag_of(&cluster, &[C]).age_us, 5 * SECOND);
+    cluster.heal();
+    cluster.advance(5 * SECOND);
+    assert!(has_value(&cluster, &[C], b"k"));
+    assert_eq!(lag_of(&cluster, &[C]), Lag::NONE);
+}
+
+#[test]
+fn replicas_count_as_unverified_after_a_restart() {
+    let unverified = |cluster: &Cluster| {
+        cluster.events(A).iter().rev().find_map(|it| match it {
+            Event::Agreement { unverified, .. } => Some(*unverified),
+            _ => None,
+        })
+    };
+    let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+    assert_eq!(unverified(&cluster), Some(0));
+    cluster.isolate(A);
+    cluster.restart(A);
+    cluster.advance(2 * SECOND);
+    assert_eq!(unverified(&cluster), Some(16 * 5));
+}
+
+/// Returns whether a replica lacks a write once the lag is known, after the only node that knew of this has left.
+fn is_lag_hidden_by_leaving(tune: crate::nodes::Tune) -> bool {
+    let mut cluster = Cluster::with(4, tune);
+    let config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    apply(&mut cluster, config);
+    cluster.repair();
+    cluster.advance(20 * SECOND);
+    let mut keys = (0..).map(|number: u32| number.to_be_bytes());
+    let key = keys.find(|key| cluster.placement(key).1 == D).unwrap();
+    cluster.cut(D, C);
+    cluster.write(D, &key, b"v");
+    cluster.rings(&[A, B, C], None);
+    cluster.advance(3 * SECOND);
+    assert_eq!(lag(&cluster, &[A, B, C], &[C]), Lag::NONE);
+    !has_value(&cluster, &[C], &key)
+}
+
+#[test]
+fn replicas_catch_up_after_a_coordinator_leaves() {
+    assert!(!is_lag_hidden_by_leaving(|_, _| {}));
+    #[cfg(feature = "mutants")]
+    assert!(is_lag_hidden_by_leaving(|_, settings| {
+        settings.mutant = Some(torc_protocol::mutant::Mutant::RingChangeForgetsLag);
+    }));
+}

@@ -1,8 +1,12 @@
 //! The health verdict on a cluster, from one node's view and the other nodes' reports to it.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
-use crate::api::{ClusterDetails, ClusterNode, ClusterView, Finding, RegionOverview, RegionStatus};
+use crate::api::{
+    ClusterDetails, ClusterNode, ClusterView, Finding, RegionOverview, RegionStatus, SyncStatus,
+};
 use crate::change::ChangeView;
 use crate::quorums::{
     Names, RECOVERING, ReplicaSets, full_disks, impaired_node, lost_by_coordinator,
@@ -10,8 +14,10 @@ use crate::quorums::{
 use crate::ring::{RingReport, RingView};
 use crate::text::plural;
 
-/// The lag from which a region counts as behind. Writes in flight cause less.
-const BEHIND_SECONDS: u64 = 10;
+mod lag;
+
+const NO_REDUNDANCY: &str =
+    "This cluster has one node and no redundancy: if its disk fails, the data is lost.";
 
 /// The overall health of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -41,7 +47,7 @@ pub struct Status {
     pub config_version: u64,
     /// The running ring change, if any.
     pub change: Option<ChangeStatus>,
-    /// Seconds since anti-entropy verified the least recently verified replica of any live node.
+    /// Seconds since anti-entropy verified the least recently verified replica; `None` if that is unknown.
     pub agreement_age_seconds: Option<f64>,
     /// Members, in order of their names.
     pub nodes: Vec<NodeStatus>,
@@ -93,7 +99,7 @@ pub struct NodeStatus {
     pub alive: bool,
     /// Share of all replicas, 0..=1.
     pub share: f64,
-    /// Hints that the responding node holds for it.
+    /// Hints for it on all nodes.
     pub hints_waiting: u64,
     /// Size of those hints in bytes.
     pub hint_bytes: u64,
@@ -113,6 +119,12 @@ pub struct StatusReport {
     /// The state of the regions.
     #[serde(flatten)]
     pub regions: RegionOverview,
+    /// The replication lag; `None` from a node older than 0.4.0.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncStatus>,
+    /// Conditions that do not affect the verdict, as complete sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notices: Vec<String>,
 }
 
 impl StatusReport {
@@ -124,17 +136,34 @@ impl StatusReport {
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
     ) -> Self {
-        let ClusterDetails { cluster, regions } = seen;
+        let ClusterDetails {
+            cluster,
+            mut regions,
+            sync,
+        } = seen;
         let sets = ReplicaSets::of(&ring.ring, &ring.regions.regions, &regions.placement);
-        let status = Status::of(
+        let mut status = Status::of(
             &ring.ring,
             sets,
             &regions.regions,
+            sync.as_ref(),
             &cluster,
             change,
             agreement_age_seconds,
         );
-        Self { status, regions }
+        if let Some(sync) = &sync {
+            status.add_sync(sync, &mut regions.regions);
+        }
+        let findings = cluster.findings.into_iter();
+        let findings = findings.filter(|it| !it.unhealthy && it.kind != Finding::NOT_READY);
+        let mut notices: BTreeSet<String> = findings.map(|it| it.message).collect();
+        notices.extend((status.nodes.len() == 1).then(|| NO_REDUNDANCY.to_owned()));
+        Self {
+            status,
+            regions,
+            sync,
+            notices: notices.into_iter().collect(),
+        }
     }
 }
 
@@ -149,13 +178,22 @@ impl Status {
         agreement_age_seconds: Option<f64>,
     ) -> Self {
         let sets = ReplicaSets::of(ring, &[], &[]);
-        Self::of(ring, sets, &[], cluster, change, agreement_age_seconds)
+        Self::of(
+            ring,
+            sets,
+            &[],
+            None,
+            cluster,
+            change,
+            agreement_age_seconds,
+        )
     }
 
     fn of(
         ring: &RingView,
         sets: Option<ReplicaSets<'_>>,
         regions: &[RegionStatus],
+        sync: Option<&SyncStatus>,
         cluster: &ClusterView,
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
@@ -177,11 +215,12 @@ impl Status {
         } else if spare.is_none_or(|spare| spare < 0) {
             reasons.push("Some keys have too few live replicas for a quorum.".to_owned());
         }
+        // With regions, a finding names the one that is too small. A single node has a notice instead.
+        let counts_nodes = regions.is_empty() && nodes.len() > 1;
         let under_replicated = ring
             .buckets
             .iter()
-            // With regions, a finding names the one that is too small.
-.filter(|bucket| regions.is_empty() && usize::from(bucket.n) > nodes.len());
+            .filter(|bucket| counts_nodes && usize::from(bucket.n) > nodes.len());
         for bucket in under_replicated {
             reasons.push(format!(
                 "Bucket `{}` needs {} replicas, but the cluster has {}.",
@@ -190,12 +229,8 @@ impl Status {
                 plural(nodes.len(), "node")
             ));
         }
-        let waiting: u64 = nodes.iter().map(|node| node.hints_waiting).sum();
-        if waiting > 0 {
-            let hints = plural(waiting, "hint");
-            reasons.push(format!("{hints} pending for nodes that missed writes."));
-        }
-        reasons.extend(regions.iter().filter_map(lag_reason));
+        reasons.extend(lag::hints_reason(&nodes, sync));
+        reasons.extend(regions.iter().filter_map(lag::region_reason));
         let own_name = &cluster.seen_from.name;
         if let Some(reason) = &cluster.not_ready {
             reasons.push(format!("{own_name} is not ready: {reason}."));
@@ -300,13 +335,6 @@ fn dead_node_reasons(
         .filter(|node| !node.alive && !is_covered(&node.name));
     dead.map(|node| format!("{} ({}) is down.", node.name, node.http))
         .collect()
-}
-
-/// Returns a sentence about a region that lacks writes, unless a dead node explains it.
-fn lag_reason(region: &RegionStatus) -> Option<String> {
-    let (name, lag) = (&region.name, region.lag_seconds);
-    (lag >= BEHIND_SECONDS && region.alive == region.nodes.len())
-        .then(|| format!("Region {name} is {lag} s behind: its `local` reads may miss writes."))
 }
 
 /// Returns a sentence about a running ring change.
@@ -485,7 +513,10 @@ mod tests {
             let (ring, regions) = (view(3), RingRegions::default());
             StatusReport::judge(&RingReport { ring, regions }, seen, None, None).status
         };
-        assert_eq!(judge(BEHIND_SECONDS - 1).verdict, Verdict::Healthy);
+        assert_eq!(
+            judge(u64::from(lag::BEHIND_SECONDS) - 1).verdict,
+            Verdict::Healthy
+        );
         let status = judge(20);
         assert_eq!(status.verdict, Verdict::Degraded);
         assert!(status.reasons[0].starts_with("Region us is 20 s behind"));
@@ -589,7 +620,7 @@ mod tests {
     fn status_json_is_stable() {
         let status = Status::judge(&view(1), &ClusterView::default(), None, None);
         let expected = concat!(
-            r#"{"verdict":"degraded","reasons":["Bucket `default` needs 3 replicas, but the cluster has 1 node."],"#,
+            r#"{"verdict":"healthy","reasons":[],"#,
             r#""failures_survived":0,"seen_from":"","config_version":3,"change":null,"#,
             r#""agreement_age_seconds":null,"nodes":[{"name":"node-1","id":"0000000000000001","#,
             r#""zone":"a","http":"127.0.0.1:8081","alive":true,"share":0.2,"hints_waiting":0,"hint_bytes":0,"#,

@@ -23,8 +23,8 @@ function verdict() {
   const margin = status.verdict === "unavailable" ? "Some keys cannot be read or written."
     : status.failures_survived === 0 ? "Every key is available, but one more node failure could change that."
       : `Every key is available, and the cluster tolerates ${plural(status.failures_survived, "more node failure")}.`;
-  const notes = cluster.findings?.filter((finding) => !finding.unhealthy).map((finding) => finding.message) ?? [];
-  const lines = [...new Set([...status.reasons, ...notes])];
+  const findings = cluster.findings?.filter((finding) => !finding.unhealthy).map((finding) => finding.message) ?? [];
+  const lines = [...new Set([...status.reasons, ...findings, ...status.notices ?? []])];
   return make("div", { className: `notice ${MOODS[status.verdict]}` }, make("b", {}, margin),
     status.change && [" ", onAdmin && link("Follow the ring change", address({ page: "ring" }))],
     lines.length > 0 && make("ul", {}, lines.map((line) => make("li", {}, withCode(line)))));
@@ -74,10 +74,10 @@ function nodeTable() {
   ]));
 }
 
-function regionRow({ name, nodes, alive, rtt_ms: rtt, lag_seconds: lag, hints_waiting: hints }) {
+function regionRow({ name, nodes, alive, rtt_ms: rtt, lag_seconds: lag, lag_unknown: unknown, hints_waiting: hints }) {
   const mood = alive === nodes.length ? "good" : alive ? "warn" : "bad";
   return [[make("b", {}, name), name === session.status.region && span("hint", " (this)")], state(mood, `${alive} of ${nodes.length} up`),
-    duration(typeof rtt === "number" ? rtt / 1000 : null), span(lag > 0 ? "warn" : "", duration(lag)), number(hints)];
+    duration(typeof rtt === "number" ? rtt / 1000 : null), span(unknown || lag > 0 ? "warn" : "", unknown ? "unknown" : duration(lag)), number(hints)];
 }
 
 /** Shows which regions' loss a bucket survives. */

@@ -1,6 +1,5 @@
 //! `torc status`: prints the verdict, its reasons, and a line for each node.
 
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal as _};
 use std::process::ExitCode;
@@ -8,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use clap::{Args, ValueEnum};
-use torc_client::api::{Finding, RegionOverview};
+use torc_client::api::RegionOverview;
 use torc_client::{Admin, Status, StatusReport, Verdict, plural};
 
 use crate::support::args::{AdminArgs, time};
@@ -49,6 +48,8 @@ pub(crate) struct StatusArgs {
 pub(crate) enum Until {
     /// Every member is alive and nothing is pending
     Healthy,
+    /// Every replica, in every region, has all writes that were acknowledged before this command began
+    Synced,
 }
 
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
@@ -59,11 +60,11 @@ pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     if args.watch {
         return watch(&admin, args.admin.output).await;
     }
-    if args.until.is_some() {
-        return until_healthy(&admin, &args).await;
+    if let Some(until) = args.until {
+        return wait(&admin, until, &args).await;
     }
     let report = admin.status_report().await?;
-    show(&admin, &report, args.admin.output).await?;
+    show(&report, args.admin.output)?;
     Ok(match report.status.verdict {
         Verdict::Degraded if args.check => ExitCode::from(REFUSED),
         Verdict::Healthy | Verdict::Degraded => ExitCode::SUCCESS,
@@ -96,7 +97,7 @@ async fn watch(admin: &Admin, output: Output) -> anyhow::Result<ExitCode> {
             output::raw(b"\x1b[H\x1b[2J")?;
         }
         match status {
-            Ok(status) => show(admin, &status, output).await?,
+            Ok(status) => show(&status, output)?,
             Err(error) if output == Output::Text => output::line(format!("unknown: {error}"))?,
             Err(_) => {}
         }
@@ -104,27 +105,71 @@ async fn watch(admin: &Admin, output: Output) -> anyhow::Result<ExitCode> {
     }
 }
 
-async fn until_healthy(admin: &Admin, args: &StatusArgs) -> anyhow::Result<ExitCode> {
-    let end = Instant::now() + args.timeout;
+async fn wait(admin: &Admin, until: Until, args: &StatusArgs) -> anyhow::Result<ExitCode> {
+    let began = Instant::now();
+    let end = began + args.timeout;
     let mut progress = Progress::new();
+    // The timeout cuts the last request short, which says nothing about the cluster.
+    let mut last = None;
     loop {
-        let left = end.saturating_duration_since(Instant::now());
+        let (waited, left) = (
+            began.elapsed(),
+            end.saturating_duration_since(Instant::now()),
+        );
         let seen = match tokio::time::timeout(left, admin.status_report()).await {
-            Ok(Ok(report)) if report.status.verdict == Verdict::Healthy => {
-                progress.finish();
-                show(admin, &report, args.admin.output).await?;
-                return Ok(ExitCode::SUCCESS);
+            Ok(Ok(report)) => {
+                let Some(obstacle) = until.obstacle(&report, waited)? else {
+                    progress.finish();
+                    show(&report, args.admin.output)?;
+                    return Ok(ExitCode::SUCCESS);
+                };
+                obstacle
             }
-            Ok(Ok(report)) => report.status.reasons.join(" "),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no response".to_owned(),
+            Err(_) => last.take().unwrap_or_else(|| "no response".to_owned()),
         };
         progress.show(&format!("waiting: {seen}"));
         if Instant::now() + POLL_INTERVAL >= end {
             let waited = torc_node::config::format_duration(args.timeout);
-            bail!(Unreachable(format!("not healthy after {waited}: {seen}")));
+            let state = match until {
+                Until::Healthy => "healthy",
+                Until::Synced => "synced",
+            };
+            bail!(Unreachable(format!("not {state} after {waited}: {seen}")));
         }
+        last = Some(seen);
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Until {
+    /// Returns why a status that was requested after waiting this long is not in this state; `None` if it is.
+    fn obstacle(self, report: &StatusReport, waited: Duration) -> anyhow::Result<Option<String>> {
+        if self == Self::Healthy {
+            let status = &report.status;
+            return Ok((status.verdict != Verdict::Healthy).then(|| status.reasons.join(" ")));
+        }
+        let Some(sync) = report.sync.as_ref().filter(|sync| sync.supported) else {
+            bail!(
+                "this cluster cannot measure its lag yet: upgrade every node, then run `torc upgrade finalize --yes`"
+            );
+        };
+        if sync.is_synced(waited) {
+            return Ok(None);
+        }
+        if let Some(reason) = &sync.lag_unknown {
+            return Ok(Some(format!("the lag is unknown: {reason}")));
+        }
+        let behind = sync
+            .nodes
+            .iter()
+            .filter(|it| it.lag_seconds >= waited.as_secs_f64());
+        let names: Vec<&str> = behind.map(|it| it.name.as_str()).collect();
+        Ok(Some(format!(
+            "{} may lack writes from {:.0} s ago",
+            names.join(", "),
+            sync.lag_seconds
+        )))
     }
 }
 
@@ -139,31 +184,15 @@ async fn safe_to_stop(admin: &Admin, node: &str, output: Output) -> anyhow::Resu
     Ok(success_if(reason.is_none()))
 }
 
-/// A status, with findings that do not affect its verdict.
-#[derive(serde::Serialize)]
-struct Report<'a> {
-    #[serde(flatten)]
-    status: &'a StatusReport,
-    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
-    notices: BTreeSet<String>,
-}
-
-async fn show(admin: &Admin, status: &StatusReport, output: Output) -> anyhow::Result<()> {
-    // The notices are optional, so errors are ignored.
-    let findings = admin
-        .cluster()
-        .await
-        .unwrap_or_default()
-        .findings
-        .into_iter();
-    let notices = findings
-        .filter(|f| !f.unhealthy && f.kind != Finding::NOT_READY)
-        .map(|f| f.message)
-        .collect();
+fn show(status: &StatusReport, output: Output) -> anyhow::Result<()> {
     if output == Output::Json {
-        return output::json(&Report { status, notices });
+        return output::json(status);
     }
-    output::line(text(&status.status, &status.regions))?;
+    let unknown = status
+        .sync
+        .as_ref()
+        .and_then(|it| it.lag_unknown.as_deref());
+    output::line(text(&status.status, &status.regions, unknown))?;
     if !status.regions.regions.is_empty() {
         output::line(format!(
             "\n{}\n\n{}",
@@ -171,12 +200,13 @@ async fn show(admin: &Admin, status: &StatusReport, output: Output) -> anyhow::R
             placement_table(&status.regions)
         ))?;
     }
-    notices
+    status
+        .notices
         .iter()
         .try_for_each(|notice| output::line(format!("\nNote: {notice}")))
 }
 
-fn text(status: &Status, regions: &RegionOverview) -> String {
+fn text(status: &Status, regions: &RegionOverview, lag_unknown: Option<&str>) -> String {
     let alive = status.nodes.iter().filter(|node| node.alive).count();
     let verdict = match status.verdict {
         Verdict::Healthy => "healthy",
@@ -199,8 +229,16 @@ fn text(status: &Status, regions: &RegionOverview) -> String {
         text.push_str(reason);
         text.push('\n');
     }
-    if let Some(age) = status.agreement_age_seconds {
-        let _ = writeln!(text, "  All replicas verified within the last {age:.0} s.");
+    if let Some(reason) = lag_unknown {
+        if !status.reasons.iter().any(|it| it.contains(reason)) {
+            let _ = writeln!(text, "  The lag is unknown: {reason}.");
+        }
+    } else if let Some(age) = status
+        .agreement_age_seconds
+        .filter(|_| status.nodes.len() > 1)
+    {
+        let age = age.ceil();
+        let _ = writeln!(text, "  All replicas verified within the last {age} s.");
     }
     text.push('\n');
     let region_of = |name: &String| {
@@ -256,7 +294,11 @@ fn region_table(seen: &RegionOverview) -> String {
             region
                 .rtt_ms
                 .map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1} ms")),
-            format!("{} s", region.lag_seconds),
+            if region.lag_unknown {
+                "unknown".to_owned()
+            } else {
+                format!("{} s", region.lag_seconds)
+            },
             hints(region.hints_waiting, region.hint_bytes),
         ]
     });
@@ -314,7 +356,7 @@ mod tests {
                 disk_bytes: None,
             }],
         };
-        let text = text(&status, &RegionOverview::default());
+        let text = text(&status, &RegionOverview::default(), None);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
             lines[0].starts_with(

@@ -298,7 +298,7 @@ fn values_round_trip_and_sigterm_exits_cleanly() {
     let status = json(&run(&["status", "--admin", &admin, "--output", "json"]));
     assert_eq!(
         field_names(&status),
-        "agreement_age_seconds change config_version failures_survived nodes reasons seen_from verdict"
+        "agreement_age_seconds change config_version failures_survived nodes notices reasons seen_from sync verdict"
     );
     assert_eq!(
         field_names(&status["nodes"][0]),

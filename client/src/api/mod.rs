@@ -17,6 +17,7 @@ mod regions;
 mod ring;
 mod scans;
 mod storage;
+mod sync;
 
 pub use self::auth::*;
 pub use self::backups::*;
@@ -31,3 +32,4 @@ pub use self::regions::*;
 pub use self::ring::*;
 pub use self::scans::*;
 pub use self::storage::*;
+pub use self::sync::*;

@@ -68,6 +68,9 @@ pub struct RingRegion {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ClusterDetails {
+    /// The lag and the hints of the whole cluster. Nodes before 0.4.0 omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sync: Option<super::SyncStatus>,
     /// Members, buckets and findings.
     #[serde(flatten)]
     pub cluster: ClusterView,
@@ -104,9 +107,12 @@ pub struct RegionStatus {
     /// The median round trip from the responding node to them; null if none is connected.
     #[schema(required)]
     pub rtt_ms: Option<f64>,
-    /// The age of the oldest write that a live node knows one of its replicas to lack.
+    /// The age of the oldest write that one of its replicas has not confirmed, rounded up; 0 below a second.
     pub lag_seconds: u64,
-    /// Hints that the responding node holds for its members.
+    /// Whether its replicas may also lack older writes. Nodes before 0.4.0 omit it.
+    #[serde(default)]
+    pub lag_unknown: bool,
+    /// Hints for its members: those on the responding node in `/cluster`, and those on all nodes in `/status`.
     pub hints_waiting: u64,
     /// Size of those hints in bytes.
     pub hint_bytes: u64,

@@ -51,7 +51,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => monitor::top(call).await;
 
         Both, AnyToken => cluster::ring(call);
-        Admin, Monitor => cluster::cluster(call);
+        Admin, Monitor => cluster::cluster(call).await;
         Both, Monitor => cluster::status(call).await;
         Admin, Monitor => cluster::owners(call);
         Admin, Administer => cluster::verify(call).await;

@@ -222,7 +222,9 @@ fn region_findings(found: &mut Findings<'_>, state: &State, config: &Config, id:
         found.problem(Finding::REGION_UNREACHABLE, format!("No member of region {region} is reachable from region {own}: check the network \
             and its nodes. It may still be serving its clients, and catches up by itself when it is back."));
     }
-    if let Some(warning) = regions::shortage_warning(config) {
+    if let Some(warning) = regions::shortage_warning(config)
+        && config.all_members().count() > 1
+    {
         found.problem("region-replicas", warning);
     }
     if let Some(warning) = regions::majority_warning(config) {

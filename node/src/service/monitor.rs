@@ -3,6 +3,7 @@
 //! Invariant: nothing is cached, so a member contributes either its present response or the reason that it has none.
 
 mod recorder;
+mod sync;
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use torc_ring::Member;
 use torc_ring::auth::Role;
 
 pub(crate) use self::recorder::record;
+pub(crate) use self::sync::add_sync;
 use super::Handle;
 use super::auth::Caller;
 use crate::monitor::history::{SPAN_MS, STEP_MS, Sample};
@@ -33,6 +35,8 @@ enum MonitorQuery {
     History { since_ms: u64 },
     /// The response is the member's own [`api::Top`], or null if it records none.
     Top { limit: usize },
+    /// The response is a [`sync::MemberReport`], or null if the member has no config.
+    Sync,
 }
 
 /// Asks the members at once, and passes each response, or the member's state, to `take` as it arrives.

@@ -14,7 +14,7 @@ use crate::http::render::body::Body;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, json_status, json_with_regions, omit};
 use crate::service::keys::check_key;
-use crate::service::views;
+use crate::service::{monitor, views};
 
 /// Show the ring
 #[utoipa::path(get, path = "/ring", tag = "cluster",
@@ -122,15 +122,17 @@ pub(crate) fn repair(call: &Call<'_>) -> Reply {
 #[utoipa::path(get, path = "/cluster", tag = "cluster",
     responses((status = 200, description = "Members and their load", body = api::ClusterDetails)),
 )]
-pub(crate) fn cluster(call: &Call<'_>) -> Reply {
-    let mut seen = views::cluster_details(call.handle(), &*plain_view(call)?);
+pub(crate) async fn cluster(call: &Call<'_>) -> Reply {
+    let (handle, view) = (call.handle(), plain_view(call)?);
+    let mut seen = views::cluster_details(handle, &view);
+    monitor::add_sync(handle, &view.config, &mut seen).await;
     call.hide_keys(&mut seen.cluster.findings);
     json_with_regions(call, StatusCode::OK, &seen)
 }
 
 /// Show the cluster's health
 #[utoipa::path(get, path = "/status", tag = "cluster",
-    responses((status = 200, description = "Same as `torc status --output json`, without `notices`", body = Object, content_type = "application/json")),
+    responses((status = 200, description = "Same as `torc status --output json`", body = Object, content_type = "application/json")),
 )]
 pub(crate) async fn status(call: &Call<'_>) -> Reply {
     let (handle, view) = (call.handle(), plain_view(call)?);
@@ -138,6 +140,7 @@ pub(crate) async fn status(call: &Call<'_>) -> Reply {
     let ring: RingReport = serde_json::from_value(json!(views::ring(handle, &view)))
         .map_err(|_| Problem::internal())?;
     let mut seen = views::cluster_details(handle, &view);
+    monitor::add_sync(handle, &view.config, &mut seen).await;
     call.hide_keys(&mut seen.cluster.findings);
     let change = if ring.ring.changing {
         Some(crate::service::admin::change(handle).await?)

@@ -10,6 +10,7 @@ use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, NodeId};
 
 use super::MonitorQuery;
+use super::sync::MemberReport;
 use crate::monitor::history::{History, STEP_MS, Sample};
 use crate::monitor::slow_log::SlowOperation;
 use crate::monitor::{Activity, ROWS_MAX, hot_keys};
@@ -77,6 +78,7 @@ fn gauges(handle: &RuntimeHandle, time_ms: u64) -> Sample {
 fn respond(handle: &RuntimeHandle, history: &History, request: &[u8]) -> Bytes {
     let response = serde_json::from_slice(request).and_then(|request| match request {
         MonitorQuery::History { since_ms } => serde_json::to_vec(&history.since(since_ms)),
+        MonitorQuery::Sync => serde_json::to_vec(&MemberReport::of(handle)),
         MonitorQuery::Top { limit } => {
             let top = handle.activity().map(|activity| match handle.view() {
                 Some(view) => own_top(activity, &view, &handle.settings().name, limit),

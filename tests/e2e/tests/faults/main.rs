@@ -10,6 +10,7 @@ mod disk_full;
 mod disk_space;
 mod failures;
 mod hangs;
+mod lag;
 mod linearizable;
 mod operator_errors;
 mod power_loss;

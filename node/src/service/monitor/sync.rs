@@ -1,0 +1,150 @@
+//! Collects every member's lag report and hints, for the cluster's status.
+//!
+//! Invariant: the reports are made after the request arrives, and a member without one makes the lag unknown.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use torc_client::api;
+use torc_protocol::io::lag::{Lag, LagReport};
+use torc_protocol::time::SECOND;
+use torc_ring::{Config, Feature, Member, NodeId};
+
+use super::{MonitorQuery, gather};
+use crate::runtime::RuntimeHandle;
+use crate::service::Handle;
+use crate::status::State;
+
+/// The wait for the members, beyond a round trip. It leaves time to respond within a client's default timeout.
+const WAIT: Duration = Duration::from_secs(1);
+
+/// A member's response, as JSON. Fields may only be added.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct MemberReport {
+    lag: LagReport,
+    /// Its hints: target, count, bytes.
+    hints: Vec<(NodeId, u64, u64)>,
+    /// The time since all of its replicas were verified; `None` if some have not been yet.
+    verified: Option<Duration>,
+}
+
+impl MemberReport {
+    /// Returns this node's report; `None` while it has no config.
+    pub(super) fn of(handle: &RuntimeHandle) -> Option<Self> {
+        Some(Self {
+            lag: handle.lag(&handle.view()?.config),
+            hints: handle.state().hints,
+            verified: handle.verified_age(),
+        })
+    }
+}
+
+/// Adds the lag and the hints of the whole cluster to one node's view of it.
+pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::ClusterDetails) {
+    let members: Vec<&Member> = config.all_members().collect();
+    let (mut reports, mut outdated) = (BTreeMap::new(), Vec::new());
+    let take =
+        |member: &Member, response: Result<Option<MemberReport>, &'static str>| match response {
+            Ok(Some(report)) => _ = reports.insert(member.id, report),
+            Err("unsupported") => outdated.push(member.id),
+            Ok(None) | Err(_) => {}
+        };
+    let wait = WAIT + handle.keys().runtime().wan_round_trip();
+    // The members that have not responded by then count as silent.
+    let _ = tokio::time::timeout(wait, gather(handle, &members, MonitorQuery::Sync, take)).await;
+
+    let state = handle.state();
+    let lags = members
+        .iter()
+        .map(|it| Some(reports.get(&it.id)?.lag.clone()));
+    let mut lag = LagReport::combine(config, lags);
+    lag.all.age_us = lag.all.age_us.max(longest_dead(config, &state));
+    let mut sync = api::SyncStatus::default();
+    sync.supported = config.supports(Feature::CatchUp);
+    let highest = lag.of(members.iter().map(|it| it.id));
+    sync.lag_seconds = seconds(highest);
+    let mut missing = members.clone();
+    missing.retain(|it| !reports.contains_key(&it.id));
+    sync.lag_unknown = (!highest.known).then(|| unknown_reason(config, &missing));
+    missing.retain(|it| !state.dead.contains(&it.id) && !outdated.contains(&it.id));
+    sync.silent = names(&missing);
+    let verified = members.iter().map(|it| reports.get(&it.id)?.verified);
+    let verified: Option<Vec<Duration>> = verified.collect();
+    let oldest = verified.and_then(|ages| ages.into_iter().max());
+    sync.agreement_age_seconds = oldest.map(|age| age.as_secs_f64());
+
+    let hints = || reports.values().flat_map(|report| &report.hints);
+    sync.hints_waiting = hints().map(|&(_, count, _)| count).sum();
+    for member in &members {
+        let (mut node, lag) = (api::NodeSync::default(), lag.of([member.id]));
+        (node.id, node.name) = (member.id.to_string(), member.name.clone());
+        (node.lag_seconds, node.lag_unknown) = (seconds(lag), !lag.known);
+        for (_, count, bytes) in hints().filter(|it| it.0 == member.id) {
+            node.hints_waiting += count;
+            node.hint_bytes += bytes;
+        }
+        // Gossip cannot tell whether the replicas have been verified at all.
+        let gossiped = seen
+            .cluster
+            .nodes
+            .iter_mut()
+            .find(|it| it.member.id == node.id);
+        if let Some((gossiped, report)) = gossiped.zip(reports.get(&member.id)) {
+            gossiped.agreement_age_seconds = report.verified.map(|age| age.as_secs());
+        }
+        sync.nodes.push(node);
+    }
+    sync.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    for region in &mut seen.regions.regions {
+        let lag = lag.of_region(config, &region.name);
+        region.lag_unknown = !lag.known;
+        region.lag_seconds = if sync.supported {
+            whole_seconds(lag)
+        } else {
+            // Older members only gossip their lag.
+            region.lag_seconds.max(lag.age_us / SECOND)
+        };
+    }
+    seen.sync = Some(sync);
+}
+
+/// Returns for how many microseconds a member has been dead. It may have acknowledged writes all that time.
+fn longest_dead(config: &Config, state: &State) -> u64 {
+    let since = config
+        .all_members()
+        .filter_map(|it| state.dead_since.get(&it.id));
+    since.min().map_or(0, |it| it.elapsed().as_micros() as u64)
+}
+
+fn seconds(lag: Lag) -> f64 {
+    lag.age_us as f64 / SECOND as f64
+}
+
+/// Rounds up, except that a known lag below a second is 0. A client that ignores `lag_unknown` then never reads a false 0.
+fn whole_seconds(lag: Lag) -> u64 {
+    if lag.known && lag.age_us < SECOND {
+        return 0;
+    }
+    lag.age_us.div_ceil(SECOND).max(1)
+}
+
+fn names(members: &[&Member]) -> Vec<String> {
+    let mut names: Vec<String> = members.iter().map(|it| it.name.clone()).collect();
+    names.sort();
+    names
+}
+
+fn unknown_reason(config: &Config, missing: &[&Member]) -> String {
+    if !config.supports(Feature::CatchUp) {
+        "the upgrade is not finalized".to_owned()
+    } else if !missing.is_empty() {
+        format!("{} did not report", names(missing).join(", "))
+    } else if config.target.is_some() {
+        "the ring is changing".to_owned()
+    } else if !config.recovering.is_empty() {
+        "a node is recovering lost writes".to_owned()
+    } else {
+        "replicas are being compared after a restart or a config change".to_owned()
+    }
+}

@@ -26,7 +26,7 @@ const ASKS_MAX: usize = 1_024;
 /// The first and the maximum interval between requests for one entry, in microseconds. It doubles each time.
 const PAUSE: u64 = 250 * MS;
 const PAUSE_MAX: u64 = 2 * SECOND;
-/// The maximum interval while a dead member or a ring change may keep the replica from finishing.
+/// The maximum interval while a dead replica or a ring change keeps the replica from finishing.
 const PAUSE_MAX_BLOCKED: u64 = 30 * SECOND;
 
 /// The time before which no write of a group was acknowledged.
@@ -75,6 +75,7 @@ struct Request {
     id: OpId,
     /// The replica must get all that the others held at this time.
     covers: Mono,
+    sent: Mono,
     due: Mono,
     pause: u64,
 }
@@ -171,8 +172,9 @@ impl Unconfirmed {
             request: None,
             later: None,
         });
-        if entry.request.is_some() {
+        if let Some(request) = &mut entry.request {
             entry.later = Some(since.min(entry.later));
+            request.due = request.due.min(request.sent.plus(PAUSE_MAX));
         } else {
             entry.since = since.min(Some(entry.since));
         }
@@ -275,12 +277,6 @@ impl Unconfirmed {
                 break;
             }
         }
-        let is_blocked = !cx.topo.dead.is_empty() || cx.topo.is_moving();
-        let pause_max = if is_blocked {
-            PAUSE_MAX_BLOCKED
-        } else {
-            PAUSE_MAX
-        };
         for key @ (partition, replica) in due {
             self.cursor = Some(key);
             if !cx.topo.all_owners(partition).any(|it| it.contains(replica)) {
@@ -290,18 +286,33 @@ impl Unconfirmed {
             let Some(entry) = self.entries.get_mut(&key) else {
                 continue;
             };
-            // One request after its return covers everything that a dead replica has missed.
-            if cx.topo.dead.contains(&replica) {
+            let is_dead = |node: &NodeId| cx.topo.dead.contains(node);
+            let mut owners = cx
+                .topo
+                .all_owners(partition)
+                .filter(|it| it.contains(replica));
+            let is_blocked = owners.any(|it| it.target.is_some() || it.current.iter().any(is_dead));
+            // A blocked request cannot end, so it is replaced: the replica then fetches the later writes from those that
+            // it can reach. One request after its return covers everything that a dead replica has missed.
+            if is_dead(&replica) || (is_blocked && entry.later.is_some()) {
                 (entry.since, entry.request) = (entry.since.min(entry.later.take()), None);
+            }
+            if is_dead(&replica) {
                 continue;
             }
+            let pause_max = if is_blocked {
+                PAUSE_MAX_BLOCKED
+            } else {
+                PAUSE_MAX
+            };
             let request = entry.request.get_or_insert_with(|| Request {
                 id: cx.fx.new_op(),
                 covers: now,
+                sent: now,
                 due: now,
                 pause: PAUSE,
             });
-            request.due = now.plus(request.pause);
+            (request.sent, request.due) = (now, now.plus(request.pause));
             request.pause = pause_max.min(2 * request.pause);
             send(cx, view, key, request);
         }

@@ -142,3 +142,36 @@ fn replicas_catch_up_after_a_coordinator_leaves() {
         settings.mutant = Some(torc_protocol::mutant::Mutant::RingChangeForgetsLag);
     }));
 }
+
+#[test]
+fn replica_keeps_catching_up_while_another_is_dead() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3");
+    cluster.isolate(A);
+    for node in [B, C, D, E, F] {
+        cluster.believe_dead(node, &[A]);
+    }
+    let mut keys = (0..).map(|number: u32| number.to_be_bytes());
+    let partition = |key: &[u8]| {
+        let ring = &cluster.view(B).ring;
+        ring.partition(ring.token(torc_ring::BucketId(1), key))
+    };
+    let first = keys.next().unwrap();
+    let second = keys
+        .find(|key| partition(key) == partition(&first))
+        .unwrap();
+    for key in [first, second] {
+        cluster.cut(D, C);
+        assert!(
+            stored(Some(run(
+                &mut cluster,
+                D,
+                put_with(&key, b"v", Quorum::One)
+            )))
+            .is_some()
+        );
+        cluster.heal();
+        cluster.isolate(A);
+        cluster.advance(10 * SECOND);
+        assert!(has_value(&cluster, &[C], &key));
+    }
+}

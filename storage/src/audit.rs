@@ -1,9 +1,9 @@
 //! Checks for lost writes before RocksDB opens a database for writing.
 //!
-//! RocksDB takes a truncated MANIFEST, or one with a damaged record length, for a write that a crash interrupted. It
-//! opens without the remaining edits and deletes the files that only they mention. The last sequence number does not
-//! reveal this, because the newest WAL still ends there. So the writes are counted instead: each sequence number is
-//! either covered by a flush that the MANIFEST records, or is one memtable entry after the WAL has been replayed.
+//! RocksDB takes a truncated MANIFEST for a write that a crash interrupted. It opens without the remaining edits and
+//! deletes the files that only they mention. The last sequence number does not reveal this, because the newest WAL
+//! still ends there. So the writes are counted instead: each sequence number is either covered by a flush that the
+//! MANIFEST records, or is one memtable entry after the WAL has been replayed.
 //!
 //! | lost edit | symptom |
 //! |---|---|
@@ -12,51 +12,130 @@
 //! | compaction or file deletion | the MANIFEST names a missing SST file |
 //!
 //! An edit that a power cut interrupted has none of these symptoms: RocksDB acts on an edit only after syncing it.
-//! The check opens the database read-only and stores nothing.
+//!
+//! A power cut can leave a gap among the unsynced writes. Then only the writes before the gap count as found.
+//!
+//! The check opens the database read-only and changes nothing.
 
 use std::path::{Path, PathBuf};
 
-use rocksdb::{DB, properties};
+use rocksdb::{DB, DBPath, properties};
 
 use crate::error::StorageError;
+use crate::manifest::{self, TornTail};
 use crate::options::Options;
 use crate::place::DataDir;
-use crate::schema::RECORDS;
-use crate::{blobs, mark, open, tune};
+use crate::schema::{FAMILIES, RECORDS};
+use crate::{blobs, mark, open, tune, wal};
 
-/// Fails unless recovery will find every write that `prior`, the last run's mark, records as durable.
-/// Returns whether a power cut has left a gap among the later writes.
+/// The findings about a database that may be opened.
+#[derive(Default)]
+pub(crate) struct Report {
+    /// Recovery will find every write up to this sequence number.
+    pub(crate) found: u64,
+    /// Whether the WALs hold later writes, after a gap that a power cut may have left.
+    pub(crate) has_gap: bool,
+    /// Whether some writes are only in the WALs.
+    pub(crate) has_unflushed: bool,
+    /// The MANIFEST's torn tail, which no write needs.
+    pub(crate) torn_tail: Option<TornTail>,
+}
+
+/// Fails unless recovery will find every write that was durable according to `prior`, the last run's mark, or to
+/// the WALs.
 pub(crate) fn check(
     place: &DataDir,
     options: &Options,
     prior: mark::State,
     boot: [u8; 16],
-) -> Result<bool, StorageError> {
-    let (mut expected, mut found, mut last) = (prior.expected(boot), 0, 0);
-    if place.has_db() {
-        let path = place.db();
-        // The data directory itself holds no WAL, so this view shows the MANIFEST alone.
-        let flushed = View::open(&path, place.path(), options)?
-            .db
-            .latest_sequence_number();
-        let replayed = View::open(&path, &path, options)?;
-        replayed.check_files()?;
-        last = replayed.db.latest_sequence_number();
-        found = last.min(flushed + replayed.memtable_entries()?);
-        // The mark may lag. Only a power cut can leave a gap, where it took unsynced writes from the older of two
-        // WALs. `Sync::Lazy` writes are unsynced under every durability.
-        if !prior.suspect && !prior.lost_power(boot) {
-            expected = expected.max(last);
+) -> Result<Report, StorageError> {
+    let db = place.db();
+    if !place.has_db() {
+        if !db.exists() {
+            require(place, prior.expected(boot), 0)?;
         }
+        // RocksDB would create an empty database.
+        if place.used || prior.written > 0 {
+            let path = db.join("CURRENT");
+            return Err(StorageError::Damaged { path });
+        }
+        return Ok(Report::default());
     }
+    // The flush after a clean close can be torn too.
+    let torn_tail = manifest::check(&db, prior.boot != boot)?;
+    let is_torn = torn_tail.is_some();
+    let count = |manifest: &Path| count_writes(place, manifest, is_torn, options, prior, boot);
+    let report = match &torn_tail {
+        Some(tail) if tail.needs_repair() => tail.preview(place, count)?,
+        _ => count(&db)?,
+    };
+    Ok(Report {
+        torn_tail,
+        ..report
+    })
+}
+
+/// Audits the database as described by the MANIFEST in the directory `manifest`.
+fn count_writes(
+    place: &DataDir,
+    manifest: &Path,
+    is_torn: bool,
+    options: &Options,
+    prior: mark::State,
+    boot: [u8; 16],
+) -> Result<Report, StorageError> {
+    // The data directory itself holds no WAL, so this view shows the MANIFEST alone.
+    let view = View::open(place, manifest, place.path(), options)?;
+    let (flushed, oldest_wal) = (view.db.latest_sequence_number(), view.oldest_wal()?);
+    drop(view);
+    let replayed = View::open(place, manifest, &place.db(), options)?;
+    replayed.check_files()?;
+    let last = replayed.db.latest_sequence_number();
+    let mut found = last.min(flushed + replayed.memtable_entries()?);
+    let mut has_gap = found < last;
+    if prior.lost_power(boot) {
+        // Replay skips the writes of a column family that the MANIFEST lacks, which must not pass for a gap.
+        if replayed.families.len() < FAMILIES.len() {
+            require(place, last, found)?;
+        }
+        let wals = wal::read(&place.db(), oldest_wal, flushed)?;
+        if has_gap {
+            found = found.min(wals.contiguous);
+        }
+        has_gap |= wals.has_gap;
+        let mut expected = prior.expected(boot).max(wals.before_oldest);
+        if prior.always_synced {
+            expected = expected.max(wals.followed);
+        }
+        if is_torn {
+            // The tail may be the flush of the missing writes.
+            expected = expected.max(wals.before_gap);
+        }
+        require(place, expected, found)?;
+        if let Some((path, offset)) = wals.bit_flip {
+            return Err(StorageError::DamagedWal { path, offset });
+        }
+    } else {
+        // The mark may lag on a full disk.
+        require(place, prior.expected(boot).max(last), found)?;
+    }
+    Ok(Report {
+        found,
+        has_gap,
+        has_unflushed: last > flushed,
+        torn_tail: None,
+    })
+}
+
+fn require(place: &DataDir, expected: u64, found: u64) -> Result<(), StorageError> {
     if found < expected {
         return Err(StorageError::Amnesia {
-            path: options.path.clone(),
+            path: place.path().into(),
             expected,
             found,
         });
     }
-    Ok(found < last)
+    Ok(())
 }
 
 /// Returns the SST and blob files that the MANIFEST does not name. Fails unless the database passes [`check`].
@@ -70,7 +149,7 @@ pub(crate) fn unused_files(
     if !place.has_db() {
         return Ok(Vec::new());
     }
-    let view = View::open(&place.db(), place.path(), options)?;
+    let view = View::open(place, &place.db(), place.path(), options)?;
     let live = view.files()?;
     // The blob files are parsed from a text, so count them independently before trusting that list.
     let listed = live
@@ -94,31 +173,54 @@ pub(crate) fn unused_files(
 struct View {
     db: DB,
     families: Vec<String>,
+    /// The directory of the SST and blob files.
+    directory: PathBuf,
 }
 
 impl View {
-    fn open(path: &Path, wal_directory: &Path, options: &Options) -> Result<Self, StorageError> {
+    /// Opens the database with the MANIFEST and the WALs in these directories.
+    fn open(
+        place: &DataDir,
+        manifest: &Path,
+        wals: &Path,
+        options: &Options,
+    ) -> Result<Self, StorageError> {
         let failed = || StorageError::rocks("open the database", &options.path);
+        let directory = place.db();
         let cache = tune::cache(options);
         let mut rocks = tune::database(options);
         rocks.create_if_missing(false);
-        rocks.set_wal_dir(wal_directory);
-        let families = DB::list_cf(&rocks, path).map_err(failed())?;
+        rocks.set_wal_dir(wals);
+        rocks.set_db_paths(&[DBPath::new(&directory, u64::MAX).map_err(failed())?]);
+        let families = DB::list_cf(&rocks, manifest).map_err(failed())?;
         let tuned = families
             .iter()
             .map(|name| (name, tune::family(name, options, &cache)));
         let db =
-            DB::open_cf_with_opts_for_read_only(&rocks, path, tuned, false).map_err(failed())?;
-        Ok(Self { db, families })
+            DB::open_cf_with_opts_for_read_only(&rocks, manifest, tuned, false).map_err(failed())?;
+        Ok(Self {
+            db,
+            families,
+            directory,
+        })
+    }
+
+    /// Returns the number of the oldest WAL that the MANIFEST needs.
+    fn oldest_wal(&self) -> Result<u64, StorageError> {
+        let number = self
+            .db
+            .property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP);
+        let number = number.map_err(StorageError::rocks("list the WALs", &self.directory))?;
+        Ok(number.unwrap_or(0))
     }
 
     /// Returns the SST and blob files that the MANIFEST names.
     fn files(&self) -> Result<Vec<PathBuf>, StorageError> {
-        let failed = || StorageError::rocks("list the database's files", self.db.path());
+        let failed = || StorageError::rocks("list the database's files", &self.directory);
         let ssts = self.db.live_files().map_err(failed())?.into_iter();
-        let ssts = ssts.map(|file| self.db.path().join(file.name.trim_start_matches('/')));
+        let ssts = ssts.map(|file| self.directory.join(file.name.trim_start_matches('/')));
         Ok(ssts
-            .chain(blobs::files(&self.db).map_err(failed())?)
+            .chain(blobs::files(&self.db, &self.directory).map_err(failed())?)
             .collect())
     }
 
@@ -141,7 +243,7 @@ impl View {
                 .property_int_value_cf(family, properties::NUM_ENTRIES_ACTIVE_MEM_TABLE)
                 .map_err(StorageError::rocks(
                     "count the WAL's writes",
-                    self.db.path(),
+                    &self.directory,
                 ))?
                 .unwrap_or(0);
         }

@@ -3,7 +3,7 @@
 //! RocksDB's own garbage collection rewrites the oldest blob files in every compaction, whether or not they hold
 //! garbage. So it is off, and enabled only while [`Inner::collect_blobs`] runs.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rocksdb::{DB, properties};
@@ -68,8 +68,8 @@ fn list(db: &DB) -> Result<Vec<BlobFile>, rocksdb::Error> {
 }
 
 /// Returns the paths of the live blob files.
-pub(crate) fn files(db: &DB) -> Result<Vec<PathBuf>, rocksdb::Error> {
-    let path = |file: BlobFile| db.path().join(format!("{:06}.blob", file.number));
+pub(crate) fn files(db: &DB, directory: &Path) -> Result<Vec<PathBuf>, rocksdb::Error> {
+    let path = |file: BlobFile| directory.join(format!("{:06}.blob", file.number));
     Ok(list(db)?.into_iter().map(path).collect())
 }
 

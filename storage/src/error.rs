@@ -5,6 +5,10 @@ use std::path::PathBuf;
 
 use torc_protocol::store::StateKey;
 
+/// The remedy for a data directory that must not serve again.
+const REMEDY: &str = "move the data directory aside and join as a replacement, or restore a backup if no other \
+    node has the data (docs/disaster-recovery.md)";
+
 /// An error from opening a store, or from an operation that the shell requested.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
@@ -41,19 +45,26 @@ pub enum StorageError {
         known: u32,
     },
     /// A required file is missing or corrupt.
-    #[error(
-        "{path} is missing or corrupt; without it, data loss would go undetected: move the data \
-         directory aside and join as a replacement"
-    )]
+    #[error("{path} is missing or corrupt; without it, data loss would go undetected: {REMEDY}")]
     Damaged {
         /// The file.
         path: PathBuf,
     },
+    /// A WAL has a flipped bit, where RocksDB would stop replaying it.
+    #[error(
+        "{path} has a corrupt record at byte {offset}, and the writes from there on may have been \
+         acknowledged: {REMEDY}"
+    )]
+    DamagedWal {
+        /// The WAL.
+        path: PathBuf,
+        /// The record's offset in bytes.
+        offset: u64,
+    },
     /// Recovery found fewer writes than the store had made durable.
     #[error(
         "{path} is missing its latest writes or has a gap before them ({found} of {expected} \
-         durable writes recovered): a disk or file lost data; move the directory aside and join \
-         as a replacement"
+         durable writes recovered): a disk or file lost data; {REMEDY}"
     )]
     Amnesia {
         /// The data directory.
@@ -64,9 +75,7 @@ pub enum StorageError {
         found: u64,
     },
     /// RocksDB reported corruption, such as a checksum mismatch.
-    #[error(
-        "data in {path} is corrupt: {source}; move the directory aside and join as a replacement"
-    )]
+    #[error("data in {path} is corrupt: {source}; {REMEDY}")]
     Corrupt {
         /// The data directory.
         path: PathBuf,

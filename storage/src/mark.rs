@@ -9,8 +9,8 @@
 //!
 //! The mark adds no fsync to a commit. After each group it is overwritten in place (64 bytes, in the page cache), which
 //! survives a killed process, and it is synced every [`crate::maintenance::TICK`]. So any loss is detected after a
-//! kill, and after a power cut any loss of data synced more than one tick earlier. The mark cannot detect a loss within
-//! that window, or a rollback of the whole disk (peers detect that; protocol section 4).
+//! kill, and after a power cut any loss of data synced more than one tick earlier. Within that window only the WALs
+//! themselves show a loss (`wal.rs`). Peers detect a rollback of the whole disk (protocol section 4).
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

@@ -5,6 +5,7 @@
 //! FORMAT    "torc data, format 1\n"; written last when a directory is created, raised with the cluster version
 //! MARK      see mark.rs
 //! db/       RocksDB
+//! scratch/  only while a torn MANIFEST is checked at startup
 //! ```
 
 use std::fs::{self, File, TryLockError};
@@ -21,6 +22,7 @@ use crate::mark;
 const LOCK: &str = "LOCK";
 const FORMAT: &str = "FORMAT";
 const DB: &str = "db";
+const SCRATCH: &str = "scratch";
 const PREFIX: &str = "torc data, format ";
 
 /// A locked data directory.
@@ -67,6 +69,10 @@ impl DataDir {
 
     pub(crate) fn db(&self) -> PathBuf {
         self.path.join(DB)
+    }
+
+    pub(crate) fn scratch(&self) -> PathBuf {
+        self.path.join(SCRATCH)
     }
 
     /// Whether a RocksDB database exists, even if creating the data directory was interrupted.

@@ -17,14 +17,12 @@ use torc_protocol::io::change_log::LogSize;
 use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
 use torc_ring::{BucketId, PartitionId, Token};
 
-use crate::audit;
 use crate::backlog;
 use crate::change_log::LogHeads;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::index::Gaps;
 use crate::maintenance::MaintenanceThread;
-use crate::manifest;
 use crate::mark::{self, Mark, Progress};
 use crate::open;
 use crate::options::{Durability, Options};
@@ -34,6 +32,7 @@ use crate::place::DataDir;
 use crate::properties::Properties;
 use crate::recent::RecordCache;
 use crate::reclaim::{Compaction, Reclaimer};
+use crate::recovery;
 use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
 use crate::space::{Space, WritesAllowed};
 use crate::stall::Stall;
@@ -136,29 +135,13 @@ impl Store {
         }
         let cache = tune::cache(&options);
         let rocks = tune::database(&options);
-        if let Some(mut prior) = prior {
-            let audit = || {
-                manifest::check(&place.db())?;
-                audit::check(&place, &options, prior, boot)
-            };
-            let has_gap = if prior.lost_power(boot) {
-                manifest::drop_torn_tail(&place.db(), &rocks, audit)?
-            } else {
-                audit()?
-            };
-            // A gap cannot be told from lost data. Opening flushes the WALs and hides it, so record it first.
-            if has_gap && !prior.is_dirty(boot) {
-                prior.suspect = true;
-                prior = Mark::begin(place.path(), prior)?.state();
-            }
-            start.counter = prior.counter;
-            start.suspect = prior.is_dirty(boot);
-        }
-        let db = open::database(&place, &options, &rocks, &cache, |place| {
-            prior.map_or(Ok(Vec::new()), |prior| {
-                audit::unused_files(place, &options, prior, boot)
-            })
-        })?;
+        let db = if let Some(mut prior) = prior {
+            let db = recovery::recover(&place, &options, &rocks, &cache, &mut prior, boot)?;
+            (start.counter, start.suspect) = (prior.counter, prior.is_dirty(boot));
+            db
+        } else {
+            open::database(&place, &options, &rocks, &cache, |_| Ok(Vec::new()))?
+        };
         let found = db.latest_sequence_number();
         // Opening has flushed the replayed WAL to SST files, and synced them.
         (start.written, start.synced) = (found, found);

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rocksdb::{WriteBatch, WriteOptions};
 use torc_protocol::io::index::{holds_deletion, needs_entry};
 use torc_protocol::message::RecordKey;
-use torc_protocol::store::{StoreError, Sync, Write};
+use torc_protocol::store::{Batch, StoreError, Sync, Write};
 
 use crate::change_log::StagedLogs;
 use crate::commit::{Backend, Waiting};
@@ -166,6 +166,18 @@ impl Writer {
     }
 }
 
+/// Whether a batch needs no fsync under [`Durability::Fsync`]. After a power cut, `wal.rs` relies on only deletions
+/// skipping it.
+fn may_skip_fsync(batch: &Batch) -> bool {
+    let deletes = |write: &Write| {
+        matches!(
+            write,
+            Write::IndexSweep { .. } | Write::IndexRetire { .. } | Write::StateDelete { .. }
+        )
+    };
+    batch.sync == Sync::Lazy && batch.writes.iter().all(deletes)
+}
+
 impl Backend for Writer {
     fn write(&mut self, group: &[Waiting], outcomes: &mut Vec<Result<(), StoreError>>) {
         let inner = &self.inner;
@@ -187,7 +199,7 @@ impl Backend for Writer {
         }
         let fits = |waiting: &Waiting| Some(space::needs(&waiting.batch)) <= room;
         let sync = inner.options.durability == Durability::Fsync
-            && group.iter().any(|waiting| waiting.batch.sync != Sync::Lazy);
+            && group.iter().any(|waiting| !may_skip_fsync(&waiting.batch));
         let (batch, logs) = self.batch(group, fits);
         outcomes.extend(group.iter().map(|waiting| {
             if fits(waiting) {

@@ -1,33 +1,49 @@
-//! Damage to the MANIFEST is either harmless, or refused with every file left as it was.
+//! Damage to the MANIFEST or a WAL is either harmless, or refused with every file left as it was.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use torc_protocol::message::RecordKey;
-use torc_protocol::store::{Found, Query, Write};
-use torc_ring::Token;
+use torc_protocol::store::{Found, Query, StateKey, Write};
+use torc_ring::{NodeId, Token};
 
-use crate::manifest::HEADER;
 use crate::mark::{self, Mark};
 use crate::schema::RECORDS;
 use crate::testing::{Writer, key, record};
-use crate::{Opened, Options, StorageError, Store};
+use crate::{Durability, Opened, Options, StorageError, Store};
+
+mod flips;
+mod power_cuts;
+#[allow(
+    unreachable_pub,
+    clippy::print_stdout,
+    reason = "shared with the integration tests"
+)]
+#[path = "../../tests/common/rng.rs"]
+mod rng;
+
+/// Length of a MANIFEST record's header in bytes.
+const HEADER: usize = 7;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Put,
+    /// Like `Put`, and first stores a node state entry of this many bytes.
+    PutWithState(u64),
     Flush,
     Compact,
     Restart,
+    Close,
 }
-use Step::{Compact, Flush, Put, Restart};
+use Step::{Close, Compact, Flush, Put, PutWithState, Restart};
 
-const HISTORIES: [&[Step]; 4] = [
+const HISTORIES: [&[Step]; 5] = [
     &[Put],
     &[Put, Flush, Put, Flush, Put, Compact, Put, Flush, Put],
     &[Put, Flush, Put, Flush, Put, Flush, Put],
     &[Put, Restart, Put, Restart, Put],
+    &[PutWithState(10), Restart, Put],
 ];
 
 /// File contents by path relative to the data directory.
@@ -38,6 +54,10 @@ type Files = BTreeMap<PathBuf, Vec<u8>>;
 struct Image {
     files: Files,
     puts: u64,
+    /// The number and the length of each node state entry.
+    states: Vec<(u64, u64)>,
+    /// The mark before each step of the last run.
+    marks: Vec<Vec<u8>>,
 }
 
 fn temporary() -> tempfile::TempDir {
@@ -46,7 +66,12 @@ fn temporary() -> tempfile::TempDir {
 }
 
 fn open(path: &Path) -> Result<(Store, Opened), StorageError> {
+    open_with(path, Durability::Fsync)
+}
+
+fn open_with(path: &Path, durability: Durability) -> Result<(Store, Opened), StorageError> {
     let mut options = Options::new(path);
+    options.durability = durability;
     (options.reserve, options.record_cache) = (0, 0);
     (options.write_buffer, options.block_cache) = (1 << 20, 1 << 20);
     Store::open(options)
@@ -55,6 +80,11 @@ fn open(path: &Path) -> Result<(Store, Opened), StorageError> {
 fn numbered(number: u64) -> RecordKey {
     let token = Token(number);
     RecordKey { token, ..key() }
+}
+
+fn state(number: u64, len: u64) -> (StateKey, bytes::Bytes) {
+    let value = rng::Rng::new(number).bytes(len);
+    (StateKey::PeerBound(NodeId(number)), value.into())
 }
 
 fn read_files(root: &Path) -> Files {
@@ -67,28 +97,47 @@ fn read_files(root: &Path) -> Files {
 
 impl Image {
     fn after(history: &[Step]) -> Self {
+        Self::under(Durability::Fsync, history)
+    }
+
+    fn under(durability: Durability, history: &[Step]) -> Self {
         let root = temporary();
         let (mut files, mut puts) = (Files::new(), 0);
+        let (mut states, mut marks) = (Vec::new(), Vec::new());
         for run in history.split(|step| matches!(step, Restart)) {
-            let (store, _) = open(root.path()).unwrap();
+            let (store, _) = open_with(root.path(), durability).unwrap();
             let mut writer = Writer::new(&store);
             let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
+            marks.clear();
             for step in run {
+                marks.push(fs::read(store.inner().mark.path()).unwrap());
                 match step {
-                    Put => {
+                    Put | PutWithState(_) => {
                         puts += 1;
+                        let mut writes = Vec::new();
+                        if let PutWithState(len) = *step {
+                            let (key, value) = state(puts, len);
+                            writes.push(Write::StatePut { key, value });
+                            states.push((puts, len));
+                        }
                         // The shared key makes SST files overlap, so that a compaction rewrites them.
-                        let writes = [0, puts].map(|n| Write::merge(numbered(n), record(puts)));
-                        writer.commit(writes.into()).unwrap();
+                        writes.extend([0, puts].map(|n| Write::merge(numbered(n), record(puts))));
+                        writer.commit(writes).unwrap();
                     }
-                    Flush => db.flush_cf(records).unwrap(),
+                    Flush => store.inner().flush_all().unwrap(),
                     Compact => db.compact_range_cf(records, None::<&[u8]>, None::<&[u8]>),
+                    Close => store.clone().close().unwrap(),
                     Restart => unreachable!("runs are split there"),
                 }
             }
             files = read_files(root.path());
         }
-        Self { files, puts }
+        Self {
+            files,
+            puts,
+            states,
+            marks,
+        }
     }
 
     fn manifest(&mut self) -> &mut Vec<u8> {
@@ -107,9 +156,26 @@ impl Image {
         offsets
     }
 
-    fn oldest_wal(&self) -> PathBuf {
+    /// Returns the paths of the WALs, oldest first.
+    fn wals(&self) -> Vec<PathBuf> {
         let is_wal = |path: &&PathBuf| path.extension().is_some_and(|end| end == "log");
-        self.files.keys().find(is_wal).unwrap().clone()
+        self.files.keys().filter(is_wal).cloned().collect()
+    }
+
+    fn oldest_wal(&self) -> PathBuf {
+        self.wals().remove(0)
+    }
+
+    fn newest_wal(&mut self) -> &mut Vec<u8> {
+        let path = self.wals().pop().unwrap();
+        self.files.get_mut(&path).unwrap()
+    }
+
+    /// Cuts the power when the mark was last synced before this step of the last run.
+    fn rebooted_with_mark(mut self, step: usize) -> Self {
+        let mark = self.marks[step].clone();
+        self.files.insert(mark::FILE_NAME.into(), mark);
+        self.rebooted()
     }
 
     /// Changes the mark's boot id, as a power cut does.
@@ -129,24 +195,34 @@ impl Image {
 
     /// Returns `None` if the image is refused. Panics if it opens without a write, or is modified though refused.
     fn opened(&self, case: &str) -> Option<Opened> {
+        self.open_in(self.directory().path(), case).ok()
+    }
+
+    fn directory(&self) -> tempfile::TempDir {
         let root = temporary();
         fs::create_dir(root.path().join("db")).unwrap();
         for (path, bytes) in &self.files {
             fs::write(root.path().join(path), bytes).unwrap();
         }
-        let (store, opened) = match open(root.path()) {
-            Ok(both) => both,
-            Err(error) => {
-                let untouched = read_files(root.path()) == self.files;
-                assert!(untouched, "{case}: files changed before: {error}");
-                return None;
-            }
-        };
+        root
+    }
+
+    /// Like `opened`, in a directory that was made from this image.
+    fn open_in(&self, root: &Path, case: &str) -> Result<Opened, StorageError> {
+        let before = (read_files(root), fs::read_dir(root).unwrap().count());
+        let (store, opened) = open(root).inspect_err(|error| {
+            let after = (read_files(root), fs::read_dir(root).unwrap().count());
+            assert!(after == before, "{case}: files changed before: {error}");
+        })?;
         for number in 1..=self.puts {
             let found = store.query(&Query::Record(numbered(number)));
             assert_eq!(found, Ok(Found::Record(Some(record(number)))), "{case}");
         }
-        Some(opened)
+        for (number, len) in &self.states {
+            let (key, value) = state(*number, *len);
+            assert!(store.state(key).unwrap() == Some(value), "{case}: {key:?}");
+        }
+        Ok(opened)
     }
 }
 

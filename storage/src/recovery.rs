@@ -1,0 +1,46 @@
+//! Opens the database of an earlier run.
+//!
+//! Invariants:
+//! - Nothing changes before the audit has passed, so a refused directory stays as it was.
+//! - A start that is interrupted at any step leaves the next one to demand the same writes.
+
+use rocksdb::{Cache, DB};
+
+use crate::error::StorageError;
+use crate::manifest::TornTail;
+use crate::mark::{self, Mark};
+use crate::options::Options;
+use crate::place::DataDir;
+use crate::{audit, open};
+
+/// Audits, repairs and opens the database. Updates `prior`, the last run's mark, with what the audit found.
+pub(crate) fn recover(
+    place: &DataDir,
+    options: &Options,
+    rocks: &rocksdb::Options,
+    cache: &Cache,
+    prior: &mut mark::State,
+    boot: [u8; 16],
+) -> Result<DB, StorageError> {
+    let report = audit::check(place, options, *prior, boot)?;
+    if prior.lost_power(boot) {
+        // Opening deletes the WALs, and with them the evidence that the mark lacks. What survived a reboot is on disk.
+        prior.synced = report.found;
+        prior.written = prior.written.max(report.found);
+        // A gap cannot always be told from lost data.
+        prior.suspect |= report.has_gap;
+        *prior = Mark::begin(place.path(), *prior)?.state();
+    }
+    if let Some(tail) = report.torn_tail.filter(TornTail::needs_repair) {
+        tail.repair()?;
+    }
+    let unused_files = |place: &DataDir| audit::unused_files(place, options, *prior, boot);
+    let open = || open::database(place, options, rocks, cache, unused_files);
+    if report.has_unflushed {
+        // Opening flushes each column family with its own edit, outside an atomic group. If the MANIFEST later lost
+        // some of these edits, the others would still cover all sequence numbers. Opening again moves them into the
+        // snapshot at the start of a new MANIFEST, which RocksDB accepts only as a whole.
+        drop(open()?);
+    }
+    open()
+}

@@ -423,6 +423,7 @@ impl Metrics {
             Event::FloorGivenUp { reason, .. } => self.raises_failed.add(reason, 1),
             // Not counted here: the handle keeps the gauges, and `Event::Replica` already counts repairs.
             Event::Hints { .. }
+            | Event::HintReplaced { .. }
             | Event::Rebuilt { .. }
             | Event::RebuildFailed { .. }
             | Event::Floors { .. }

@@ -9,7 +9,7 @@ use crate::types::record::{
     HEADER_LEN, KIND_REGISTER, KIND_SIBLINGS, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record,
     RecordError, check, digest, expiry, u64_at, value_range,
 };
-use crate::types::siblings;
+use crate::types::siblings::{self, Causal, Dot, Siblings};
 use crate::types::version::Digest;
 
 mod expiry;
@@ -42,6 +42,42 @@ pub(crate) fn greatest_wins(record: &Record) -> bool {
 /// Whether a stored state with this digest certainly makes writing the record unnecessary.
 pub(crate) fn supersedes(stored: Digest, record: &Record) -> bool {
     greatest_wins(record) && stored >= record.digest()
+}
+
+/// Identifies the writes that a state includes, without its values.
+#[derive(Debug)]
+pub(crate) enum Stamp {
+    Digest(Digest),
+    Context(Causal),
+}
+
+impl Stamp {
+    pub(crate) fn of(record: &Record) -> Self {
+        match Siblings::read(record) {
+            Ok(set) => Self::Context(set.context().clone()),
+            Err(_) => Self::Digest(record.digest()),
+        }
+    }
+
+    /// Whether this state includes every write of another state of the same key.
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Digest(ours), Self::Digest(theirs)) => ours >= theirs,
+            (Self::Context(ours), Self::Context(theirs)) => {
+                theirs.dots().all(|dot| ours.covers(dot))
+            }
+            _ => false,
+        }
+    }
+
+    /// Estimates the memory that it has allocated, in bytes.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        match self {
+            Self::Digest(_) => 0,
+            // A B-tree node has space for eleven entries, and is at least half full unless it is the root.
+            Self::Context(context) => (2 * context.len() + 11) * size_of::<Dot>(),
+        }
+    }
 }
 
 /// The metadata of a live key in a listing.

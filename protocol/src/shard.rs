@@ -211,6 +211,7 @@ impl Shard {
                 self.repair.on_liveness(local!(self), &before);
                 self.hints.housekeeping(cx!(self));
             }
+            Input::SpareSpace(bytes) => self.hints.on_spare_space(&self.topo.settings, bytes),
             Input::ClockTrusted(trusted) => {
                 self.clock.set_trusted(trusted);
                 self.set_time(now);

@@ -24,6 +24,7 @@ mod erase;
 mod error;
 mod format;
 mod garbage;
+mod hints;
 mod index;
 mod log_file;
 mod maintenance;

@@ -116,9 +116,11 @@ impl Reclaimer {
         while self.pause(TICK) {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
+            let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
             let mut due = Vec::new();
             for (scope, garbage) in &mut self.state.lock().garbage {
-                if garbage.take_due(now) || retry {
+                let is_urgent = hints_crowd && *scope == Scope::Family(HINTS);
+                if garbage.take_due(now) || retry || is_urgent {
                     due.push((*scope, *garbage));
                 }
             }

@@ -14,7 +14,7 @@ use rocksdb::{
 };
 use torc_protocol::changes::Lane;
 use torc_protocol::io::change_log::LogSize;
-use torc_protocol::store::{Found, HintCounter, HintTotal, Leftover, Query, StateKey, StoreError};
+use torc_protocol::store::{Found, HintTotal, Leftover, Query, StateKey, StoreError};
 use torc_ring::{BucketId, PartitionId, Token};
 
 use crate::backlog;
@@ -33,7 +33,7 @@ use crate::properties::Properties;
 use crate::recent::RecordCache;
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::recovery;
-use crate::schema::{self, FAMILIES, HINTS, RECORDS, States};
+use crate::schema::{FAMILIES, RECORDS, States};
 use crate::space::{Space, WritesAllowed};
 use crate::stall::Stall;
 use crate::tune::{self, TABLES_SLOW};
@@ -150,7 +150,7 @@ impl Store {
             place.complete()?;
         }
         let opened = Opened {
-            hints: count_hints(&db, place.path())?,
+            hints: crate::hints::count(&db, place.path())?,
             dirty_boot: start.suspect,
             created: !place.used,
             clean: prior.is_none_or(|state| state.clean),
@@ -336,6 +336,11 @@ impl Store {
     /// Whether client writes are refused for lack of disk space.
     pub fn is_disk_full(&self) -> bool {
         self.inner.space.free_and_full().1
+    }
+
+    /// Returns the free bytes of the disk beyond the reserve.
+    pub fn spare_bytes(&self) -> u64 {
+        self.inner.space.spare()
     }
 
     /// Returns how long the oldest unfinished write or fsync has taken so far, or zero. Never blocks. An idle store
@@ -651,29 +656,4 @@ impl Failure {
             Self::Injected(error) => error.kind() == io::ErrorKind::StorageFull,
         }
     }
-}
-
-fn count_hints(db: &DB, path: &std::path::Path) -> Result<Vec<HintTotal>, StorageError> {
-    let family = db
-        .cf_handle(HINTS)
-        .expect("every family is opened with the database");
-    let mut options = ReadOptions::default();
-    options.fill_cache(false);
-    options.set_readahead_size(1 << 20);
-    let mut counter = HintCounter::default();
-    let mut hints = db.raw_iterator_cf_opt(family, options);
-    hints.seek_to_first();
-    while let Some((key, value)) = hints.item() {
-        if let Some(at) = schema::parse_hint_key(key) {
-            let weight = schema::hint_weight(value.len());
-            counter.add(at, schema::hint_counted(value), weight);
-        } else {
-            tracing::error!(key = %key.escape_ascii(), "skipping a hint with an unknown key");
-        }
-        hints.next();
-    }
-    hints
-        .status()
-        .map_err(StorageError::rocks("count the hints", path))?;
-    Ok(counter.totals())
 }

@@ -5,6 +5,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use torc_protocol::changes::Lane;
+use torc_protocol::hlc::Hlc;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{KEY_LEN_MAX, Record};
 use torc_protocol::store::{Hint, HintKey, StateKey, StoreError};
@@ -246,6 +247,11 @@ pub(crate) fn hint_counted(value: &[u8]) -> bool {
     value.get(1).is_some_and(|flags| flags & HINT_COUNTED != 0)
 }
 
+/// Returns the time of the write in a hint's value, or that of its key if the value is corrupt.
+pub(crate) fn hint_written(at: HintKey, value: &[u8]) -> Hlc {
+    parse_hint_value(at, value).map_or(Hlc(at.seq), |hint| hint.record.version().hlc)
+}
+
 /// [`Hint::weight`] of the hint in a value of that length, without reading the value.
 pub(crate) fn hint_weight(value_len: usize) -> u64 {
     (value_len.saturating_sub(HINT_HEAD) + 64) as u64
@@ -357,7 +363,6 @@ fn u64_at(bytes: &[u8], at: usize) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use torc_protocol::hlc::Hlc;
     use torc_protocol::version::Version;
 
     use super::*;

@@ -157,6 +157,11 @@ impl Space {
         (sample.free, sample.refused || room != WritesAllowed::All)
     }
 
+    /// Returns the free bytes beyond the reserve.
+    pub(crate) fn spare(&self) -> u64 {
+        self.free_and_full().0.saturating_sub(self.reserve)
+    }
+
     fn refresh(&self, sample: &mut Sample) {
         if let Some(free) = self.measure() {
             sample.free = free;

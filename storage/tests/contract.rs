@@ -605,6 +605,7 @@ fn hints_are_counted_at_the_next_start(place: &impl Place) {
         counted: count,
         bytes: count * counted.weight(),
         last_seq,
+        oldest: counted.record.version().hlc.micros(),
     };
     assert_eq!(opened.hints, [total(1, 2, 11), total(63, 1, 5)]);
     assert_eq!(hints(&disk, 9, 63, 0, 9), [(hint_at(9, 63, 5), counted)]);

@@ -68,12 +68,14 @@ impl Model {
                 counted: 0,
                 bytes: 0,
                 last_seq: 0,
+                oldest: u64::MAX,
             };
             let total = totals.entry((at.target, at.slot)).or_insert(none);
             total.count += 1;
             total.counted += u64::from(hint.counted);
             total.bytes += hint.weight();
             total.last_seq = at.seq;
+            total.oldest = total.oldest.min(hint.record.version().hlc.micros());
         }
         totals.into_values().collect()
     }

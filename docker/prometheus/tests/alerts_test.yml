@@ -203,6 +203,7 @@ tests:
     interval: 15s
     input_series:
       - {series: 'torc_hints_dropped_total{job="torc", instance="node-1:9081", reason="bytes"}', values: '_x20 7x100'}
+      - {series: 'torc_hints_dropped_total{job="torc", instance="node-1:9081", reason="region"}', values: '_x20 7+1x100'}
     alert_rule_test:
       - {eval_time: 4m, alertname: TorcHintsDropped, exp_alerts: []}
       - eval_time: 6m

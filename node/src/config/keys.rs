@@ -163,7 +163,7 @@ keys! {
     /// Clock drift at which a node logs a warning.
     CLOCK_DRIFT_WARN: Key<Duration> = ("clock.drift_warn", Time(1..=DAY), "\"1s\"");
 
-    /// Maximum size of the hints stored for one node that is down.
+    /// Maximum size of the hints stored for one node that is down; at most 64 KiB for a node in another region.
     HINTS_BYTES_PER_TARGET: Key<u64> = ("hints.bytes_per_target", Size(0..=TIB), "\"1GiB\"");
     /// Maximum age of a hint; older ones are dropped and counted.
     HINTS_AGE: Key<Duration> = ("hints.age", Time(SECOND..=30 * DAY), "\"3h\"");

@@ -171,6 +171,14 @@ impl RuntimeHandle {
         }
     }
 
+    /// Tells the shards how many bytes the disk has free beyond its reserve.
+    pub(crate) fn set_spare_space(&self, bytes: u64) {
+        for inlet in &self.0.mailboxes.shard_control {
+            // A shard exits only when the node stops.
+            let _ = inlet.send(Mail::Control(Input::SpareSpace(bytes)));
+        }
+    }
+
     /// Starts anti-entropy for all of this node's partitions against their other replicas, at top priority.
     pub fn repair(&self) {
         for inlet in &self.0.mailboxes.shard_control {

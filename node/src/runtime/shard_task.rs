@@ -491,6 +491,10 @@ impl Task {
             } => {
                 handle.set_hints(self.tools.index, *target, *waiting, *bytes);
             }
+            // Expected whenever a region falls behind.
+            Event::HintsDropped {
+                reason: "region", ..
+            } => {}
             Event::HintsDropped {
                 target,
                 count,

@@ -89,6 +89,8 @@ pub enum Input {
     Committed(CommitId, Result<(), StoreError>),
     /// The peers believed dead, replacing the previous list. All others count as alive.
     Liveness(Vec<NodeId>),
+    /// The free bytes of the node's disk beyond its reserve. Hints are limited to a part of them.
+    SpareSpace(u64),
     /// This node's clock is (not) within the allowed drift of the majority's.
     ClockTrusted(bool),
     /// With `false`, no majority has confirmed the clock since the start. It may then order `lww` and `siblings`
@@ -218,7 +220,7 @@ pub enum Event {
         /// Partition of the key.
         partition: PartitionId,
     },
-    /// A hint is being stored. Each one is later counted as delivered, dropped or pending.
+    /// A hint was stored and replaces no other. Each one is later counted as delivered, dropped or pending.
     HintStored {
         /// Target.
         target: NodeId,
@@ -239,13 +241,19 @@ pub enum Event {
         /// How many.
         count: u64,
         /// `bytes`, `age`, `full`, `left` (no replica remains to take it), `corrupt` (unreadable),
-        /// `closed` (older than its target accepts from clients), `residency` (this region does not hold the bucket).
+        /// `closed` (older than its target accepts from clients), `residency` (this region does not hold the bucket),
+        /// `region` (too many for another region), `space` (deleted to free disk space).
         reason: &'static str,
         /// The partition. For a corrupt hint, one of those that it may have belonged to.
         partition: PartitionId,
     },
     /// A hint was delivered.
     HintDelivered {
+        /// Target.
+        target: NodeId,
+    },
+    /// A hint was deleted because another one includes its write.
+    HintReplaced {
         /// Target.
         target: NodeId,
     },

@@ -203,6 +203,8 @@ pub struct HintTotal {
     pub bytes: u64,
     /// Highest sequence number.
     pub last_seq: u64,
+    /// The time of the oldest write, in microseconds.
+    pub oldest: u64,
 }
 
 /// Counts hints by target and slot.
@@ -210,8 +212,8 @@ pub struct HintTotal {
 pub struct HintCounter(BTreeMap<(NodeId, u8), HintTotal>);
 
 impl HintCounter {
-    /// Counts a hint with its [`Hint::weight`].
-    pub fn add(&mut self, at: HintKey, counted: bool, weight: u64) {
+    /// Counts a hint with its [`Hint::weight`] and the time of its write.
+    pub fn add(&mut self, at: HintKey, counted: bool, weight: u64, written: Hlc) {
         let (target, slot) = (at.target, at.slot);
         let total = self.0.entry((target, slot)).or_insert(HintTotal {
             target,
@@ -220,11 +222,13 @@ impl HintCounter {
             counted: 0,
             bytes: 0,
             last_seq: 0,
+            oldest: u64::MAX,
         });
         total.count += 1;
         total.counted += u64::from(counted);
         total.bytes += weight;
         total.last_seq = total.last_seq.max(at.seq);
+        total.oldest = total.oldest.min(written.micros());
     }
 
     /// Returns the totals, ordered by target and slot.
@@ -238,7 +242,7 @@ impl HintCounter {
     pub fn count(hints: &BTreeMap<HintKey, Hint>) -> Vec<HintTotal> {
         let mut counter = Self::default();
         for (&at, hint) in hints {
-            counter.add(at, hint.counted, hint.weight());
+            counter.add(at, hint.counted, hint.weight(), hint.record.version().hlc);
         }
         counter.totals()
     }
@@ -519,6 +523,7 @@ mod tests {
             counted,
             bytes: count * weight,
             last_seq,
+            oldest: 0,
         };
         let totals = [total(1, 3, 2, 8), total(2, 1, 0, 6)];
         assert_eq!(HintCounter::count(&hints), totals);

@@ -1,28 +1,31 @@
 //! Hinted handoff: durably stores writes that a replica missed, until they are delivered.
 //!
-//! Invariants: hints stored = delivered + dropped + pending (each drop is counted and names its partition);
-//! a hint is removed only after a durable ack from every recipient; hints that counted towards a quorum are
-//! never dropped by the age or size limit.
+//! Invariants: hints stored = delivered + dropped + pending (each drop is counted and names its partition, and a hint
+//! that replaces another is not counted again); any other hint is removed only after a durable ack from every
+//! recipient, or after a hint that includes it is committed; hints that counted towards a quorum are never dropped by a
+//! limit.
 //! Source: Dynamo (2007), section 4.6.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{NodeId, PartitionId, RingVersion};
+use torc_ring::{NodeId, PartitionId, RingVersion, Token};
 
+use self::latest::Latest;
+use self::store::NewHint;
 use crate::io::shard::Event;
 use crate::io::store::{
     CommitId, Found, HINT_SLOTS, Hint, HintKey, HintTotal, ReadId, StoreError, Sync, Write,
 };
-use crate::mutant::Mutant;
 use crate::shard::effects::{Cx, Notice, Owner};
 use crate::shard::settings::ShardSettings;
-use crate::types::hlc::Hlc;
-use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};
-use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind};
+use crate::wire::message::{OpId, RecordKey};
 
 mod deliver;
+mod latest;
 mod stand_in;
+mod store;
+mod sweep;
 
 pub(crate) use self::stand_in::{StandIn, stand_in_refusal};
 
@@ -45,8 +48,15 @@ pub(crate) struct Hints {
     targets: BTreeMap<NodeId, TargetHints>,
     commits: BTreeMap<CommitId, Pending>,
     reads: BTreeMap<ReadId, BatchRead>,
+    /// The target and slot of each read of a sweep.
+    sweeps: BTreeMap<ReadId, (NodeId, u8)>,
     flights: BTreeMap<OpId, SentHint>,
+    latest: Latest,
     last_seq: u64,
+    /// The disk space that this shard's hints may take, in bytes, once it is known.
+    space_max: Option<u64>,
+    /// Hints up to this sequence number are dropped to free disk space.
+    shed_up_to: u64,
     /// Hints on disk or being written that counted towards a write quorum.
     counted: u64,
 }
@@ -57,16 +67,42 @@ struct TargetHints {
     bytes: u64,
     /// The number of pending hints that counted towards a write quorum.
     counted: u64,
-    /// Hints on disk by slot, those being removed included.
-    slots: BTreeMap<u8, u64>,
-    /// For each of `slots`, the time of its oldest hint in microseconds. After a restart it is that of the newest one,
-    /// until the slot is read.
-    since: BTreeMap<u8, u64>,
+    /// The slots that have hints.
+    slots: BTreeMap<u8, Slot>,
+    /// Hints that others have made unnecessary. They are not deleted while a batch or a sweep may hold them.
+    replaced: BTreeMap<HintKey, Size>,
+    /// The number of deletions in flight.
+    deleting: usize,
+    is_sweeping: bool,
+    /// No sweep starts before this time.
+    sweep_from: Mono,
     /// The hints that were read for the next batch.
     gathered: Vec<(HintKey, Option<Hint>)>,
     delivery: Delivery,
     /// The next slot in round-robin order, so that undeliverable hints in one slot do not block the others.
     turn: u8,
+}
+
+/// The hints of one target and slot.
+#[derive(Clone, Copy, Debug)]
+struct Slot {
+    /// Hints on disk, those being stored or removed included.
+    count: u64,
+    /// The time of the oldest write that has had a hint here since the slot was empty, in microseconds.
+    since: u64,
+    /// No hint up to this sequence number is left for a sweep to drop.
+    swept: u64,
+    /// The next sweep is due when writes of this time expire, in microseconds.
+    sweep_due: u64,
+}
+
+impl Slot {
+    const EMPTY: Self = Self {
+        count: 0,
+        since: u64::MAX,
+        swept: 0,
+        sweep_due: sweep::NEVER,
+    };
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -87,12 +123,7 @@ enum Delivery {
 
 #[derive(Debug)]
 enum Pending {
-    Put {
-        at: HintKey,
-        size: Size,
-        partition: PartitionId,
-        stand_in: Option<StandIn>,
-    },
+    Put(Box<NewHint>),
     Delete {
         at: HintKey,
         size: Size,
@@ -121,6 +152,7 @@ impl Size {
 #[derive(Clone, Copy, Debug)]
 enum RemovalReason {
     Delivered,
+    Replaced,
     Dropped {
         reason: &'static str,
         partition: PartitionId,
@@ -139,6 +171,7 @@ struct BatchRead {
 #[derive(Debug)]
 struct SentHint {
     at: HintKey,
+    token: Token,
     /// The ring version at send time. Acks count only while it is current, because replicas may change.
     ring: RingVersion,
     size: Size,
@@ -163,106 +196,28 @@ impl Hints {
             target.bytes += total.bytes;
             target.counted += total.counted;
             hints.counted += total.counted;
-            *target.slots.entry(total.slot).or_default() += total.count;
-            target
-                .since
-                .insert(total.slot, Hlc(total.last_seq).micros());
+            let slot = Slot {
+                count: total.count,
+                since: total.oldest,
+                swept: 0,
+                sweep_due: total.oldest,
+            };
+            target.slots.insert(total.slot, slot);
             hints.last_seq = hints.last_seq.max(total.last_seq);
         }
         hints
-    }
-
-    /// Stores a hint for a replica that missed a write, within the size limit. With `stand_in` it is a
-    /// counted hint: no limit drops it later, and the coordinator gets an ack once it is durable.
-    pub(crate) fn store(
-        &mut self,
-        cx: &mut Cx<'_>,
-        target: NodeId,
-        key: RecordKey,
-        record: Record,
-        stand_in: Option<StandIn>,
-    ) {
-        let partition = cx.topo.partition(&key);
-        if stand_in.is_none() && cx.topo.is_kept_out(key.bucket) {
-            return cx.fx.event(Event::HintsDropped {
-                target,
-                count: 1,
-                reason: "residency",
-                partition,
-            });
-        }
-        let written = record.version().hlc.micros();
-        let hint = Hint {
-            key,
-            record,
-            counted: stand_in.is_some(),
-        };
-        let size = Size::of(&hint);
-        let weight = size.weight;
-        let kept = self.targets.get(&target).map_or(0, |target| target.bytes);
-        if kept + weight > cx.topo.settings.hint_bytes_max {
-            match stand_in {
-                Some(asker) => asker.refuse(cx, Refusal::Overloaded),
-                None if cx.topo.has(Mutant::HintDroppedSilently) => {}
-                None => cx.fx.event(Event::HintsDropped {
-                    target,
-                    count: 1,
-                    reason: "bytes",
-                    partition,
-                }),
-            }
-            return;
-        }
-        self.last_seq = (self.last_seq + 1).max(cx.fx.clock.peek(cx.now.wall).0);
-        let slot = (partition.0 % u16::from(HINT_SLOTS)) as u8;
-        let at = HintKey {
-            target,
-            slot,
-            seq: self.last_seq,
-        };
-        let sync = if stand_in.is_some() {
-            Sync::Fsync
-        } else {
-            Sync::Policy
-        };
-        let id = cx
-            .fx
-            .commit(Owner::Handoff, Write::HintPut { at, hint }, sync);
-        self.commits.insert(
-            id,
-            Pending::Put {
-                at,
-                size,
-                partition,
-                stand_in,
-            },
-        );
-        cx.fx.event(Event::HintStored { target });
-        let entry = self.targets.entry(target).or_default();
-        entry.counted += u64::from(size.counted);
-        self.counted += u64::from(size.counted);
-        entry.waiting += 1;
-        entry.bytes += weight;
-        let in_slot = entry.slots.entry(slot).or_default();
-        if *in_slot == 0 {
-            entry.since.insert(slot, written);
-        }
-        *in_slot += 1;
-        self.report(cx, target);
     }
 
     pub(crate) fn counted(&self) -> u64 {
         self.counted
     }
 
-    /// Returns each target that has hints, with the time of the oldest in microseconds.
+    /// Returns each target that has hints, with a time in microseconds that is no later than any of their writes, nor
+    /// than those of the hints that they have replaced since this node started.
     pub(crate) fn oldest(&self) -> impl Iterator<Item = (NodeId, u64)> {
         self.targets.iter().filter_map(|(&node, target)| {
-            let times = target
-                .slots
-                .keys()
-                .filter_map(|slot| target.since.get(slot));
-            Some((node, *times.min()?))
+            let times = target.slots.values().map(|slot| slot.since);
+            Some((node, times.min()?))
         })
     }
 
@@ -283,74 +238,41 @@ impl Hints {
         let Some(pending) = self.commits.remove(&id) else {
             return false;
         };
-        match (pending, result) {
-            (Pending::Put { stand_in, .. }, Ok(())) => {
-                if let Some(asker) = stand_in {
-                    asker.tell(cx, "ok");
-                    cx.fx
-                        .answer(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
+        match pending {
+            Pending::Put(new) => self.on_stored(cx, *new, result),
+            Pending::Delete { at, size, why } => {
+                if let Some(target) = self.targets.get_mut(&at.target) {
+                    target.deleting -= 1;
+                }
+                match result {
+                    Ok(()) => self.on_deleted(cx, at, size, why),
+                    // The hint stays on disk and is delivered again, which is harmless because merging is idempotent.
+                    Err(_) => self.retry_sweep(cx, at.target, at.slot),
                 }
             }
-            (
-                Pending::Put {
-                    at,
-                    size,
-                    partition,
-                    stand_in,
-                },
-                Err(error),
-            ) => {
-                // After any other error the hint may still be on disk; a later recount corrects the totals.
-                if error == StoreError::Full {
-                    self.forget(cx, at, size);
-                }
-                if let Some(asker) = stand_in {
-                    let refusal = if error == StoreError::Full {
-                        Refusal::DiskFull
-                    } else {
-                        Refusal::Storage
-                    };
-                    asker.refuse(cx, refusal);
-                }
-                let target = at.target;
-                cx.fx.event(Event::HintsDropped {
-                    target,
-                    count: 1,
-                    reason: "full",
-                    partition,
-                });
-            }
-            (Pending::Delete { at, size, why }, Ok(())) => {
-                let target = at.target;
-                cx.fx.event(match why {
-                    RemovalReason::Delivered => Event::HintDelivered { target },
-                    RemovalReason::Dropped { reason, partition } => Event::HintsDropped {
-                        target,
-                        count: 1,
-                        reason,
-                        partition,
-                    },
-                });
-                self.forget(cx, at, size);
-                if cx.topo.serving {
-                    self.deliver(cx, at.target);
-                }
-            }
-            // The hint stays on disk and is delivered again, which is harmless because merging is idempotent.
-            (Pending::Delete { .. }, Err(_)) => {}
         }
         true
     }
 
+    fn on_deleted(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, why: RemovalReason) {
+        let target = at.target;
+        cx.fx.event(match why {
+            RemovalReason::Delivered => Event::HintDelivered { target },
+            RemovalReason::Replaced => Event::HintReplaced { target },
+            RemovalReason::Dropped { reason, partition } => Event::HintsDropped {
+                target,
+                count: 1,
+                reason,
+                partition,
+            },
+        });
+        self.forget(cx, at, size);
+        self.deliver(cx, target);
+    }
+
     fn forget(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size) {
         if let Some(target) = self.targets.get_mut(&at.target) {
-            target.waiting = target.waiting.saturating_sub(1);
-            if let Some(count) = target.slots.get_mut(&at.slot) {
-                *count = count.saturating_sub(1);
-                if *count == 0 {
-                    target.slots.remove(&at.slot);
-                }
-            }
+            target.subtract(at.slot, 1);
             // A corrupt hint's size and counted flag are unknown, so removing the last hint clears the remainder.
             let (bytes, counted) = if target.slots.is_empty() {
                 (target.bytes, target.counted)
@@ -389,10 +311,6 @@ impl Hints {
         for op in late {
             self.end_flight(cx, op, None);
         }
-        // Without a config the recipients are unknown.
-        if !cx.topo.serving || cx.topo.view.is_none() {
-            return;
-        }
         let targets: Vec<NodeId> = self.targets.keys().copied().collect();
         for target in targets {
             self.deliver(cx, target);
@@ -402,7 +320,7 @@ impl Hints {
             view.is_some_and(|view| view.config.member(node).is_some())
         };
         self.targets.retain(|&node, target| {
-            let rests = matches!(target.delivery, Delivery::Idle);
+            let rests = matches!(target.delivery, Delivery::Idle) && !target.is_busy();
             !rests || target.waiting > 0 || !target.slots.is_empty() || is_member(node)
         });
     }
@@ -414,6 +332,10 @@ impl Hints {
         id: ReadId,
         result: &Result<Found, StoreError>,
     ) -> bool {
+        if let Some(place) = self.sweeps.remove(&id) {
+            self.on_sweep_page(cx, place, result);
+            return true;
+        }
         let Some(question) = self.reads.remove(&id) else {
             return false;
         };
@@ -430,10 +352,21 @@ impl Hints {
             (Ok(Found::Hints(found)), Some(count)) if found.is_empty() && !has_gathered => {
                 self.recount(cx, &question, count);
             }
-            (Ok(Found::Hints(found)), _) => self.gather(cx, &question, found),
+            (Ok(Found::Hints(found)), _) => {
+                let (mut found, uncommitted) = (found.clone(), self.uncommitted(question.target));
+                found.retain(|(at, _)| !uncommitted.contains(at));
+                self.gather(cx, &question, &found);
+            }
             (Ok(_) | Err(_), _) => self.back_off(cx, question.target),
         }
         true
+    }
+
+    /// Returns a target's hints whose commit has no result yet. A read may find them, but they must not be deleted
+    /// before they are indexed.
+    fn uncommitted(&self, target: NodeId) -> BTreeSet<HintKey> {
+        let places = self.commits.values().map(Pending::at);
+        places.filter(|at| at.target == target).collect()
     }
 
     /// Corrects the totals after a slot that should hold `count` hints was read as empty. Hints stored
@@ -442,13 +375,7 @@ impl Hints {
         let Some(target) = self.targets.get_mut(&question.target) else {
             return;
         };
-        if let Some(believed) = target.slots.get_mut(&question.slot) {
-            *believed = believed.saturating_sub(count);
-            if *believed == 0 {
-                target.slots.remove(&question.slot);
-            }
-        }
-        target.waiting = target.waiting.saturating_sub(count);
+        target.subtract(question.slot, count);
         if target.slots.is_empty() {
             (target.waiting, target.bytes) = (0, 0);
             assert!(
@@ -464,6 +391,7 @@ impl Hints {
 
     fn drop_hint(&mut self, cx: &mut Cx<'_>, at: HintKey, hint: &Hint, reason: &'static str) {
         let partition = cx.topo.partition(&hint.key);
+        self.latest.remove(at, Some(hint.key.token));
         self.delete(
             cx,
             at,
@@ -489,10 +417,17 @@ impl Hints {
         let (reason, partition) = ("corrupt", PartitionId(u16::from(at.slot)));
         let (weight, counted) = (0, false);
         let size = Size { weight, counted };
+        self.latest.remove(at, None);
         self.delete(cx, at, size, RemovalReason::Dropped { reason, partition });
     }
 
-    fn delete(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, why: RemovalReason) {
+    fn delete(&mut self, cx: &mut Cx<'_>, at: HintKey, size: Size, mut why: RemovalReason) {
+        if let Some(target) = self.targets.get_mut(&at.target) {
+            target.deleting += 1;
+            if target.replaced.remove(&at).is_some() {
+                why = RemovalReason::Replaced;
+            }
+        }
         let id = cx
             .fx
             .commit(Owner::Handoff, Write::HintDelete { at }, Sync::Policy);
@@ -512,10 +447,32 @@ impl Hints {
     }
 }
 
+impl TargetHints {
+    /// Whether hints are being read, sent or deleted. One step runs at a time, so that no hint is deleted twice.
+    fn is_busy(&self) -> bool {
+        let has_batch = matches!(
+            self.delivery,
+            Delivery::Reading | Delivery::Flying { left: 1.., .. }
+        );
+        has_batch || self.is_sweeping || self.deleting > 0
+    }
+
+    fn subtract(&mut self, index: u8, count: u64) {
+        self.waiting = self.waiting.saturating_sub(count);
+        if let Some(slot) = self.slots.get_mut(&index) {
+            slot.count = slot.count.saturating_sub(count);
+            if slot.count == 0 {
+                self.slots.remove(&index);
+            }
+        }
+    }
+}
+
 impl Pending {
     fn at(&self) -> HintKey {
         match self {
-            Self::Put { at, .. } | Self::Delete { at, .. } => *at,
+            Self::Put(new) => new.at,
+            Self::Delete { at, .. } => *at,
         }
     }
 }

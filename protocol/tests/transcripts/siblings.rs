@@ -103,6 +103,26 @@ fn hints_merge_writes_across_a_partition() {
 }
 
 #[test]
+fn hint_replaces_only_the_sets_that_it_includes() {
+    let mut cluster = cluster(4);
+    let (owners, outsider) = cluster.placement(b"k");
+    cluster.believe_dead(outsider, &owners[1..]);
+    for value in ["a", "b"] {
+        assert!(stored(run(&mut cluster, outsider, blind(value))).is_some());
+        assert_eq!(cluster.hints_on_disk(outsider), 2);
+    }
+    // The second replica mints a write before it has the others, because no hint can be read.
+    cluster.hold_reads(outsider);
+    cluster.believe_dead(outsider, &[owners[0], owners[2]]);
+    assert!(stored(run(&mut cluster, outsider, blind("c"))).is_some());
+    assert_eq!(cluster.hints_on_disk(outsider), 4);
+    cluster.release_reads(outsider);
+    cluster.believe_dead(outsider, &[]);
+    cluster.advance(2 * SECOND);
+    assert_stored(&cluster, &owners, &["a", "b", "c"]);
+}
+
+#[test]
 fn write_fails_over_only_after_a_refusal() {
     let mut cluster = cluster(4);
     let (owners, outsider) = cluster.placement(b"k");

@@ -1,6 +1,7 @@
 //! Injects faults and ends them.
 
 use torc_protocol::record::{Kind, Parts, Record};
+use torc_protocol::shard_io::Input;
 use torc_protocol::store::StateKey;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{Bucket, Config, ConfigVersion};
@@ -107,6 +108,11 @@ impl World {
         self.note(format_args!("n{node} disk full"));
         self.nodes[node].disk.full = true;
         let span = self.rng.tailed(500 * MS);
+        if span.is_multiple_of(3) {
+            // The node drops its hints. The disk itself refuses new ones.
+            self.mail_all(node, || Input::SpareSpace(0));
+            self.mail_all(node, || Input::SpareSpace(u64::MAX));
+        }
         // One full disk in twenty is fixed late, so the ring changes and floors rise meanwhile.
         let span = if span.is_multiple_of(20) {
             20 * span

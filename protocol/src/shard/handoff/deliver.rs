@@ -4,8 +4,8 @@ use bytes::Bytes;
 use torc_ring::NodeId;
 
 use super::{
-    BACKOFF, BatchRead, DELIVERY_DEADLINE, Delivery, Hints, Pending, REMOTE_BYTES, REMOTE_DEADLINE,
-    REMOTE_WINDOW, RemovalReason, SentHint, Size, WINDOW, recipients,
+    BACKOFF, BatchRead, DELIVERY_DEADLINE, Delivery, Hints, REMOTE_BYTES, REMOTE_DEADLINE,
+    REMOTE_WINDOW, RemovalReason, SentHint, Size, TargetHints, WINDOW, recipients, sweep,
 };
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
@@ -15,49 +15,50 @@ use crate::types::time::SECOND;
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
 
 impl Hints {
-    /// Starts the next batch for `node` if it is alive, the rate allows it, and the previous batch is
-    /// deleted from disk (otherwise its hints would be read again).
+    /// Starts the next step for `node` once the last one has ended: a sweep if one is due, or else a batch if the node
+    /// is alive and the rate allows it, or else the deletion of replaced hints.
     pub(super) fn deliver(&mut self, cx: &mut Cx<'_>, node: NodeId) {
-        let now = cx.now.mono;
-        let leaving =
-            |pending: &Pending| matches!(pending, Pending::Delete { at, .. } if at.target == node);
-        if self.commits.values().any(leaving) {
+        // Without a config the recipients are unknown.
+        let Some(view) = cx.topo.view.as_ref().filter(|_| cx.topo.serving) else {
+            return;
+        };
+        // A member that is being removed as dead is not waited for.
+        let is_member =
+            view.config.member(node).is_some() && !view.config.abandoned.contains(&node);
+        let is_down = is_member && cx.topo.dead.contains(&node);
+        if self.targets.get(&node).is_none_or(TargetHints::is_busy) || self.start_sweep(cx, node) {
             return;
         }
-        // A member that is being removed as dead is not waited for.
-        let member = cx.topo.view.as_ref().is_some_and(|view| {
-            view.config.member(node).is_some() && !view.config.abandoned.contains(&node)
-        });
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
-        match target.delivery {
-            Delivery::Backoff(until) if until > now => return,
-            Delivery::Reading => return,
-            Delivery::Flying { left, .. } if left > 0 => return,
-            Delivery::Flying { resume, .. } if resume > now => return,
-            Delivery::Idle | Delivery::Backoff(_) | Delivery::Flying { .. } => {}
-        }
-        if target.waiting == 0 && target.slots.is_empty() {
-            target.delivery = Delivery::Idle;
-            return;
-        }
-        if member && cx.topo.dead.contains(&node) {
-            target.delivery = Delivery::Idle;
-            return;
-        }
-        let mut from_turn = target.slots.range(target.turn..);
-        let Some((&slot, _)) = from_turn.next().or_else(|| target.slots.first_key_value()) else {
-            return;
+        let is_paused = match target.delivery {
+            Delivery::Backoff(until) | Delivery::Flying { resume: until, .. } => {
+                until > cx.now.mono
+            }
+            Delivery::Idle | Delivery::Reading => false,
         };
-        self.read_slot(cx, node, slot);
+        if !is_paused {
+            target.delivery = Delivery::Idle;
+            let next = target
+                .slots
+                .range(target.turn..)
+                .chain(&target.slots)
+                .next();
+            if let Some((&slot, _)) = next.filter(|_| !is_down) {
+                return self.read_slot(cx, node, slot);
+            }
+        }
+        for (at, size) in std::mem::take(&mut target.replaced) {
+            self.delete(cx, at, size, RemovalReason::Replaced);
+        }
     }
 
     fn read_slot(&mut self, cx: &mut Cx<'_>, node: NodeId, slot: u8) {
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
-        let count = target.slots.get(&slot).copied().unwrap_or(0);
+        let count = target.slots.get(&slot).map_or(0, |it| it.count);
         assert!(
             self.reads.values().all(|read| read.target != node),
             "a target has one batch at a time"
@@ -104,11 +105,6 @@ impl Hints {
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
-        if let Some((_, Some(first))) = found.first() {
-            target
-                .since
-                .insert(read.slot, first.record.version().hlc.micros());
-        }
         if !cx.topo.is_remote(node) && target.gathered.is_empty() {
             return self.send(cx, node, found);
         }
@@ -141,21 +137,16 @@ impl Hints {
     ) {
         let mut left = 0;
         let mut bytes = 0;
-        let oldest = cx
-            .fx
-            .clock
-            .peek(cx.now.wall)
-            .micros()
-            .saturating_sub(cx.topo.settings.hint_age_max);
+        let expired = sweep::expired_up_to(cx);
         for (at, hint) in found {
             let Some(hint) = hint else {
                 self.drop_corrupt(cx, *at);
                 continue;
             };
             let weight = hint.weight();
-            // An untrusted clock cannot determine a hint's age.
             let may_age = !hint.counted || cx.topo.has(Mutant::CountedHintsAge);
-            if may_age && cx.topo.clock_fit && hint.record.version().hlc.micros() < oldest {
+            let written = hint.record.version().hlc.micros();
+            if may_age && expired.is_some_and(|expired| written <= expired) {
                 self.drop_hint(cx, *at, hint, "age");
                 continue;
             }
@@ -197,6 +188,7 @@ impl Hints {
         let node = flight.at.target;
         let is_done = done.is_some();
         if let Some(why) = done {
+            self.latest.remove(flight.at, Some(flight.token));
             self.delete(cx, flight.at, flight.size, why);
         }
         let now = cx.now.mono;
@@ -294,6 +286,7 @@ impl Hints {
             op,
             SentHint {
                 at,
+                token: hint.key.token,
                 ring: ask.ring,
                 size: Size::of(hint),
                 partition: (!hint.counted).then(|| cx.topo.partition(&hint.key)),

@@ -5,6 +5,7 @@ use crate::fixture::{START, config, key, node_two, tombstone};
 use crate::io::shard::View;
 use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;
+use crate::wire::message::{Refusal, ReplyKind};
 
 const TARGET: NodeId = NodeId(3);
 
@@ -96,9 +97,18 @@ fn failed_hint_is_forgotten_only_if_disk_full() {
 
 /// Builds a target with `waiting` pending hints and the given count per slot.
 fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
+    let slot = |&(index, count): &(u8, u64)| {
+        (
+            index,
+            Slot {
+                count,
+                ..Slot::EMPTY
+            },
+        )
+    };
     let target = TargetHints {
         waiting,
-        slots: slots.iter().copied().collect(),
+        slots: slots.iter().map(slot).collect(),
         delivery,
         ..TargetHints::default()
     };
@@ -313,4 +323,37 @@ fn hints_for_removed_node_go_to_other_replicas() {
     let mut found = recipients(&cx, TARGET, &key(0));
     found.sort_unstable();
     assert_eq!(found, [NodeId(1), NodeId(2)]);
+}
+
+#[test]
+fn replacement_keeps_the_time_of_the_oldest_write() {
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.dead.insert(TARGET);
+    });
+    for earlier in [2, 3, 1] {
+        let written = Hlc::from_micros(START.wall.0 - earlier * SECOND);
+        hints.store(&mut cx, TARGET, key(0), tombstone(written.0), None);
+        while let Some(&id) = hints.commits.keys().next() {
+            hints.on_committed(&mut cx, id, Ok(()));
+        }
+    }
+    assert_eq!(hints.targets[&TARGET].waiting, 1);
+    assert!(hints.oldest().eq([(TARGET, START.wall.0 - 3 * SECOND)]));
+}
+
+#[test]
+fn hint_is_not_sent_before_its_commit_is_reported() {
+    let (mut cx, mut hints) = (node_two(3), Hints::default());
+    let commit = store(&mut hints, &mut cx, 0, true);
+    hints.deliver(&mut cx, TARGET);
+    let hint = Hint {
+        key: key(0),
+        record: tombstone(1),
+        counted: true,
+    };
+    let found = Found::Hints(vec![(hints.commits[&commit].at(), Some(hint))]);
+    let read = *hints.reads.keys().next().expect("a read");
+    hints.on_read(&mut cx, read, &Ok(found));
+    assert!(hints.flights.is_empty());
 }

@@ -286,6 +286,22 @@ fn hints_for_another_region_share_round_trips() {
 }
 
 #[test]
+fn backlog_for_another_region_is_left_to_anti_entropy() {
+    let mut cluster = three_and_three();
+    let value = vec![7; 30 << 10];
+    cluster.believe_dead(A, &US);
+    for number in 0..50_u8 {
+        cluster.write(A, &[number], &value);
+    }
+    assert_eq!(cluster.books(A), (0, 3 * 48, 3 * 2));
+    cluster.believe_dead(A, &[]);
+    cluster.repair();
+    cluster.advance(20 * SECOND);
+    assert_eq!(US.map(|node| cluster.records(node).len()), [50; 3]);
+    assert_eq!(cluster.books(A), (3 * 2, 3 * 48, 0));
+}
+
+#[test]
 fn register_survives_the_loss_of_any_region() {
     for lost in [&EU[..], &US, &[NodeId(7)]] {
         let mut cluster = regions(7, "eu=2,us=2,ap=1", ConflictMode::Linearizable);

@@ -126,8 +126,12 @@ fn hints_beyond_their_bound_are_dropped_and_counted() {
 fn corrupt_hint_is_dropped_without_blocking() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
-    // Use one key, so that all hints share a slot.
+    // Use one key, so that all hints share a slot. After a restart, a hint replaces no earlier one.
     for value in [&b"1"[..], b"2", b"3"] {
+        cluster.restart_unconfigured(A);
+        cluster.believe_dead(A, &[C]);
+        cluster.configure(A);
+        cluster.advance(15 * SECOND);
         cluster.write(A, KEY, value);
     }
     cluster.damage_oldest_hint(A);
@@ -176,6 +180,103 @@ fn dropping_expired_hints_is_not_throttled() {
 }
 
 #[test]
+fn hints_expire_while_their_target_is_down() {
+    for restarts in [false, true] {
+        let mut cluster = Cluster::with(3, |_, settings| settings.hint_age_max = 10 * SECOND);
+        cluster.isolate(C);
+        cluster.believe_dead(A, &[C]);
+        for number in 0..600_u32 {
+            cluster.write(A, &number.to_be_bytes(), b"old");
+        }
+        cluster.advance(5 * SECOND);
+        cluster.write(A, KEY, b"new");
+        if restarts {
+            cluster.restart_unconfigured(A);
+            cluster.believe_dead(A, &[C]);
+            cluster.configure(A);
+        }
+        cluster.advance(5_500 * MS);
+        assert_eq!(cluster.books(A), (0, 600, 1));
+        cluster.advance(5 * SECOND);
+        assert_eq!(
+            (cluster.books(A), cluster.hints_on_disk(A)),
+            ((0, 601, 0), 0)
+        );
+    }
+}
+
+#[test]
+fn hints_expire_while_delivery_is_throttled() {
+    let mut cluster = Cluster::with(3, |_, settings| {
+        (settings.hint_age_max, settings.hint_rate) = (10 * SECOND, 1);
+    });
+    cluster.believe_dead(A, &[C]);
+    for number in 0..100_u32 {
+        cluster.write(A, &number.to_be_bytes(), b"v");
+    }
+    cluster.believe_dead(A, &[]);
+    cluster.advance(11 * SECOND);
+    assert_eq!(cluster.hints_on_disk(A), 0);
+}
+
+#[test]
+fn overwritten_key_has_one_hint() {
+    let mut cluster = Cluster::new(3);
+    cluster.believe_dead(A, &[C]);
+    for number in 0..100_u8 {
+        cluster.write(A, KEY, &[number]);
+        assert_eq!(cluster.hints_on_disk(A), 1);
+    }
+    cluster.believe_dead(A, &[]);
+    cluster.advance(SECOND);
+    assert_eq!(cluster.value(C, KEY).as_deref(), Some(&[99][..]));
+    assert_eq!(cluster.books(A), (1, 0, 0));
+}
+
+#[test]
+fn hint_is_replaced_while_its_delivery_is_in_flight() {
+    for is_refused in [false, true] {
+        let mut cluster = Cluster::new(3);
+        cluster.believe_dead(A, &[C]);
+        cluster.write(A, KEY, b"1");
+        cluster.hold_commits(&[C]);
+        cluster.believe_dead(A, &[]);
+        cluster.settle();
+        cluster.believe_dead(A, &[C]);
+        cluster.write(A, KEY, b"2");
+        cluster.fill_disk(C, is_refused);
+        cluster.release_commits(C);
+        cluster.advance(SECOND);
+        assert_eq!((cluster.books(A), cluster.hints_on_disk(A)), ((0, 0, 1), 1));
+        cluster.fill_disk(C, false);
+        cluster.believe_dead(A, &[]);
+        cluster.advance(2 * SECOND);
+        assert_eq!(cluster.value(C, KEY).as_deref(), Some(&b"2"[..]));
+        assert_eq!(cluster.books(A), (1, 0, 0));
+    }
+}
+
+#[test]
+fn hints_yield_when_space_is_short() {
+    let mut cluster = Cluster::new(3);
+    cluster.believe_dead(A, &[C]);
+    // Half of it holds three hints.
+    cluster.input(A, Input::SpareSpace(7_000));
+    for key in 0..5 {
+        cluster.write(A, &[key], &[7; 1_000]);
+    }
+    cluster.input(A, Input::SpareSpace(7_000));
+    cluster.advance(SECOND);
+    assert_eq!(cluster.books(A), (0, 2, 3));
+    cluster.input(A, Input::SpareSpace(6_000));
+    cluster.advance(SECOND);
+    assert_eq!((cluster.books(A), cluster.hints_on_disk(A)), ((0, 5, 0), 0));
+    cluster.write(A, KEY, b"v");
+    cluster.advance(SECOND);
+    assert_eq!(cluster.hints_on_disk(A), 1, "later hints are kept");
+}
+
+#[test]
 fn hints_survive_a_restart() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);
@@ -219,7 +320,7 @@ fn sloppy(key: &[u8], value: &'static [u8], w: Quorum) -> ClientOp {
 
 /// Builds four nodes, with one replica isolated and marked dead. Returns `[coordinator, dead, fallback]`.
 fn without_an_owner() -> (Cluster, [NodeId; 3]) {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::with(4, |_, settings| settings.hint_age_max = 10 * SECOND);
     let (owners, stand_in) = cluster.placement(KEY);
     let (coordinator, dead) = (owners[0], owners[2]);
     for node in [A, B, C, D] {
@@ -250,6 +351,29 @@ fn fallback_acks_a_durable_hint_and_delivers_it() {
     cluster.advance(SECOND);
     assert_eq!(cluster.value(dead, KEY).as_deref(), Some(&b"v"[..]));
     assert_eq!(cluster.hints_on_disk(stand_in), 0);
+}
+
+#[test]
+fn counted_hint_yields_only_to_a_durable_counted_one() {
+    let (mut cluster, [coordinator, dead, stand_in]) = without_an_owner();
+    for (value, is_full) in [(b"1", false), (b"2", false), (b"3", true)] {
+        cluster.fill_disk(stand_in, is_full);
+        let write = cluster.client(coordinator, sloppy(KEY, value, Quorum::All));
+        cluster.advance(100 * MS);
+        assert_eq!(stored(cluster.reply(write)).is_some(), !is_full);
+        assert_eq!(cluster.hints_on_disk(stand_in), 1);
+    }
+    cluster.fill_disk(stand_in, false);
+    cluster.write(stand_in, KEY, b"4");
+    assert_eq!(cluster.hints_on_disk(stand_in), 2);
+    cluster.advance(11 * SECOND);
+    assert_eq!(cluster.hints_on_disk(stand_in), 1, "the other has expired");
+    cluster.input(stand_in, Input::SpareSpace(0));
+    cluster.heal();
+    cluster.advance(SECOND);
+    cluster.believe_dead(stand_in, &[]);
+    cluster.advance(SECOND);
+    assert_eq!(cluster.value(dead, KEY).as_deref(), Some(&b"2"[..]));
 }
 
 #[test]

@@ -10,6 +10,7 @@ mod disk_full;
 mod disk_space;
 mod failures;
 mod hangs;
+mod hints;
 mod lag;
 mod linearizable;
 mod operator_errors;

@@ -5,11 +5,11 @@ use super::{Invariant, Violation};
 /// The hint counts of one node, across all its restarts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Hints {
-    /// Removed from disk while the target had the record.
+    /// Removed from disk while the target or another hint had the record.
     pub handed_over: u64,
     /// Removed from disk while the target lacked the record.
     pub given_up: u64,
-    /// Reported as delivered.
+    /// Reported as delivered or replaced.
     pub delivered: u64,
     /// Reported as dropped from disk.
     pub dropped: u64,

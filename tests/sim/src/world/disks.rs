@@ -8,7 +8,7 @@ use torc_protocol::record::Record;
 use torc_protocol::shard_io::Input;
 use torc_protocol::siblings::Siblings;
 use torc_protocol::store::{
-    Batch, CommitId, Found, Hint, Query, ReadId, StateKey, StoreError, Write,
+    Batch, CommitId, Found, Hint, HintKey, Query, ReadId, StateKey, StoreError, Write,
 };
 use torc_protocol::time::MS;
 use torc_protocol::version::Version;
@@ -114,20 +114,7 @@ impl World {
         let (rng, permille) = (&mut self.rng, self.faults.refusals);
         let done = self.nodes[node].disk.end(|| rng.chance(permille));
         self.check_appended(node, log_end);
-        for (at, hint) in done.removed {
-            let is_delivered = self.is_handed_over(node, at.target, &hint);
-            if hint.counted && !is_delivered {
-                let (target, version) = (at.target, hint.record.version());
-                let what = format!("n{node} drops a counted hint, and {target} lacks {version}");
-                self.fail(Violation::new(Invariant::Durable, what));
-            }
-            let books = &mut self.nodes[node].books;
-            if is_delivered {
-                books.handed_over += 1;
-            } else {
-                books.given_up += 1;
-            }
-        }
+        self.check_removed_hints(node, &done.removed);
         for (key, version) in done.superseded {
             self.deleted.outdone(number_of_bytes(&key.key), version);
         }
@@ -206,6 +193,48 @@ impl World {
             self.fail(Violation::new(Invariant::OneRing, what));
         }
         self.check_cleaned(node, version);
+    }
+
+    /// Accounts for removed hints. A counted one may go only once its write is handed over.
+    fn check_removed_hints(&mut self, node: usize, removed: &[(HintKey, Hint)]) {
+        for (at, hint) in removed {
+            if self.is_handed_over(node, at.target, hint)
+                || self.is_replaced(node, *at, hint, removed)
+            {
+                self.nodes[node].books.handed_over += 1;
+                continue;
+            }
+            if hint.counted {
+                let (target, version) = (at.target, hint.record.version());
+                let what = format!("n{node} drops a counted hint, and {target} lacks {version}");
+                self.fail(Violation::new(Invariant::Durable, what));
+            }
+            self.nodes[node].books.given_up += 1;
+            self.nodes[node].dropped_hints.push((*at, hint.clone()));
+        }
+    }
+
+    /// Returns whether another hint includes this one's write. For a counted hint it must be counted and durable. For
+    /// others it may have been dropped, because that drop is reported.
+    fn is_replaced(
+        &self,
+        node: usize,
+        at: HintKey,
+        hint: &Hint,
+        removed: &[(HintKey, Hint)],
+    ) -> bool {
+        let this = &self.nodes[node];
+        let replaces = |(place, other): (&HintKey, &Hint)| {
+            *place != at
+                && (place.target, &other.key, other.counted) == (at.target, &hint.key, hint.counted)
+                && includes(&other.record, &hint.record)
+        };
+        if hint.counted {
+            return this.disk.durable().hints.iter().any(replaces);
+        }
+        let gone = this.dropped_hints.iter().chain(removed);
+        let gone = gone.map(|(place, other)| (place, other));
+        this.disk.visible.hints.iter().chain(gone).any(replaces)
     }
 
     /// Returns whether a hint's target has the write, or no longer needs it because the key or its bucket was deleted.

@@ -7,7 +7,7 @@ use torc_protocol::cluster::Cluster;
 use torc_protocol::cluster_io::{ClusterInput, ClusterSettings, Persisted};
 use torc_protocol::message::RecordKey;
 use torc_protocol::shard::{Shard, ShardSettings};
-use torc_protocol::store::{StateKey, Write};
+use torc_protocol::store::{Hint, HintKey, StateKey, Write};
 use torc_protocol::time::{MS, Mono, Now, SECOND, Wall};
 use torc_protocol::wire;
 use torc_ring::{
@@ -148,6 +148,8 @@ pub(crate) struct Node {
     pub(crate) synced_at: u64,
     pub(crate) believed_dead: BTreeSet<NodeId>,
     pub(crate) books: Hints,
+    /// The hints that it removed while their target lacked the write.
+    pub(crate) dropped_hints: Vec<(HintKey, Hint)>,
 }
 
 impl Node {
@@ -176,6 +178,7 @@ impl Node {
             synced_at: 0,
             believed_dead: BTreeSet::new(),
             books: Hints::default(),
+            dropped_hints: Vec::new(),
         }
     }
 

@@ -229,9 +229,9 @@ impl World {
     fn on_event(&mut self, at: Place, event: &Event) {
         let books = &mut self.nodes[at.node].books;
         match event {
-            Event::HintDelivered { .. } => books.delivered += 1,
+            Event::HintDelivered { .. } | Event::HintReplaced { .. } => books.delivered += 1,
             Event::HintsDropped {
-                reason: "bytes" | "full" | "residency",
+                reason: "bytes" | "full" | "residency" | "region",
                 count,
                 ..
             } => books.refused += count,
@@ -275,6 +275,7 @@ impl World {
                 outcome: "closed", ..
             } => "rare: replica refused a closed version",
             Event::HintDelivered { .. } => "rare: hint delivered",
+            Event::HintReplaced { .. } => "rare: hint replaced",
             Event::HintsDropped { .. } => "rare: hint dropped",
             Event::Synced { .. } => "rare: repaired by comparison",
             Event::SyncFailed { .. } => "rare: comparison failed",

@@ -14,7 +14,7 @@ const LONG_SEEDS: u64 = 2_000;
 const LONG_OPS: u64 = 2_000;
 
 /// States that few runs reach; a swarm that no longer reaches them would prove nothing.
-const RARE: [&str; 36] = [
+const RARE: [&str; 37] = [
     "fault: data lost",
     "fault: disk corrupt",
     "fault: disk set back",
@@ -40,6 +40,7 @@ const RARE: [&str; 36] = [
     "rare: hedged read",
     "rare: hint delivered",
     "rare: hint dropped",
+    "rare: hint replaced",
     "rare: left",
     "rare: read repair",
     "rare: recovered",

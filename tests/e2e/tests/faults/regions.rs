@@ -230,6 +230,39 @@ fn a_value_crosses_the_wan_once() {
 }
 
 #[test]
+fn catching_up_sends_a_value_about_once() {
+    const KEYS: usize = 60;
+    const VALUE_BYTES: usize = 100 << 10;
+    let mut regions = two_regions(20, 0);
+    // With few partitions, a region's replicas all fetch the same ones at once.
+    for node in &mut regions.cluster.nodes {
+        let arguments = &mut node.options.arguments;
+        arguments.extend(["--set", "partition_bits=8"].map(str::to_owned));
+    }
+    let regions = start(regions);
+    let eu = regions.nodes("eu");
+    regions.cut_off("us");
+    for node in &eu {
+        node.wait_metric("torc_nodes_live", &[], |live| live < 4.0);
+    }
+    for (round, node) in eu.iter().enumerate() {
+        in_parallel(KEYS, |key| {
+            let value = incompressible(round * KEYS + key, VALUE_BYTES);
+            node.put(&format!("/kv/default/k{key}"), value);
+        });
+    }
+    let before = regions.wan_bytes();
+    regions.heal();
+    regions.cluster.wait_members(6);
+    in_parallel(KEYS, |key| wait_for_agreement(eu[0], &format!("k{key}")));
+    let ratio = (regions.wan_bytes() - before) as f64 / (KEYS * VALUE_BYTES) as f64;
+    assert!(
+        ratio < 1.8,
+        "{ratio:.2} bytes crossed per byte of live data"
+    );
+}
+
+#[test]
 fn a_lossy_link_carries_large_values_and_kills_no_node() {
     const SIZES: [usize; 4] = [1 << 20, 20 << 10, 1 << 20, 200 << 10];
     let regions = start(two_regions(150, 10));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use torc_client::api::{PlanReport, RingEdit};
-use torc_client::{Admin, ChangeView, LastView, LayoutView, PlanView, RingView};
+use torc_client::{Admin, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
 
 use crate::support::confirm::confirm;
 use crate::support::connect;
@@ -19,6 +19,8 @@ pub(crate) const CHANGES_RING: &str = "this changes the ring";
 /// Following a change fails once the node has not responded for this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const OTHERS_DEADLINE: Duration = Duration::from_secs(2);
+/// Maximum number of times that an outdated plan is made again.
+const REPLANS_MAX: u32 = 5;
 
 /// Previews the data movement, and asks for confirmation.
 pub(crate) async fn confirm_plan(
@@ -26,13 +28,43 @@ pub(crate) async fn confirm_plan(
     changes: &[RingEdit],
     yes: bool,
     output: Output,
-) -> anyhow::Result<PlanView> {
+) -> anyhow::Result<PlanReport> {
     let report = admin.plan_edits(changes).await?;
     if output == Output::Text {
         output::line(show_report(&report))?;
     }
     confirm(yes, CHANGES_RING, "Apply this change?")?;
-    Ok(report.plan)
+    Ok(report)
+}
+
+/// Commits a confirmed plan. If the config has changed meanwhile, commits only if a new plan is the same.
+pub(crate) async fn commit_plan(
+    admin: &Admin,
+    changes: &[RingEdit],
+    confirmed: &PlanReport,
+) -> anyhow::Result<Decided> {
+    let (mut version, mut replans) = (confirmed.plan.config_version, 0);
+    loop {
+        let error = match admin.commit_edits(changes, Some(version)).await {
+            Ok(decided) => return Ok(decided),
+            Err(error) => error,
+        };
+        let problem = error.problem();
+        if replans == REPLANS_MAX || !problem.is_some_and(|it| it.kind.ends_with(":plan-outdated"))
+        {
+            return Err(error.into());
+        }
+        replans += 1;
+        let mut report = admin.plan_edits(changes).await?;
+        version = std::mem::replace(
+            &mut report.plan.config_version,
+            confirmed.plan.config_version,
+        );
+        report.plan.estimated_bytes = confirmed.plan.estimated_bytes;
+        if report != *confirmed {
+            return Err(error.into());
+        }
+    }
 }
 
 /// Waits for the change with this joint ring version to end, then prints its outcome.

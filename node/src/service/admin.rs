@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinError;
 use torc_client::api::{RegionChange, RingEdit};
@@ -9,7 +10,6 @@ use torc_client::{Change, ChangeView, Decided, PlanView, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, BucketSettings, ChangePhase, Status,
 };
-use torc_ring::auth::Credential;
 use torc_ring::change_log::{CHANGE_LOG_BYTES_MAX, CHANGE_LOG_BYTES_MIN};
 use torc_ring::config::REPLICAS_MAX;
 use torc_ring::layout::COLOCATE_MAX;
@@ -18,11 +18,9 @@ use torc_ring::{
     RingChange, RingVersion,
 };
 
-use super::{Handle, plans, read_only, regions, registers, views};
+use super::{Handle, Requester, config_update, plans, read_only, regions, registers, views};
 use crate::config::{format_size, parse_size};
 
-/// Maximum attempts to update a bucket's settings when the config changes concurrently.
-const TRIES_MAX: u32 = 8;
 /// Maximum changes in one plan.
 const CHANGES_MAX: usize = 256;
 
@@ -71,13 +69,19 @@ impl From<JoinError> for Failure {
 
 /// Sends a request to the cluster machine. Changes go through [`decide`].
 pub(super) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminReply, Failure> {
-    let error = match handle.admin(request).await {
-        Ok(reply) => return Ok(reply),
-        Err(error) => error,
-    };
+    match handle.admin(request).await {
+        Ok(reply) => Ok(reply),
+        Err(error) => Err(explain(handle, error).await),
+    }
+}
+
+/// Adds node names and advice to an error of the cluster machine.
+async fn explain(handle: &Handle, error: AdminError) -> Failure {
     let mut detail = error.to_string();
-    if matches!(error, AdminError::NotServing | AdminError::Unknown { .. })
-        && handle.view().is_none_or(|view| !view.ring.has_regions())
+    if matches!(
+        error,
+        AdminError::NotServing | AdminError::NoMajority | AdminError::Unknown { .. }
+    ) && handle.view().is_none_or(|view| !view.ring.has_regions())
         && handle
             .state()
             .findings
@@ -96,16 +100,24 @@ pub(super) async fn ask(handle: &Handle, request: AdminRequest) -> Result<AdminR
             );
         }
     }
-    Err(Failure::Refused { error, detail })
+    Failure::Refused { error, detail }
 }
 
-/// Sends a request that changes the configuration, if that configuration authorizes `client`.
-pub(crate) async fn decide(
+/// Commits a change of the config with [`config_update::commit`], if that config authorizes `client`.
+pub(super) async fn decide<T, F: Future<Output = Result<(AdminRequest, T), Failure>>>(
     handle: &Handle,
-    client: Credential,
-    request: AdminRequest,
-) -> Result<Decided, Failure> {
-    match ask(handle, request.by(Some(client))).await? {
+    client: Requester,
+    build: impl Fn() -> F,
+) -> Result<(Decided, T), Failure> {
+    match config_update::commit(handle, client, build).await {
+        Ok((reply, value)) => Ok((decided(reply)?, value)),
+        Err(Failure::Refused { error, .. }) => Err(explain(handle, error).await),
+        Err(failure) => Err(failure),
+    }
+}
+
+pub(super) fn decided(reply: AdminReply) -> Result<Decided, Failure> {
+    match reply {
         AdminReply::Committed { version, ring } => Ok(Decided {
             config_version: version.0,
             ring_version: ring.0,
@@ -160,12 +172,44 @@ pub(crate) async fn plan(
 
 pub(crate) async fn commit(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     request: api::RingEdits,
 ) -> Result<Decided, Failure> {
-    let changes = resolve(handle, request.changes).await?;
     let version = request.config_version.map(ConfigVersion);
-    decide(handle, client, AdminRequest::Commit { changes, version }).await
+    let build = || async {
+        let changes = resolve(handle, request.changes.clone()).await?;
+        Ok((AdminRequest::Commit { changes, version }, ()))
+    };
+    Ok(decide(handle, client, build).await?.0)
+}
+
+/// Aborts the running ring change. A retry does not abort one that has started meanwhile.
+pub(crate) async fn abort(handle: &Handle, client: Requester) -> Result<Decided, Failure> {
+    let previous = handle.view().and_then(|view| view.config.last_change);
+    let is_retry = AtomicBool::new(false);
+    let build = || async {
+        if is_retry.swap(true, Ordering::Relaxed) {
+            let config = status(handle).await?.config;
+            if config.last_change != previous {
+                let version = config.version;
+                return Err(AdminError::Overtaken { version }.into());
+            }
+        }
+        Ok((AdminRequest::Abort, ()))
+    };
+    Ok(decide(handle, client, build).await?.0)
+}
+
+pub(crate) async fn delete_bucket(
+    handle: &Handle,
+    client: Requester,
+    name: &str,
+) -> Result<(), Failure> {
+    let build = || async {
+        let name = name.to_owned();
+        Ok((AdminRequest::Bucket(BucketChange::Delete { name }), ()))
+    };
+    decide(handle, client, build).await.map(drop)
 }
 
 pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
@@ -181,7 +225,7 @@ pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
 /// Creates or updates a bucket. A new one has no id in the result: the proposer assigns it.
 pub(crate) async fn put_bucket(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     name: String,
     update: api::BucketUpdate,
 ) -> Result<api::BucketDetails, Failure> {
@@ -208,8 +252,7 @@ pub(crate) async fn put_bucket(
     let ttl = ttl.transpose()?;
     let changes = update.changes.map(|size| change_log_bytes(size.as_deref()));
     let changes = changes.transpose()?;
-    let mut tries = 0;
-    let (config, bucket, created, reply) = loop {
+    let build = || async {
         // Use the newest config, even if not yet applied here, so that omitted settings keep their latest values.
         let config = status(handle).await?.config;
         let before = config.bucket(&name).cloned();
@@ -234,17 +277,9 @@ pub(crate) async fn put_bucket(
             },
             version: Some(config.version),
         };
-        tries += 1;
-        match decide(handle, client, AdminRequest::Bucket(change)).await {
-            Ok(reply) => break (config, bucket, created, reply),
-            // A concurrent change won; retry.
-            Err(Failure::Refused {
-                error: AdminError::Moved { .. } | AdminError::Overtaken { .. },
-                ..
-            }) if tries < TRIES_MAX => {}
-            Err(refused) => return Err(refused),
-        }
+        Ok((AdminRequest::Bucket(change), (config, bucket, created)))
     };
+    let (reply, (config, bucket, created)) = decide(handle, client, build).await?;
     let mut details = views::bucket(handle, &config, &bucket);
     details
         .warnings

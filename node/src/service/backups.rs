@@ -10,13 +10,12 @@ use std::time::UNIX_EPOCH;
 use parking_lot::Mutex;
 use torc_client::api;
 use torc_protocol::cluster_admin::AdminError;
-use torc_ring::auth::Credential;
 use torc_ring::backups::UnfinishedRestore;
 use torc_ring::{BucketId, Config, Feature, Section as _};
 
-use super::Handle;
 use super::admin::{self, Failure};
 use super::config_update::update_extensions_by;
+use super::{Handle, Requester};
 
 const HOUR_SECONDS: u64 = 3_600;
 /// Reports in one hour after which a node changes the config only for times older than an hour. A
@@ -76,7 +75,7 @@ impl BackupTimes {
 /// Records that these buckets have just been backed up. Ignores buckets that no longer exist.
 pub(crate) async fn record_backup(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     config: &Config,
     buckets: &[String],
 ) -> Result<(), Failure> {
@@ -91,7 +90,7 @@ pub(crate) async fn record_backup(
     if !config.supports(Feature::Backups) || !ids.iter().any(is_due) {
         return Ok(());
     }
-    update_extensions_by(handle, Some(client), |config, extensions| {
+    update_extensions_by(handle, client, |config, extensions| {
         let remaining = ids.iter().filter(|&&id| config.bucket_by_id(id).is_some());
         let completed = &mut extensions.backups.completed;
         completed.extend(remaining.map(|&id| (id, now)));
@@ -113,14 +112,14 @@ pub(crate) async fn restores(handle: &Handle) -> Result<api::Restores, Failure> 
 
 pub(crate) async fn record_restore(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     report: &api::RestoreReport,
 ) -> Result<(), Failure> {
     let restore = report.restore.as_ref().map(|restore| UnfinishedRestore {
         backup: restore.backup.clone(),
         job: restore.job.clone(),
     });
-    update_extensions_by(handle, Some(client), |config, extensions| {
+    update_extensions_by(handle, client, |config, extensions| {
         config.require(Feature::Backups).map_err(AdminError::from)?;
         let restores = &mut extensions.backups.restores;
         for bucket in &report.buckets {

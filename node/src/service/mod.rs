@@ -34,6 +34,8 @@ use torc_protocol::time::Now;
 use torc_ring::{ConfigVersion, NodeId, RingVersion};
 
 use self::backups::BackupTimes;
+use self::config_update::ChangeQueue;
+pub(crate) use self::config_update::Requester;
 pub(crate) use self::keys::Keys;
 use self::plans::Plans;
 use crate::config::Settings;
@@ -49,6 +51,7 @@ pub struct Handle(Arc<Services>);
 #[derive(Debug)]
 struct Services {
     backups: BackupTimes,
+    config_changes: ChangeQueue,
     keys: Keys,
     plans: Plans,
 }
@@ -79,6 +82,7 @@ impl Handle {
     pub(crate) fn with_runtime(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         Self(Arc::new(Services {
             backups: BackupTimes::load(&runtime.settings().data),
+            config_changes: ChangeQueue::default(),
             keys: Keys::new(runtime, side),
             plans: Plans::default(),
         }))

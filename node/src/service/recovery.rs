@@ -7,12 +7,11 @@ use torc_client::{Decided, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, RecoveryRefusal, RecoveryRequest,
 };
-use torc_ring::auth::Credential;
 use torc_ring::recovery::Recovery;
 use torc_ring::{Config, ConfigVersion, ConflictMode, NodeId, PartitionId, Quorum, Ring};
 
 use super::admin::{self, Failure, Names};
-use super::{Handle, upgrade};
+use super::{Handle, Requester, upgrade};
 
 /// A plan waits this long for the node to notice recent failures and to catch up with the other survivors.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -66,7 +65,7 @@ pub(crate) async fn plan(
 
 pub(crate) async fn force(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     request: api::RecoveryOptions,
 ) -> Result<Decided, Failure> {
     let Some(version) = request.config_version else {
@@ -75,7 +74,9 @@ pub(crate) async fn force(
         ));
     };
     let resolved = resolve(handle, &request, Some(ConfigVersion(version))).await?;
-    let decided = admin::decide(handle, client, AdminRequest::Recover(resolved)).await?;
+    // It needs no majority and is tied to the version of its plan, so it neither waits for other changes nor retries.
+    let recover = AdminRequest::Recover(resolved).by(client.credential);
+    let decided = admin::decided(admin::ask(handle, recover).await?)?;
     tracing::warn!(keep = ?request.keep, version = decided.config_version, "forced a recovery");
     Ok(decided)
 }

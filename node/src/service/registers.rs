@@ -1,13 +1,12 @@
 //! Settings of `linearizable` buckets.
 
 use torc_protocol::cluster_admin::AdminError;
-use torc_ring::auth::Credential;
 use torc_ring::revisions::REVISION_FLOOR_MAX;
 use torc_ring::{Bucket, Config, ConfigError, ConflictMode, Feature, Quorum};
 
-use super::Handle;
 use super::admin::Failure;
 use super::config_update::update_extensions_by;
+use super::{Handle, Requester};
 
 /// Refuses settings that do not fit the bucket's conflict mode.
 pub(super) fn check_settings(
@@ -46,11 +45,11 @@ pub(super) fn check_settings(
 /// Raises a bucket's revision floor to at least `floor`, and returns the new one.
 pub(super) async fn raise_revision_floor(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     name: &str,
     floor: u64,
 ) -> Result<u64, AdminError> {
-    update_extensions_by(handle, Some(client), |config, extensions| {
+    update_extensions_by(handle, client, |config, extensions| {
         let bucket = config.bucket(name).ok_or_else(|| AdminError::NoBucket {
             name: name.to_owned(),
         })?;

@@ -7,11 +7,11 @@ use tokio::time::{sleep, timeout};
 use torc_client::api::{CreatedToken, TokenRequest, TokenSecret, TokenUpdate, UpdatedToken};
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::Feature;
-use torc_ring::auth::{ApiToken, Auth, AuthError, Credential, SecretHash};
+use torc_ring::auth::{ApiToken, Auth, AuthError, SecretHash};
 use tracing::{info, warn};
 
 use super::config_update::update_extensions_by;
-use super::{Handle, admin};
+use super::{Handle, Requester, admin};
 use crate::config::parse_duration;
 use crate::error::NodeError;
 
@@ -46,15 +46,7 @@ pub(crate) fn read_admin_token(path: &Path) -> Result<SecretHash, NodeError> {
 /// Commits an edit, which gets the time in milliseconds. Waits briefly for all live members to learn of it.
 pub(crate) async fn update<T>(
     handle: &Handle,
-    client: Credential,
-    edit: impl Fn(&mut Auth, u64) -> Result<T, AuthError>,
-) -> Result<T, TokenError> {
-    update_by(handle, Some(client), edit).await
-}
-
-async fn update_by<T>(
-    handle: &Handle,
-    client: Option<Credential>,
+    client: Requester,
     edit: impl Fn(&mut Auth, u64) -> Result<T, AuthError>,
 ) -> Result<T, TokenError> {
     let (result, before) = update_extensions_by(handle, client, |config, extensions| {
@@ -102,7 +94,7 @@ fn generate_secret() -> TokenSecret {
 
 pub(crate) async fn create(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     request: TokenRequest,
 ) -> Result<CreatedToken, TokenError> {
     let secret = request.secret.unwrap_or_else(generate_secret);
@@ -125,7 +117,7 @@ pub(crate) async fn create(
 /// any, and narrower ones also end its requests in flight: new permissions come with a new secret.
 pub(crate) async fn change(
     handle: &Handle,
-    client: Credential,
+    client: Requester,
     name: &str,
     request: TokenUpdate,
 ) -> Result<UpdatedToken, TokenError> {
@@ -191,7 +183,7 @@ pub(crate) async fn register_admin(handle: Handle, hash: SecretHash) {
             sleep(Duration::from_millis(50)).await;
             continue;
         }
-        match update_by(&handle, None, add).await {
+        match update(&handle, Requester::default(), add).await {
             Ok(name) => {
                 info!(target: "audit", token = "-", action = "--admin-token-file", subject = name, source = "local", outcome = "ok", "audit");
             }

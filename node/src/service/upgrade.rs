@@ -2,15 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use tokio::time::Instant;
 use torc_client::{Decided, api};
-use torc_protocol::cluster_admin::{AdminError, AdminRequest, ChangePhase};
-use torc_ring::auth::Credential;
+use torc_protocol::cluster_admin::AdminRequest;
 use torc_ring::{ClusterVersion, NodeId};
 
-use super::Handle;
 use super::admin::{self, Failure};
-use super::config_update::{RETRY_TIMEOUT, back_off};
+use super::{Handle, Requester};
 use crate::transport::Build;
 
 /// Returns this node's release, commit and kind of build.
@@ -58,27 +55,11 @@ pub(crate) async fn status(handle: &Handle) -> Result<api::UpgradeStatus, Failur
     })
 }
 
-/// Finalizes the upgrade. Retries after a collision with another config change: a node that has just restarted
-/// may be publishing its addresses.
-pub(crate) async fn finalize(handle: &Handle, client: Credential) -> Result<Decided, Failure> {
-    let deadline = Instant::now() + RETRY_TIMEOUT;
-    loop {
+/// Finalizes the upgrade. Each attempt asks the members again, because one may have been rolled back meanwhile.
+pub(crate) async fn finalize(handle: &Handle, client: Requester) -> Result<Decided, Failure> {
+    let build = || async {
         let supported = supported(handle).await;
-        match admin::decide(handle, client, AdminRequest::Finalize { supported }).await {
-            Err(Failure::Refused { error, .. })
-                if is_collision(&error) && Instant::now() < deadline =>
-            {
-                back_off().await;
-            }
-            result => return result,
-        }
-    }
-}
-
-fn is_collision(error: &AdminError) -> bool {
-    match error {
-        AdminError::Overtaken { .. } => true,
-        AdminError::Busy(status) => status.phase == ChangePhase::Proposing,
-        _ => false,
-    }
+        Ok((AdminRequest::Finalize { supported }, ()))
+    };
+    Ok(admin::decide(handle, client, build).await?.0)
 }

@@ -273,7 +273,10 @@ impl Handler<'_> {
         // The ring change must be able to complete, so quorums must also fit the target n.
         proposed.switched().map_or(Ok(()), |next| next.validate())?;
         let proposed = Arc::new(proposed);
-        if self.votes.is_proposing() || !self.votes.propose(self.cx, Arc::clone(&proposed)) {
+        if self.votes.is_proposing() {
+            return Err(AdminError::Contended);
+        }
+        if !self.votes.propose(self.cx, Arc::clone(&proposed)) {
             return Err(AdminError::Busy(Box::new(self.status(&base))));
         }
         self.await_decision(id, base, proposed);

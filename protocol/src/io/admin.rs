@@ -296,9 +296,15 @@ pub enum AdminError {
     /// The node is not a member of the current ring.
     #[error("this node is not a member of the current ring: send the request to a member")]
     NotMember,
-    /// Another change is running.
+    /// A ring change is running.
     #[error("a ring change is already running ({}); check its status, then wait for it or abort it", .0.phase.name())]
     Busy(Box<Status>),
+    /// Other config changes are being decided. This one was not proposed.
+    #[error("the cluster is busy with other config changes, so nothing was changed: retry")]
+    Contended,
+    /// A majority of the members is unreachable or decides nothing. This change was not proposed.
+    #[error("no majority of the members responds, so nothing was changed: see `torc status`")]
+    NoMajority,
     /// No change is running.
     #[error("no ring change is running")]
     NothingToAbort,

@@ -17,7 +17,7 @@ use crate::support::confirm::confirm;
 use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
-use crate::support::ring_change::{CHANGES_RING, confirm_plan, follow, show_report};
+use crate::support::ring_change::{CHANGES_RING, commit_plan, confirm_plan, follow, show_report};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
@@ -162,9 +162,7 @@ async fn apply(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::R
     let changes: Vec<RingEdit> = changes.into_iter().map(Into::into).collect();
     let admin = connect::cluster(&how.admin)?;
     let plan = confirm_plan(&admin, &changes, how.yes, how.admin.output).await?;
-    let decided = admin
-        .commit_edits(&changes, Some(plan.config_version))
-        .await?;
+    let decided = commit_plan(&admin, &changes, &plan).await?;
     if !how.no_wait {
         return follow(&admin, decided.ring_version, how.admin.output).await;
     }

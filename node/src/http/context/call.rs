@@ -8,14 +8,18 @@ use bytes::Bytes;
 use http::request::Parts;
 use torc_client::api::Finding;
 use torc_protocol::shard_io::View;
-use torc_ring::auth::{Credential, Role};
+use torc_ring::auth::Role;
 
 use super::conn::Conn;
 use super::known_headers::KnownHeaders;
+use crate::config::parse_duration;
 use crate::memory_budget::Share;
 use crate::service::auth::{Caller, Denial};
 use crate::service::keys::{Access, KeyError, OpenBucket, Request, Slot};
-use crate::service::{Handle, Keys};
+use crate::service::{Handle, Keys, Requester};
+
+/// A longer deadline has no effect: a config change times out sooner.
+const CONFIG_DEADLINE_MAX: Duration = Duration::from_secs(60);
 
 /// The listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +111,15 @@ impl Call<'_> {
         }
     }
 
-    pub(crate) fn credential(&self) -> Credential {
-        self.guard.caller.credential()
+    /// Returns the origin of a config change. Admin routes ignore an invalid `X-Torc-Deadline`.
+    pub(crate) fn requester(&self) -> Requester {
+        let header = self.heads.deadline.and_then(|it| it.to_str().ok());
+        let timeout = header.and_then(parse_duration).filter(|it| !it.is_zero());
+        let timeout = timeout.map(|it| it.min(CONFIG_DEADLINE_MAX));
+        Requester {
+            credential: Some(self.guard.caller.credential()),
+            deadline: timeout.map(|it| (Instant::now() + it).into()),
+        }
     }
 
     /// Removes the names of keys from findings, unless the caller is an admin.

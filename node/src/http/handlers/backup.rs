@@ -23,7 +23,7 @@ pub(crate) async fn report(call: &Call<'_>, body: Incoming) -> Reply {
     let report: api::BackupReport = json::read(call, body).await?;
     backups::record_backup(
         call.handle(),
-        call.credential(),
+        call.requester(),
         &view.config,
         &report.buckets,
     )
@@ -57,7 +57,7 @@ pub(crate) async fn restores(call: &Call<'_>) -> Reply {
 pub(crate) async fn report_restore(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let report: api::RestoreReport = json::read(call, body).await?;
-    backups::record_restore(call.handle(), call.credential(), &report).await?;
+    backups::record_restore(call.handle(), call.requester(), &report).await?;
     Ok(no_content())
 }
 

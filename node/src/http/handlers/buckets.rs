@@ -4,7 +4,6 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::api;
-use torc_protocol::cluster_admin::{AdminRequest, BucketChange};
 
 use crate::http::context::Call;
 use crate::http::extract::path::parse_bucket;
@@ -81,7 +80,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     let name = bucket_name(call)?;
     let request = json::read(call, body).await?;
     secrets::check_new_bucket(call, &name)?;
-    let details = admin::put_bucket(call.handle(), call.credential(), name, request).await?;
+    let details = admin::put_bucket(call.handle(), call.requester(), name, request).await?;
     let bucket = &details.bucket;
     if bucket.settings.id.is_some() {
         return json_with_regions(call, StatusCode::OK, &details);
@@ -115,8 +114,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
 pub(crate) async fn delete(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
     let name = bucket_name(call)?;
-    let request = AdminRequest::Bucket(BucketChange::Delete { name: name.clone() });
-    admin::decide(call.handle(), call.credential(), request).await?;
+    admin::delete_bucket(call.handle(), call.requester(), &name).await?;
     let mut response = no_content();
     name_tokens(
         response.headers_mut(),

@@ -32,7 +32,7 @@ pub(crate) async fn finalize(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     json::gather(call, body).await?;
     Ok(json_response(
-        &upgrade::finalize(call.handle(), call.credential()).await?,
+        &upgrade::finalize(call.handle(), call.requester()).await?,
     ))
 }
 
@@ -66,6 +66,6 @@ pub(crate) async fn recover(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     let request = json::read(call, body).await?;
     Ok(json_response(
-        &recovery::force(call.handle(), call.credential(), request).await?,
+        &recovery::force(call.handle(), call.requester(), request).await?,
     ))
 }

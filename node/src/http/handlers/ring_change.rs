@@ -4,7 +4,6 @@ use http::StatusCode;
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::{ChangeView, Decided, api};
-use torc_protocol::cluster_admin::AdminRequest;
 
 use crate::http::context::Call;
 use crate::http::extract::json;
@@ -42,7 +41,7 @@ pub(crate) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
     let request: api::RingEdits = json::read(call, body).await?;
     let _ = call.audit_subject.set(json!(request).to_string());
     Ok(json_response(
-        &admin::commit(call.handle(), call.credential(), request).await?,
+        &admin::commit(call.handle(), call.requester(), request).await?,
     ))
 }
 
@@ -57,7 +56,7 @@ pub(crate) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
 pub(crate) async fn abort(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
     json::gather(call, body).await?;
-    let decided = admin::decide(call.handle(), call.credential(), AdminRequest::Abort).await?;
+    let decided = admin::abort(call.handle(), call.requester()).await?;
     Ok(json_response(&decided))
 }
 

@@ -47,7 +47,7 @@ pub(crate) async fn disable(call: &Call<'_>) -> Reply {
 
 async fn set_enabled(call: &Call<'_>, enabled: bool) -> Reply {
     no_parameters(call)?;
-    tokens::update(call.handle(), call.credential(), |auth, now| {
+    tokens::update(call.handle(), call.requester(), |auth, now| {
         auth.set_enabled(enabled, now)
     })
     .await?;
@@ -86,7 +86,7 @@ pub(crate) async fn create(call: &Call<'_>, body: Incoming) -> Reply {
     let _ = call
         .audit_subject
         .set(format!("{} ({})", request.name, request.role));
-    let created = tokens::create(call.handle(), call.credential(), request).await?;
+    let created = tokens::create(call.handle(), call.requester(), request).await?;
     Ok(not_stored(json_status(StatusCode::CREATED, &created)))
 }
 
@@ -107,7 +107,7 @@ pub(crate) async fn change(call: &Call<'_>, body: Incoming) -> Reply {
     let scope = request.bucket.iter().chain(&request.prefix).flatten();
     secrets::check_token_fields(call, scope, None)?;
     let _ = call.audit_subject.set(json!(request).to_string());
-    let changed = tokens::change(call.handle(), call.credential(), name(call), request).await?;
+    let changed = tokens::change(call.handle(), call.requester(), name(call), request).await?;
     Ok(not_stored(json_response(&changed)))
 }
 
@@ -135,7 +135,7 @@ fn name<'a>(call: &Call<'a>) -> &'a str {
 pub(crate) async fn revoke(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
     let name = name(call);
-    tokens::update(call.handle(), call.credential(), |auth, now| {
+    tokens::update(call.handle(), call.requester(), |auth, now| {
         auth.revoke(name, now)
     })
     .await?;

@@ -2,6 +2,7 @@
 
 mod antientropy;
 mod certificates;
+mod config_changes;
 mod disasters;
 mod floor;
 mod lifecycle;

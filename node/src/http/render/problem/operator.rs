@@ -61,6 +61,13 @@ impl Problem {
                     .with("config_version", version.0)
                     .with("outcome", "unknown")
             }
+            AdminError::NoMajority => {
+                unavailable("no-majority", "No response from a majority", text)
+                    .with("outcome", "not-written")
+            }
+            AdminError::Contended => {
+                conflict("config-busy", "Other config changes in progress", text)
+            }
             AdminError::Busy(status) => conflict("change-running", "Ring change in progress", text)
                 .with("phase", status.phase.name())
                 .with("config_version", status.config.version.0)

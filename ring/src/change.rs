@@ -76,7 +76,7 @@ pub enum RingChange {
         bucket: String,
         /// The new replicas.
         replicas: Replicas,
-        /// The read quorum from the start of the change on; see [`Bucket::quorums_with`] for the default.
+        /// The read quorum from the start of the change on; see [`Config::quorums_after`] for the default.
         r: Option<Quorum>,
         /// The same for writes.
         w: Option<Quorum>,

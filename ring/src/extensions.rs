@@ -131,6 +131,7 @@ sections! {
     backups: crate::backups::Backups,
     read_only: crate::read_only::ReadOnlyBuckets,
     change_logs: crate::change_log::ChangeLogs,
+    chosen_quorums: crate::chosen_quorums::ChosenQuorums,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

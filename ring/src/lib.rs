@@ -7,6 +7,7 @@ pub mod auth;
 pub mod backups;
 pub mod change;
 pub mod change_log;
+pub mod chosen_quorums;
 pub mod clock;
 pub mod config;
 pub mod extensions;

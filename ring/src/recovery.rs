@@ -99,6 +99,7 @@ impl Config {
             .filter(is_lost)
             .filter(|m| !self.is_excluded(m.id));
         next.cluster_version = ClusterVersion::LATEST;
+        next.keep_unrecorded_quorums(self);
         next.extensions.recoveries.0.push(Recovery {
             version: next.version,
             at_micros: now_micros,

@@ -79,6 +79,7 @@ features! {
     ChangeStream => "the bucket setting `changes`",
     Regions => "regions",
     CatchUp => "measuring replication lag",
+    ChosenQuorums => "recording which quorums are defaults",
 }
 
 impl Feature {

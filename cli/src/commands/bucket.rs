@@ -9,7 +9,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
 use torc_client::api::{
-    BucketDetails, BucketRequest, BucketUpdate, BucketUsage, QuorumSetting, RingEdit,
+    BucketDetails, BucketRequest, BucketUpdate, BucketUsage, PlanReport, PlannedQuorums,
+    QuorumSetting, Replication, RingEdit,
 };
 use torc_client::{Admin, Change, Quorum, Replicas};
 
@@ -18,7 +19,7 @@ use crate::support::confirm::confirm;
 use crate::support::errors::Unreachable;
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
-use crate::support::ring_change::{self, confirm_plan};
+use crate::support::ring_change::{self, Planned, confirm_plan};
 use crate::support::{connect, tokens};
 
 /// The wait for an index ends after this long without progress.
@@ -118,6 +119,7 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             }
             let tokens = tokens::limited_to(&connection, &name).await?;
             let bucket = put(&connection, &name, settings).await?;
+            output::warnings(&bucket.warnings);
             warn_of_tokens(&tokens, &format!("have access to the new bucket `{name}`"));
             let json = WithTokens {
                 result: &bucket,
@@ -139,11 +141,18 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
                 bail!("bucket `{name}` does not exist; create it with `torc bucket create`");
             };
             let moves = ring_change_for(bucket, &settings);
+            let (mut quorums, mut shown) = (Vec::new(), Vec::new());
             if let Some(change) = moves.clone() {
-                confirm_plan(&connection, &[change], how.yes, output).await?;
+                let mut plan = connection.plan_edits(&[change]).await?;
+                plan_quorum_flags(&mut plan, bucket, &settings)?;
+                confirm_plan(&plan, how.yes, output)?;
+                (quorums, shown) = (plan.quorums, plan.warnings);
             }
             let builds_index = settings.ordered;
             let bucket = put(&connection, &name, settings).await?;
+            let mut warnings = bucket.warnings.clone();
+            warnings.retain(|warning| !shown.contains(warning));
+            output::warnings(&warnings);
             if builds_index && !how.no_wait {
                 wait_for_index(&connection, &name).await?;
             }
@@ -154,7 +163,10 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
                 let seen = ring_change::wait(&connection, joint).await?;
                 ring_change::outcome(&seen, joint).map_err(anyhow::Error::msg)?;
             }
-            output.print(&bucket, table(std::slice::from_ref(&bucket), &[]))?;
+            output.print(
+                &Planned::new(&bucket, &quorums),
+                table(std::slice::from_ref(&bucket), &[]),
+            )?;
         }
         BucketCommand::Delete { name, yes, admin } => {
             let what = format!("this deletes bucket `{name}` and all of its keys");
@@ -198,6 +210,32 @@ fn ring_change_for(current: &BucketDetails, settings: &BucketSettings) -> Option
             Some(Change::Replicas { bucket, n }.into())
         }
     }
+}
+
+/// Applies `-r` and `-w` to a plan, which the node made for the change of replicas alone.
+fn plan_quorum_flags(
+    plan: &mut PlanReport,
+    current: &BucketDetails,
+    settings: &BucketSettings,
+) -> anyhow::Result<()> {
+    let present = &current.bucket.settings;
+    let Some(planned) = plan.quorums.iter_mut().find(|it| it.bucket == present.name) else {
+        return Ok(());
+    };
+    let (r, w) = (planned.r_before.parse()?, planned.w_before.parse()?);
+    let before = Replication::new(present.n, current.replicas.clone(), r, w);
+    let after = Replication::new(
+        settings.n.unwrap_or(present.n),
+        settings.replicas.clone(),
+        settings.r.unwrap_or(planned.r_after.parse()?),
+        settings.w.unwrap_or(planned.w_after.parse()?),
+    );
+    plan.warnings
+        .retain(|it| Some(it) != planned.warning.as_ref());
+    let is_linearizable = present.conflict == "linearizable";
+    *planned = PlannedQuorums::new(&present.name, is_linearizable, &before, &after);
+    plan.warnings.extend(planned.warning.clone());
+    Ok(())
 }
 
 /// A result, with the tokens that are limited to its bucket.
@@ -261,9 +299,7 @@ async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Res
     update.read_only = settings.read_only;
     update.changes = settings.changes.map(Some);
     update.replicas = settings.replicas;
-    let bucket = admin.update_bucket(name, &update).await?;
-    output::warnings(&bucket.warnings);
-    Ok(bucket)
+    Ok(admin.update_bucket(name, &update).await?)
 }
 
 /// Parses the name of an enum variant.

@@ -5,7 +5,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
-use torc_client::api::{PlanReport, RingEdit};
+use serde::Serialize;
+use torc_client::api::{PlanReport, PlannedQuorums, RingEdit};
 use torc_client::{Admin, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
 
 use crate::support::confirm::confirm;
@@ -22,19 +23,28 @@ const OTHERS_DEADLINE: Duration = Duration::from_secs(2);
 /// Maximum number of times that an outdated plan is made again.
 const REPLANS_MAX: u32 = 5;
 
-/// Previews the data movement, and asks for confirmation.
-pub(crate) async fn confirm_plan(
-    admin: &Admin,
-    changes: &[RingEdit],
-    yes: bool,
-    output: Output,
-) -> anyhow::Result<PlanReport> {
-    let report = admin.plan_edits(changes).await?;
-    if output == Output::Text {
-        output::line(show_report(&report))?;
+/// A command's JSON result, with the parts of its plan that a script must not miss.
+#[derive(Serialize)]
+pub(crate) struct Planned<'a, T> {
+    #[serde(flatten)]
+    result: T,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    quorums: &'a [PlannedQuorums],
+}
+
+impl<'a, T> Planned<'a, T> {
+    pub(crate) fn new(result: T, quorums: &'a [PlannedQuorums]) -> Self {
+        Self { result, quorums }
     }
-    confirm(yes, CHANGES_RING, "Apply this change?")?;
-    Ok(report)
+}
+
+/// Shows a plan, and asks for confirmation. With JSON output it shows only the warnings, on standard error.
+pub(crate) fn confirm_plan(report: &PlanReport, yes: bool, output: Output) -> anyhow::Result<()> {
+    match output {
+        Output::Text => output::line(show_report(report))?,
+        Output::Json => output::warnings(&report.warnings),
+    }
+    confirm(yes, CHANGES_RING, "Apply this change?")
 }
 
 /// Commits a confirmed plan. If the config has changed meanwhile, commits only if a new plan is the same.
@@ -69,12 +79,22 @@ pub(crate) async fn commit_plan(
 
 /// Waits for the change with this joint ring version to end, then prints its outcome.
 pub(crate) async fn follow(admin: &Admin, joint: u64, output: Output) -> anyhow::Result<ExitCode> {
+    follow_planned(admin, joint, &[], output).await
+}
+
+/// Like [`follow`], and adds the plan's `quorums` to the JSON output.
+pub(crate) async fn follow_planned(
+    admin: &Admin,
+    joint: u64,
+    quorums: &[PlannedQuorums],
+    output: Output,
+) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let view = wait(admin, joint).await?;
     let outcome = outcome(&view, joint);
     let (Ok(text) | Err(text)) = outcome;
     output.print(
-        &view,
+        &Planned::new(&view, quorums),
         format!(
             "{text}: ring version {} after {:.1} s",
             view.ring_version,

@@ -139,6 +139,9 @@ pub struct RecoveryPreview {
     pub plan: RecoveryPlan,
     /// New revisions in every `linearizable` bucket will exceed this. Nodes before 0.3.0 omit it.
     pub revision_floor: Option<u64>,
+    /// The quorums of the buckets that would lose a region.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quorums: Vec<super::PlannedQuorums>,
 }
 
 impl RecoveryPreview {
@@ -148,6 +151,7 @@ impl RecoveryPreview {
         Self {
             plan,
             revision_floor: Some(revision_floor),
+            quorums: Vec::new(),
         }
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 use torc_ring::Replicas;
 use utoipa::ToSchema;
 
-use super::BucketBrief;
+use super::{BucketBrief, PlannedQuorums};
 use crate::{Change, Owner, OwnersView, PlanView, RingMember, RingTable, plural};
 
 /// The ring, with everything that a client needs to compute the replicas of a key.
@@ -72,6 +72,9 @@ pub struct PlanReport {
     /// In a cluster with regions, the buckets whose replica counts would change.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<PlannedReplicas>,
+    /// The quorums of the buckets whose replicas would change. Their warnings are in `warnings` too.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quorums: Vec<PlannedQuorums>,
 }
 
 /// A bucket's replica counts by region, before and after a ring change.
@@ -132,6 +135,7 @@ impl PlanReport {
             plan,
             warnings,
             replicas: Vec::new(),
+            quorums: Vec::new(),
         }
     }
 }

@@ -18,7 +18,9 @@ use torc_ring::{
     RingChange, RingVersion,
 };
 
-use super::{Handle, Requester, config_update, plans, read_only, regions, registers, views};
+use super::{
+    Handle, Requester, config_update, plans, quorums, read_only, regions, registers, views,
+};
 use crate::config::{format_size, parse_size};
 
 /// Maximum changes in one plan.
@@ -153,6 +155,8 @@ pub(crate) async fn plan(
             let mut warnings: Vec<_> = warnings.into_iter().flatten().collect();
             warnings.extend(crate::regions::loss_warnings(&joint));
             let replicas = regions::planned(&joint);
+            let planned_quorums = quorums::planned(&present, &joint);
+            warnings.extend(quorums::warnings(&planned_quorums));
             let plan = plans::compute(Arc::from(joint)).await?.unwrap_or(Plan {
                 partitions: 0,
                 layouts: Vec::new(),
@@ -164,6 +168,7 @@ pub(crate) async fn plan(
             };
             let mut report = api::PlanReport::new(plan, warnings);
             report.replicas = replicas;
+            report.quorums = planned_quorums;
             Ok(report)
         }
         other => Err(unexpected(&other)),
@@ -269,6 +274,7 @@ pub(crate) async fn put_bucket(
         let change = BucketChange::Put {
             name: name.clone(),
             settings: BucketSettings {
+                sets_quorums: (r.is_some(), w.is_some()),
                 ordered: written.ordered,
                 colocate: written.colocate,
                 read_only: update.read_only,
@@ -284,6 +290,10 @@ pub(crate) async fn put_bucket(
     details
         .warnings
         .extend(crate::regions::consensus_warning(&bucket));
+    let moved = config
+        .bucket(&name)
+        .and_then(|before| quorums::compare(before, &bucket));
+    details.warnings.extend(moved.and_then(|it| it.warning));
     let result = &mut details.bucket;
     let is_ordered_by_default = created && config.supports(Feature::OrderedKeys);
     result.ordered = written

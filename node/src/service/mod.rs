@@ -12,6 +12,7 @@ pub(crate) mod keys;
 pub(crate) mod monitor;
 mod outbox;
 pub(crate) mod plans;
+mod quorums;
 mod read_only;
 pub(crate) mod recovery;
 mod regions;

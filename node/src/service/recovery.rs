@@ -11,7 +11,7 @@ use torc_ring::recovery::Recovery;
 use torc_ring::{Config, ConfigVersion, ConflictMode, NodeId, PartitionId, Quorum, Ring};
 
 use super::admin::{self, Failure, Names};
-use super::{Handle, Requester, upgrade};
+use super::{Handle, Requester, quorums, upgrade};
 
 /// A plan waits this long for the node to notice recent failures and to catch up with the other survivors.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(8);
@@ -135,5 +135,7 @@ fn describe(present: &Config, forced: &Config) -> api::RecoveryPreview {
         partitions: ring.partitions(),
         buckets: buckets.collect(),
     };
-    api::RecoveryPreview::new(plan, forced.extensions.revision_floors.of_all())
+    let mut preview = api::RecoveryPreview::new(plan, forced.extensions.revision_floors.of_all());
+    preview.quorums = quorums::planned(present, forced);
+    preview
 }

@@ -26,7 +26,11 @@ pub(super) fn place(
         if n.is_some_and(|n| n != replicas.total()) {
             return invalid("`n` must be the sum of `replicas`, or omitted");
         }
-        (bucket.r, bucket.w) = bucket.quorums_with(replicas);
+        (bucket.r, bucket.w) = if is_new {
+            bucket.quorums_with(replicas)
+        } else {
+            config.quorums_after(bucket, replicas)
+        };
         (bucket.n, bucket.replicas) = (replicas.total(), replicas.clone());
     } else if let Some(n) = n {
         if bucket.spans_regions() {

@@ -135,6 +135,8 @@ pub struct BucketSettings {
     pub n: u8,
     pub r: Quorum,
     pub w: Quorum,
+    /// Whether the request itself sets `r` and `w`. A `quorum` that it sets never becomes `local`.
+    pub sets_quorums: (bool, bool),
     pub conflict: ConflictMode,
     pub ttl_ms: Option<u64>,
     pub read_repair: ReadRepair,
@@ -161,6 +163,7 @@ impl BucketSettings {
             n: bucket.n,
             r: bucket.r,
             w: bucket.w,
+            sets_quorums: (false, false),
             conflict: bucket.conflict,
             ttl_ms: bucket.ttl_ms,
             read_repair: bucket.read_repair,

@@ -200,7 +200,7 @@ impl Staged {
         };
         replicas.validate()?;
         let (before, n) = (&config.buckets[at], replicas.total());
-        let defaults = before.quorums_with(replicas);
+        let defaults = config.quorums_after(before, replicas);
         let (r, w) = (r.unwrap_or(defaults.0), w.unwrap_or(defaults.1));
         // They apply to both rings.
         if let Some(n) = [n, before.n]

@@ -215,3 +215,30 @@ fn majority_of_the_own_region_suffices_to_serve() {
     assert!(serves(&[3]) && serves(&[1, 4, 7]));
     assert!(!serves(&[]) && !serves(&[1, 4]));
 }
+
+#[test]
+fn only_a_known_default_quorum_becomes_local() {
+    let quorums = |config: &Config| {
+        let (_, next) = spread(config, "eu=3,us=3".parse().unwrap());
+        (next.buckets[0].r, next.buckets[0].w)
+    };
+    let defaults = cluster(&[3, 3]);
+    assert_eq!(quorums(&defaults), (Quorum::LOCAL, Quorum::LOCAL));
+    let mut chosen = defaults.clone();
+    chosen.record_chosen_quorums("default", (false, true));
+    assert_eq!(quorums(&chosen), (Quorum::LOCAL, Quorum::Quorum));
+    assert!(chosen.without_bucket("default").validate().is_ok());
+
+    let mut released = Config {
+        cluster_version: Feature::Regions.version(),
+        ..defaults
+    };
+    released.record_chosen_quorums("default", (true, true));
+    assert_eq!(quorums(&released), (Quorum::Quorum, Quorum::Quorum));
+    let keep = released.current[1..].iter().map(|it| it.id).collect();
+    let recovered = released.force_recovery(&keep, 1).unwrap();
+    assert_eq!(
+        recovered.quorums_after(&recovered.buckets[0], &"eu=2,us=2".parse().unwrap()),
+        (Quorum::Quorum, Quorum::Quorum)
+    );
+}

@@ -3,15 +3,36 @@
 //! Invariant: in a cluster with several regions, a saved placement gains no region unless the operator names it. The
 //! bucket may have been kept out of that region on purpose.
 
-use torc_client::api::RingRegions;
+use torc_client::api::{Replication, RingRegions};
 use torc_client::{Quorum, Replicas};
 
 use crate::Error;
 use crate::settings::{REPLICAS, Settings};
 
-/// Changes `saved` to the placement for the bucket `name`. Unless the placement is `given`, returns a warning if it
-/// differs from the saved or the existing one.
+/// Changes `saved` to the placement for the bucket `name`. Returns warnings about that placement and its quorums.
 pub(crate) fn fit(
+    name: &str,
+    saved: &mut Settings,
+    given: Option<&Replicas>,
+    existing: Option<&Settings>,
+    cluster: &RingRegions,
+) -> Result<Vec<String>, Error> {
+    let replication = |it: &Settings| {
+        Replication::new(
+            it.number("n") as u8,
+            it.placement(),
+            it.quorum("r"),
+            it.quorum("w"),
+        )
+    };
+    let before = replication(saved);
+    let placement = place(name, saved, given, existing, cluster)?;
+    let quorums = before.warning(&replication(saved), name, saved.is_linearizable());
+    Ok(placement.into_iter().chain(quorums).collect())
+}
+
+/// Unless the placement is `given`, returns a warning if it differs from the saved or the existing one.
+fn place(
     name: &str,
     saved: &mut Settings,
     given: Option<&Replicas>,
@@ -81,26 +102,22 @@ fn set_replicas(settings: &mut Settings, replicas: &Replicas) {
         .insert(REPLICAS.to_owned(), replicas.to_string().into());
 }
 
-/// Sets `n`. An `r` or `w` that was the default, or no longer applies, becomes the default of the new placement.
+/// Sets `n`. An `r` or `w` that no longer applies is replaced by one that is at least as strong. A backup does not say
+/// whether `quorum` was a default, so that stays.
 fn set_count(settings: &mut Settings, n: u8, spans_regions: bool) {
-    let (spanned, is_linearizable) = (settings.spans_regions(), settings.is_linearizable());
-    let default = if spans_regions && !is_linearizable {
-        Quorum::LOCAL
-    } else {
-        Quorum::Quorum
-    };
+    let is_linearizable = settings.is_linearizable();
     for name in ["r", "w"] {
-        let quorum = settings.quorum(name);
-        let is_outdated = match quorum {
-            Quorum::Quorum => !spanned,
-            Quorum::LOCAL | Quorum::EACH => !spans_regions,
-            _ => !quorum.fits(n) || (is_linearizable && !quorum.is_majority(n)),
+        let fitted = match settings.quorum(name) {
+            Quorum::LOCAL | Quorum::EACH if !spans_regions => Quorum::Quorum,
+            quorum if is_linearizable && !(quorum.fits(n) && quorum.is_majority(n)) => {
+                Quorum::Quorum
+            }
+            quorum if !quorum.fits(n) => Quorum::All,
+            _ => continue,
         };
-        if is_outdated {
-            settings
-                .0
-                .insert(name.to_owned(), default.to_string().into());
-        }
+        settings
+            .0
+            .insert(name.to_owned(), fitted.to_string().into());
     }
     settings.0.insert("n".to_owned(), n.into());
 }
@@ -123,7 +140,7 @@ mod tests {
             saved.number("n"),
             saved.text(REPLICAS),
             saved.text("r"),
-            warning.is_some()
+            !warning.is_empty()
         ]))
     }
 
@@ -151,7 +168,7 @@ mod tests {
                 &wide,
                 Some("ap=3"),
                 &other,
-                Some(json!([3, "ap=3", "quorum", false])),
+                Some(json!([3, "ap=3", "quorum", true])),
             ),
             (&wide, Some("ap=4"), &other, None),
             (&plain, None, &both, Some(json!([3, "", "quorum", false]))),
@@ -159,7 +176,13 @@ mod tests {
                 &plain,
                 Some("eu=3,us=3"),
                 &both,
-                Some(json!([6, "eu=3,us=3", "local", false])),
+                Some(json!([6, "eu=3,us=3", "quorum", true])),
+            ),
+            (
+                &json!({"n": 5, "r": "5", "w": "one"}),
+                Some("eu=2,us=2"),
+                &both,
+                Some(json!([4, "eu=2,us=2", "all", true])),
             ),
         ] {
             assert_eq!(

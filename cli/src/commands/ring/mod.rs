@@ -17,7 +17,9 @@ use crate::support::confirm::confirm;
 use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
-use crate::support::ring_change::{CHANGES_RING, commit_plan, confirm_plan, follow, show_report};
+use crate::support::ring_change::{
+    CHANGES_RING, Planned, commit_plan, confirm_plan, follow, follow_planned, show_report,
+};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RingCommand {
@@ -161,16 +163,25 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
 async fn apply(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     let changes: Vec<RingEdit> = changes.into_iter().map(Into::into).collect();
     let admin = connect::cluster(&how.admin)?;
-    let plan = confirm_plan(&admin, &changes, how.yes, how.admin.output).await?;
+    let plan = admin.plan_edits(&changes).await?;
+    confirm_plan(&plan, how.yes, how.admin.output)?;
     let decided = commit_plan(&admin, &changes, &plan).await?;
     if !how.no_wait {
-        return follow(&admin, decided.ring_version, how.admin.output).await;
+        return follow_planned(
+            &admin,
+            decided.ring_version,
+            &plan.quorums,
+            how.admin.output,
+        )
+        .await;
     }
     let text = format!(
         "started as ring version {}; `torc ring follow` shows its progress, `torc ring abort` aborts it",
         decided.ring_version
     );
-    how.admin.output.print(&decided, text)?;
+    how.admin
+        .output
+        .print(&Planned::new(&decided, &plan.quorums), text)?;
     Ok(ExitCode::SUCCESS)
 }
 

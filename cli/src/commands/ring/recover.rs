@@ -12,7 +12,7 @@ use crate::support::confirm::confirm;
 use crate::support::connect;
 use crate::support::errors::{Usage, explain_old_node};
 use crate::support::output::{self, Output};
-use crate::support::ring_change::follow;
+use crate::support::ring_change::{Planned, follow_planned};
 
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
@@ -54,10 +54,10 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     )?;
     let decided = admin.force_recovery_with(&options, &preview.plan).await?;
     if !args.how.no_wait {
-        return follow(&admin, decided.ring_version, format).await;
+        return follow_planned(&admin, decided.ring_version, &preview.quorums, format).await;
     }
     let started = "recovery started; `torc ring follow` shows its progress";
-    format.print(&decided, started)?;
+    format.print(&Planned::new(&decided, &preview.quorums), started)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -85,12 +85,17 @@ fn text(preview: &RecoveryPreview) -> String {
              this number exceeds every token."
         )
     });
+    let warnings = preview
+        .quorums
+        .iter()
+        .filter_map(|it| it.warning.as_deref());
+    let quorums: String = warnings.flat_map(|warning| ["\n", warning]).collect();
     format!(
         "Recovery from config version {} permanently excludes {}.\n\n\
          {table}\n\nData stored only on the excluded nodes is lost: writes, deletes, locks and \
          token revocations may roll back.\n\
          Keep the excluded nodes stopped: if they cannot reach the kept nodes, they would run as \
-         a second cluster.{revisions}{upgrade}",
+         a second cluster.{revisions}{quorums}{upgrade}",
         plan.config_version,
         plan.excluded.join(", ")
     )

@@ -6,7 +6,7 @@ use torc_ring::config::is_bucket_name;
 use torc_ring::{Bucket, BucketId, Config, ConfigError, RingChange};
 
 use super::{Handler, check_version};
-use crate::io::admin::{AdminError, BucketChange};
+use crate::io::admin::{AdminError, BucketChange, BucketSettings};
 
 impl Handler<'_> {
     pub(super) fn with_bucket(
@@ -14,21 +14,31 @@ impl Handler<'_> {
         latest: &Arc<Config>,
         change: BucketChange,
     ) -> Result<Config, AdminError> {
-        let mut buckets = latest.buckets.clone();
-        let (name, settings) = match change {
+        match change {
             BucketChange::Delete { name } if latest.bucket(&name).is_none() => {
-                return Err(AdminError::NoBucket { name });
+                Err(AdminError::NoBucket { name })
             }
-            BucketChange::Delete { name } => return Ok(latest.without_bucket(&name)),
+            BucketChange::Delete { name } => Ok(latest.without_bucket(&name)),
             BucketChange::Put {
                 name,
                 settings,
                 version,
             } => {
                 check_version(version, latest)?;
-                (name, settings)
+                let mut next = self.with_settings(latest, name.clone(), &settings)?;
+                next.record_chosen_quorums(&name, settings.sets_quorums);
+                Ok(next)
             }
-        };
+        }
+    }
+
+    fn with_settings(
+        &mut self,
+        latest: &Arc<Config>,
+        name: String,
+        settings: &BucketSettings,
+    ) -> Result<Config, AdminError> {
+        let mut buckets = latest.buckets.clone();
         if !is_bucket_name(&name) {
             return Err(ConfigError::BadBucketName { name }.into());
         }

@@ -39,7 +39,9 @@ impl Handler<'_> {
             })
             .collect();
         if reasons.is_empty() {
-            Ok(latest.finalized(target))
+            let mut next = latest.finalized(target);
+            next.keep_unrecorded_quorums(latest);
+            Ok(next)
         } else {
             Err(AdminError::UpgradeBlocked { reasons })
         }

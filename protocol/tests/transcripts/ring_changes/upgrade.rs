@@ -62,6 +62,17 @@ fn finalize_needs_all_members_upgraded_and_up() {
 }
 
 #[test]
+fn buckets_from_before_the_upgrade_keep_their_quorums() {
+    let mut world = unfinalized(4);
+    finalize(&mut world, &[NEW; 3]).unwrap();
+    assert!(world.run_till(5 * SECOND, World::is_formed));
+    let config = world.latest().unwrap();
+    let bucket = &config.buckets[0];
+    let after = config.quorums_after(bucket, &"eu=3,us=3".parse().unwrap());
+    assert_eq!(after, (bucket.r, bucket.w));
+}
+
+#[test]
 fn finalizing_waits_for_a_ring_change() {
     let mut world = unfinalized(3);
     slow_joiner(&mut world);

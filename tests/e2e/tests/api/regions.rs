@@ -171,6 +171,43 @@ fn buckets_and_requests_name_regions() {
 }
 
 #[test]
+fn chosen_quorums_stay_and_plans_state_every_change() {
+    let mut regions = start(&[("eu", 2), ("us", 1)]);
+    let eu = regions.nodes("eu")[0];
+    let run = |words: &str| {
+        let text = eu.assert_command(words, 0, "");
+        regions.cluster.wait_members(3);
+        text
+    };
+    let assert_quorums = |bucket: &str, expected: [&str; 2]| {
+        let shown = get(eu, &format!("/buckets/{bucket}"));
+        assert_eq!(json!([shown["r"], shown["w"]]), json!(expected), "{bucket}");
+    };
+    run("bucket create chosen --replicas eu=2 -r quorum");
+    run("bucket update chosen -w quorum");
+    let text = run("bucket update chosen --replicas eu=2,us=1 --yes");
+    assert_quorums("chosen", ["quorum", "quorum"]);
+    assert_eq!(text.matches("r stays quorum").count(), 1, "{text}");
+
+    run("bucket create flags --replicas eu=2");
+    let text = run("bucket update flags --replicas eu=2,us=1 -w all --yes");
+    assert_quorums("flags", ["local", "all"]);
+    let planned = "WARNING: Bucket `flags`: r changes from quorum to local, and w changes from quorum to all.";
+    assert!(text.contains(planned), "{text}");
+
+    let text = run("ring commit replicas:default=eu=2,us=1 --yes --output json");
+    assert_quorums("default", ["local", "local"]);
+    let (result, warnings) = text.split_once("torc: warning").expect("a warning");
+    let result: Value = result.parse().expect("JSON");
+    assert_eq!(result["quorums"][0]["r_after"], "local", "{result}");
+    assert!(warnings.contains("may miss acknowledged writes"), "{text}");
+
+    run("bucket update flags -w 3");
+    regions.cluster.nodes[2].kill();
+    regions.cluster.nodes[0].wait_command("ring plan remove:node-3", "w changes from 3 to 2");
+}
+
+#[test]
 fn clients_and_backups_work_while_a_region_is_cut_off() {
     let regions = start(&[("eu", 2), ("us", 2)]);
     let (cluster, eu, us) = (

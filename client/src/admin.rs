@@ -126,7 +126,7 @@ impl Admin {
     /// Like [`Admin::ring`].
     pub async fn status_report(&self) -> Result<StatusReport, Error> {
         let ring = self.ring_report().await?;
-        let cluster = self.cluster_details().await?;
+        let cluster = self.cluster_with_quorums().await?;
         let change = if ring.ring.changing {
             Some(self.change().await?)
         } else {

@@ -8,9 +8,7 @@ use crate::api::{
     ClusterDetails, ClusterNode, ClusterView, Finding, RegionOverview, RegionStatus, SyncStatus,
 };
 use crate::change::ChangeView;
-use crate::quorums::{
-    Names, RECOVERING, ReplicaSets, full_disks, impaired_node, lost_by_coordinator,
-};
+use crate::quorums::{RECOVERING, ReplicaSets, Tolerance};
 use crate::ring::{RingReport, RingView};
 use crate::text::plural;
 
@@ -25,9 +23,9 @@ const NO_REDUNDANCY: &str =
 pub enum Verdict {
     /// Every member is alive, and nothing is pending.
     Healthy,
-    /// Every key can be read and written with r = w = quorum, but there is a problem.
+    /// Every key can be read and written with its bucket's default quorums, but there is a problem.
     Degraded,
-    /// Some keys cannot be read or written with r = w = quorum.
+    /// Some keys cannot be read or written with their bucket's default quorums.
     Unavailable,
 }
 
@@ -39,7 +37,7 @@ pub struct Status {
     /// The reasons that the cluster is not healthy, as complete sentences.
     pub reasons: Vec<String>,
     /// The number of additional nodes, whichever they are, that may fail while every key can still be read and written
-    /// with r = w = quorum.
+    /// through all others, with its bucket's default quorums.
     pub failures_survived: u32,
     /// The node whose view this is.
     pub seen_from: String,
@@ -136,12 +134,8 @@ impl StatusReport {
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
     ) -> Self {
-        let ClusterDetails {
-            cluster,
-            mut regions,
-            sync,
-        } = seen;
-        let sets = ReplicaSets::of(&ring.ring, &ring.regions.regions, &regions.placement);
+        let sets = ReplicaSets::of(&ring.ring, &ring.regions.regions, &seen);
+        let (cluster, mut regions, sync) = (seen.cluster, seen.regions, seen.sync);
         let mut status = Status::of(
             &ring.ring,
             sets,
@@ -168,8 +162,8 @@ impl StatusReport {
 }
 
 impl Status {
-    /// Computes the status from one node's view of a cluster without regions. [`StatusReport::judge`] works for any
-    /// cluster.
+    /// Computes the status from one node's view of a cluster without regions, assuming r = w = quorum.
+    /// [`StatusReport::judge`] works for any cluster.
     #[must_use]
     pub fn judge(
         ring: &RingView,
@@ -177,7 +171,7 @@ impl Status {
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
     ) -> Self {
-        let sets = ReplicaSets::of(ring, &[], &[]);
+        let sets = ReplicaSets::of(ring, &[], &ClusterDetails::default());
         Self::of(
             ring,
             sets,
@@ -200,7 +194,8 @@ impl Status {
     ) -> Self {
         let change = change.filter(|seen| !seen.is_idle()).map(Into::into);
         let nodes = nodes(ring, cluster);
-        let (spare, margin) = sets.map_or((None, 0), |sets| spare(ring, &sets, cluster, &nodes));
+        let tolerance = sets.map_or_else(Tolerance::default, |sets| sets.tolerance(cluster));
+        let (spare, margin) = (tolerance.spare, tolerance.failures);
         let mut reasons = dead_node_reasons(&nodes, regions, &cluster.findings);
         let recovering = ring.members.iter().filter(|m| m.state == RECOVERING);
         for member in recovering {
@@ -214,6 +209,7 @@ impl Status {
             reasons.push("No buckets exist: run `torc bucket create default`.".to_owned());
         } else if spare.is_none_or(|spare| spare < 0) {
             reasons.push("Some keys have too few live replicas for a quorum.".to_owned());
+            reasons.extend(tolerance.shortage);
         }
         // With regions, a finding names the one that is too small. A single node has a notice instead.
         let counts_nodes = regions.is_empty() && nodes.len() > 1;
@@ -358,34 +354,6 @@ fn change_reason(change: Option<&ChangeStatus>) -> String {
         change.total,
         change.bytes as f64 / f64::from(1 << 20)
     )
-}
-
-/// Returns [`ReplicaSets::spare_through`] without the dead and impaired nodes, and how many more nodes may fail. The second
-/// also counts full disks, which still serve reads and deletes, and cut links, which affect only their two ends.
-fn spare(
-    ring: &RingView,
-    sets: &ReplicaSets<'_>,
-    cluster: &ClusterView,
-    nodes: &[NodeStatus],
-) -> (Option<i64>, u32) {
-    // A joining node holds no replicas yet, and may have the name of the member that it replaces.
-    let joining = ring.members.iter().filter(|m| m.state == "joining");
-    let joining: Vec<&String> = joining.map(|m| &m.id).collect();
-    let dead = nodes
-        .iter()
-        .filter(|n| !n.alive && !joining.contains(&&n.id));
-    let mut lost: Names<'_> = dead.map(|node| node.name.as_str()).collect();
-    let problems = cluster.findings.iter().filter(|finding| finding.unhealthy);
-    lost.extend(problems.filter_map(impaired_node));
-    if cluster.not_ready.is_some() {
-        lost.insert(&cluster.seen_from.name);
-    }
-    let spare = sets.spare_through(&cluster.seen_from.name, &lost);
-    lost.extend(full_disks(cluster));
-    let coordinators = lost_by_coordinator(&cluster.findings, &lost);
-    let views = coordinators.values().chain([&lost]);
-    let margin = views.filter_map(|lost| sets.spare(lost)).min();
-    (spare, u32::try_from(margin.unwrap_or(0)).unwrap_or(0))
 }
 
 #[cfg(test)]

@@ -4,6 +4,7 @@
 mod address;
 mod assign;
 pub mod auth;
+pub mod availability;
 pub mod backups;
 pub mod change;
 pub mod change_log;

@@ -68,7 +68,7 @@ fn check_known(replicas: &Replicas, members: &[Member]) -> Result<(), ConfigErro
 /// The effect of losing a region on a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RegionLoss {
-    /// Another region can still read and write with the bucket's default quorums.
+    /// The other regions that store the bucket can still read and write with the bucket's default quorums.
     Available,
     /// Replicas remain, but too few for the default quorums.
     Unavailable,
@@ -164,18 +164,20 @@ impl Config {
     /// Returns what happens to a bucket when all nodes of `region` are lost.
     #[must_use]
     pub fn region_loss(&self, bucket: &Bucket, region: &str) -> RegionLoss {
-        let (placed, _) = self.placed(bucket);
-        let all = usize::from(placed.total());
-        let left = all - usize::from(placed.get(region));
-        let suffices = |quorum: Quorum| match quorum {
-            _ if bucket.conflict == ConflictMode::Linearizable => left > all / 2,
-            Quorum::LOCAL => true,
-            Quorum::EACH => left == all,
-            counted => left >= counted.required(all),
+        let (regions, rules) = (self.regions(), self.quorum_rules(bucket));
+        let (current, target) = self.placed(bucket);
+        let serves = |placed: &Replicas, own: usize| {
+            let counts: Vec<usize> = regions.iter().map(|it| placed.get(it).into()).collect();
+            let left = |at: usize| if regions[at] == region { 0 } else { counts[at] };
+            let total: usize = (0..counts.len()).map(left).sum();
+            let mut requirements = rules.requirements(&counts, Some(own)).into_iter();
+            requirements.all(|it| it.region.map_or(total, left) >= it.replicas)
         };
-        if left == 0 {
+        let remains = |at: &usize| regions[*at] != region && current.get(regions[*at]) > 0;
+        let mut remaining = (0..regions.len()).filter(remains).peekable();
+        if remaining.peek().is_none() {
             RegionLoss::DataLost
-        } else if suffices(bucket.r) && suffices(bucket.w) {
+        } else if remaining.all(|own| serves(&current, own) && serves(&target, own)) {
             RegionLoss::Available
         } else {
             RegionLoss::Unavailable

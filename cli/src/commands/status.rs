@@ -32,7 +32,7 @@ pub(crate) struct StatusArgs {
     /// Wait until the cluster is in this state; for scripts
     #[arg(long, value_enum, value_name = "STATE")]
     until: Option<Until>,
-    /// Exit 0 only if every partition keeps its quorum without this node
+    /// Exit 0 only if every bucket keeps its read and write quorums without this node
     #[arg(long, value_name = "NODE", conflicts_with_all = ["watch", "until"])]
     safe_to_stop: Option<String>,
     /// Exit 0 only if the cluster is healthy now; 1 if it is degraded, 3 if unavailable
@@ -315,7 +315,7 @@ fn placement_table(seen: &RegionOverview) -> String {
         vec![
             it.bucket.clone(),
             it.replicas.to_string(),
-            it.quorum.clone(),
+            it.quorums(),
             survives,
         ]
     });

@@ -25,6 +25,17 @@ impl Admin {
             .json("the cluster's state")
     }
 
+    /// Returns [`Admin::cluster_details`], with the buckets' quorums also from a node that omits them there.
+    pub(super) async fn cluster_with_quorums(&self) -> Result<ClusterDetails, Error> {
+        let mut seen = self.cluster_details().await?;
+        if seen.quorums.is_empty() {
+            // A node that is not ready refuses this, and its status is still useful.
+            let buckets = self.list_buckets().await.unwrap_or_default();
+            seen.quorums = buckets.into_iter().map(Into::into).collect();
+        }
+        Ok(seen)
+    }
+
     /// Returns the cluster version and each member's binary.
     ///
     /// # Errors

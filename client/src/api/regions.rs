@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use torc_ring::Replicas;
 use utoipa::ToSchema;
 
-use super::{ClusterView, Ring};
+use super::{BucketQuorums, ClusterView, Ring, TargetRing};
 use crate::RingTable;
 
 /// The ring, with its regions.
@@ -77,6 +77,12 @@ pub struct ClusterDetails {
     /// The state of the regions.
     #[serde(flatten)]
     pub regions: RegionOverview,
+    /// The quorums of each bucket. Nodes before 0.4.0 omit them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub quorums: Vec<BucketQuorums>,
+    /// During a ring change, the ring that it leads to. Nodes before 0.4.0 omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub target_ring: Option<TargetRing>,
 }
 
 /// The regions as one node sees them.
@@ -127,8 +133,26 @@ pub struct BucketPlacement {
     /// Its replica count in each region.
     #[schema(value_type = BTreeMap<String, u8>)]
     pub replicas: Replicas,
-    /// The majority by which its availability is judged: `local`, `quorum` or `each`. It follows from `r` and `w`.
+    /// A summary of `r` and `w` for older clients: `local`, `quorum` or `each`.
     pub quorum: String,
-    /// The regions after whose loss it still serves requests with its default `r` and `w`.
+    /// The quorum of its reads; `quorum` if it is `linearizable`. Nodes before 0.4.0 omit it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub r: Option<String>,
+    /// The same for its writes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub w: Option<String>,
+    /// The regions after whose loss the others that store it still serve requests with its default `r` and `w`.
     pub survives: Vec<String>,
+}
+
+impl BucketPlacement {
+    /// Returns its quorums for display: `local`, or `r=local,w=quorum` if they differ.
+    #[must_use]
+    pub fn quorums(&self) -> String {
+        match (&self.r, &self.w) {
+            (Some(r), Some(w)) if r == w => r.clone(),
+            (Some(r), Some(w)) => format!("r={r},w={w}"),
+            _ => self.quorum.clone(),
+        }
+    }
 }

@@ -62,6 +62,12 @@ pub(super) fn of_ring(handle: &Handle, config: &Config) -> api::RingRegions {
         return all;
     }
     all.region = config.region_of(handle.node()).map(str::to_owned);
+    all.regions = ring_regions(config);
+    all
+}
+
+pub(super) fn ring_regions(config: &Config) -> Vec<api::RingRegion> {
+    let mut all = Vec::new();
     for name in sorted_names(config) {
         let mut region = api::RingRegion::default();
         name.clone_into(&mut region.name);
@@ -73,7 +79,7 @@ pub(super) fn of_ring(handle: &Handle, config: &Config) -> api::RingRegions {
         region.buckets = counts.filter(|(_, count)| *count > 0).collect();
         let tables = config.tables.iter().filter(|it| it.region() == name);
         region.tables = tables.map(table).collect();
-        all.regions.push(region);
+        all.push(region);
     }
     all
 }
@@ -147,6 +153,10 @@ fn placement(config: &Config, bucket: &Bucket) -> api::BucketPlacement {
     placement.bucket.clone_from(&bucket.name);
     placement.replicas = config.placement(bucket);
     placement.quorum = quorum.to_string();
+    [placement.r, placement.w] = quorums.map(|it| match bucket.conflict {
+        ConflictMode::Linearizable => Some(Quorum::Quorum.to_string()),
+        _ => Some(it.to_string()),
+    });
     placement.survives = survives.into_iter().map(str::to_owned).collect();
     placement
 }

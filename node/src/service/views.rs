@@ -74,7 +74,28 @@ pub(crate) fn cluster_details(handle: &Handle, view: &View) -> api::ClusterDetai
     let mut details = api::ClusterDetails::default();
     details.cluster = cluster(handle, view);
     details.regions = regions::overview(handle, &view.config);
+    let quorums = |it| bucket(handle, &view.config, it).into();
+    details.quorums = view.config.buckets.iter().map(quorums).collect();
+    details.target_ring = target_ring(handle, view);
     details
+}
+
+fn target_ring(handle: &Handle, view: &View) -> Option<api::TargetRing> {
+    let (next, state) = (view.config.switched()?, handle.state());
+    let members = next.current.iter().map(|it| RingMember {
+        state: "member".to_owned(),
+        ..member(it, view, &state)
+    });
+    let mut target = api::TargetRing::default();
+    target.members = members.collect();
+    target.regions = regions::ring_regions(&next);
+    target.recovering = view
+        .config
+        .recovering
+        .iter()
+        .map(NodeId::to_string)
+        .collect();
+    Some(target)
 }
 
 pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {

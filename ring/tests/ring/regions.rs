@@ -209,6 +209,16 @@ fn loss_of_a_region_is_judged_by_the_default_quorums() {
 }
 
 #[test]
+fn loss_of_a_region_counts_the_write_back_of_reads() {
+    let (_, mut config) = spread(&cluster(&[3, 3]), "eu=3,us=3".parse().unwrap());
+    (config.buckets[0].r, config.buckets[0].w) = (Quorum::Count(2), Quorum::Count(2));
+    let loss = |config: &Config| config.region_loss(&config.buckets[0], "us");
+    assert_eq!(loss(&config), RegionLoss::Unavailable);
+    config.buckets[0].read_repair = torc_ring::ReadRepair::Async;
+    assert_eq!(loss(&config), RegionLoss::Available);
+}
+
+#[test]
 fn majority_of_the_own_region_suffices_to_serve() {
     let config = cluster(&[3, 3]);
     let serves = |alive: &[u64]| config.has_serving_majority(NodeId(0), |id| alive.contains(&id.0));

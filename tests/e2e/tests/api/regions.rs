@@ -208,6 +208,30 @@ fn chosen_quorums_stay_and_plans_state_every_change() {
 }
 
 #[test]
+fn status_counts_read_and_write_quorums_separately() {
+    let mut regions = start(&[("eu", 3), ("us", 2)]);
+    regions.put_bucket(
+        "default",
+        r#"{"replicas":{"eu":3,"us":2},"r":"local","w":"quorum"}"#,
+    );
+    // A majority of all replicas remains without a node in `us`, but its neighbour's reads need it.
+    for node in [&regions.cluster.nodes[0], &regions.cluster.nodes[3]] {
+        node.wait_command("status --safe-to-stop node-1", "node-1 is safe to stop");
+        node.assert_command(
+            "status --safe-to-stop node-5",
+            1,
+            "needs 2 replicas in region us for reads",
+        );
+        let text = node.assert_command("status", 0, "r=local,w=quorum");
+        assert!(text.contains("another node failure"), "{text}");
+    }
+    regions.cluster.nodes[4].kill();
+    let us = &regions.cluster.nodes[3];
+    us.wait_command("status", "unavailable: 4 of 5");
+    expect(us, &Request::get("/kv/default/k"), 503);
+}
+
+#[test]
 fn clients_and_backups_work_while_a_region_is_cut_off() {
     let regions = start(&[("eu", 2), ("us", 2)]);
     let (cluster, eu, us) = (

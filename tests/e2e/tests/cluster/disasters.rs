@@ -147,6 +147,13 @@ fn a_node_is_not_safe_to_stop_right_after_another_has_died() {
     let mut cluster = filled(3);
     cluster.nodes[0].wait_command("status --safe-to-stop node-2", "node-2 is safe to stop");
     cluster.nodes[0].assert_command("status --safe-to-stop nobody", 1, "no member");
+    cluster.nodes[0].assert_command("bucket create strict -w all", 0, "strict");
+    cluster.nodes[0].assert_command(
+        "status --safe-to-stop node-2",
+        1,
+        "`strict` needs 3 replicas for writes",
+    );
+    cluster.nodes[0].assert_command("bucket delete strict --yes", 0, "deleted");
     cluster.nodes[2].kill();
     cluster.nodes[0].assert_command(
         "status --safe-to-stop node-2",

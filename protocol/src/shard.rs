@@ -223,7 +223,12 @@ impl Shard {
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
             Input::RoundTrips(round_trips) => self.latency.set_round_trips(round_trips),
             Input::Config(view) => self.on_config(now, view),
-            Input::Applied(ring) => self.topo.applied = self.topo.applied.max(ring),
+            Input::Applied(ring) => {
+                self.topo.applied = self.topo.applied.max(ring);
+                // At once, so that a compaction after a ring change erases the names of dropped keys.
+                self.replica.logs.fit_to_config(local!(self));
+                self.indexer.advance(local!(self));
+            }
             Input::Repair => self.repair.on_wish(local!(self)),
             Input::CheckFloors => self.gc.make_all_due(now.mono),
             Input::Save => {

@@ -17,7 +17,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::Topology;
 use crate::types::time::Mono;
-use crate::wire::change_log::{LogRequest, PageEnd};
+use crate::wire::change_log::{LogPage, LogRequest, PageEnd};
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind};
 
 /// The name in metrics and logs.
@@ -91,6 +91,11 @@ impl LogServer {
         if let Err(refusal) = self.admit(cx, request.bucket) {
             return refuse(cx, &from, OP, refusal);
         }
+        if cx.topo.is_kept_out(request.bucket) {
+            // A log that is left here is being removed, which is no gap by itself.
+            let page = LogPage::begin(&request, 0, 0).page;
+            return accept(cx, &from, OP, ReplyKind::Log(Box::new(page)));
+        }
         if self.entries >= ENTRIES_MAX {
             return refuse(cx, &from, OP, Refusal::Overloaded);
         }
@@ -107,6 +112,7 @@ impl LogServer {
         mut request: Box<LogRequest>,
     ) {
         let bytes_max = match self.admit(cx, request.bucket) {
+            Ok(_) if cx.topo.is_kept_out(request.bucket) => return,
             Ok(bytes_max) if self.waits.len() < WAITS_MAX => bytes_max,
             Ok(_) => return refuse(cx, from, OP, Refusal::Overloaded),
             Err(refusal) => return refuse(cx, from, OP, refusal),
@@ -191,7 +197,8 @@ impl LogServer {
     /// Notes the sizes that logs may reach under the new config.
     pub(crate) fn on_config(&mut self, topo: &Topology) {
         let view = topo.view.iter().filter(|_| topo.settings.index == 0);
-        for (bucket, log) in view.flat_map(|view| view.config.extensions.change_logs.iter()) {
+        let logs = view.flat_map(|view| view.config.extensions.change_logs.iter());
+        for (bucket, log) in logs.filter(|(bucket, _)| !topo.is_kept_out(*bucket)) {
             let size = self.sizes.entry(bucket).or_default();
             *size = log.bytes_max.max(*size);
             // The trim in flight no longer tells the log's size.
@@ -199,19 +206,23 @@ impl LogServer {
         }
     }
 
-    /// Trims a log that has shrunk, or removes one that the config no longer has, once no older write is in flight.
+    /// Trims a log that has shrunk, or removes one that the config no longer has in this region, once no older write
+    /// is in flight.
     pub(crate) fn fit_to_config(&mut self, cx: &mut LocalCx<'_>) {
         let Some(view) = cx.topo.view.as_ref() else {
             return;
         };
-        // A bucket that is deleted during a ring change drains only at its end.
-        let may_trim = self.trim.is_none() && cx.topo.may_tend() && view.config.target.is_none();
-        if !may_trim || cx.topo.has(Mutant::LogOutlivesSetting) {
+        if self.trim.is_some() || !cx.topo.may_tend() || cx.topo.has(Mutant::LogOutlivesSetting) {
             return;
         }
         let oversized = self.sizes.iter().find_map(|(&bucket, &size)| {
+            if cx.topo.is_kept_out(bucket) {
+                return Some((bucket, 0));
+            }
+            // A bucket that is deleted during a ring change drains only at its end.
+            let has_drained = view.config.target.is_none() && !cx.topo.is_to_come(bucket);
             let bytes_max = view.config.change_log_bytes(bucket);
-            (size > bytes_max && !cx.topo.is_to_come(bucket)).then_some((bucket, bytes_max))
+            (size > bytes_max && has_drained).then_some((bucket, bytes_max))
         });
         if let Some((bucket, bytes_max)) = oversized {
             let write = Write::LogTrim { bucket, bytes_max };

@@ -286,6 +286,7 @@ impl Cluster {
         let mut settings = settings(id, tune, node.bound());
         settings.newest_bound = node.newest_bound();
         settings.store_empty = node.tables.records.is_empty();
+        settings.change_logs = node.tables.logs.keys().copied().collect();
         node.shard = Shard::new(settings, &node.totals(), now);
         for (key, mark) in &node.tables.states {
             match *key {

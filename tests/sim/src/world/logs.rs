@@ -177,7 +177,7 @@ impl World {
         }
     }
 
-    /// Checks that logs shrink with their setting, and are removed with the setting or their bucket.
+    /// Checks that logs shrink with their setting, and are removed with the setting, their bucket or their region.
     pub(crate) fn check_logs_fit(&mut self) {
         let end = self.now + FIT_MAX;
         while self.should_continue()
@@ -197,9 +197,10 @@ impl World {
             nodes.filter(|(_, it)| it.serving && config.member(it.member.id).is_some());
         members.find_map(|(at, node)| {
             let (bucket, _) = node.disk.visible.logs.iter().find(|(bucket, log)| {
-                config
-                    .change_log(**bucket)
-                    .is_none_or(|it| weight(log) > it.bytes_max)
+                let stored = config.bucket_by_id(**bucket);
+                let is_here = stored.is_some_and(|it| config.is_stored_in(it, &node.member.region));
+                let setting = config.change_log(**bucket).filter(|_| is_here);
+                setting.is_none_or(|it| weight(log) > it.bytes_max)
             })?;
             Some(format!(
                 "n{at} keeps a log of {bucket:?} beyond its setting"

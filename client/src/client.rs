@@ -33,7 +33,13 @@ const RING_FETCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 pub struct Client {
     inner: Arc<Inner>,
     /// Only in a [`Client::sticky`] client: the node that responded last.
-    last_node: Option<Arc<Mutex<Option<String>>>>,
+    last_node: Option<Arc<Mutex<Option<Responder>>>>,
+}
+
+#[derive(Clone)]
+struct Responder {
+    node: String,
+    region: Option<String>,
 }
 
 struct Inner {
@@ -344,7 +350,7 @@ impl Client {
             (Some(routes), Some((bucket, key))) => routes.owners(bucket, key),
             _ => Vec::new(),
         };
-        if let Some(node) = &last_node {
+        if let Some(Responder { node, .. }) = &last_node {
             owners.retain(|owner| owner != node);
             owners.insert(0, node);
         }
@@ -354,9 +360,17 @@ impl Client {
             self.inner.routes.lock().may_be_stale = true;
         }
         if let (Some(last_node), Ok(response)) = (&self.last_node, &result) {
-            *last_node.lock() = Some(response.node.clone());
+            *last_node.lock() = Some(Responder {
+                node: response.node.clone(),
+                region: response.header("x-torc-region"),
+            });
         }
         result
+    }
+
+    /// Returns the region of the node that last responded to this [sticky](Self::sticky) client.
+    pub(crate) fn last_region(&self) -> Option<String> {
+        self.last_node.as_ref()?.lock().as_ref()?.region.clone()
     }
 
     /// Returns the cached routes, and starts a background refresh if one is due.

@@ -160,6 +160,7 @@ impl Config {
             bucket.n = self.target_replicas(bucket);
             bucket.replicas = self.target_setting(bucket).clone();
         }
+        next.record_switch(self);
         Some(next)
     }
 
@@ -205,6 +206,7 @@ impl Config {
             next.recovering.insert(at, node);
         }
         next.extensions.change_logs.count_failure();
+        next.record_lost_logs(&[node]);
         Some(next)
     }
 

@@ -1,7 +1,7 @@
 //! The bucket setting `changes`: whether each node logs the keys that it stores, for the change stream.
 //!
-//! A node's log is lost with the node. The config counts such losses, so that a cursor can tell how many
-//! it has missed, even of nodes that joined and left while its consumer was away.
+//! A node's log is lost with the node. The config counts such losses for the cursors of cluster versions that have no
+//! [history](crate::log_history) of them.
 
 use std::collections::BTreeMap;
 
@@ -136,6 +136,7 @@ impl Config {
 
     /// Counts the logs that the ring change of this new joint config gives up.
     pub(crate) fn count_lost_logs(&mut self) {
+        self.record_lost_logs(&self.abandoned.clone());
         let departures = self.departing().count() as u64;
         for bucket in &self.buckets {
             let (current, target) = self.placed(bucket);

@@ -132,6 +132,7 @@ sections! {
     read_only: crate::read_only::ReadOnlyBuckets,
     change_logs: crate::change_log::ChangeLogs,
     chosen_quorums: crate::chosen_quorums::ChosenQuorums,
+    log_history: crate::log_history::LogHistory,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

@@ -14,6 +14,7 @@ pub mod config;
 pub mod extensions;
 mod fair;
 pub mod layout;
+pub mod log_history;
 mod next_tables;
 pub mod owner_table;
 pub mod placement;

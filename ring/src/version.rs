@@ -80,6 +80,7 @@ features! {
     Regions => "regions",
     CatchUp => "measuring replication lag",
     ChosenQuorums => "recording which quorums are defaults",
+    LogHistory => "cursors that depend only on the replicas that they read",
 }
 
 impl Feature {

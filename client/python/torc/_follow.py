@@ -3,6 +3,7 @@
 The cursor is taken before the scan begins, and is only handed out after the changes that it covers.
 """
 
+import copy
 import json
 import logging
 from base64 import b64encode
@@ -29,7 +30,8 @@ BATCH_BYTES = 4 << 20
 class Change:
     """An event of `follow`. Apply them in order.
 
-    - `scan-start`: a scan of all keys begins, at the start without a cursor or after a gap.
+    - `scan-start`: a scan of all keys begins, at the start without a cursor, after a gap, or if a scan had to
+      change regions.
     - `put`, `delete`: the current state of `key`. It may be repeated, but never goes back in time.
     - `scan-end`: drop every key that the scan did not yield.
     - `checkpoint`: `cursor` resumes after all earlier events. An idle bucket has one every 10 seconds.
@@ -117,7 +119,10 @@ class Follower:
     def __init__(
         self, operations: Operations, prefix: Data, cursor: str | None, values: bool, retry_for: float
     ) -> None:
-        self.operations, self.prefix, self.cursor = operations, as_bytes(prefix), cursor
+        self.operations, self.prefix, self.cursor = copy.copy(operations), as_bytes(prefix), cursor
+        # Other callers must not change the region that it reports.
+        self.operations.nodes = copy.copy(operations.nodes)
+        self.scan_region: str | None = None
         self.values, self.retry_for = values, retry_for
         self.snapshot: Snapshot | None = None
         self.has_connected = self.is_caught_up = self.is_stopped = False
@@ -141,6 +146,10 @@ class Follower:
             yield REST
             return []
         changes = yield from self.snapshot.step()
+        # The cursor covers no `local` scan of another region.
+        if self.snapshot.r == "local" and self.operations.nodes.region != self.scan_region:
+            self.snapshot = self.cursor = None
+            return []
         if self.snapshot.is_listed and not self.snapshot.unread:
             self.snapshot = None
             changes += [Change("scan-end"), Change("checkpoint", cursor=self.cursor)]
@@ -167,6 +176,7 @@ class Follower:
         previous, self.cursor = self.cursor, page["cursor"]
         if previous is None:
             self.snapshot = Snapshot(self.operations, self.prefix, self.values, page.get("r", "quorum"))
+            self.scan_region = self.operations.nodes.region
             return [Change("scan-start")]
         # A node that is stopping ends every wait at once.
         if (wait or page["more"]) and self.cursor == previous:

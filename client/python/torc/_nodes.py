@@ -95,6 +95,8 @@ class Nodes:
         self.timeout = self.first_read_timeout = timeout
         self.rounds = 3
         self.preferred = Preferred()
+        # The region of the last node that served a request of this copy.
+        self.region: str | None = None
 
     def urgent(self, timeout: float) -> Self:
         """Returns a copy that leaves a hung node sooner, for callers that retry by themselves."""
@@ -154,6 +156,7 @@ class Nodes:
                 if (refusal := failure(response, writes)) is None:
                     if attempt:
                         self.preferred.index = index
+                    self.region = response.headers.get("x-torc-region")
                     return response
                 error = refusal
             if error.index is not None and error.kind in RECORDED:

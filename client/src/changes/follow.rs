@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
+use torc_ring::Quorum;
 
 use super::snapshot::Snapshot;
 use super::{FollowOptions, KeyChange};
@@ -21,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum FollowEvent {
-    /// A scan of all keys begins: at the start without a cursor, or after a gap.
+    /// A scan of all keys begins: at the start without a cursor, after a gap, or if a scan had to change regions.
     ScanStart,
     /// A key's current state. It may be repeated, but never goes back in time.
     Change(KeyChange),
@@ -45,6 +46,8 @@ pub struct Follower {
     bucket: String,
     options: FollowOptions,
     snapshot: Option<Snapshot>,
+    /// The region of the scan's cursor, if the stream reads with `local`. The cursor covers no scan of another.
+    scan_region: Option<String>,
     events: VecDeque<FollowEvent>,
     is_caught_up: bool,
     has_connected: bool,
@@ -78,6 +81,7 @@ impl Client {
             bucket: bucket.to_owned(),
             options,
             snapshot: None,
+            scan_region: None,
             events: VecDeque::new(),
             is_caught_up: false,
             has_connected: false,
@@ -120,6 +124,10 @@ impl Follower {
     async fn step(&mut self) -> Result<(), Error> {
         if let Some(snapshot) = &mut self.snapshot {
             let states = snapshot.step(&self.client, &self.bucket).await?;
+            if self.scan_region.is_some() && self.scan_region != self.client.last_region() {
+                (self.snapshot, self.options.cursor) = (None, None);
+                return Ok(());
+            }
             let puts = states.into_iter().map(KeyChange::Put);
             self.events.extend(puts.map(FollowEvent::Change));
             if snapshot.is_complete() {
@@ -136,6 +144,8 @@ impl Follower {
         let page = page.await?;
         let Some(previous) = self.options.cursor.replace(page.cursor) else {
             self.snapshot = Some(Snapshot::new(&self.options, page.r));
+            let region = self.client.last_region();
+            self.scan_region = region.filter(|_| page.r == Quorum::LOCAL);
             self.is_caught_up = false;
             self.events.push_back(FollowEvent::ScanStart);
             return Ok(());

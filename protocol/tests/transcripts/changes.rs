@@ -9,7 +9,9 @@ use torc_protocol::message::{PeerBody, Refusal, ReplyKind, WritePurpose};
 use torc_protocol::shard_io::{Input, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::change::stage;
-use torc_ring::{BucketId, ClusterVersion, Config, NodeId, Quorum, ReadRepair, RingChange};
+use torc_ring::{
+    BucketId, ChangeEnd, ClusterVersion, Config, NodeId, Quorum, ReadRepair, RingChange,
+};
 
 use crate::nodes::{A, B, C, Cluster, D, E, delete, member, put_with};
 
@@ -44,7 +46,7 @@ fn follow(cluster: &mut Cluster, bytes_max: u64) -> ChangeCursor {
     first.cursor
 }
 
-fn op(cursor: Option<&ChangeCursor>) -> ChangesOp {
+pub fn op(cursor: Option<&ChangeCursor>) -> ChangesOp {
     ChangesOp {
         cursor: cursor.cloned(),
         prefix: Bytes::new(),
@@ -69,7 +71,7 @@ fn page(reply: Option<ClientReply>) -> Result<ChangePage, ClientError> {
     }
 }
 
-fn run(cluster: &mut Cluster, node: NodeId, op: ChangesOp) -> Result<ChangePage, ClientError> {
+pub fn run(cluster: &mut Cluster, node: NodeId, op: ChangesOp) -> Result<ChangePage, ClientError> {
     let request = start(cluster, node, op);
     if cluster.reply(request).is_none() {
         cluster.advance(2 * SECOND);
@@ -82,7 +84,7 @@ fn next(cluster: &mut Cluster, cursor: &ChangeCursor) -> Result<ChangePage, Clie
 }
 
 /// Returns `key=value` for each put, and the key for each delete.
-fn items(page: &ChangePage) -> Vec<String> {
+pub fn items(page: &ChangePage) -> Vec<String> {
     let items = page
         .items
         .iter()
@@ -430,6 +432,36 @@ fn recounting_before_the_end_of_the_logs_hides_the_gap() {
         settings.mutant = Some(torc_protocol::mutant::Mutant::RecountedEarly);
     });
     assert!(resume_after_departures(cluster).is_ok());
+}
+
+#[test]
+fn aborted_departures_and_repeated_recoveries_are_no_gap() {
+    let mut cluster = Cluster::new(5);
+    let cursor = follow(&mut cluster, LARGE);
+    cluster.write(A, b"k", b"v");
+    begin_change(&mut cluster, &[D, E].map(|node| RingChange::Leave { node }));
+    let aborted = cluster.view(A).config.aborted(ChangeEnd::Aborted);
+    apply(&mut cluster, aborted.expect("joint"));
+    for _ in 0..2 {
+        let recovering = cluster.view(A).config.with_recovering(B).expect("a member");
+        apply(&mut cluster, recovering.clone());
+        apply(&mut cluster, recovering.recovered(B).expect("recovering"));
+    }
+    let page = next(&mut cluster, &cursor).expect("one loss is no gap");
+    assert_eq!(items(&page), ["k=v"]);
+}
+
+#[test]
+fn fewer_replicas_are_a_gap_once_a_missed_minority_can_be_all_that_is_left() {
+    let mut cluster = Cluster::new(3);
+    let cursor = follow(&mut cluster, LARGE);
+    begin_change(&mut cluster, &[RingChange::Leave { node: C }]);
+    switch(&mut cluster);
+    let cursor = next(&mut cluster, &cursor).expect("no gap").cursor;
+    // A state that only A had logged would now depend on B's log alone.
+    let recovering = cluster.view(A).config.with_recovering(B).expect("a member");
+    apply(&mut cluster, recovering);
+    assert_eq!(next(&mut cluster, &cursor), Err(ClientError::CursorGap));
 }
 
 #[test]

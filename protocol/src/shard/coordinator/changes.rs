@@ -22,6 +22,7 @@ use crate::wire::message::{OpId, RecordKey, ReplyKind, RequestKind};
 mod cursor;
 mod poll;
 mod reads;
+mod scopes;
 
 /// A waiting operation polls again after this many microseconds, because notifications can be lost.
 const REPOLL: u64 = 10 * SECOND;
@@ -59,6 +60,11 @@ pub(super) fn quorum(bucket: &Bucket) -> Quorum {
     } else {
         Quorum::Quorum
     }
+}
+
+/// Returns the size of a read's majority, for metrics and errors.
+fn majority(bucket: &Bucket) -> u8 {
+    Quorum::Quorum.required(bucket.n.into()) as u8
 }
 
 impl Changes {
@@ -113,12 +119,15 @@ impl Changes {
         let checked = if self.is_first {
             cursor::create(cx.topo, bucket).map(|cursor| self.cursor = cursor)
         } else {
+            if matches!(self.phase, Phase::Reading(_)) {
+                cursor::note_reads(cx.topo, &mut self.cursor, bucket);
+            }
             cursor::check(cx.topo, &self.cursor, bucket)
         };
-        match (checked, &self.phase) {
+        match (checked, &mut self.phase) {
             (Err(error), _) => self.fail(cx, error),
             // The reads restart on their own.
-            (Ok(()), Phase::Reading(_)) => {}
+            (Ok(()), Phase::Reading(reads)) => reads.forget_recount(),
             (Ok(()), _) => self.phase = Phase::Waiting(cx.now.mono),
         }
     }
@@ -173,10 +182,12 @@ impl Changes {
                     }
                     Ok(Some(_)) => return Err(poll.error()),
                     Ok(None) => {
-                        let pages = poll.take_pages();
-                        cursor::on_pages(cx.topo, &mut self.cursor, &pages, self.is_first)?;
+                        let mut pages = poll.take_pages();
+                        let of = (&mut self.cursor, &self.bucket);
+                        cursor::on_pages(cx.topo, of, &mut pages, self.is_first)?;
                         cursor::check(cx.topo, &self.cursor, &self.bucket)?;
-                        let recount = cursor::recount(cx.topo, &self.bucket, &pages);
+                        let recount =
+                            cursor::recount(cx.topo, (&self.cursor, &self.bucket), &pages);
                         self.phase = Phase::Reading(Reads::new(pages, &self.op, recount));
                     }
                     Err(error) => return Err(error),
@@ -186,7 +197,7 @@ impl Changes {
                     return Ok(reads.start(cx, self.bucket.id));
                 }
                 Phase::Reading(reads) => {
-                    let page = reads.finish(cx, &self.cursor)?;
+                    let page = reads.finish(cx, &self.bucket, &self.cursor)?;
                     if page.items.is_empty() && !page.more && !self.is_first && now < wait_end {
                         (self.cursor, self.has_polled) = (page.cursor, true);
                         self.wait(cx, now.plus(REPOLL).min(wait_end));
@@ -230,7 +241,7 @@ impl Changes {
 
     fn answer(&mut self, cx: &mut OpCx<'_>, page: ChangePage) {
         let reply = ClientReply::Changes(Box::new(page));
-        self.header.answer(cx, self.cursor.tolerance, reply);
+        self.header.answer(cx, majority(&self.bucket), reply);
     }
 
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>, error: ClientError) {

@@ -1,5 +1,6 @@
 //! Transcripts of clusters with several regions. Nodes 1 to 3 are in `eu`, 4 to 6 in `us`, and 7 to 9 in `ap`.
 
+mod changes;
 mod lag;
 mod quorums;
 mod resends;

@@ -333,6 +333,21 @@ class TestClient:
         with pytest.raises(torc.TorcError, match="--changes"):
             next(do.each(do.bucket("atomic").follow()))
 
+    def test_scan_starts_again_in_another_region(self, torc):
+        operations = torc._operations.Operations(torc._nodes.Nodes(FIRST, None, None, 1), "b")
+        follower = torc._follow.Follower(operations, "", None, False, 0)
+
+        def step(region, body):
+            steps = follower.step()
+            next(steps)
+            with pytest.raises(StopIteration) as stop:
+                steps.send(torc._http.Response(200, {"x-torc-region": region}, body))
+            return [change.op for change in stop.value.value]
+
+        first, keys = b'{"cursor":"c","r":"local"}', b'{"keys":[],"cursor":null}'
+        assert [step("ap", first), step("eu", keys)] == [["scan-start"], []]
+        assert [step("eu", first), step("eu", keys)] == [["scan-start"], ["scan-end", "checkpoint"]]
+
     def test_mirror(self, torc, connect, relay, key):
         do = connect(relay.address)
         direct = connect()

@@ -295,7 +295,7 @@ fn mirrors_equal_their_buckets_after_faults_and_ring_changes() {
 }
 
 /// Returns the keys of all pages after `cursor`, and the next cursor.
-fn catch_up(node: &Node, cursor: &Value) -> (Vec<Value>, Value) {
+pub(super) fn catch_up(node: &Node, cursor: &Value) -> (Vec<Value>, Value) {
     let (mut keys, mut cursor) = (Vec::new(), cursor.clone());
     wait::until("the last page", READY_MAX, || {
         let request = Request::new("POST", "/kv/b/_changes");

@@ -1,6 +1,7 @@
 //! Crashes, partitions, full disks and power cuts, with checked histories.
 
 mod carts;
+mod change_logs;
 mod changes;
 mod chaos;
 mod clocks;

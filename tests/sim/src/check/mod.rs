@@ -12,6 +12,7 @@ pub mod exchanges;
 pub mod feed;
 pub mod fencing;
 pub mod floors;
+pub mod gaps;
 pub mod mint;
 pub mod order;
 pub mod register;

@@ -1,14 +1,17 @@
 //! Consumers of the change stream. Each takes a cursor, scans the bucket, and follows the cursor through random nodes.
 //! They pause, and lose the cursor of their last page as a killed process would.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId, ScanItem, ScanOp};
 use torc_protocol::io::stream::{ChangeCursor, ChangeItem, ChangePage, ChangesOp};
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::time::{MS, SECOND};
-use torc_ring::{Config, ConfigVersion, DEFAULT_REGION, PartitionId, Quorum, RingVersion};
+use torc_ring::{Config, ConfigVersion, NodeId, PartitionId, Quorum, RingVersion};
 
 use super::{Op, OpKind};
+use crate::check::gaps::{Cause, History};
 use crate::check::stream::{Mirror, Values, unexpired, values_of};
 use crate::check::{Invariant, Violation};
 use crate::plan::{REGIONS, Region};
@@ -25,9 +28,9 @@ pub(super) struct Consumer {
     /// The rest of the first scan.
     scan: Option<KeyRange>,
     mirror: Mirror,
-    /// The config under which the cursor was created, and the members that it lacked.
+    /// The config under which the cursor was created, and the members that it has had no position for.
     since: ConfigVersion,
-    unreached: usize,
+    unreached: BTreeSet<NodeId>,
     /// The ring version under which its cursor was issued.
     polled: RingVersion,
     /// The region whose nodes it uses: items keep their order only within one.
@@ -68,7 +71,7 @@ impl World {
                 scan: None,
                 mirror: Mirror::default(),
                 since: ConfigVersion(0),
-                unreached: 0,
+                unreached: BTreeSet::new(),
                 polled: RingVersion(0),
                 region: consumer % REGIONS.len(),
                 values: !is_lww || self.rng.chance(700),
@@ -207,12 +210,12 @@ impl World {
         let config = &placed.view.config;
         let this = &mut self.clients.consumers[asked.consumer];
         if this.cursor.is_none() {
-            let members = config.all_members();
-            this.unreached = members
-                .filter(|it| page.cursor.position(it.id).is_none())
-                .count();
+            this.unreached.clear();
             (this.since, this.scan) = (config.version, Some(KeyRange::prefixed(Bytes::new())));
         }
+        let members = config.all_members().map(|it| it.id);
+        this.unreached
+            .extend(members.filter(|&id| page.cursor.position(id).is_none()));
         if this.cursor.is_none() || !self.rng.chance(50) {
             this.cursor = Some(page.cursor.encode());
             this.polled = config.ring_version;
@@ -250,61 +253,29 @@ impl World {
         }
     }
 
-    /// Checks that a gap has a cause: a trimmed log, a majority of lost logs, fewer replicas, or a log that was
-    /// switched off.
+    /// Checks that a gap has a cause among the replicas that the consumer has read.
     fn check_gap(&mut self, consumer: usize) {
         let this = &self.clients.consumers[consumer];
         let cursor = this.cursor().expect("only a cursor has a gap");
-        let is_trimmed = self.nodes.iter().any(|node| {
-            let position = cursor.position(node.member.id).unwrap_or(0);
-            position < self.logs.trimmed(node.member.id)
-        });
         let configs: Vec<_> = (this.since.0..)
             .map_while(|it| self.agreed.at(it))
             .collect();
-        let replicas = |config: &Config| {
-            let (current, target) = config.placed(config.bucket_by_id(BUCKET).expect("it stays"));
-            REGIONS
-                .iter()
-                .chain([&DEFAULT_REGION])
-                .map(|name| usize::from(current.get(name).min(target.get(name))))
-                .collect::<Vec<_>>()
+        let is_trimmed = |node| cursor.position(node).unwrap_or(0) < self.logs.trimmed(node);
+        let history = History {
+            configs: configs.iter().map(|it| -> &Config { it }).collect(),
+            bucket: BUCKET,
+            region: REGIONS[this.region],
+            unreached: &this.unreached,
+            is_trimmed: &is_trimmed,
         };
-        // The replicas whose majority a read consults: those of any one region, or all acceptors.
-        let consulted = |config: &Config| {
-            let (current, target) = config.placed(config.bucket_by_id(BUCKET).expect("it stays"));
-            let regional = current
-                .iter()
-                .chain(target.iter())
-                .map(|(_, count)| count)
-                .min();
-            let all = current.total().min(target.total());
-            usize::from(regional.filter(|_| !self.has_registers()).unwrap_or(all))
-        };
-        let (mut lost, mut is_reset) = (this.unreached, false);
-        for (before, after) in configs.iter().zip(&configs[1..]) {
-            if let (None, Some(target)) = (&before.target, &after.target) {
-                let stays = |id| target.iter().any(|member| member.id == id);
-                lost += after.current.iter().filter(|it| !stays(it.id)).count();
+        match history.cause() {
+            Some(Cause::Trimmed) => self.count("rare: gap after trimming"),
+            Some(Cause::Lost) => self.count("rare: gap after lost logs"),
+            None if self.plan.forgets() => {}
+            None => {
+                let what = format!("{cursor:?} has a gap, although the logs hold every change");
+                self.fail(Violation::new(Invariant::Streamed, what));
             }
-            // A member that is recovering may report another loss, which looks like any new ring version.
-            let recovers = after.ring_version > before.ring_version
-                && after.recovering.len() >= before.recovering.len().max(1);
-            lost += usize::from(recovers);
-            let shrinks = replicas(after)
-                .iter()
-                .zip(replicas(before))
-                .any(|(now, then)| *now < then);
-            is_reset |= shrinks || after.change_log(BUCKET).is_none();
-        }
-        let fewest = configs.iter().map(|it| consulted(it)).min().unwrap_or(0);
-        if is_trimmed {
-            self.count("rare: gap after trimming");
-        } else if lost > fewest / 2 || is_reset {
-            self.count("rare: gap after lost logs");
-        } else if !self.plan.forgets() {
-            let what = format!("{cursor:?} has a gap, after only {lost} lost logs and no trimming");
-            self.fail(Violation::new(Invariant::Streamed, what));
         }
     }
 

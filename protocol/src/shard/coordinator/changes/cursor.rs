@@ -1,23 +1,21 @@
-//! Decides whether the logs still hold every change since a cursor.
+//! Creates and checks cursors, and keeps their members current.
 //!
-//! A majority read sees a state once too few replicas lack it to form a majority. At least a majority of the replicas
-//! store it at or after that moment, so any of their entries delivers it. A cursor is therefore valid until a majority
-//! of logs is lost unread. A `local` read may consult any one region, so the smallest region sets that majority.
+//! [`super::scopes`] decides whether lost logs are a gap. A cursor from before the cluster had a log history has only
+//! the config's counts, which name no node or region. It takes on scopes once it has read all logs.
 
 use std::collections::BTreeMap;
 
-use torc_ring::change_log::{ChangeLog, LogLosses};
-use torc_ring::{Bucket, Config, NodeId, Quorum};
+use torc_ring::change_log::ChangeLog;
+use torc_ring::{Bucket, Config, Feature, NodeId, Quorum};
 
+use super::scopes;
 use crate::io::client::ClientError;
 use crate::io::stream::ChangeCursor;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::has_registers;
 use crate::shard::topology::Topology;
+use crate::types::change_cursor::{Coverage, LossCounts};
 use crate::wire::change_log::{LogPage, PageEnd};
-
-/// The loss counts and the tolerance that a cursor takes on once it is at the end of every log.
-pub(super) type Recount = (LogLosses, u8);
 
 fn config(topo: &Topology) -> &Config {
     &topo
@@ -31,20 +29,30 @@ fn recoveries(config: &Config) -> u32 {
     config.extensions.recoveries.0.len() as u32
 }
 
-fn present(config: &Config, bucket: &Bucket, log: &ChangeLog) -> Recount {
+/// Returns the present counts. A `local` read may consult any one region, so the smallest sets the tolerance.
+fn counts(config: &Config, bucket: &Bucket, log: &ChangeLog, skipped: u8) -> LossCounts {
     let (current, target) = config.placed(bucket);
-    let counts = current
-        .iter()
-        .chain(target.iter())
-        .map(|(_, n)| usize::from(n));
+    let regional = current.iter().chain(target.iter()).map(|(_, n)| n);
     // Only a majority of all acceptors shows the state of a register.
     let smallest = if has_registers(bucket) {
-        current.total().min(target.total()).into()
+        current.total().min(target.total())
     } else {
-        counts.min().unwrap_or(0)
+        regional.min().unwrap_or(0)
     };
-    let majority = Quorum::Quorum.required(smallest);
-    (log.losses, majority as u8)
+    LossCounts {
+        losses: log.losses,
+        tolerance: Quorum::Quorum.required(smallest.into()) as u8,
+        skipped,
+    }
+}
+
+fn is_within_tolerance(config: &Config, log: &ChangeLog, counts: &LossCounts) -> bool {
+    let departing = config.departing().count() as u64;
+    let departed = log.losses.departures.saturating_sub(departing);
+    let lost = departed.saturating_sub(counts.losses.departures)
+        + log.losses.failures.saturating_sub(counts.losses.failures)
+        + u64::from(counts.skipped);
+    lost < u64::from(counts.tolerance)
 }
 
 /// Returns a cursor whose positions are still unknown.
@@ -53,16 +61,18 @@ pub(super) fn create(topo: &Topology, bucket: &Bucket) -> Result<ChangeCursor, C
     let log = config
         .change_log(bucket.id)
         .ok_or(ClientError::NoChangeLog)?;
-    let (losses, tolerance) = present(config, bucket, log);
+    let coverage = if config.supports(Feature::LogHistory) {
+        Coverage::Scopes(scopes::create(config, bucket, topo.node()))
+    } else {
+        Coverage::Counts(counts(config, bucket, log, 0))
+    };
     Ok(ChangeCursor {
         cluster: config.cluster,
         bucket: bucket.id,
         recoveries: recoveries(config),
         ring: config.ring_version,
         since: log.since,
-        losses,
-        tolerance,
-        skipped: 0,
+        coverage,
         positions: config.all_members().map(|it| (it.id, None)).collect(),
     })
 }
@@ -84,14 +94,11 @@ pub(super) fn check(
     if (cursor.cluster, cursor.bucket) != (config.cluster, bucket.id) {
         return Err(ClientError::ForeignCursor);
     }
-    let departed = log
-        .losses
-        .departures
-        .saturating_sub(config.departing().count() as u64);
-    let lost = departed.saturating_sub(cursor.losses.departures)
-        + log.losses.failures.saturating_sub(cursor.losses.failures)
-        + u64::from(cursor.skipped);
-    let is_gap = lost >= u64::from(cursor.tolerance) && !topo.has(Mutant::LostLogsUncounted);
+    let is_covered = match &cursor.coverage {
+        Coverage::Counts(counts) => is_within_tolerance(config, log, counts),
+        Coverage::Scopes(scopes) => scopes::are_covered(config, bucket, scopes),
+    };
+    let is_gap = !is_covered && !topo.has(Mutant::LostLogsUncounted);
     if is_gap || (cursor.recoveries, cursor.since) != (recoveries(config), log.since) {
         return Err(ClientError::CursorGap);
     }
@@ -107,36 +114,69 @@ pub(super) fn adopt_members(topo: &Topology, cursor: &mut ChangeCursor) {
     cursor.ring = config.ring_version;
 }
 
-/// Notes what a poll found out about the logs themselves.
+/// Notes that this node is about to read keys for the cursor.
+pub(super) fn note_reads(topo: &Topology, cursor: &mut ChangeCursor, bucket: &Bucket) {
+    if let Coverage::Scopes(scopes) = &mut cursor.coverage {
+        scopes::note_reads(config(topo), bucket, topo.node(), scopes);
+    }
+    cursor.ring = topo.ring_version();
+}
+
+/// Notes what a poll found out about the logs themselves, and removes the pages of trimmed logs that the cursor
+/// does not depend on.
 pub(super) fn on_pages(
     topo: &Topology,
-    cursor: &mut ChangeCursor,
-    pages: &BTreeMap<NodeId, LogPage>,
+    (cursor, bucket): (&mut ChangeCursor, &Bucket),
+    pages: &mut BTreeMap<NodeId, LogPage>,
     is_first: bool,
 ) -> Result<(), ClientError> {
-    for (&node, page) in pages {
-        if page.end == PageEnd::Gap && !topo.has(Mutant::TrimUnnoticed) {
-            return Err(ClientError::CursorGap);
-        }
-        if page.after.is_none() {
-            cursor.positions.insert(node, Some(page.next));
-            cursor.skipped = cursor.skipped.saturating_add(u8::from(!is_first));
+    let config = config(topo);
+    if let (Coverage::Scopes(scopes), false) = (&mut cursor.coverage, is_first) {
+        scopes::note_scan(config, bucket, topo.node(), scopes);
+    }
+    for (&node, page) in pages.iter().filter(|(_, page)| page.after.is_none()) {
+        cursor.positions.insert(node, Some(page.next));
+        match &mut cursor.coverage {
+            _ if is_first => {}
+            Coverage::Counts(counts) => counts.skipped = counts.skipped.saturating_add(1),
+            Coverage::Scopes(scopes) => scopes::note_skipped(config, bucket, node, scopes),
         }
     }
+    note_reads(topo, cursor, bucket);
+    let is_trimmed = |page: &LogPage| page.end == PageEnd::Gap && !topo.has(Mutant::TrimUnnoticed);
+    for (&node, _) in pages.iter().filter(|(_, page)| is_trimmed(page)) {
+        match &cursor.coverage {
+            Coverage::Scopes(scopes) if !scopes::depend_on(config, bucket, node, scopes) => {
+                cursor.positions.insert(node, None);
+            }
+            _ => return Err(ClientError::CursorGap),
+        }
+    }
+    pages.retain(|_, page| !is_trimmed(page));
     Ok(())
 }
 
-/// Returns the counts for a cursor that consumes all of these pages, if that takes it to the end of every log.
+/// Returns the coverage of the cursor once it has consumed all of these pages.
 pub(super) fn recount(
     topo: &Topology,
-    bucket: &Bucket,
+    (cursor, bucket): (&ChangeCursor, &Bucket),
     pages: &BTreeMap<NodeId, LogPage>,
-) -> Option<Recount> {
+) -> Option<Coverage> {
     let config = config(topo);
-    let is_at_end = |node| pages.get(&node).is_some_and(|it| it.end == PageEnd::LogEnd);
-    // A delivered state is back on a majority only after a recovery. Members removed by force are never polled.
-    let is_complete =
-        config.recovering.is_empty() && config.all_members().all(|it| is_at_end(it.id));
     let log = config.change_log(bucket.id)?;
-    (is_complete || topo.has(Mutant::RecountedEarly)).then(|| present(config, bucket, log))
+    // A delivered state is back on a majority only after a recovery. Members removed by force are never polled.
+    let is_read = |node| {
+        let is_at_end = pages.get(&node).is_some_and(|it| it.end == PageEnd::LogEnd);
+        (is_at_end && !config.recovers(node)) || topo.has(Mutant::RecountedEarly)
+    };
+    match &cursor.coverage {
+        Coverage::Scopes(old) => Some(Coverage::Scopes(scopes::recount(
+            config, bucket, old, is_read,
+        ))),
+        Coverage::Counts(_) if !config.all_members().all(|it| is_read(it.id)) => None,
+        Coverage::Counts(old) if config.supports(Feature::LogHistory) => {
+            Some(Coverage::Scopes(scopes::every(config, bucket, old.skipped)))
+        }
+        Coverage::Counts(old) => Some(Coverage::Counts(counts(config, bucket, log, old.skipped))),
+    }
 }

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{Bucket, BucketId, NodeId};
 
-use super::cursor::Recount;
 use crate::io::client::ClientError;
 use crate::io::stream::{ChangeCursor, ChangeItem, ChangePage, ChangesOp};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::get::Outcome;
 use crate::shard::coordinator::register::has_registers;
+use crate::types::change_cursor::Coverage;
 use crate::wire::change_log::{LogPage, PageEnd};
 use crate::wire::message::{OpId, RecordKey};
 
@@ -30,7 +30,8 @@ struct Candidate {
 #[derive(Debug)]
 pub(super) struct Reads {
     pages: BTreeMap<NodeId, LogPage>,
-    recount: Option<Recount>,
+    /// The cursor's coverage if the response holds every key.
+    recount: Option<Coverage>,
     /// Oldest first, and their indexes.
     candidates: Vec<Candidate>,
     indexes: BTreeMap<Bytes, usize>,
@@ -51,7 +52,7 @@ impl Reads {
     pub(super) fn new(
         pages: BTreeMap<NodeId, LogPage>,
         op: &ChangesOp,
-        recount: Option<Recount>,
+        recount: Option<Coverage>,
     ) -> Self {
         // Merging by version keeps the logs aligned, so that a change's entries fall into one page.
         let mut entries = Vec::new();
@@ -92,6 +93,11 @@ impl Reads {
             window_bytes: 0,
             error: None,
         }
+    }
+
+    /// Keeps the cursor's coverage, which a new ring version may have extended.
+    pub(super) fn forget_recount(&mut self) {
+        self.recount = None;
     }
 
     pub(super) fn is_finished(&self) -> bool {
@@ -159,11 +165,12 @@ impl Reads {
     pub(super) fn finish(
         &mut self,
         cx: &OpCx<'_>,
+        bucket: &Bucket,
         cursor: &ChangeCursor,
     ) -> Result<ChangePage, ClientError> {
         if self.items.is_empty() && !self.candidates.is_empty() {
             return Err(self.error.unwrap_or(ClientError::Quorum {
-                required: cursor.tolerance,
+                required: super::majority(bucket),
                 received: 0,
                 maybe_applied: false,
             }));
@@ -181,10 +188,10 @@ impl Reads {
                 .insert(node, Some(position).max(page.after));
             more |= left.is_some() || page.end == PageEnd::Limit;
         }
-        if let Some(recount) = self.recount
+        if let Some(recount) = self.recount.take()
             && (!more || cx.topo.has(Mutant::RecountedEarly))
         {
-            (cursor.losses, cursor.tolerance) = recount;
+            cursor.coverage = recount;
         }
         Ok(ChangePage {
             items: std::mem::take(&mut self.items),

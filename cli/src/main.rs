@@ -10,8 +10,8 @@ use tikv_jemallocator::Jemalloc;
 
 use crate::commands::{
     auth, autoscale, backup, batch, bench, bucket, changes, compact, completions, config, context,
-    delete, demo, expire, export, get, health, import, incr, lock, ls, man, pki, put, repair,
-    restore, ring, serve, status, token, top, txn, upgrade, verify, watch, worker,
+    delete, demo, expire, export, get, health, import, incr, lock, ls, man, mirror, pki, put,
+    repair, restore, ring, serve, status, token, top, txn, upgrade, verify, watch, worker,
 };
 use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
@@ -65,6 +65,8 @@ enum Command {
     Watch(watch::WatchArgs),
     /// Print a bucket's keys and then its changes, as JSON Lines that `torc batch` applies
     Changes(changes::ChangesArgs),
+    /// Copy a bucket to another bucket or cluster, and keep the copy current
+    Mirror(Box<mirror::MirrorArgs>),
     /// Run a batch of operations (JSON Lines or a JSON array) from a file or standard input
     Batch(batch::BatchArgs),
     /// Run operations on several keys of a linearizable bucket as one transaction
@@ -150,6 +152,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Ls(args) => block_on(ls::run(args)),
         Command::Watch(args) => block_on(watch::run(args)),
         Command::Changes(args) => block_on(changes::run(args)),
+        Command::Mirror(args) => block_on(mirror::run(*args)),
         Command::Batch(args) => block_on(batch::run(args)),
         Command::Txn(args) => block_on(txn::run(args)),
         Command::Status(args) => block_on(status::run(args)),

@@ -1,8 +1,8 @@
 //! `torc changes`: prints a bucket's keys and then its changes, as lines for `torc batch`.
 //!
-//! Invariant: the cursor file never covers a line that has not been written to standard output.
+//! Invariant: the cursor file never covers a line that is not in the output file, or that the reader of a pipe has not
+//! taken.
 
-mod cursor_file;
 mod line_output;
 
 use std::ffi::OsString;
@@ -16,18 +16,19 @@ use bytes::Bytes;
 use clap::Args;
 use torc_client::{BatchLine, BatchOp, Client, FollowEvent, FollowOptions, Follower, KeyChange};
 
-use self::cursor_file::CursorFile;
-use self::line_output::LineOutput;
+use self::line_output::{Delivery, LineOutput};
 use crate::support::args::DataArgs;
+use crate::support::cursor_file::CursorFile;
 use crate::support::errors::is_output_closed;
+use crate::support::retry::RETRY_FOR;
 use crate::support::{connect, output};
 
 /// The default timeout of a request, which reads up to 1,000 keys.
 const DEADLINE: Duration = Duration::from_secs(10);
-/// Without `--follow`, an outage of this length ends the command.
-const RETRY_FOR: Duration = Duration::from_secs(30);
 /// Lines are written at the end of each page, or at this many bytes.
 const BUFFER_BYTES: usize = 64 << 10;
+const READER_GONE: &str = "the reader of standard output has exited; the cursor file covers the lines that it has read, \
+    whether or not it has processed them. To copy a bucket, use `torc mirror`";
 
 #[derive(Debug, Args)]
 pub(crate) struct ChangesArgs {
@@ -47,11 +48,17 @@ pub(crate) struct ChangesArgs {
 
 pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
     let out = LineOutput::open()?;
+    if args.cursor_file.is_some() && out.is_closed() {
+        bail!(
+            "standard output is closed, so the cursor would pass lines that nothing has read; to discard them, \
+             redirect it with `> /dev/null`"
+        );
+    }
     args.data.deadline.get_or_insert(DEADLINE);
     let client = connect::data(&args.data)?;
     let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
     let file = args.cursor_file.as_deref();
-    let file = file.map(|path| CursorFile::open(path, prefix));
+    let file = file.map(|path| CursorFile::open(path, prefix, None));
     let mut printer = Printer {
         out,
         file: file.transpose()?,
@@ -76,7 +83,7 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
                 cursor,
                 is_caught_up,
             } => {
-                printer.checkpoint(&cursor)?;
+                printer.checkpoint(&cursor).await?;
                 if is_caught_up && !args.follow {
                     return Ok(ExitCode::SUCCESS);
                 }
@@ -101,7 +108,9 @@ impl Printer {
         bucket: &str,
         options: &FollowOptions,
     ) -> anyhow::Result<String> {
-        let cursor = match self.file.as_ref().and_then(CursorFile::scan_cursor) {
+        let interrupted = self.file.as_ref().and_then(CursorFile::scan_cursor);
+        let mut scans = usize::from(interrupted.is_some());
+        let mut cursor = match interrupted {
             Some(cursor) => cursor,
             None => {
                 client
@@ -110,12 +119,20 @@ impl Printer {
                     .cursor
             }
         };
-        if let Some(file) = &self.file {
+        if let Some(file) = &mut self.file {
             file.begin_scan(&cursor)?;
         }
         let mut follower = client.follow(bucket, options.clone());
-        while !matches!(self.next(&mut follower).await?, FollowEvent::ScanEnd) {}
-        self.checkpoint(&cursor)?;
+        loop {
+            match self.next(&mut follower).await? {
+                FollowEvent::ScanStart => scans += 1,
+                // The follower's own cursor is from the region that it has scanned.
+                FollowEvent::Checkpoint { cursor: own, .. } if scans == 1 => break cursor = own,
+                FollowEvent::Checkpoint { .. } => break,
+                _ => {}
+            }
+        }
+        self.checkpoint(&cursor).await?;
         Ok(cursor)
     }
 
@@ -141,22 +158,25 @@ impl Printer {
         }
     }
 
-    fn checkpoint(&mut self, cursor: &str) -> anyhow::Result<()> {
+    async fn checkpoint(&mut self, cursor: &str) -> anyhow::Result<()> {
         self.flush()?;
-        match &mut self.file {
-            Some(file) if file.cursor().as_deref() != Some(cursor) => {
-                self.out.sync()?;
-                file.save(cursor)
-            }
-            _ => Ok(()),
+        let file = self.file.as_mut();
+        let Some(file) = file.filter(|it| it.cursor().as_deref() != Some(cursor)) else {
+            return Ok(());
+        };
+        match self.out.deliver().await? {
+            Delivery::Complete => return file.save(cursor),
+            Delivery::Unread => output::note(
+                "torc: warning: the reader of standard output has not taken all lines, so the cursor file stays behind",
+            ),
+            Delivery::ReaderGone => bail!(READER_GONE),
         }
+        Ok(())
     }
 
     fn flush(&mut self) -> anyhow::Result<()> {
         match self.out.write(&std::mem::take(&mut self.lines)) {
-            Err(error) if is_output_closed(&error) && self.file.is_some() => bail!(
-                "the reader of standard output has exited; the cursor file may cover lines that it never processed"
-            ),
+            Err(error) if is_output_closed(&error) && self.file.is_some() => bail!(READER_GONE),
             written => written,
         }
     }

@@ -22,6 +22,7 @@ pub(crate) mod incr;
 pub(crate) mod lock;
 pub(crate) mod ls;
 pub(crate) mod man;
+pub(crate) mod mirror;
 pub(crate) mod pki;
 pub(crate) mod put;
 pub(crate) mod repair;

@@ -18,7 +18,7 @@ pub(crate) struct DataArgs {
     /// Bucket name
     #[arg(long, short, value_name = "NAME", default_value = "default")]
     pub(crate) bucket: String,
-    /// Timeout of each request, such as 500ms or 5s [default: 2s; 10s for changes, import and export]
+    /// Timeout of each request, such as 500ms or 5s [default: 2s; 10s for changes, mirror, import and export]
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) deadline: Option<Duration>,
 }

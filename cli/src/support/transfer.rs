@@ -1,4 +1,4 @@
-//! Code shared by `torc backup`, `torc restore` and `torc export`.
+//! Code shared by `torc backup`, `torc restore`, `torc export` and `torc mirror`.
 
 use std::io::{self, IsTerminal as _};
 use std::path::Path;
@@ -9,7 +9,7 @@ use clap::Args;
 use indicatif::HumanDuration;
 use tokio::runtime::Builder;
 use torc_backup::{Cluster, Identities, Progress, Summary};
-use torc_client::{Client, plural};
+use torc_client::{Client, ClientConfig, plural};
 
 use crate::support::args::{AdminArgs, DATA_DEFAULT, time};
 use crate::support::output;
@@ -53,10 +53,14 @@ pub(crate) fn block_on(work: impl Future<Output = anyhow::Result<()>>) -> anyhow
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client> {
+pub(crate) fn client_config(nodes: &[String], deadline: Option<Duration>) -> ClientConfig {
     let mut config = connect::in_turn(nodes, deadline.or(Some(DEADLINE)));
     config.answer_bytes_max = RESPONSE_BYTES_MAX;
-    connect::client(config)
+    config
+}
+
+pub(crate) fn client(nodes: &[String], deadline: Option<Duration>) -> anyhow::Result<Client> {
+    connect::client(client_config(nodes, deadline))
 }
 
 pub(crate) fn cluster(args: &TransferArgs) -> anyhow::Result<Cluster> {

@@ -1,4 +1,5 @@
-//! `torc changes` leaves whole lines when it is stopped, and when its output file cannot grow.
+//! `torc changes` leaves whole lines when it is stopped, and when its output file cannot grow. Its cursor passes
+//! no line that its output has not taken.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -14,12 +15,12 @@ use tempfile::TempDir;
 /// More than a pipe holds.
 const LARGE: usize = 2 << 20;
 
-/// Starts a stub node whose first page has a short value and a large one. Returns its address.
-fn stub_node() -> String {
+/// Starts a stub node whose first page has a short value and one of this size. Returns its address.
+fn stub_node(second: usize) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
     let address = listener.local_addr().expect("address").to_string();
     let put = |size| json!({"op": "put", "key": "k", "etag": "e", "size": size, "value": "v".repeat(size)});
-    let page = json!({"changes": [put(1), put(LARGE)], "cursor": "second", "more": false});
+    let page = json!({"changes": [put(1), put(second)], "cursor": "second", "more": false});
     let page = page.to_string();
     std::thread::spawn(move || {
         let mut stream = BufReader::new(listener.accept().expect("accept").0);
@@ -37,13 +38,13 @@ fn stub_node() -> String {
 }
 
 /// Runs a shell script in which `"$@"` is `torc changes` with the cursor file `cursor`.
-fn start(script: &str) -> (TempDir, Child) {
+fn start(script: &str, second_value: usize) -> (TempDir, Child) {
     let directory = tempfile::tempdir().expect("directory");
     fs::write(directory.path().join("cursor"), "first").expect("write");
     let child = Command::new("/bin/sh")
         .args(["-c", script, "sh", env!("CARGO_BIN_EXE_torc"), "changes"])
         .args(["--cursor-file", "cursor", "--deadline", "30s", "--node"])
-        .arg(stub_node())
+        .arg(stub_node(second_value))
         .env_clear()
         .current_dir(directory.path())
         .stdout(Stdio::piped())
@@ -61,7 +62,7 @@ fn value_lengths(text: &str) -> Vec<usize> {
 
 #[test]
 fn a_stop_signal_waits_for_the_end_of_the_line() {
-    let (_directory, mut child) = start(r#"exec "$@" --follow"#);
+    let (_directory, mut child) = start(r#"exec "$@" --follow"#, LARGE);
     let mut stdout = BufReader::new(child.stdout.take().unwrap());
     let mut text = String::new();
     // Both lines are in one write, which now waits for this reader.
@@ -74,9 +75,38 @@ fn a_stop_signal_waits_for_the_end_of_the_line() {
 
 #[test]
 fn a_full_file_keeps_whole_lines_and_the_old_cursor() {
-    let (directory, mut child) = start(r#"trap '' XFSZ; ulimit -f 64; exec "$@" >> lines"#);
+    let (directory, mut child) = start(r#"trap '' XFSZ; ulimit -f 64; exec "$@" >> lines"#, LARGE);
     assert_eq!(child.wait().unwrap().code(), Some(1));
     let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
     assert_eq!(value_lengths(&read("lines")), [1]);
     assert_eq!(read("cursor"), "first");
+}
+
+#[test]
+fn a_closed_or_unwritable_output_keeps_the_old_cursor() {
+    for (redirection, code, cursor) in [
+        (">&-", 1, "first"),
+        ("1< /dev/null", 1, "first"),
+        ("> /dev/null", 0, "second\n"),
+    ] {
+        let (directory, mut child) = start(&format!(r#"exec "$@" {redirection}"#), 1);
+        assert_eq!(child.wait().unwrap().code(), Some(code), "{redirection}");
+        let saved = fs::read_to_string(directory.path().join("cursor"));
+        assert_eq!(saved.unwrap(), cursor, "{redirection}");
+    }
+}
+
+#[test]
+fn lines_left_in_a_pipe_keep_the_old_cursor() {
+    // The shell's `read` takes only the first line.
+    let (directory, mut child) = start(r#"{ "$@"; echo $? > code; } | read line"#, 1);
+    child.wait().unwrap();
+    let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
+    assert_eq!([read("code"), read("cursor")], ["1\n", "first"]);
+
+    let (directory, mut child) = start(r#""$@" | cat > lines"#, 1);
+    child.wait().unwrap();
+    let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
+    assert_eq!(value_lengths(&read("lines")), [1, 1]);
+    assert_eq!(read("cursor"), "second\n");
 }

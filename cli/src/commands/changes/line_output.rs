@@ -2,26 +2,43 @@
 //!
 //! Invariant: neither a stop signal nor a full disk leaves part of a line, which `torc batch` would refuse.
 
-use std::fs::File;
-use std::io::{self, Seek as _, SeekFrom, Write as _};
+use std::fs::{self, File, Metadata};
+use std::io::{self, IsTerminal as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsFd as _;
-use std::time::Duration;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::signal::{SigSet, Signal, raise};
 use parking_lot::Mutex;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::time::timeout;
 
 use crate::support::output;
 
 /// How long a stop signal waits for a slow reader to accept the rest of a write.
 const STOP_WAIT: Duration = Duration::from_secs(120);
+/// How long a checkpoint waits for a reader that takes nothing.
+const READER_WAIT: Duration = Duration::from_secs(10);
 
 /// Held during each write.
 static WRITING: Mutex<()> = Mutex::new(());
 
 pub(super) struct LineOutput {
-    /// Standard output, if it is a regular file.
-    file: Option<File>,
+    /// A duplicate of standard output. Unlike [`io::stdout`], it reports a descriptor that is not open for writing.
+    file: File,
+    metadata: Metadata,
+}
+
+/// The state of the lines that were written.
+pub(super) enum Delivery {
+    /// They are durable in a file, or the reader has taken them.
+    Complete,
+    /// Some are in a pipe whose reader has paused.
+    Unread,
+    ReaderGone,
 }
 
 impl LineOutput {
@@ -30,24 +47,71 @@ impl LineOutput {
         defer_stop_signals().context("cannot listen for signals")?;
         let open = || {
             let file = File::from(io::stdout().as_fd().try_clone_to_owned()?);
-            io::Result::Ok(file.metadata()?.is_file().then_some(file))
+            let metadata = file.metadata()?;
+            io::Result::Ok(Self { file, metadata })
         };
-        let file = open().context("cannot use standard output")?;
-        Ok(Self { file })
+        open().context("cannot use standard output")
+    }
+
+    /// Returns whether the process began without a standard output. Rust's runtime then opens `/dev/null` for reading
+    /// and writing, whereas a shell's redirection opens it for writing only.
+    pub(super) fn is_closed(&self) -> bool {
+        let is_null = self.metadata.file_type().is_char_device()
+            && fs::metadata("/dev/null").is_ok_and(|null| null.rdev() == self.metadata.rdev());
+        let flags = fcntl(&self.file, FcntlArg::F_GETFL).map(OFlag::from_bits_truncate);
+        is_null && flags.is_ok_and(|flags| flags & OFlag::O_ACCMODE == OFlag::O_RDWR)
     }
 
     pub(super) fn write(&mut self, lines: &[u8]) -> anyhow::Result<()> {
         let _writing = WRITING.lock();
-        match &mut self.file {
-            Some(file) => append(file, lines).context("cannot write to standard output"),
-            None => output::text(lines),
-        }
+        let written = if self.metadata.is_file() {
+            append(&mut self.file, lines)
+        } else if self.file.is_terminal() {
+            return output::text(lines);
+        } else {
+            self.file.write_all(lines)
+        };
+        written.context("cannot write to standard output")
     }
 
-    /// Makes the lines durable if they went to a file, so that a power loss cannot leave the cursor ahead.
-    pub(super) fn sync(&self) -> anyhow::Result<()> {
-        let synced = self.file.as_ref().map_or(Ok(()), File::sync_data);
-        synced.context("cannot sync standard output")
+    /// Syncs a file, or waits until a pipe is empty, so that the cursor can pass the lines that were written.
+    pub(super) async fn deliver(&self) -> anyhow::Result<Delivery> {
+        let kind = self.metadata.file_type();
+        if kind.is_fifo() || kind.is_socket() {
+            return self.drain().await.context("cannot watch standard output");
+        }
+        if kind.is_file() {
+            let synced = self.file.sync_data();
+            synced.context("cannot sync standard output")?;
+        }
+        Ok(Delivery::Complete)
+    }
+
+    async fn drain(&self) -> io::Result<Delivery> {
+        #[allow(
+            deprecated,
+            reason = "its successor is unsafe, and a borrowed descriptor cannot be closed meanwhile"
+        )]
+        let watched = AsyncFd::with_interest(self.file.as_fd(), Interest::ERROR)?;
+        let (mut before, mut since) = (u64::MAX, Instant::now());
+        loop {
+            // A socket reports only the bytes that this end has yet to read.
+            let is_pipe = self.metadata.file_type().is_fifo();
+            let unread = is_pipe.then(|| rustix::io::ioctl_fionread(&self.file));
+            let unread = unread.transpose()?.unwrap_or(0);
+            let pause = (since.elapsed() / 4).max(Duration::from_millis(1));
+            if timeout(pause, watched.ready(Interest::ERROR)).await.is_ok() {
+                return Ok(Delivery::ReaderGone);
+            }
+            if unread == 0 {
+                return Ok(Delivery::Complete);
+            }
+            if unread < std::mem::replace(&mut before, unread) {
+                since = Instant::now();
+            } else if since.elapsed() > READER_WAIT {
+                return Ok(Delivery::Unread);
+            }
+        }
     }
 }
 

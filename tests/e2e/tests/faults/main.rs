@@ -14,6 +14,7 @@ mod hangs;
 mod hints;
 mod lag;
 mod linearizable;
+mod mirror;
 mod operator_errors;
 mod power_loss;
 mod regions;

@@ -1,9 +1,10 @@
-//! The file of `torc changes --cursor-file`: the cursor, and a line `prefix HEX` if it covers only a prefix.
+//! The `--cursor-file` of `torc changes` and `torc mirror`: the cursor, a line `prefix HEX` if it covers only a prefix,
+//! and a line `target ID` if a mirror's target has acknowledged it.
 //!
-//! While the first scan runs, its cursor is in `FILE.scan` instead. Both files are replaced atomically.
+//! While a scan runs, its cursor is in `FILE.scan` instead. Both files are replaced atomically.
 
 use std::fmt::Write as _;
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -14,22 +15,24 @@ use tempfile::NamedTempFile;
 const BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug)]
-pub(super) struct CursorFile {
+pub(crate) struct CursorFile {
     path: PathBuf,
     prefix_hex: String,
+    target: Option<String>,
     cursor: Option<String>,
     scan_cursor: Option<String>,
 }
 
 impl CursorFile {
     /// Reads the file, if it exists, and checks that it can be replaced.
-    pub(super) fn open(path: &Path, prefix: &[u8]) -> anyhow::Result<Self> {
+    pub(crate) fn open(path: &Path, prefix: &[u8], target: Option<String>) -> anyhow::Result<Self> {
         let mut file = Self {
             path: link_target(path)?,
             prefix_hex: prefix.iter().fold(String::new(), |mut hex, byte| {
                 let _ = write!(hex, "{byte:02x}");
                 hex
             }),
+            target,
             cursor: None,
             scan_cursor: None,
         };
@@ -40,22 +43,41 @@ impl CursorFile {
         Ok(file)
     }
 
-    pub(super) fn cursor(&self) -> Option<String> {
+    /// Keeps other processes from using the file for as long as the result lives.
+    pub(crate) fn lock(&self) -> anyhow::Result<File> {
+        let path = self.sibling(".lock");
+        let failed = || format!("cannot lock {}", path.display());
+        let file = File::options().append(true).create(true).open(&path);
+        let file = file.with_context(failed)?;
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => {
+                bail!("another process is using {}", self.path.display())
+            }
+            locked => locked.with_context(failed).map(|()| file),
+        }
+    }
+
+    pub(crate) fn cursor(&self) -> Option<String> {
         self.cursor.clone()
     }
 
     /// Returns the cursor from before a scan that did not complete.
-    pub(super) fn scan_cursor(&self) -> Option<String> {
+    pub(crate) fn scan_cursor(&self) -> Option<String> {
         self.scan_cursor.clone()
     }
 
-    pub(super) fn begin_scan(&self, cursor: &str) -> anyhow::Result<()> {
-        self.write(&self.scan_path(), cursor)
+    pub(crate) fn begin_scan(&mut self, cursor: &str) -> anyhow::Result<()> {
+        self.write(&self.scan_path(), cursor)?;
+        self.scan_cursor = Some(cursor.to_owned());
+        Ok(())
     }
 
-    pub(super) fn save(&mut self, cursor: &str) -> anyhow::Result<()> {
+    pub(crate) fn save(&mut self, cursor: &str) -> anyhow::Result<()> {
+        if self.cursor.as_deref() == Some(cursor) && self.scan_cursor.is_none() {
+            return Ok(());
+        }
         self.write(&self.path, cursor)?;
-        self.cursor = Some(cursor.to_owned());
+        (self.cursor, self.scan_cursor) = (Some(cursor.to_owned()), None);
         match fs::remove_file(self.scan_path()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(error).with_context(|| format!("cannot remove {}", self.scan_path().display()))
@@ -65,8 +87,12 @@ impl CursorFile {
     }
 
     fn scan_path(&self) -> PathBuf {
+        self.sibling(".scan")
+    }
+
+    fn sibling(&self, suffix: &str) -> PathBuf {
         let mut path = self.path.clone().into_os_string();
-        path.push(".scan");
+        path.push(suffix);
         path.into()
     }
 
@@ -82,7 +108,8 @@ impl CursorFile {
             }
             let mut bytes = Vec::new();
             File::open(path)?.take(BYTES_MAX).read_to_end(&mut bytes)?;
-            parse(&String::from_utf8_lossy(&bytes), &self.prefix_hex)
+            let text = String::from_utf8_lossy(&bytes);
+            parse(&text, &self.prefix_hex, self.target.as_deref())
         };
         read().with_context(|| format!("cannot use the cursor file {}", path.display()))
     }
@@ -93,6 +120,9 @@ impl CursorFile {
             writeln!(file, "{cursor}")?;
             if !self.prefix_hex.is_empty() {
                 writeln!(file, "prefix {}", self.prefix_hex)?;
+            }
+            if let Some(target) = &self.target {
+                writeln!(file, "target {target}")?;
             }
             file.as_file().sync_data()?;
             file.persist(path)?;
@@ -117,14 +147,19 @@ fn link_target(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// Returns the cursor, or `None` for an empty file. A node checks whether it is intact.
-fn parse(text: &str, prefix_hex: &str) -> anyhow::Result<Option<String>> {
+fn parse(text: &str, prefix_hex: &str, target: Option<&str>) -> anyhow::Result<Option<String>> {
     let words = text.trim_start_matches('\u{feff}').split_whitespace();
     let is_cursor = |word: &str| {
         let mut bytes = word.bytes();
         bytes.all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
     };
-    let (cursor, covered) = match words.collect::<Vec<_>>()[..] {
+    let words: Vec<_> = words.collect();
+    let (words, written_to) = match &words[..] {
         [] => return Ok(None),
+        [before @ .., "target", id] => (before, Some(*id)),
+        all => (all, None),
+    };
+    let (cursor, covered) = match *words {
         [cursor] if is_cursor(cursor) => (cursor, ""),
         [cursor, "prefix", hex] if is_cursor(cursor) => (cursor, hex),
         _ => bail!("it does not hold a cursor as UTF-8 text; name another file to start again"),
@@ -133,7 +168,15 @@ fn parse(text: &str, prefix_hex: &str) -> anyhow::Result<Option<String>> {
         prefix_hex.starts_with(covered),
         "it was written with another --prefix, so its cursor has skipped changes of this one"
     );
-    Ok(Some(cursor.to_owned()))
+    let reason = match (written_to, target) {
+        _ if written_to == target => return Ok(Some(cursor.to_owned())),
+        (None, _) => {
+            "`torc mirror` did not write it, so the target may lack changes that it covers"
+        }
+        (_, None) => "it belongs to `torc mirror`",
+        _ => "it belongs to another target, or to a bucket of this name that was deleted",
+    };
+    bail!("{reason}; name another file to start again")
 }
 
 #[cfg(test)]
@@ -144,7 +187,7 @@ mod tests {
     fn cursor_is_kept_for_the_same_or_a_longer_prefix() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("cursor");
-        let open = |prefix: &str| CursorFile::open(&path, prefix.as_bytes());
+        let open = |prefix: &str| CursorFile::open(&path, prefix.as_bytes(), None);
         open("a/").unwrap().begin_scan("first").unwrap();
         let mut file = open("a/").unwrap();
         assert_eq!(
@@ -159,8 +202,8 @@ mod tests {
         );
         assert!(open("a").is_err() && open("b/").is_err());
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
-        assert!(CursorFile::open(directory.path(), b"").is_err());
-        assert!(CursorFile::open(&directory.path().join("no/file"), b"").is_err());
+        assert!(CursorFile::open(directory.path(), b"", None).is_err());
+        assert!(CursorFile::open(&directory.path().join("no/file"), b"", None).is_err());
     }
 
     #[test]
@@ -170,20 +213,35 @@ mod tests {
         for (link, target) in [("link", "real"), ("loop", "loop")] {
             std::os::unix::fs::symlink(target, path(link)).unwrap();
         }
-        let mut file = CursorFile::open(&path("link"), b"").unwrap();
+        let mut file = CursorFile::open(&path("link"), b"", None).unwrap();
         file.save("A").unwrap();
         assert_eq!(fs::read_to_string(path("real")).unwrap(), "A\n");
         assert!(path("link").is_symlink());
-        assert!(CursorFile::open(&path("loop"), b"").is_err());
+        assert!(CursorFile::open(&path("loop"), b"", None).is_err());
+    }
+
+    #[test]
+    fn cursor_is_kept_only_for_the_same_target() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("cursor");
+        let open = |target: Option<&str>| CursorFile::open(&path, b"a", target.map(str::to_owned));
+        let mut file = open(Some("c/1")).unwrap();
+        file.save("A").unwrap();
+        let again = open(Some("c/1")).unwrap();
+        assert_eq!(again.cursor().as_deref(), Some("A"));
+        assert!(open(Some("c/2")).is_err() && open(None).is_err());
+        assert!(parse("A\n", "", Some("c/1")).is_err());
+        let _lock = file.lock().unwrap();
+        assert!(again.lock().is_err());
     }
 
     #[test]
     fn edited_files_are_read_or_refused() {
-        assert_eq!(parse(" \r\n", "").unwrap(), None);
-        let cursor = parse("\u{feff}A-_1\r\nprefix 61\r\n\r\n", "61").unwrap();
+        assert_eq!(parse(" \r\n", "", None).unwrap(), None);
+        let cursor = parse("\u{feff}A-_1\r\nprefix 61\r\n\r\n", "61", None).unwrap();
         assert_eq!(cursor.as_deref(), Some("A-_1"));
         for text in ["{\"op\":\"put\"}", "A B", "A\0B\0", "A\nprefix"] {
-            assert!(parse(text, "").is_err(), "{text:?}");
+            assert!(parse(text, "", None).is_err(), "{text:?}");
         }
     }
 }

@@ -1,0 +1,261 @@
+//! `torc mirror`: copies a bucket to another bucket or cluster, and follows its changes.
+//!
+//! Invariant: the cursor file covers only changes that the target has acknowledged. Writing a key's state again is
+//! harmless, so the command may be killed at any time.
+
+mod target;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use clap::Args;
+use torc_backup::Progress;
+use torc_client::bulk::{BucketIdentity, Entry, EntryValue, Expiry};
+use torc_client::{
+    Client, FollowEvent, FollowOptions, KeyChange, Quorum, ScanOptions, ScannedKey, plural,
+};
+
+use self::target::{Target, TargetArgs, is_same_bucket, key_error};
+use crate::support::args::DataArgs;
+use crate::support::cursor_file::CursorFile;
+use crate::support::errors::Usage;
+use crate::support::retry::{RETRY_FOR, Retries, note_outage};
+use crate::support::{output, transfer};
+
+/// Changes are written at the end of each page, or at this many keys or bytes.
+const BATCH_KEYS: usize = 1_000;
+const BATCH_BYTES: usize = 4 << 20;
+/// The most keys that one request looks up in the source. Their values there may be larger than in the target.
+const LOOKUP_KEYS: usize = 64;
+
+#[derive(Debug, Args)]
+pub(crate) struct MirrorArgs {
+    /// Resume from the cursor in this file, and update it once the target has acknowledged the changes; if it is
+    /// missing or empty, begin with all keys
+    #[arg(long, value_name = "FILE")]
+    cursor_file: PathBuf,
+    /// Only keys with this prefix
+    #[arg(long, value_name = "PREFIX")]
+    prefix: Option<OsString>,
+    /// Keep the target current and wait out outages, instead of exiting once it has caught up
+    #[arg(long, short)]
+    follow: bool,
+    /// After a gap, or if the target has keys before the first copy: copy all keys, and delete the target's keys
+    /// that the source lacks
+    #[arg(long)]
+    resync: bool,
+    #[command(flatten)]
+    data: DataArgs,
+    #[command(flatten)]
+    target: TargetArgs,
+}
+
+pub(crate) async fn run(args: MirrorArgs) -> anyhow::Result<ExitCode> {
+    let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
+    let mut options = FollowOptions::prefix(Bytes::copy_from_slice(prefix));
+    options.retry_for = (!args.follow).then_some(RETRY_FOR);
+    let source = transfer::client(&args.data.node, args.data.deadline)?;
+    let bucket = source.bucket_identity(&args.data.bucket).await;
+    let bucket = bucket.context("cannot read the source")?;
+    let bucket = bucket.with_context(|| format!("bucket `{}` does not exist", args.data.bucket))?;
+    let target = Target::open(&args.target, &args.data, options.retry_for).await?;
+    check_pair(&bucket, &target.bucket)?;
+    let file = CursorFile::open(&args.cursor_file, prefix, Some(target.id()))?;
+    let _lock = file.lock()?;
+    let mirror = Mirror {
+        source,
+        bucket: bucket.name,
+        options,
+        target,
+        file,
+        pending: BTreeMap::new(),
+        pending_bytes: 0,
+        written: 0,
+        deleted: 0,
+    };
+    mirror.run(&args).await.map(|()| ExitCode::SUCCESS)
+}
+
+fn check_pair(source: &BucketIdentity, target: &BucketIdentity) -> Result<(), Usage> {
+    let reason = if is_same_bucket(source, target) {
+        "the target is the source: name another with --to, --to-context or --to-bucket"
+    } else if source.conflict == "siblings" && target.conflict != "siblings" {
+        "the source is a `siblings` bucket, so the target must be one too"
+    } else {
+        return Ok(());
+    };
+    Err(Usage(reason.to_owned()))
+}
+
+struct Mirror {
+    source: Client,
+    bucket: String,
+    /// Without a cursor.
+    options: FollowOptions,
+    target: Target,
+    file: CursorFile,
+    /// The latest state of the keys that have yet to be written.
+    pending: BTreeMap<Bytes, Entry>,
+    pending_bytes: usize,
+    /// The acknowledged states with and without a value.
+    written: u64,
+    deleted: u64,
+}
+
+impl Mirror {
+    async fn run(mut self, args: &MirrorArgs) -> anyhow::Result<()> {
+        let mut options = self.options.clone();
+        options.cursor = self.file.cursor();
+        let mut follower = self.source.follow(&self.bucket, options);
+        let (mut report, mut step) = (transfer::reporter(), "applying changes");
+        let (mut has_caught_up, mut reported) = (false, 0);
+        loop {
+            match follower.next().await.context("cannot read the source")? {
+                FollowEvent::ScanStart => {
+                    self.begin_copy(args.resync).await?;
+                    (step, has_caught_up) = ("copying", false);
+                }
+                FollowEvent::Change(change) => self.push(entry_of(change)).await?,
+                FollowEvent::ScanEnd => step = "applying changes",
+                FollowEvent::Checkpoint {
+                    cursor,
+                    is_caught_up,
+                } => {
+                    self.flush().await?;
+                    let is_first_catch_up = is_caught_up && !has_caught_up;
+                    self.target.check_identity(is_first_catch_up).await?;
+                    self.file.save(&cursor)?;
+                    if is_first_catch_up {
+                        // A new reporter removes the progress bar.
+                        (report, has_caught_up) = (transfer::reporter(), true);
+                        let written = plural(self.written, "key");
+                        output::note(format!(
+                            "caught up: wrote {written}, deleted {}",
+                            self.deleted
+                        ));
+                    }
+                    if is_caught_up && !args.follow {
+                        return Ok(());
+                    }
+                }
+                FollowEvent::Reconnecting(error) => note_outage("the source", &error),
+                _ => {}
+            }
+            let keys = self.written + self.deleted;
+            if keys > std::mem::replace(&mut reported, keys) {
+                let fraction = None;
+                report(Progress {
+                    step,
+                    keys,
+                    fraction,
+                });
+            }
+        }
+    }
+
+    /// Prepares the target for a copy of all keys. The follower has its cursor, so it will report later changes.
+    async fn begin_copy(&mut self, resync: bool) -> anyhow::Result<()> {
+        let may_replace = resync || self.file.scan_cursor().is_some();
+        if self.file.cursor().is_some() {
+            ensure!(
+                may_replace,
+                "the source's change log no longer has every change since the cursor (cursor-gap), so the target may \
+                 be out of date; run again with --resync, perhaps with a larger `changes` setting"
+            );
+            output::note("torc: the cursor has a gap; copying all keys again");
+        }
+        self.flush().await?;
+        let mut retries = Retries::new("the source", self.options.retry_for);
+        let now = || (self.source).changes(&self.bucket, &self.options, Duration::ZERO);
+        let now = retries.run(now).await?;
+        let mut scan = ScanOptions::prefix(self.options.prefix.clone());
+        loop {
+            let page = self.target.list(&scan).await?;
+            if !may_replace && !page.keys.is_empty() {
+                bail!(
+                    "the target bucket `{}` already has keys; --resync replaces them, and deletes those that the source lacks",
+                    self.target.bucket.name
+                );
+            }
+            if may_replace && scan.cursor.is_none() {
+                self.file.begin_scan(&now.cursor)?;
+            }
+            self.delete_vanished(&page.keys, now.r).await?;
+            scan.cursor = page.cursor;
+            if scan.cursor.is_none() {
+                return self.file.begin_scan(&now.cursor);
+            }
+        }
+    }
+
+    /// Deletes those of the target's keys that the source does not have.
+    async fn delete_vanished(&mut self, mut keys: &[ScannedKey], r: Quorum) -> anyhow::Result<()> {
+        while !keys.is_empty() {
+            let mut bytes = 0;
+            let fitting = keys.iter().take(LOOKUP_KEYS).take_while(|key| {
+                bytes += key.entry.listed.size;
+                bytes <= BATCH_BYTES as u64
+            });
+            let (batch, rest) = keys.split_at(fitting.count().max(1));
+            let names: Vec<_> = batch.iter().map(|it| it.key.clone()).collect();
+            let read = async || -> Result<Vec<_>, _> {
+                let results = self.source.read_entries(&self.bucket, &names, Some(r));
+                let results = results.await?.into_iter().zip(&names);
+                results
+                    .map(|(it, key)| it.map_err(|it| key_error(key, it)))
+                    .collect()
+            };
+            let mut retries = Retries::new("the source", self.options.retry_for);
+            for found in retries.run(read).await? {
+                if found.entry.values.is_empty() {
+                    self.push(found.entry).await?;
+                }
+            }
+            keys = rest;
+        }
+        Ok(())
+    }
+
+    async fn push(&mut self, entry: Entry) -> anyhow::Result<()> {
+        self.pending_bytes += entry.size();
+        self.pending.insert(entry.key.clone(), entry);
+        if self.pending.len() >= BATCH_KEYS || self.pending_bytes >= BATCH_BYTES {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns once the target has acknowledged every pending state.
+    async fn flush(&mut self) -> anyhow::Result<()> {
+        let entries: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
+        let deleted = entries.iter().filter(|it| it.values.is_empty()).count();
+        let written = entries.len() - deleted;
+        self.target.write(entries).await?;
+        self.pending_bytes = 0;
+        self.written += written as u64;
+        self.deleted += deleted as u64;
+        Ok(())
+    }
+}
+
+fn entry_of(change: KeyChange) -> Entry {
+    let (key, values) = match change {
+        KeyChange::Put(state) => (state.key, state.values),
+        KeyChange::Delete(key) => (key, Vec::new()),
+    };
+    let values = values.into_iter().map(|value| EntryValue {
+        bytes: value.bytes,
+        content_type: value.meta.content_type.unwrap_or_default(),
+        expiry: value.meta.expires_ms.map_or(Expiry::Never, Expiry::At),
+    });
+    Entry {
+        key,
+        values: values.collect(),
+    }
+}

@@ -1,0 +1,212 @@
+//! The bucket that `torc mirror` writes to.
+//!
+//! Invariant: the source's token is never sent to addresses that were given for the target.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use torc_client::bulk::{BucketIdentity, Entry};
+use torc_client::{Client, Credentials, Error, Problem, Quorum, ScanOptions, Scanned, read_token};
+
+use crate::support::args::DataArgs;
+use crate::support::contexts::{self, Context, Contexts, variable};
+use crate::support::errors::{Unreachable, Usage};
+use crate::support::retry::Retries;
+use crate::support::{connect, transfer};
+
+const NAME: &str = "the target";
+/// Pauses before repeating a write that lost to a newer version. The target's clocks advance meanwhile.
+const SUPERSEDED_PAUSES: [Duration; 3] = [
+    Duration::from_millis(100),
+    Duration::from_secs(1),
+    Duration::from_secs(4),
+];
+/// How often a running mirror checks that the bucket was not deleted and created again.
+const IDENTITY_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Target")]
+pub(super) struct TargetArgs {
+    /// Data address of a node of the target cluster; separate several with commas [default: the source cluster]
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    to: Vec<String>,
+    /// Take the target's addresses, token and CA from this context
+    #[arg(long, value_name = "NAME", conflicts_with = "to")]
+    to_context: Option<String>,
+    /// Name of the target bucket, which must exist [default: the source's name]
+    #[arg(long, value_name = "NAME")]
+    to_bucket: Option<String>,
+    /// File with the token for the target [env: the token itself in TORC_TO_TOKEN]
+    #[arg(long, value_name = "FILE")]
+    to_token_file: Option<PathBuf>,
+    /// CA certificate for verifying the target's nodes; enables TLS
+    #[arg(long, value_name = "FILE")]
+    to_ca: Option<PathBuf>,
+    /// Replicas of the target that must acknowledge: one, quorum, all, local, each, or a number
+    #[arg(short, value_name = "REPLICAS", default_value = "quorum")]
+    w: Quorum,
+}
+
+impl TargetArgs {
+    fn connect(&self, source: &DataArgs) -> anyhow::Result<Client> {
+        let mut saved = Context::default();
+        if let Some(name) = &self.to_context {
+            let found = Contexts::load()?.contexts.remove(name);
+            saved = found.ok_or_else(|| Usage(contexts::unknown(name).to_string()))?;
+        }
+        let (nodes, mut credentials) = match (&self.to_context, &self.to[..]) {
+            (Some(_), _) => (&saved.node, Credentials::default()),
+            (None, []) => (&source.node, connect::credentials(&source.node)?),
+            (None, _) => (&self.to, Credentials::default()),
+        };
+        let token = self.to_token_file.as_deref().map(read_token).transpose()?;
+        if let Some(token) = token.or(variable("TORC_TO_TOKEN")).or(saved.token) {
+            credentials = credentials.with_token(&token)?;
+        }
+        if let Some(ca) = self.to_ca.as_ref().or(saved.ca.as_ref()) {
+            credentials = credentials.with_ca_file(ca)?;
+        }
+        let config = transfer::client_config(nodes, source.deadline);
+        Ok(Client::with_credentials(config, credentials)?)
+    }
+}
+
+pub(super) struct Target {
+    /// It stays with one node, which gives the writes to a key increasing versions.
+    client: Client,
+    pub(super) bucket: BucketIdentity,
+    w: Quorum,
+    retry_for: Option<Duration>,
+    identified_at: Instant,
+}
+
+pub(super) fn is_same_bucket(one: &BucketIdentity, other: &BucketIdentity) -> bool {
+    (&one.cluster, one.id) == (&other.cluster, other.id)
+}
+
+/// Returns the error of one line of a batch.
+pub(super) fn key_error(key: &[u8], mut problem: Box<Problem>) -> Error {
+    problem.detail = format!("key `{}`: {}", key.escape_ascii(), problem.detail);
+    let node = "a node".to_owned();
+    Error::Refused { node, problem }
+}
+
+/// Names the target's flags, where the usual hint would name the source's.
+fn explain(error: Error) -> anyhow::Error {
+    match &error {
+        Error::Refused { problem, .. } if problem.status == 401 => anyhow::anyhow!(
+            "{error}; pass its token with --to-token-file, TORC_TO_TOKEN or --to-context"
+        ),
+        Error::Unreachable { .. } => Unreachable(format!("{error}; check --to and --to-ca")).into(),
+        _ => error.into(),
+    }
+}
+
+impl Target {
+    pub(super) async fn open(
+        args: &TargetArgs,
+        source: &DataArgs,
+        retry_for: Option<Duration>,
+    ) -> anyhow::Result<Self> {
+        let client = args.connect(source).context("cannot use the target")?;
+        let name = args.to_bucket.as_ref().unwrap_or(&source.bucket);
+        let bucket = client.bucket_identity(name).await.map_err(explain);
+        let Some(bucket) = bucket.context("cannot use the target")? else {
+            bail!("the target has no bucket `{name}`; create it with `torc bucket create`");
+        };
+        Ok(Self {
+            client: client.sticky(),
+            bucket,
+            w: args.w,
+            retry_for,
+            identified_at: Instant::now(),
+        })
+    }
+
+    /// Returns a word that identifies the bucket, also against a later one of the same name.
+    pub(super) fn id(&self) -> String {
+        let cluster = self
+            .bucket
+            .cluster
+            .replace(|c: char| !c.is_ascii_graphic(), "");
+        format!("{cluster}/{}", self.bucket.id)
+    }
+
+    /// Fails if the name now belongs to another bucket. It asks the target only now and then, unless `is_due`.
+    pub(super) async fn check_identity(&mut self, is_due: bool) -> anyhow::Result<()> {
+        if !is_due && self.identified_at.elapsed() < IDENTITY_INTERVAL {
+            return Ok(());
+        }
+        let name = &self.bucket.name;
+        let mut retries = Retries::new(NAME, self.retry_for);
+        let found = retries.run(|| self.client.bucket_identity(name)).await?;
+        ensure!(
+            found.is_some_and(|it| is_same_bucket(&it, &self.bucket)),
+            "the target bucket `{name}` was deleted; remove the cursor file and start again"
+        );
+        self.identified_at = Instant::now();
+        Ok(())
+    }
+
+    /// Returns a page of keys, which includes those that earlier runs wrote with the same `w`.
+    pub(super) async fn list(&self, scan: &ScanOptions) -> anyhow::Result<Scanned> {
+        let mut scan = scan.clone();
+        scan.r = Some(match self.w {
+            Quorum::Quorum | Quorum::All => Quorum::Quorum,
+            regional if regional.is_regional() => regional,
+            _ => Quorum::All,
+        });
+        let list = || self.client.scan(&self.bucket.name, &scan);
+        Retries::new(NAME, self.retry_for).run(list).await
+    }
+
+    /// Gives each key its state, and repeats the writes that fail. The keys must all differ.
+    pub(super) async fn write(&mut self, mut entries: Vec<Entry>) -> anyhow::Result<()> {
+        let has_siblings = self.bucket.conflict == "siblings";
+        let mut retries = Retries::new(NAME, self.retry_for);
+        let mut pauses = SUPERSEDED_PAUSES.iter();
+        while !entries.is_empty() {
+            let (client, name) = (&self.client, &self.bucket.name);
+            let results = client.replace_entries(name, &entries, has_siblings, Some(self.w));
+            let results = match results.await {
+                Ok(results) => results,
+                Err(error) => {
+                    // Forget the node that failed.
+                    self.client = self.client.sticky();
+                    retries.pause(error).await?;
+                    continue;
+                }
+            };
+            let (mut failure, mut superseded) = (None::<Error>, None);
+            for (entry, result) in std::mem::take(&mut entries).into_iter().zip(results) {
+                match result {
+                    Ok(stored) if !stored.superseded => {
+                        retries.note_progress();
+                        continue;
+                    }
+                    Ok(_) => superseded = Some(entry.key.clone()),
+                    Err(problem) if failure.is_none() || !problem.is_clusters_fault() => {
+                        failure = Some(key_error(&entry.key, problem));
+                    }
+                    Err(_) => {}
+                }
+                entries.push(entry);
+            }
+            if let Some(error) = failure {
+                self.client = self.client.sticky();
+                retries.pause(error).await?;
+            } else if let Some(key) = superseded {
+                let Some(&pause) = pauses.next() else {
+                    bail!(
+                        "the target keeps a newer version of key `{}`; stop its other writers, and check its clocks",
+                        key.escape_ascii()
+                    );
+                };
+                tokio::time::sleep(pause).await;
+            }
+        }
+        Ok(())
+    }
+}

@@ -149,6 +149,8 @@ fn cursor_outlives_a_cut_and_the_trimming_of_other_regions_logs() {
         log.entries.clear();
     }
     cluster.advance(20 * SECOND);
+    // Polls wait for members that were silent only once these have responded again.
+    first(&mut cluster, A);
     for cursor in [&complete, &partial] {
         let cursor = assert_delivers(&mut cluster, A, cursor);
         let cursor = next(&mut cluster, A, &cursor).expect("no gap").cursor;

@@ -16,7 +16,7 @@ use torc_protocol::register::Condition;
 use torc_ring::Quorum;
 
 use super::syntax::{Encoding, Line, Op, Text, parse_line};
-use super::{conditions, json, query};
+use super::{conditions, query};
 use crate::http::render::problem::{Problem, Refused};
 use crate::service::keys::{
     Access, Change, OpenBucket, Precondition, Write, WriteOptions, check_key,
@@ -83,14 +83,42 @@ impl Parser<'_> {
     /// Returns the `op` of a line, and its operation.
     pub(crate) fn parse(&self, text: &Bytes) -> Result<(Op, Operation), Refused> {
         let mut line = parse_line(text).map_err(Problem::bad_json)?;
+        self.refuse_nulls(&line)?;
         let read_condition = match self.container {
             Container::Batch => Condition::default(),
             Container::Transaction => {
-                check_transaction_fields(text, &line)?;
+                check_transaction_fields(&line)?;
                 take_read_condition(&mut line)?
             }
         };
         Ok((line.op, self.operation(text, line, read_condition)?))
+    }
+
+    /// Refuses a null that would silently drop a safeguard or add 1. Programs send it for an unset variable or NaN.
+    fn refuse_nulls(&self, line: &Line<'_>) -> Result<(), Refused> {
+        let is_batch = self.container == Container::Batch;
+        let takes_condition = !(is_batch && line.op == Op::Get);
+        // Without a context, a delete also removes the siblings that its client has not seen.
+        let deletes_siblings = line.op == Op::Delete && self.bucket.keeps_siblings();
+        let fields = [
+            ("if_match", line.if_match.is_null && takes_condition),
+            (
+                "if_none_match",
+                line.if_none_match.is_null && takes_condition,
+            ),
+            ("by", line.by.is_null && line.op == Op::Incr),
+            (
+                "idempotency_key",
+                line.idempotency_key.is_null && is_batch && takes_condition,
+            ),
+            ("context", line.context.is_null && deletes_siblings),
+        ];
+        match fields.iter().find(|(_, is_refused)| *is_refused) {
+            Some((name, _)) => Err(Problem::bad_json(format!(
+                "\"{name}\" is null; give it a value, or omit it"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Validates the `line` that was parsed from `text`.
@@ -106,11 +134,11 @@ impl Parser<'_> {
             Bytes::copy_from_slice(&bytes(text, std::mem::take(&mut line.key), line.encoding)?);
         check_key(&key)?;
         let precondition = conditions::parse_precondition(
-            line.if_match.as_deref(),
-            line.if_none_match.as_deref(),
-            line.idempotency_key.as_deref(),
+            line.if_match.given.as_deref(),
+            line.if_none_match.given.as_deref(),
+            line.idempotency_key.given.as_deref(),
         )?;
-        if line.by.is_some() && line.op != Op::Incr {
+        if line.by.given.is_some() && line.op != Op::Incr {
             return Err(Problem::bad_json("\"by\" is only allowed for incr"));
         }
         let change = match (line.op, line.value.take()) {
@@ -150,7 +178,7 @@ impl Parser<'_> {
                     "conditions, idempotency keys and \"keep_ttl\" are only allowed on writes",
                 ));
             }
-            return match line.context {
+            return match line.context.given {
                 None => Ok(Operation::Read {
                     key,
                     quorum,
@@ -159,7 +187,7 @@ impl Parser<'_> {
                 Some(_) => Err(misplaced_context()),
             };
         };
-        let context = line.context.map(|text| {
+        let context = line.context.given.map(|text| {
             if !bucket.keeps_siblings() {
                 return Err(misplaced_context());
             }
@@ -183,9 +211,8 @@ impl Parser<'_> {
 }
 
 /// Refuses the fields that a batch accepts and a transaction does not.
-fn check_transaction_fields(text: &[u8], line: &Line<'_>) -> Result<(), Refused> {
-    refuse_nulls(text, line.op)?;
-    if line.idempotency_key.is_some() {
+fn check_transaction_fields(line: &Line<'_>) -> Result<(), Refused> {
+    if line.idempotency_key.given.is_some() {
         return Err(Problem::bad_json(
             "an operation cannot have an \"idempotency_key\"; send the header Idempotency-Key",
         ));
@@ -200,25 +227,12 @@ fn check_transaction_fields(text: &[u8], line: &Line<'_>) -> Result<(), Refused>
     Ok(())
 }
 
-/// Refuses a null that would silently drop a condition or add 1. Programs send it for an unset variable or NaN.
-fn refuse_nulls(text: &[u8], kind: Op) -> Result<(), Refused> {
-    const NAMES: [&str; 3] = ["if_match", "if_none_match", "by"];
-    let values = json::members(text, NAMES).map_or([None; 3], |found| found.values);
-    for (name, value) in NAMES.into_iter().zip(values) {
-        if value == Some("null") && (name != "by" || kind == Op::Incr) {
-            let detail = format!("\"{name}\" is null; give it a value, or omit it");
-            return Err(Problem::bad_json(detail));
-        }
-    }
-    Ok(())
-}
-
 /// Removes the condition from a transaction's `get` or `check`, and returns it. A write keeps its own.
 fn take_read_condition(line: &mut Line<'_>) -> Result<Condition, Refused> {
     if !matches!(line.op, Op::Get | Op::Check) {
         return Ok(Condition::default());
     }
-    let (if_match, if_none_match) = (line.if_match.take(), line.if_none_match.take());
+    let (if_match, if_none_match) = (line.if_match.given.take(), line.if_none_match.given.take());
     let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
     let condition = conditions::parse_precondition(if_match, if_none_match, None)?.condition;
     if line.op == Op::Check && condition == Condition::default() {
@@ -266,7 +280,7 @@ fn update(line: &Line<'_>) -> Result<Change, Refused> {
     }
     if line.op == Op::Incr {
         let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
-        let by = line.by.unwrap_or(1);
+        let by = line.by.given.unwrap_or(1);
         return Ok(Change::Increment { by, ttl });
     }
     let (Some(ttl), None) = (&line.ttl, &line.content_type) else {
@@ -365,7 +379,31 @@ mod tests {
             ),
             (r#""op":"get","if_match":"*""#, Some("conditions, "), None),
             (r#""op":"get","ttl":5"#, None, Some("get, check and delete")),
-            (r#""op":"incr","by":null"#, None, Some("\"by\" is null")),
+            (
+                r#""op":"incr","by":null"#,
+                Some("\"by\" is null"),
+                Some("\"by\" is null"),
+            ),
+            (
+                r#""op":"delete","if_match":null"#,
+                Some("\"if_match\" is null"),
+                Some("\"if_match\" is null"),
+            ),
+            (
+                r#""op":"get","if_match":null"#,
+                None,
+                Some("\"if_match\" is null"),
+            ),
+            (
+                r#""op":"incr","idempotency_key":null"#,
+                Some("\"idempotency_key\" is null"),
+                None,
+            ),
+            (
+                r#""op":"put","value":"v","by":null,"ttl":null,"w":null,"encoding":null,"context":null"#,
+                None,
+                None,
+            ),
             (
                 r#""op":"delete","idempotency_key":"i""#,
                 None,

@@ -37,11 +37,31 @@ pub struct Line<'a> {
     pub(crate) expires_ms: Option<u64>,
     pub(crate) r: Option<QuorumSetting>,
     pub(crate) w: Option<QuorumSetting>,
-    pub(crate) context: Option<String>,
-    pub(crate) by: Option<i64>,
-    pub(crate) if_match: Option<String>,
-    pub(crate) if_none_match: Option<String>,
-    pub(crate) idempotency_key: Option<String>,
+    #[serde(default)]
+    pub(crate) context: Nullable<String>,
+    #[serde(default)]
+    pub(crate) by: Nullable<i64>,
+    #[serde(default)]
+    pub(crate) if_match: Nullable<String>,
+    #[serde(default)]
+    pub(crate) if_none_match: Nullable<String>,
+    #[serde(default)]
+    pub(crate) idempotency_key: Nullable<String>,
+}
+
+/// An optional field for which `null` differs from an omission.
+#[derive(Debug, Default, Deserialize)]
+#[serde(from = "Option<T>")]
+pub(crate) struct Nullable<T> {
+    pub(crate) given: Option<T>,
+    pub(crate) is_null: bool,
+}
+
+impl<T> From<Option<T>> for Nullable<T> {
+    fn from(given: Option<T>) -> Self {
+        let is_null = given.is_none();
+        Self { given, is_null }
+    }
 }
 
 /// A string borrowed from the line unless it has escapes. (Inside an `Option`, serde copies a bare `Cow`.)

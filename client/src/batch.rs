@@ -11,11 +11,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 use torc_ring::Quorum;
 
-use crate::call::Retry;
+use crate::call::{Idempotency, Retry};
 use crate::client::{Client, require_found};
 use crate::error::Error;
 use crate::options::{millis, ttl_or_never};
-use crate::register::Condition;
+use crate::register::{Condition, IDEMPOTENCY_KEY};
 use crate::text::{Text, encode};
 use crate::transport::Call;
 
@@ -291,13 +291,21 @@ impl Client {
             CONTENT_TYPE,
             HeaderValue::from_static("application/x-ndjson"),
         );
+        // Nodes and proxies that refuse the batch unread then know that it may be a retry.
+        let is_keyed = body.contains(r#""idempotency_key""#);
+        if is_keyed {
+            headers.insert(IDEMPOTENCY_KEY, HeaderValue::from_static("per-line"));
+        }
         let call = Call {
             method: Method::POST,
             target: format!("/kv/{}/_batch", encode(bucket.as_bytes())),
             headers,
             body: body.into(),
         };
-        let operation = self.operation(call, Retry::IfNotWritten);
+        let mut operation = self.operation(call, Retry::IfNotWritten);
+        if is_keyed {
+            operation.idempotency = Idempotency::Given;
+        }
         let response = require_found(self.run(&operation, None).await?)?;
         let malformed = || Error::Malformed {
             node: response.node.clone(),

@@ -49,6 +49,17 @@ pub(crate) struct Operation {
     pub(crate) attempts_max: usize,
     /// Whether the caller handles `300 Multiple Choices`.
     pub(crate) takes_siblings: bool,
+    pub(crate) idempotency: Idempotency,
+}
+
+/// The origin of a write's idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Idempotency {
+    None,
+    /// The client has just generated it, so no earlier call can have used it.
+    Generated,
+    /// The caller gave it, and may have used it before.
+    Given,
 }
 
 /// The decision after one attempt.
@@ -88,7 +99,12 @@ impl Operation {
             .try_nodes(transport, candidates, &mut was_unknown)
             .await;
         if !was_unknown {
-            return result;
+            return result.map_err(|error| match (self.idempotency, error) {
+                (Idempotency::Given, error @ Error::Unreachable { .. }) => {
+                    error.after_possible_write()
+                }
+                (_, error) => error,
+            });
         }
         // The last attempt's failure says nothing about the earlier ones.
         result
@@ -127,7 +143,8 @@ impl Operation {
                 Decision::Final(error) => return Err(error),
                 Decision::Retryable { error, retry_after } => (error, retry_after),
             };
-            *was_unknown |= self.retry != Retry::Always && error.outcome() == Outcome::Unknown;
+            *was_unknown |=
+                self.retry == Retry::EvenIfUnknown && error.outcome() == Outcome::Unknown;
             if !running.is_empty() {
                 continue;
             }
@@ -201,7 +218,10 @@ impl Operation {
         let is_retryable = problem.is_clusters_fault()
             && match self.retry {
                 Retry::Always | Retry::EvenIfUnknown => true,
-                Retry::IfNotWritten => problem.outcome() == Outcome::NotWritten,
+                Retry::IfNotWritten => {
+                    problem.outcome() == Outcome::NotWritten
+                        || (self.idempotency != Idempotency::None && problem.is_refusal())
+                }
             };
         let error = Error::Refused {
             node: response.node.clone(),

@@ -9,7 +9,7 @@ use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, LAST_MODIFIED};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 
-use crate::call::{Operation, Retry};
+use crate::call::{Idempotency, Operation, Retry};
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::nodes::{Nodes, host_and_port};
@@ -332,6 +332,7 @@ impl Client {
             hedge_after: hedge_after.filter(|_| retry == Retry::Always),
             attempts_max: self.inner.config.attempts_max.max(1),
             takes_siblings: false,
+            idempotency: Idempotency::None,
         }
     }
 

@@ -168,10 +168,13 @@ impl Error {
         }
     }
 
-    /// Returns this error of a read for a call that has written nothing yet.
+    /// Returns this error for a call that has certainly written nothing yet.
     pub(crate) fn before_any_write(mut self) -> Self {
         if let Self::Refused { problem, .. } = &mut self {
             problem.outcome = Some("not-written".to_owned());
+            if let Some(end) = problem.detail.find("; the outcome is unknown") {
+                problem.detail.truncate(end);
+            }
         }
         self
     }

@@ -78,4 +78,4 @@ pub use siblings::Siblings;
 pub use status::{ChangeStatus, NodeStatus, Status, StatusReport, Verdict};
 pub use text::{Text, plural};
 pub use torc_ring::{Quorum, Replicas};
-pub use transaction::{TransactOptions, Transacted, Transaction};
+pub use transaction::{TransactOptions, TransactResponse, Transacted, Transaction};

@@ -74,6 +74,13 @@ impl Problem {
         }
     }
 
+    /// Returns whether a node refused this very request. Under an idempotency key its outcome may still be unknown.
+    pub(crate) fn is_refusal(&self) -> bool {
+        let is_from_torc = self.outcome.is_some();
+        self.outcome() == Outcome::NotWritten
+            || (is_from_torc && (self.status < 500 || self.retry_after.is_some()))
+    }
+
     /// Returns whether the last part of its type is `kind`.
     pub(crate) fn is(&self, kind: &str) -> bool {
         self.kind.rsplit(':').next() == Some(kind)

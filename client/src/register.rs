@@ -6,9 +6,9 @@ use bytes::Bytes;
 use http::header::{ETAG, IF_MATCH, IF_NONE_MATCH};
 use http::{HeaderName, Method};
 
-use crate::call::{Operation, Retry};
+use crate::call::{Idempotency, Operation, Retry};
 use crate::client::{Client, Read, Value, header_value, read, require_found};
-use crate::error::{Error, Outcome};
+use crate::error::{Cause, Error, Outcome};
 use crate::options::{ReadOptions, WriteOptions, ttl_or_never};
 use crate::transport::Response;
 
@@ -84,6 +84,15 @@ impl Error {
     pub fn is_key_absent(&self) -> bool {
         self.problem()
             .is_some_and(|problem| problem.kind.ends_with(":no-such-key"))
+    }
+
+    /// Returns whether the last attempt was refused, or never sent.
+    fn is_refusal(&self) -> bool {
+        match self {
+            Self::Refused { problem, .. } => problem.is_refusal(),
+            Self::Unknown { cause, .. } => matches!(cause, Cause::Connect(_)),
+            _ => false,
+        }
     }
 
     /// Returns whether this is an outcome that the key has recorded under the idempotency key.
@@ -288,6 +297,7 @@ impl Client {
         };
         if let Some(name) = &options.idempotency_key {
             headers.insert(IDEMPOTENCY_KEY, header_value(name)?);
+            operation.idempotency = Idempotency::Given;
         }
         self.run_once(&operation, Some((bucket, key))).await
     }
@@ -298,11 +308,18 @@ impl Client {
         operation: &Operation,
         routing_key: Option<(&str, &[u8])>,
     ) -> Result<Response, Error> {
-        let has_key = operation.call.headers.contains_key(IDEMPOTENCY_KEY);
         let attempt = || async { require_found(self.run(operation, routing_key).await?) };
         let mut backoff = Backoff::new();
         let unknown = match attempt().await {
-            Err(error) if has_key && error.outcome() == Outcome::Unknown => error,
+            Err(error) if operation.idempotency == Idempotency::None => return Err(error),
+            // No attempt of this call has had any effect, and the other nodes were tried already.
+            Err(error) if error.is_refusal() => {
+                return Err(match operation.idempotency {
+                    Idempotency::Generated => error.before_any_write(),
+                    _ => error,
+                });
+            }
+            Err(error) if error.outcome() == Outcome::Unknown => error,
             result => return result,
         };
         let retries = RETRY_MAX.saturating_sub(backoff.elapsed());

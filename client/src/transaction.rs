@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 pub use self::function::Transaction;
 use crate::batch::{BatchLine, BatchReply};
-use crate::call::Retry;
+use crate::call::{Idempotency, Retry};
 use crate::client::{Client, header_value, require_found};
 use crate::error::Error;
 use crate::register::IDEMPOTENCY_KEY;
@@ -31,14 +31,29 @@ pub struct TransactOptions {
 /// A transaction that took effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Transacted {
-    /// One result for each operation, in order. A get of an absent key has status 404.
+    /// One result for each operation, in order. A get of an absent key has status 404. A retry under an idempotency key
+    /// gets those of the request that committed.
     Committed(Vec<BatchReply>),
-    /// An earlier request with the same idempotency key committed. Its results are not kept.
+    /// An earlier request with the same idempotency key committed, and not all of its results were kept.
+    /// [`Client::transact_detailed`] returns the others.
     Replayed,
 }
 
+/// A transaction that took effect, from [`Client::transact_detailed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TransactResponse {
+    /// An earlier request with the same idempotency key committed. That may be this call's own first attempt.
+    pub replayed: bool,
+    /// False if a replay lacks values or results.
+    pub is_complete: bool,
+    /// One for each operation, in order. A get whose value was not kept has status 410. Empty in a replay of a
+    /// transaction that committed before the upgrade from 0.3.0 was finalized.
+    pub results: Vec<BatchReply>,
+}
+
 impl Transacted {
-    /// Returns the results, unless the transaction was replayed. Only one with an idempotency key and a write can be.
+    /// Returns the results, unless a replay lacks some. Only a transaction with an idempotency key and a write can.
     #[must_use]
     pub fn results(&self) -> Option<&[BatchReply]> {
         match self {
@@ -123,6 +138,37 @@ impl Client {
         lines: &[String],
         options: &TransactOptions,
     ) -> Result<Transacted, Error> {
+        let response = self.transact_detailed(bucket, lines, options).await?;
+        Ok(if response.is_complete {
+            Transacted::Committed(response.results)
+        } else {
+            Transacted::Replayed
+        })
+    }
+
+    /// Like [`Client::transact_lines`], but tells whether the response is a replay, and returns partial results too.
+    /// [`BatchLine::text`] makes a line.
+    ///
+    /// # Errors
+    /// Like [`Client::transact`].
+    pub async fn transact_detailed(
+        &self,
+        bucket: &str,
+        lines: &[String],
+        options: &TransactOptions,
+    ) -> Result<TransactResponse, Error> {
+        self.send_transaction(bucket, lines, options, Idempotency::Given)
+            .await
+    }
+
+    /// `origin` is that of the idempotency key in `options`, if there is one.
+    async fn send_transaction(
+        &self,
+        bucket: &str,
+        lines: &[String],
+        options: &TransactOptions,
+        origin: Idempotency,
+    ) -> Result<TransactResponse, Error> {
         let heads = lines.iter().enumerate().map(Head::parse);
         let heads = heads.collect::<Result<Vec<_>, _>>()?;
         let mut headers = HeaderMap::new();
@@ -143,31 +189,40 @@ impl Client {
         let first = heads.first().and_then(Head::key);
         let routing_key = first.as_deref().map(|key| (bucket, key));
         let response = if writes {
+            if options.idempotency_key.is_some() {
+                operation.idempotency = origin;
+            }
             self.run_once(&operation, routing_key).await?
         } else {
             operation.retry = Retry::Always;
             operation.hedge_after = self.config().hedge_after;
             require_found(self.run(&operation, routing_key).await?)?
         };
-        transacted(&response, lines.len())
+        parse_response(&response, lines.len())
     }
 }
 
-fn transacted(response: &Response, count: usize) -> Result<Transacted, Error> {
+fn parse_response(response: &Response, count: usize) -> Result<TransactResponse, Error> {
     const EXPECTED: &str = "one result for each operation";
     #[derive(Deserialize)]
     struct Body {
         results: Option<Vec<BatchReply>>,
+        partial_results: Option<Vec<BatchReply>>,
         #[serde(default)]
         replayed: bool,
     }
-    let Body { results, replayed } = response.json(EXPECTED)?;
-    match results {
-        Some(results) if results.len() == count => Ok(Transacted::Committed(results)),
-        None if replayed => Ok(Transacted::Replayed),
-        _ => Err(Error::Malformed {
+    let body: Body = response.json(EXPECTED)?;
+    let (replayed, is_complete) = (body.replayed, body.results.is_some());
+    let results = body.results.or(body.partial_results.filter(|_| replayed));
+    if !results.as_ref().map_or(replayed, |it| it.len() == count) {
+        return Err(Error::Malformed {
             node: response.node.clone(),
             what: EXPECTED,
-        }),
+        });
     }
+    Ok(TransactResponse {
+        replayed,
+        is_complete,
+        results: results.unwrap_or_default(),
+    })
 }

@@ -100,3 +100,74 @@ async fn truncated_results_leave_the_outcome_unknown() {
     let (_node, client) = start(vec![respond(200, r#"{"results":[{"status":204}"#)]).await;
     assert_eq!(runs(&client).await.unwrap_err().outcome(), Outcome::Unknown);
 }
+
+fn keyed() -> TransactOptions {
+    TransactOptions {
+        deadline: None,
+        idempotency_key: Some("once".to_owned()),
+    }
+}
+
+/// Returns the response of a node that has done nothing, and cannot tell what earlier requests did.
+fn refusal(status: u16) -> Action {
+    let body = r#"{"type":"urn:torc:problem:overloaded","outcome":"unknown"}"#;
+    Action::Respond(status, "retry-after: 0\r\n".to_owned(), body.to_owned())
+}
+
+#[tokio::test]
+async fn given_key_is_unknown_while_no_node_is_reachable() {
+    let client = Client::new(ClientConfig::new([fake::unused_address().await])).expect("a client");
+    let write = [BatchLine::incr("k", 1)];
+    let retry = client.transact("b", &write, &keyed()).await;
+    assert_eq!(retry.unwrap_err().outcome(), Outcome::Unknown);
+    let line = [BatchLine::incr("k", 1).idempotency_key("once")];
+    let retry = client.batch_with("b", &line).await;
+    assert_eq!(retry.unwrap_err().outcome(), Outcome::Unknown);
+    let plain = client.batch_with("b", &write).await;
+    assert_eq!(plain.unwrap_err().outcome(), Outcome::NotWritten);
+}
+
+#[tokio::test]
+async fn refused_retry_moves_on_to_the_next_node() {
+    let busy = FakeNode::start(|_| refusal(503)).await;
+    let replay = r#"{"replayed":true,"results":[{"status":200,"value":"7"}]}"#;
+    let free = FakeNode::responding(200, "", replay).await;
+    let mut config = ClientConfig::new([busy.name(), free.name()]);
+    (config.routing, config.deadline) = (Routing::InOrder, Duration::from_secs(60));
+    let client = Client::new(config).expect("a client");
+    let retry = client
+        .transact("b", &[BatchLine::incr("k", 1)], &keyed())
+        .await;
+    assert_eq!(retry.unwrap().results().unwrap()[0].value().unwrap(), "7");
+}
+
+#[tokio::test]
+async fn only_a_generated_key_makes_a_refusal_not_written() {
+    let (_node, client) = start(vec![refusal(403); 2]).await;
+    let given = client
+        .transact("b", &[BatchLine::incr("k", 1)], &keyed())
+        .await;
+    assert_eq!(given.unwrap_err().outcome(), Outcome::Unknown);
+    assert_eq!(
+        runs(&client).await.unwrap_err().outcome(),
+        Outcome::NotWritten
+    );
+}
+
+#[tokio::test]
+async fn partial_results_do_not_pass_for_complete() {
+    let partial = respond(
+        200,
+        r#"{"replayed":true,"partial_results":[{"status":204},{"status":410}]}"#,
+    );
+    let (_node, client) = start(vec![partial; 2]).await;
+    let operations = [BatchLine::delete("k"), BatchLine::get("large")];
+    let plain = client.transact("b", &operations, &keyed()).await;
+    assert_eq!(plain.unwrap().results(), None);
+    let lines = operations.map(|it| it.text());
+    let detailed = client
+        .transact_detailed("b", &lines, &keyed())
+        .await
+        .unwrap();
+    assert!(detailed.replayed && !detailed.is_complete && detailed.results.len() == 2);
+}

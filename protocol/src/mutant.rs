@@ -249,6 +249,12 @@ mutants! {
     ShardsShareIds = 169,
     /// Registers with intents or commit records are not rediscovered after a restart.
     UnsettledNotMarked = 170,
+    /// A failed transaction is reported as not written without a lookup of its idempotency key.
+    RefusalSkipsReceipt = 171,
+    /// A Decide commits although a lookup has found no outcome under its idempotency key since it was sent.
+    FenceIgnored = 172,
+    /// A receipt keeps the results of the locked keys in the wrong order.
+    KeptResultsMisplaced = 173,
     /// Records from anti-entropy get no change log entry.
     RepairNotLogged = 200,
     /// Records from a transfer get no change log entry.

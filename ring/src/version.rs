@@ -81,6 +81,7 @@ features! {
     CatchUp => "measuring replication lag",
     ChosenQuorums => "recording which quorums are defaults",
     LogHistory => "cursors that depend only on the replicas that they read",
+    TransactionReplay => "results of replayed transactions, and keys that expire together",
 }
 
 impl Feature {

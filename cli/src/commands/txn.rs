@@ -9,7 +9,7 @@ use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
 use serde_json::value::RawValue;
-use torc_client::{TransactOptions, Transacted};
+use torc_client::{TransactOptions, TransactResponse};
 
 use crate::support::args::DataArgs;
 use crate::support::errors::is_output_closed;
@@ -46,19 +46,30 @@ pub(crate) async fn run(args: TxnArgs) -> anyhow::Result<ExitCode> {
         deadline: None,
         idempotency_key: args.idempotency_key,
     };
-    let running = client.transact_lines(&args.data.bucket, &operations, &options);
-    let printed = match running.await? {
-        Transacted::Committed(results) => results
-            .iter()
-            .try_for_each(|result| output::line(serde_json::to_string(result)?)),
-        Transacted::Replayed => output::line(json!({ "replayed": true }).to_string()),
-    };
-    match printed {
+    let running = client.transact_detailed(&args.data.bucket, &operations, &options);
+    match print(running.await?) {
         Err(error) if !is_output_closed(&error) => {
             Err(error.context("the transaction committed, but its results are lost"))
         }
         _ => Ok(ExitCode::SUCCESS),
     }
+}
+
+fn print(response: TransactResponse) -> anyhow::Result<()> {
+    if !response.is_complete {
+        output::note(
+            "torc: an earlier request committed this transaction, and not all of its results were kept",
+        );
+    }
+    if response.results.is_empty() {
+        return output::line(json!({ "replayed": true }).to_string());
+    }
+    response.results.into_iter().try_for_each(|mut result| {
+        if response.replayed {
+            result.more.insert("replayed".to_owned(), true.into());
+        }
+        output::line(serde_json::to_string(&result)?)
+    })
 }
 
 /// Returns the JSON text of each operation. Any flaw in the input is an error, so that no part of it runs alone.

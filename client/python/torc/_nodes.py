@@ -118,8 +118,12 @@ class Nodes:
         writes: bool = False,
         idempotent: bool = False,
         wait: float = 0,
+        is_new_key: bool = False,
     ) -> Steps[Response]:
-        """Sends a request to one node after another, for as long as repeating it is safe."""
+        """Sends a request to one node after another, for as long as repeating it is safe.
+
+        Unless `is_new_key`, an earlier call may have used the request's idempotency key, and may have taken effect.
+        """
         if parameters := urlencode({name: value for name, value in (query or {}).items() if value is not None}):
             path += f"{'&' if '?' in path else '?'}{parameters}"
         given = {
@@ -134,6 +138,8 @@ class Nodes:
             if not (value.isascii() and value.isprintable()) or value != value.strip():
                 raise ValueError(f"{name} must be printable ASCII without surrounding spaces")
         started, first = time.monotonic(), self.preferred.index
+        is_keyed = writes and "Idempotency-Key" in fields
+        # The error of an attempt of this call that may have taken effect.
         unknown = None
         for attempt in range(self.rounds * len(self.nodes)):
             rounds, offset = divmod(attempt, len(self.nodes))
@@ -150,7 +156,10 @@ class Nodes:
             try:
                 response = yield request
             except TransportError as cause:
-                error = (OutcomeUnknown if writes and cause.sent else Unavailable)(f"{node.url}: {cause}")
+                had_no_effect = not (writes and cause.sent)
+                error = (Unavailable if had_no_effect else OutcomeUnknown)(f"{node.url}: {cause}")
+                if had_no_effect and is_keyed and not is_new_key:
+                    error = OutcomeUnknown(f"{error}; an earlier request with this idempotency key may have committed")
             else:
                 assert response is not None
                 if (refusal := failure(response, writes)) is None:
@@ -159,13 +168,21 @@ class Nodes:
                     self.region = response.headers.get("x-torc-region")
                     return response
                 error = refusal
-            if error.index is not None and error.kind in RECORDED:
+                had_no_effect = not isinstance(error, OutcomeUnknown)
+                is_refusal = response.status < 500 or "retry-after" in response.headers
+                if is_keyed and is_refusal and "outcome" in error.problem:
+                    # The node refused this attempt, and may know nothing about earlier ones.
+                    had_no_effect = True
+                    if is_new_key:
+                        detail = str(error.problem.get("detail", "")).partition("; the outcome is unknown")[0]
+                        error = from_problem(error.problem | {"outcome": "not-written", "detail": detail}, writes)
+            if (idempotent or error.index is not None) and error.kind in RECORDED:
                 raise error
-            if not isinstance(error, Unavailable | OutcomeUnknown):
+            if had_no_effect and error.status is not None and error.status < 500 and error.status != 429:
                 break
             if self.preferred.index == index:
                 self.preferred.index = (index + 1) % len(self.nodes)
-            if isinstance(error, OutcomeUnknown):
+            if not had_no_effect:
                 unknown = error
                 if not idempotent:
                     break

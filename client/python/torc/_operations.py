@@ -4,6 +4,7 @@ import json
 import time
 from base64 import b64decode
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from typing import Any, Unpack
 from urllib.parse import quote
 
@@ -248,10 +249,12 @@ class Operations:
         if not operations:
             return []
         writes = [not isinstance(operation, Get) for operation in operations]
+        # Nodes and proxies that refuse the batch unread then know that it may be a retry.
+        is_keyed = any(getattr(operation, "idempotency_key", None) for operation in operations)
         response = yield from self.nodes.send(
             "POST",
             f"{self.path}/_batch",
-            headers={"Content-Type": "application/x-ndjson"},
+            headers={"Content-Type": "application/x-ndjson", "Idempotency-Key": "per-line" if is_keyed else None},
             body="\n".join(batch_line(operation, r, w) for operation in operations).encode(),
             writes=any(writes),
         )
@@ -259,13 +262,24 @@ class Operations:
         return [batch_result(next(lines, None), is_write) for is_write in writes]
 
     def transact(
-        self, operations: Iterable[Operation | Check], *, idempotency_key: str | None = None
+        self, operations: Iterable[Operation | Check], *, idempotency_key: str | None = None, partial: bool = False
     ) -> Steps[list[Result] | None]:
         """Runs operations on up to 256 keys of a linearizable bucket, so that all take effect or none.
 
-        Gets alone read a consistent snapshot. With an `idempotency_key` an unknown outcome is retried, and the result
-        is None if an earlier request with that key committed.
+        Gets alone read a consistent snapshot. With an `idempotency_key` an unknown outcome is retried, and a replay
+        returns the first results. If they were not all kept, it returns None, or with `partial` the results in which
+        a `Get` without its value has an error.
         """
+        return self.send_transaction(operations, idempotency_key, partial=partial)
+
+    def send_transaction(
+        self,
+        operations: Iterable[Operation | Check],
+        idempotency_key: str | None,
+        *,
+        partial: bool = False,
+        is_new_key: bool = False,
+    ) -> Steps[list[Result] | None]:
         operations = list(operations)
         if not operations:
             return []
@@ -277,10 +291,14 @@ class Operations:
             body=f'{{"ops":[{",".join(map(batch_line, operations))}]}}'.encode(),
             writes=writes,
             idempotent=idempotency_key is not None,
+            is_new_key=is_new_key,
         )
         try:
             document = response.json()
-            return None if document.get("replayed") else [batch_result(line, False) for line in document["results"]]
+            if not document.get("replayed"):
+                return [batch_result(line, False) for line in document["results"]]
+            lines = document.get("results") or (document.get("partial_results") if partial else None)
+            return [replace(batch_result(line, False), replayed=True) for line in lines] if lines else None
         except (ValueError, KeyError, AttributeError):
             raise (OutcomeUnknown if writes else Unavailable)("the transaction's response is malformed") from None
 

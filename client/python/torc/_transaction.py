@@ -118,7 +118,7 @@ class Run:
             lines.append((write, False))
         lines += [(check, True) for check in checks.values()]
         try:
-            yield from self.operations.transact([line for line, _ in lines], idempotency_key=uuid4().hex)
+            yield from self.operations.send_transaction([line for line, _ in lines], uuid4().hex, is_new_key=True)
         except TorcError as error:
             if error.index is None or error.kind not in RECORDED:
                 raise

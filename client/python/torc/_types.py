@@ -159,7 +159,8 @@ Operation = Get | Put | Delete | Incr | Expire
 class Result:
     """The result of one operation. A `Get` or `Expire` of an absent key has status 404 and no error.
 
-    `etag` and `revision` are those of the key after the operation, also if its condition failed.
+    `etag` and `revision` are those of the key after the operation, also if its condition failed. `replayed` says
+    that an earlier request with the transaction's idempotency key had this result.
     """
 
     status: int
@@ -168,3 +169,4 @@ class Result:
     _: KW_ONLY
     etag: str | None = field(default=None, compare=False)
     revision: int | None = field(default=None, compare=False)
+    replayed: bool = field(default=False, compare=False)

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::{TransactOptions, Transacted};
+use super::TransactOptions;
 use crate::batch::{BatchLine, BatchReply};
+use crate::call::Idempotency;
 use crate::client::Client;
 use crate::error::{Error, Outcome};
 use crate::options::ReadOptions;
@@ -255,9 +256,10 @@ impl Client {
             deadline: None,
             idempotency_key: Some(format!("{:032x}", rand::random::<u128>())),
         };
-        let error = match self.transact(bucket, &operations, &options).await {
-            Ok(Transacted::Committed(_) | Transacted::Replayed) => return Ok(()),
-            Err(error) => error,
+        let lines: Vec<String> = operations.iter().map(BatchLine::text).collect();
+        let sending = self.send_transaction(bucket, &lines, &options, Idempotency::Generated);
+        let Err(error) = sending.await else {
+            return Ok(());
         };
         let failed = error.failed_operation().filter(|_| error.is_recorded());
         let is_stale = failed.is_some_and(|index| is_check.get(index) == Some(&true));

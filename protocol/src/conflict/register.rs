@@ -10,22 +10,24 @@
 use torc_ring::NodeId;
 
 use crate::types::hlc::Hlc;
-use crate::types::record::{Parts, Record};
+use crate::types::record::{Kind, Parts, Record};
 use crate::types::version::{Digest, Version};
 
+mod results;
 mod state;
 #[cfg(test)]
 mod tests;
 mod transaction;
 mod update;
 
+pub use self::results::{KEPT_VALUE_BYTES_MAX, KeptResults};
 pub use self::state::{
     ArchiveRequest, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, KeyedReceipt, RoundContext, State,
 };
 pub(crate) use self::transaction::fingerprint;
 pub use self::transaction::{
-    Attempt, Decide, Decision, FailureCause, IndexedAction, TXN_READ_BYTES_MAX, TxnAction,
-    TxnFailure, TxnReply, TxnRequest, TxnResult,
+    Attempt, Decide, DecideExtras, Decision, FailureCause, IndexedAction, Lifetime,
+    TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnReply, TxnRequest, TxnResult,
 };
 pub use self::update::{Action, Condition, Expiry, Outcome, Tags, Update, UpdateId};
 
@@ -55,6 +57,17 @@ pub fn next_ballot(ballot: Version) -> Option<Version> {
 #[must_use]
 pub fn revision(digest: Digest) -> u64 {
     digest.version.hlc.micros()
+}
+
+/// Returns when a register's value expires, or when it expired. An expiry leaves its time in the tombstone's
+/// node field, which is 0 after a delete.
+pub(crate) fn lifetime(record: &Record) -> Option<Lifetime> {
+    match record.kind() {
+        Kind::Value => record.expiry().map(Lifetime::Expires),
+        _ => Some(record.version().node.0)
+            .filter(|&at| at > 0)
+            .map(Lifetime::Expired),
+    }
 }
 
 /// Returns the record of a promise. It is never visible, and is collected once the floor passes it.

@@ -633,4 +633,11 @@ impl ClientError {
             _ => false,
         }
     }
+
+    /// Returns whether a write with an idempotency key gets this error only from a register that has no outcome under
+    /// that key. After any other error, an earlier request with the key may have taken effect.
+    #[must_use]
+    pub fn excludes_earlier_commit(self) -> bool {
+        self == Self::ReadOnly
+    }
 }

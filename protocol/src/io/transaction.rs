@@ -2,7 +2,8 @@
 //!
 //! A front end submits [`ClientOp::Transact`](crate::io::client::ClientOp::Transact) to any shard. The response
 //! is [`ClientReply::Transacted`](crate::io::client::ClientReply::Transacted), or a failure whose
-//! [`may_have_applied`](crate::io::client::ClientError::may_have_applied) tells `unknown` from `not-written`.
+//! [`may_have_applied`](crate::io::client::ClientError::may_have_applied) tells `unknown` from `not-written`. Under
+//! an idempotency key, [`excludes_earlier_commit`](crate::io::client::ClientError::excludes_earlier_commit) does.
 
 use std::collections::BTreeSet;
 
@@ -10,8 +11,9 @@ use bytes::Bytes;
 use torc_ring::BucketId;
 
 pub use crate::conflict::register::{
-    FailureCause, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
+    FailureCause, KEPT_VALUE_BYTES_MAX, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
 };
+use crate::io::client::ClientError;
 use crate::types::record::KEY_LEN_MAX;
 
 /// Maximum number of distinct keys in a transaction.
@@ -110,8 +112,12 @@ impl Transaction {
 pub enum TxnOutcome {
     /// It committed. There is one result per operation, in order.
     Committed(Vec<TxnResult>),
-    /// An earlier request with this idempotency key committed. Its results are not kept.
-    Replayed,
+    /// An earlier request with this idempotency key committed, and these are its results. A get that `existed` has no
+    /// `value` if that was beyond [`KEPT_VALUE_BYTES_MAX`]. `None` if it committed before the cluster supported
+    /// [`torc_ring::Feature::TransactionReplay`].
+    Replayed(Option<Vec<TxnResult>>),
+    /// It failed with this error, and no earlier request with its idempotency key has committed either.
+    NotWritten(ClientError),
     /// An operation failed, and nothing was written. If several would fail, this names any one of them.
     Failed {
         /// The operation and the cause.

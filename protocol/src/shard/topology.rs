@@ -274,6 +274,11 @@ impl Topology {
         has(&self.view) || (self.applied < self.ring_version() && has(&self.previous))
     }
 
+    pub(crate) fn supports(&self, feature: torc_ring::Feature) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.config.supports(feature))
+    }
+
     pub(crate) fn is_read_only(&self, bucket: BucketId) -> bool {
         let view = self.view.as_ref();
         view.is_some_and(|view| view.config.is_read_only(bucket))

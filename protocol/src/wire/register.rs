@@ -160,7 +160,8 @@ impl AcceptorRequest {
         match self {
             Self::Accept { record, .. } => record.len(),
             Self::Archive { request, .. } => {
-                size_of_val(&request.store[..]) + size_of_val(&request.find[..])
+                let stored: usize = request.store.iter().map(KeyedReceipt::weight).sum();
+                stored + size_of_val(&request.find[..])
             }
             _ => 0,
         }

@@ -775,7 +775,7 @@ fn expiry_updates() -> Vec<(&'static str, PeerBody)> {
 }
 
 fn receipt_archive() -> Vec<(&'static str, PeerBody)> {
-    use torc_protocol::register::{AcceptorRequest, ArchiveRequest, RegisterReply};
+    use torc_protocol::register::{AcceptorRequest, ArchiveRequest, KeyedReceipt, RegisterReply};
 
     // The idempotency key 9, the fingerprint 8, the end of the window 7, and `Outcome::Overflow`.
     let decoded = bincode::decode_from_slice(&[9, 8, 7, 4], bincode::config::standard());
@@ -784,7 +784,7 @@ fn receipt_archive() -> Vec<(&'static str, PeerBody)> {
         ballot: version(),
         clock: Hlc(1),
         request: Box::new(ArchiveRequest {
-            store: vec![receipt],
+            store: vec![KeyedReceipt::clone(&receipt)],
             find: vec![6],
         }),
     };
@@ -838,7 +838,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::transactions::samples())
         .chain(change_logs())
         .chain(crate::regions::samples(requests().remove(0).1, member()))
-        .chain(crate::regions::catch_up());
+        .chain(crate::regions::catch_up())
+        .chain(crate::transactions::replay_samples());
     bodies
         .map(|(name, body)| {
             (

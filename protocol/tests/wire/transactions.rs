@@ -3,11 +3,25 @@
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{PeerBody, ReplyKind, RequestKind};
 use torc_protocol::register::{
-    Action, Attempt, Condition, Decide, Decision, FailureCause, ProposerRequest, RegisterReply,
-    TxnAction, TxnFailure, TxnReply, TxnRequest, TxnResult, Update, UpdateId,
+    Action, Attempt, Condition, Decide, DecideExtras, Decision, Expiry, FailureCause, KeptResults,
+    Lifetime, ProposerRequest, RegisterReply, TxnAction, TxnFailure, TxnReply, TxnRequest,
+    TxnResult, Update, UpdateId,
 };
 
 use crate::samples::{digest, key, reply, request, value};
+
+fn ask(inner: TxnRequest) -> PeerBody {
+    request(RequestKind::Proposer {
+        key: key(),
+        request: ProposerRequest::Transaction(Box::new(inner)),
+    })
+}
+
+fn say(inner: TxnReply) -> PeerBody {
+    reply(ReplyKind::Register(RegisterReply::Transaction(Box::new(
+        inner,
+    ))))
+}
 
 pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
     let id = UpdateId {
@@ -44,17 +58,6 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         failure: Some(failure),
         idempotency: Some((6, 7)),
     };
-    let ask = |inner| {
-        request(RequestKind::Proposer {
-            key: key(),
-            request: ProposerRequest::Transaction(Box::new(inner)),
-        })
-    };
-    let say = |inner| {
-        reply(ReplyKind::Register(RegisterReply::Transaction(Box::new(
-            inner,
-        ))))
-    };
     let (commit, results) = (true, Vec::new());
     vec![
         ("txn lock", ask(TxnRequest::Lock(attempt(), ops))),
@@ -75,5 +78,71 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         ("txn removed", say(TxnReply::Removed { found: true })),
         ("txn blocked", say(TxnReply::Blocked(attempt()))),
         ("txn staged", say(TxnReply::Staged(attempt(), value()))),
+    ]
+}
+
+pub(crate) fn replay_samples() -> Vec<(&'static str, PeerBody)> {
+    let mut results = KeptResults::default();
+    let result = TxnResult {
+        existed: true,
+        digest: Some(digest()),
+        expiry: Some(4),
+        number: Some(-5),
+        value: Some(value()),
+    };
+    results.add([(1, &result)]);
+    let update = Update {
+        expiry: Expiry::KeepOrAt(2),
+        ..Update::new(Action::Put)
+    };
+    let decide = Decide {
+        attempt: Attempt {
+            id: UpdateId {
+                version: digest().version,
+                oldest_open: Hlc(1),
+            },
+            priority: Hlc(2),
+            primary: b"p".to_vec(),
+        },
+        ops: vec![(0, TxnAction::Write(update))],
+        locked: Vec::new(),
+        writes: true,
+        failure: None,
+        idempotency: Some((6, 7)),
+    };
+    let extras = DecideExtras {
+        results: results.clone(),
+        fence: 8,
+        lifetimes: vec![Lifetime::Expires(9)],
+    };
+    // The idempotency key 9, the fingerprint 8, the end of the window 7, `Decision::CommittedWithResults`, and 2 bytes.
+    let stored = [9, 8, 7, 9, 7, 2, 5, 6];
+    let (receipt, _) =
+        bincode::decode_from_slice(&stored, bincode::config::standard()).expect("a receipt");
+    let (key, fingerprint) = (6, 7);
+    vec![
+        (
+            "txn decide with",
+            ask(TxnRequest::DecideWith(decide, extras)),
+        ),
+        ("txn look up", ask(TxnRequest::LookUp { key, fingerprint })),
+        ("txn expire", ask(TxnRequest::Expire(3))),
+        (
+            "txn locked with",
+            say(TxnReply::LockedWith(Vec::new(), Lifetime::Expired(3))),
+        ),
+        ("txn replayed", say(TxnReply::Replayed(results))),
+        (
+            "txn fenced",
+            say(TxnReply::Ended(Some(Decision::Fenced(3)))),
+        ),
+        (
+            "txn partly expired",
+            say(TxnReply::Ended(Some(Decision::PartlyExpired(3)))),
+        ),
+        (
+            "archived results",
+            reply(ReplyKind::Register(RegisterReply::Archived(vec![receipt]))),
+        ),
     ]
 }

@@ -143,6 +143,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SnapshotReadsOnce
         | Mutant::AbsentIgnoresFloor
         | Mutant::ReplayCommits
+        | Mutant::RefusalSkipsReceipt
+        | Mutant::FenceIgnored
+        | Mutant::KeptResultsMisplaced
         | Mutant::FailureSkipsPrimary => &[I::Serializable, I::Order, I::Asserted],
         Mutant::RepairNotLogged
         | Mutant::TransferNotLogged
@@ -210,7 +213,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::CopyVotesUnsynced
         | Mutant::UndecidedDeletionUnindexed
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
-        _ if (Mutant::AbortWithoutReceipt..=Mutant::UnsettledNotMarked).contains(&mutant) => {
+        _ if (Mutant::AbortWithoutReceipt..=Mutant::KeptResultsMisplaced).contains(&mutant) => {
             crate::plan::TRANSACTION_SEEDS.start
         }
         _ if (Mutant::RepairNotLogged..=Mutant::LogOutlivesSetting).contains(&mutant) => {
@@ -230,6 +233,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,
     Mutant::EverybodyAborts,
+    Mutant::FenceIgnored,
     Mutant::RecountedEarly,
     Mutant::RingChangeForgetsLag,
 ];

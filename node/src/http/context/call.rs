@@ -40,6 +40,8 @@ pub(crate) struct Guard {
     pub(crate) slot: Slot,
     /// Whether the request's body was read to its end.
     pub(crate) body_read: AtomicBool,
+    /// Whether a batch that is refused as a whole has a line with an idempotency key.
+    pub(crate) has_keyed_line: AtomicBool,
     /// An admin request's JSON body.
     pub(crate) document: OnceLock<Document>,
 }
@@ -54,6 +56,7 @@ impl Guard {
             caller,
             number,
             body_read: AtomicBool::new(false),
+            has_keyed_line: AtomicBool::new(false),
             document: OnceLock::new(),
         }
     }

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
 
-use crate::http::context::Guard;
+use crate::http::context::{Call, Guard};
 use crate::http::render::problem::{Problem, Refused};
 use crate::memory_budget;
 
@@ -110,6 +110,47 @@ async fn read_all(
     })
 }
 
+/// Looks for an idempotency key in a batch that is refused before its body is read, for up to a second.
+pub(crate) async fn skim_batch(call: &Call<'_>, body: &mut Incoming) {
+    const TIMEOUT: Duration = Duration::from_secs(1);
+    // Reading would invite the upload.
+    if call.heads.expect.is_some() {
+        return;
+    }
+    call.guard.slot.release();
+    let skim = async {
+        let mut search = KeySearch::default();
+        while let Some(Ok(frame)) = next_frame(body).await {
+            if frame.data_ref().is_some_and(|data| search.finds_in(data)) {
+                return call.guard.has_keyed_line.store(true, Ordering::Relaxed);
+            }
+        }
+    };
+    let _ = tokio::time::timeout(TIMEOUT, skim).await;
+}
+
+/// Searches consecutive chunks for the field's name.
+#[derive(Default)]
+struct KeySearch {
+    matched: usize,
+}
+
+impl KeySearch {
+    fn finds_in(&mut self, chunk: &[u8]) -> bool {
+        // Its first letter occurs only once, so a mismatch needs no backtracking.
+        const NAME: &[u8] = b"idempotency_key";
+        chunk.iter().any(|&byte| {
+            let continues = NAME.get(self.matched) == Some(&byte);
+            self.matched = if continues {
+                self.matched + 1
+            } else {
+                usize::from(byte == NAME[0])
+            };
+            self.matched == NAME.len()
+        })
+    }
+}
+
 /// Skips the rest of a refused HTTP/2 upload. An early response resets the stream, and curl then shows only the reset.
 pub(crate) async fn discard(guard: &Guard, body: &mut Incoming) {
     const TIMEOUT: Duration = Duration::from_secs(3);
@@ -122,4 +163,19 @@ pub(crate) async fn discard(guard: &Guard, body: &mut Incoming) {
 
 async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::Error>> {
     std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::KeySearch;
+
+    #[test]
+    fn key_search_spans_chunks() {
+        let text = br#"{"key":"idem","iidempotency_key":"x"}"#;
+        for size in 1..text.len() {
+            let mut search = KeySearch::default();
+            assert!(text.chunks(size).any(|chunk| search.finds_in(chunk)));
+        }
+        assert!(!KeySearch::default().finds_in(b"idempotency key"));
+    }
 }

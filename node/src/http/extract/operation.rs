@@ -56,6 +56,10 @@ impl Operation {
         }
     }
 
+    pub(crate) fn has_idempotency_key(&self) -> bool {
+        matches!(self, Self::Write(write) if write.has_idempotency_key())
+    }
+
     pub(crate) fn access(&self) -> Access {
         match self {
             Self::Read { .. } => Access::Read,

@@ -56,9 +56,12 @@ const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
         (status = 413, description = "Too many lines or bytes"),
     ),
 )]
-pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Body>, Refused> {
+pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Response<Body>, Refused> {
     let name = bucket_before(call, "/_batch")?;
-    call.guard.caller.require_on(Role::Read, &name, None)?;
+    if let Err(denial) = call.guard.caller.require_on(Role::Read, &name, None) {
+        Box::pin(body::skim_batch(call, &mut body)).await;
+        return Err(denial.into());
+    }
     let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
     let (mut timeout, is_total) = headers::step_timeout(call, query.deadline)?;
     let media = call
@@ -73,7 +76,13 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
     else {
         return Err(Problem::media_type(NDJSON));
     };
-    let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
+    let bucket = match call.keys().await_bucket(&name, &mut timeout).await {
+        Ok(bucket) => bucket,
+        Err(error) => {
+            Box::pin(body::skim_batch(call, &mut body)).await;
+            return Err(error.into());
+        }
+    };
     let limits = &call.handle().settings().limits;
     // The limit is raised if necessary to fit a value of the maximum size.
     let limit = memory_budget::BATCH_BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
@@ -95,7 +104,8 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Result<Response<Bo
         // The response's status does not show the denial of a line, so it is audited here.
         allowed
             .map_err(Refused::from)
-            .inspect_err(|problem| audit::denial(call, problem))?;
+            .inspect_err(|problem| audit::denial(call, problem))
+            .map_err(|problem| with_outcome(problem, operation.has_idempotency_key()))?;
         Ok(operation)
     };
     let planned = operation::lines(&text)?
@@ -132,8 +142,8 @@ struct Worker {
 enum Completed {
     Read(Bytes, Result<Found, KeyError>),
     Written(Bytes, Result<Written, KeyError>),
-    /// The batch's deadline passed before the operation on this key started.
-    Skipped(Bytes),
+    /// The operation on this key was skipped after the batch's deadline, or its write has failed.
+    Failed(Bytes, Refused),
     Invalid(Refused),
 }
 
@@ -198,8 +208,12 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
     };
     let (stream, key) = (&worker.stream, operation.key().clone());
     let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
+    let is_keyed = operation.has_idempotency_key();
     if stream.until.is_some() && request.timeout.is_zero() {
-        return Completed::Skipped(key);
+        return Completed::Failed(
+            key,
+            with_outcome(Problem::batch_deadline_passed(), is_keyed),
+        );
     }
     match operation {
         Operation::Read {
@@ -210,10 +224,23 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
                 .await;
             Completed::Read(key, found)
         }
-        Operation::Write(write) => {
-            Completed::Written(key, keys.write(request, bucket, write).await)
-        }
+        Operation::Write(write) => match keys.write(request, bucket, write).await {
+            Err(error) if !matches!(error, KeyError::NotApplied(_)) => {
+                Completed::Failed(key, with_outcome(error.into(), is_keyed))
+            }
+            written => Completed::Written(key, written),
+        },
     }
+}
+
+#[allow(clippy::unnecessary_box_returns)] // see `Refused`
+fn with_outcome(mut problem: Refused, is_keyed: bool) -> Refused {
+    if is_keyed {
+        problem.ensure_keyed_outcome();
+    } else {
+        problem.ensure_outcome();
+    }
+    problem
 }
 
 /// Returns a response line. A large one counts against the memory budget, and becomes an error if that is full.
@@ -249,7 +276,7 @@ fn json_line(bucket: &OpenBucket, completed: Completed) -> Json {
         Completed::Read(key, Ok(found)) => read_line(bucket, &key, found),
         Completed::Read(key, Err(error)) => with_key(failed(&Refused::from(error)), &key),
         Completed::Written(key, written) => write_line(bucket, &key, written),
-        Completed::Skipped(key) => with_key(failed(&Problem::batch_deadline_passed()), &key),
+        Completed::Failed(key, problem) => with_key(failed(&problem), &key),
         Completed::Invalid(mut refused) => {
             refused.ensure_outcome();
             failed(&refused)
@@ -300,11 +327,7 @@ fn write_line(bucket: &OpenBucket, key: &[u8], written: Result<Written, KeyError
         Err(KeyError::NotApplied(outcome @ Outcome::ConditionFailed(Some(digest)))) => {
             tagged(bucket, failed(&Problem::not_applied(outcome)), digest)
         }
-        Err(error) => {
-            let mut problem = Refused::from(error);
-            problem.ensure_outcome();
-            failed(&problem)
-        }
+        Err(error) => failed(&Refused::from(error)),
     };
     with_key(line, key)
 }

@@ -86,13 +86,28 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         operations.push(operation);
     }
 
+    let is_snapshot = labels
+        .iter()
+        .all(|(kind, _)| matches!(kind, Op::Get | Op::Check));
     let request = call.request(timeout);
     let running = call
         .keys()
         .transact(request, &bucket, operations, idempotency_key);
     match running.await {
-        Ok(Transacted::Committed(committed)) => Ok(respond(bucket, labels, committed)),
-        Ok(Transacted::Replayed) => Ok(json_response(&json!({ "replayed": true }))),
+        Ok(Transacted::Committed(committed)) => {
+            Ok(respond(bucket, labels, committed, r#"{"results":["#))
+        }
+        Ok(Transacted::Replayed(Some(first))) => {
+            let mut results = labels.iter().zip(&first.results);
+            // Clients of 0.3.0 take any `results` for complete.
+            let opening = if results.any(|((kind, _), result)| lacks_value(*kind, result)) {
+                r#"{"replayed":true,"partial_results":["#
+            } else {
+                r#"{"replayed":true,"results":["#
+            };
+            Ok(respond(bucket, labels, first, opening))
+        }
+        Ok(Transacted::Replayed(None)) => Ok(json_response(&json!({ "replayed": true }))),
         Err(error @ KeyError::TransactionFailed { failure, .. }) => {
             let problem = Refused::from(error);
             Err(match labels.get(usize::from(failure.index)) {
@@ -100,8 +115,16 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
                 None => problem,
             })
         }
+        Err(error) if is_snapshot => {
+            Err(Box::new(Refused::from(error).excluding_earlier_attempts()))
+        }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns whether a get found a value that its replay has not kept.
+fn lacks_value(kind: Op, result: &TxnResult) -> bool {
+    kind == Op::Get && result.existed && result.value.is_none()
 }
 
 /// Returns the request's idempotency key. Refuses the headers of a single write that would otherwise be ignored.
@@ -117,7 +140,12 @@ fn idempotency_key(call: &Call<'_>) -> Result<Option<u64>, Refused> {
 }
 
 /// Renders the results. A large response is streamed, so that only one rendered value is in memory at a time.
-fn respond(bucket: OpenBucket, labels: Vec<(Op, Bytes)>, committed: Committed) -> Response<Body> {
+fn respond(
+    bucket: OpenBucket,
+    labels: Vec<(Op, Bytes)>,
+    committed: Committed,
+    opening: &str,
+) -> Response<Body> {
     let results = labels.into_iter().enumerate();
     let results = results.map(move |(index, (kind, key))| {
         // Captures all of `committed`, and so its share of the memory budget.
@@ -127,7 +155,7 @@ fn respond(bucket: OpenBucket, labels: Vec<(Op, Bytes)>, committed: Committed) -
         Bytes::from(format!("{separator}{result}"))
     });
     let mut rest = results.chain([Bytes::from_static(b"]}")]);
-    let mut head = br#"{"results":["#.to_vec();
+    let mut head = opening.as_bytes().to_vec();
     let body = loop {
         if head.len() > SMALL {
             let chunks = std::iter::once(head.into()).chain(rest);
@@ -154,6 +182,10 @@ fn render(bucket: &OpenBucket, kind: Op, key: &[u8], result: &TxnResult) -> Json
     };
     if let (Some(value), Some(digest)) = (&result.value, result.digest) {
         return value_line(bucket, key, value, digest);
+    }
+    if let Some(digest) = result.digest.filter(|_| lacks_value(kind, result)) {
+        let line = failed(&Problem::value_not_kept());
+        return with_key(tagged(bucket, line, digest), key);
     }
     if let Some(number) = result.number {
         return with_texts(with_status(200), key, number.to_string().as_bytes());

@@ -58,8 +58,10 @@ enum Kind {
 /// A committed transaction.
 #[derive(ToSchema)]
 pub(crate) struct TransactionResponse {
-    /// One for each operation, in order. Absent if `replayed` is true.
+    /// One for each operation, in order. A replay has those of the first request, unless they were not all kept.
     results: Option<Vec<TransactionResult>>,
+    /// Replaces `results` in a replay whose gets read more than 16 KiB. Those without their value have status 410.
+    partial_results: Option<Vec<TransactionResult>>,
     /// An earlier request with this idempotency key committed.
     replayed: Option<bool>,
 }

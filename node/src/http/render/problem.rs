@@ -49,6 +49,17 @@ pub(crate) struct Problem {
     retry_after: Option<u32>,
     /// The connection must be closed, because unread bytes of this request may still arrive.
     close: bool,
+    earlier: EarlierAttempt,
+}
+
+/// What an error says about earlier requests with the same idempotency key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum EarlierAttempt {
+    Unchecked,
+    /// None has taken effect.
+    Excluded,
+    /// One may have taken effect, although this request had none.
+    Possible,
 }
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
@@ -70,6 +81,7 @@ impl Problem {
             content_range: None,
             retry_after: None,
             close: false,
+            earlier: EarlierAttempt::Unchecked,
         }
     }
 
@@ -84,11 +96,41 @@ impl Problem {
     }
 
     /// Returns the seconds of `Retry-After`. HTTP libraries take that header as permission to repeat a request, so a
-    /// write that may still take effect never has it.
+    /// request that may itself still take effect never has it.
     fn retry_after(&self) -> Option<u32> {
-        let is_unknown = |(name, value): &(&str, Value)| *name == "outcome" && value == "unknown";
         self.retry_after
-            .filter(|_| !self.members.iter().any(is_unknown))
+            .filter(|_| !self.is_unknown() || self.earlier == EarlierAttempt::Possible)
+    }
+
+    fn is_unknown(&self) -> bool {
+        let mut members = self.members.iter();
+        members.any(|(name, value)| *name == "outcome" && value == "unknown")
+    }
+
+    /// Marks an error that also holds for all earlier requests with the same idempotency key.
+    pub(crate) fn excluding_earlier_attempts(mut self) -> Self {
+        self.earlier = EarlierAttempt::Excluded;
+        self
+    }
+
+    /// Adds the `outcome` of a failed write with an idempotency key. It is `not-written` only if the key's register was
+    /// asked, or if the request is invalid, so that no attempt can have succeeded.
+    pub(crate) fn ensure_keyed_outcome(&mut self) {
+        self.ensure_outcome();
+        let is_invalid = matches!(self.status.as_u16(), 400 | 405 | 413..=417 | 431);
+        if is_invalid || self.is_unknown() || self.earlier == EarlierAttempt::Excluded {
+            return;
+        }
+        self.earlier = EarlierAttempt::Possible;
+        self.members.retain(|(name, _)| *name != "outcome");
+        self.members.push(("outcome", "unknown".into()));
+        let cause = self
+            .detail
+            .replace("nothing was written", "this request wrote nothing");
+        self.detail = format!(
+            "{cause}; the outcome is unknown, because an earlier request with this idempotency key may have taken effect: retry with the same key"
+        )
+        .into();
     }
 
     /// Adds the `outcome` of a failed write, if it has none. An error that can follow a write's first message to a
@@ -247,6 +289,9 @@ impl Problem {
                 )
             }
         };
+        if error.excludes_earlier_commit() {
+            return problem.excluding_earlier_attempts().boxed();
+        }
         problem.boxed()
     }
 
@@ -356,18 +401,21 @@ pub(crate) fn for_plain_http() -> Bytes {
     Problem::bad("tls-required", "TLS required", detail).into_wire()
 }
 
-/// Returns the response to a connection over the limit.
-pub(crate) fn for_connection_limit(limit: usize) -> Bytes {
+/// Returns the response to a connection over the limit. `is_keyed` says that its request has an idempotency key.
+pub(crate) fn for_connection_limit(limit: usize, is_keyed: bool) -> Bytes {
     let detail = format!("this node has reached its connection limit of {limit}; try another node");
-    Problem::new(
+    let mut problem = Problem::new(
         StatusCode::SERVICE_UNAVAILABLE,
         "too-many-connections",
         "Too many connections",
         detail,
     )
     .with("limit", limit)
-    .retry(1)
-    .into_wire()
+    .retry(1);
+    if is_keyed {
+        problem.ensure_keyed_outcome();
+    }
+    problem.into_wire()
 }
 
 /// Truncates client input for quoting in an error.

@@ -237,8 +237,9 @@ async fn listen(
 fn refuse(accepted: Accepted, lingering: Option<Counted>, limit: usize) {
     let Some(lingering) = lingering else { return };
     tokio::spawn(async move {
-        if let Ok(Some(io)) = timeout(LINGER, accepted.open(0)).await {
-            io.close(Some(problem::for_connection_limit(limit)), LINGER)
+        if let Ok(Some(mut io)) = timeout(LINGER, accepted.open(0)).await {
+            let is_keyed = io.mentions_idempotency_key().await;
+            io.close(Some(problem::for_connection_limit(limit, is_keyed)), LINGER)
                 .await;
         }
         drop(lingering);

@@ -119,7 +119,11 @@ pub(super) async fn serve(
         }
         Err(mut refused) => {
             if (side == Side::Data || touches_keys) && !parts.method.is_safe() {
-                refused.ensure_outcome();
+                if touches_keys && may_be_retry(&call) {
+                    refused.ensure_keyed_outcome();
+                } else {
+                    refused.ensure_outcome();
+                }
             }
             tracing::debug!(target: LOG_TARGET, request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
             refused.into_response().map(Body::full)
@@ -153,6 +157,17 @@ pub(super) async fn serve(
     }
     log(&router, &call, status, took, watching);
     response.map(|body| body.guarded(guard))
+}
+
+/// Returns whether a write has an idempotency key, in a bucket that may have recorded it.
+fn may_be_retry(call: &Call<'_>) -> bool {
+    let ignores_keys = || {
+        let name = call.parts.uri.path().split('/').nth(2).unwrap_or_default();
+        let bucket = call.keys().bucket(name);
+        bucket.is_ok_and(|bucket| !bucket.supports_conditions())
+    };
+    let has_keyed_line = call.guard.has_keyed_line.load(Ordering::Relaxed);
+    (call.heads.idempotency_key.is_some() || has_keyed_line) && !ignores_keys()
 }
 
 /// Removes the trailing slash of `/kv/BUCKET/` in a request on the bucket's keys.
@@ -193,6 +208,9 @@ async fn dispatch(
         Ok(ControlFlow::Continue(route)) => route,
         Ok(ControlFlow::Break(preflight)) => return Ok(preflight),
         Err(refused) => {
+            if resource.is_some_and(|it| it.routes[0].template.ends_with("/_batch")) {
+                Box::pin(body::skim_batch(call, &mut body)).await;
+            }
             if !body.is_end_stream() {
                 Box::pin(body::discard(call.guard, &mut body)).await;
             }

@@ -89,6 +89,17 @@ impl Guarded {
         Ok(!self.http1)
     }
 
+    /// Consumes the first bytes of a connection that is not served, and looks for the header or the batch field.
+    pub(super) async fn mentions_idempotency_key(&mut self) -> bool {
+        const WAIT: Duration = Duration::from_millis(250);
+        const NAME: &[u8] = b"idempotency";
+        let mut first = Vec::with_capacity(16 << 10);
+        // Without any bytes there is no request yet.
+        let _ = tokio::time::timeout(WAIT, self.stream.read_buf(&mut first)).await;
+        let mut windows = first.windows(NAME.len());
+        windows.any(|it| it.eq_ignore_ascii_case(NAME))
+    }
+
     /// Returns whether nothing has been received yet.
     pub(super) fn is_silent(&self) -> bool {
         self.prefix.is_empty() && self.conn.served() == 0

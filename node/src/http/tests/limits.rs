@@ -512,6 +512,9 @@ async fn connection_over_limit_gets_503() {
         (503, "too-many-connections")
     );
     assert_eq!(answer.json()["outcome"], "not-written");
+    let (mut retry, keyed) = (facade.client().await, [("Idempotency-Key", "once")]);
+    let answer = retry.ask("DELETE", "/kv/default/k", &keyed, b"").await;
+    assert_eq!(answer.json()["outcome"], "unknown");
     assert_eq!(one.ask("GET", "/health/live", &[], b"").await.status, 200);
     drop(two);
     let deadline = tokio::time::Instant::now() + PATIENCE;

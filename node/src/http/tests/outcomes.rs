@@ -59,3 +59,92 @@ async fn an_unanswered_config_change_is_unknown() {
     let read = admin.ask("GET", "/tokens", &[], b"").await;
     assert_eq!(read.problem(), "not-ready");
 }
+
+#[tokio::test]
+async fn refusals_under_an_idempotency_key_are_unknown() {
+    let facade = Facade::start().await;
+    let keyed = [
+        ("idempotency-key", "once"),
+        ("content-type", "application/json"),
+    ];
+    let ndjson = [("content-type", "application/x-ndjson")];
+    facade.backend.fail(Some(ClientError::Overloaded));
+    let ignored = facade.ask("PUT", "/kv/default/k", &keyed, b"v").await;
+    assert_eq!(ignored.json()["outcome"], "not-written", "an `lww` bucket");
+
+    facade.backend.make_linearizable();
+    let (required, alive, received, maybe_applied) = (2, 1, 0, false);
+    for (error, outcome) in [
+        (ClientError::Overloaded, "unknown"),
+        (ClientError::NotReady, "unknown"),
+        (ClientError::ClockDrift, "unknown"),
+        (ClientError::Unavailable { required, alive }, "unknown"),
+        (
+            ClientError::DiskFull {
+                required,
+                received,
+                maybe_applied,
+            },
+            "unknown",
+        ),
+        (ClientError::Contended { maybe_applied }, "unknown"),
+        (ClientError::ReadOnly, "not-written"),
+    ] {
+        facade.backend.fail(Some(error));
+        for (method, target, body) in [
+            ("PUT", "/kv/default/k", "v"),
+            ("DELETE", "/kv/default/k", ""),
+            ("POST", "/kv/default/k?incr=1", ""),
+            (
+                "POST",
+                "/kv/default/_txn",
+                r#"{"ops":[{"op":"incr","key":"k"}]}"#,
+            ),
+        ] {
+            let plain = facade
+                .ask(method, target, &keyed[1..], body.as_bytes())
+                .await;
+            let retry = facade.ask(method, target, &keyed, body.as_bytes()).await;
+            assert_eq!(plain.json()["outcome"], "not-written", "{error} {target}");
+            assert_eq!(retry.json()["outcome"], outcome, "{error} {target}");
+            assert_eq!(retry.problem(), plain.problem());
+            assert_eq!(retry.header("retry-after"), plain.header("retry-after"));
+        }
+        let line = br#"{"op":"incr","key":"k","idempotency_key":"once"}"#;
+        let batch = facade
+            .ask("POST", "/kv/default/_batch", &ndjson, line)
+            .await;
+        let line: Value = serde_json::from_str(&batch.text()).unwrap();
+        assert_eq!(line["error"]["outcome"], outcome, "{error}");
+    }
+    let invalid = facade
+        .ask("PUT", "/kv/default/k?typo=1", &keyed, b"v")
+        .await;
+    assert_eq!(invalid.json()["outcome"], "not-written");
+}
+
+#[tokio::test]
+async fn rate_limited_batch_with_a_keyed_line_is_unknown() {
+    let facade =
+        Facade::with(|settings| settings.security.rate = std::num::NonZeroU32::new(1)).await;
+    facade.backend.make_linearizable();
+    let ndjson = [("content-type", "application/x-ndjson")];
+    for (line, outcome) in [
+        (
+            r#"{"op":"incr","key":"k","idempotency_key":"once"}"#,
+            "unknown",
+        ),
+        (r#"{"op":"incr","key":"k"}"#, "not-written"),
+    ] {
+        let refused = loop {
+            let answer = facade
+                .ask("POST", "/kv/default/_batch", &ndjson, line.as_bytes())
+                .await;
+            if answer.status != 200 {
+                break answer;
+            }
+        };
+        assert_eq!(refused.problem(), "rate-limited");
+        assert_eq!(refused.json()["outcome"], outcome);
+    }
+}

@@ -110,7 +110,7 @@ async fn failure_names_its_operation() {
         // `torc_client::Error::failed_operation` reads this prefix.
         assert!(problem["detail"].as_str().unwrap().starts_with("ops[1]: "));
     }
-    facade.backend.end_transactions(TxnOutcome::Replayed);
+    facade.backend.end_transactions(TxnOutcome::Replayed(None));
     let replayed = run(&facade, &[], ops).await;
     assert_eq!(replayed.json(), json!({"replayed": true}));
 }

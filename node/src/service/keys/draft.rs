@@ -206,7 +206,7 @@ impl Draft {
     /// Returns when a value with this expiry expires, in milliseconds since 1970.
     pub(crate) fn expires_ms(&self, expiry: Expiry) -> Option<u64> {
         let ttl_ms = match expiry {
-            Expiry::At(at) => return (at != 0).then_some(at),
+            Expiry::At(at) | Expiry::KeepOrAt(at) => return (at != 0).then_some(at),
             Expiry::After(ttl_ms) => Some(ttl_ms),
             Expiry::Default | Expiry::Keep(_) => self.default_ttl_ms,
         };

@@ -87,6 +87,8 @@ pub(crate) enum KeyError {
         /// The regions whose dead replicas explain a failed quorum `each`.
         lacking_regions: Box<[String]>,
     },
+    /// A transaction failed, and no earlier request with its idempotency key has committed either.
+    NotWritten(ClientError),
     NoQueue,
     /// A queued write cannot have the option of this name.
     NotQueueable(&'static str),

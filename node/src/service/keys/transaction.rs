@@ -33,8 +33,8 @@ pub(crate) enum TxnOperation {
 #[derive(Debug)]
 pub(crate) enum Transacted {
     Committed(Committed),
-    /// An earlier request with the same idempotency key committed. Its results are not kept.
-    Replayed,
+    /// An earlier request with the same idempotency key committed. See [`TxnOutcome::Replayed`] for its results.
+    Replayed(Option<Committed>),
 }
 
 /// The results of a transaction. Its values count against [`Keys::memory`] until this is dropped.
@@ -138,7 +138,11 @@ impl Keys {
             TxnOutcome::Committed(results) => self
                 .count_values(results, share, access)
                 .map(Transacted::Committed),
-            TxnOutcome::Replayed => Ok(Transacted::Replayed),
+            TxnOutcome::Replayed(results) => results
+                .map(|results| self.count_values(results, share, access))
+                .transpose()
+                .map(Transacted::Replayed),
+            TxnOutcome::NotWritten(error) => Err(KeyError::NotWritten(error)),
             TxnOutcome::Failed { failure, replayed } => {
                 Err(KeyError::TransactionFailed { failure, replayed })
             }

@@ -30,7 +30,7 @@ impl Change {
         let (ttl_ms, expires_ms) = match expiry {
             Expiry::Default => (None, None),
             Expiry::After(ttl_ms) => (Some(ttl_ms), None),
-            Expiry::At(at) => (None, Some(at)),
+            Expiry::At(at) | Expiry::KeepOrAt(at) => (None, Some(at)),
             Expiry::Keep(ttl_ms) => (ttl_ms, None),
         };
         Self::Put(Value {
@@ -118,6 +118,10 @@ impl Write {
             Plan::Blind(value, _) => value.as_ref().map_or(&[], |value| &value.bytes),
             Plan::Consensus(update) => &update.value,
         }
+    }
+
+    pub(crate) fn has_idempotency_key(&self) -> bool {
+        matches!(&self.plan, Plan::Consensus(update) if update.idempotency_key.is_some())
     }
 
     #[cfg(test)]

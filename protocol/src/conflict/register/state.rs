@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use torc_ring::NodeId;
 
 use self::intents::Unsettled;
-use super::{Action, Expiry, Outcome, Update, UpdateId, revision};
+use super::{Action, Expiry, KeptResults, Lifetime, Outcome, Update, UpdateId, lifetime, revision};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
 use crate::types::time::SECOND;
@@ -17,8 +17,10 @@ use crate::types::version::{Digest, Version};
 
 mod archive;
 mod intents;
+mod keyed;
 
 pub use self::archive::ArchiveRequest;
+pub use self::keyed::KeyedReceipt;
 
 /// Minimum time for which an idempotency key is remembered, in microseconds.
 pub const IDEMPOTENCY_WINDOW: u64 = 60 * SECOND;
@@ -57,16 +59,6 @@ struct Receipt {
     outcome: Outcome,
 }
 
-/// The outcome of the first update with an idempotency key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct KeyedReceipt {
-    key: u64,
-    fingerprint: u32,
-    /// End of the idempotency window, in microseconds since 1970.
-    until: u64,
-    outcome: Outcome,
-}
-
 /// The proposer's clocks and settings during one round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct RoundContext {
@@ -82,7 +74,7 @@ pub struct RoundContext {
     pub default_ttl_ms: Option<u64>,
 }
 
-fn format() -> impl bincode::config::Config {
+pub(super) fn format() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<LEDGER_BYTES_MAX>()
 }
 
@@ -181,8 +173,19 @@ impl State {
 
     pub(crate) fn delete_expired(&mut self, context: &RoundContext) {
         if self.has_expired(context.wall) {
-            self.current = Some(Record::tombstone(self.next_version(context)));
+            self.end_lifetime(context);
         }
+    }
+
+    /// Replaces the value with a tombstone that records its expiry.
+    fn end_lifetime(&mut self, context: &RoundContext) {
+        let node = NodeId(self.value().and_then(Record::expiry).unwrap_or(0));
+        let hlc = self.next_version(context).hlc;
+        self.current = Some(Record::tombstone(Version { hlc, node }));
+    }
+
+    pub(crate) fn lifetime(&self) -> Option<Lifetime> {
+        lifetime(self.current()?)
     }
 
     /// Deletes an expired value unless it is locked, and drops old outcomes. Every proposal begins with this.
@@ -260,41 +263,9 @@ impl State {
         let fingerprint = update.fingerprint();
         self.keyed_outcome(key, fingerprint).unwrap_or_else(|| {
             let outcome = self.execute(update, context);
-            self.record_keyed(key, fingerprint, outcome, context);
+            self.record_keyed((key, fingerprint), outcome, KeptResults::default(), context);
             outcome
         })
-    }
-
-    /// Returns the outcome of a request with an idempotency key, unless the request is to be applied.
-    fn keyed_outcome(&self, key: u64, fingerprint: u32) -> Option<Outcome> {
-        assert!(
-            self.knows(key),
-            "the archive is read before a key counts as new"
-        );
-        match self.receipt_of(key) {
-            Some(receipt) if receipt.fingerprint == fingerprint => Some(receipt.outcome),
-            Some(_) => Some(Outcome::KeyReused),
-            // The idempotency key stays unused, for a retry once the bucket is writable.
-            None if self.read_only => Some(Outcome::ReadOnly),
-            None if self.ledger.keyed.len() >= IDEMPOTENCY_KEYS_MAX => Some(Outcome::TooManyKeys),
-            None => None,
-        }
-    }
-
-    fn record_keyed(
-        &mut self,
-        key: u64,
-        fingerprint: u32,
-        outcome: Outcome,
-        context: &RoundContext,
-    ) {
-        let until = context.hlc.micros() + IDEMPOTENCY_WINDOW;
-        self.ledger.keyed.push(KeyedReceipt {
-            key,
-            fingerprint,
-            until,
-            outcome,
-        });
     }
 
     fn execute(&mut self, update: &Update, context: &RoundContext) -> Outcome {
@@ -357,7 +328,8 @@ impl State {
             (Expiry::After(ms), ..) => Some(after(ms)),
             (Expiry::At(ms), ..) => (ms > 0).then(|| ms.saturating_mul(1_000)),
             (Expiry::Default, Action::Increment(_), Some(current))
-            | (Expiry::Keep(_), _, Some(current)) => current.expiry(),
+            | (Expiry::Keep(_) | Expiry::KeepOrAt(_), _, Some(current)) => current.expiry(),
+            (Expiry::KeepOrAt(ms), _, None) => Some(ms.saturating_mul(1_000)),
             (Expiry::Keep(ttl_ms), _, None) => ttl_ms.or(context.default_ttl_ms).map(after),
             (Expiry::Default, ..) => context.default_ttl_ms.map(after),
         }

@@ -3,7 +3,7 @@
 
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Condition, Update, UpdateId};
+use super::{Condition, KeptResults, Update, UpdateId};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Digest;
@@ -133,6 +133,37 @@ pub struct Decide {
     pub idempotency: Option<(u64, u32)>,
 }
 
+/// The part of a Decide that needs [`torc_ring::Feature::TransactionReplay`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct DecideExtras {
+    /// The results on the locked keys, for the receipt. Empty without an idempotency key.
+    pub results: KeptResults,
+    /// The last [fence](Decision::Fenced) that the transaction has met; 0 for none.
+    pub fence: u64,
+    /// The distinct lifetimes of the locked keys.
+    pub lifetimes: Vec<Lifetime>,
+}
+
+/// The expiry of a key's last value, in microseconds since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+pub enum Lifetime {
+    /// The value is still there.
+    Expires(u64),
+    /// The value was deleted because it had expired.
+    Expired(u64),
+}
+
+impl Lifetime {
+    /// Returns the time, if only one of two values with the same expiry is gone. Their proposers' clocks differ then.
+    pub(crate) fn conflict(self, others: impl IntoIterator<Item = Self>) -> Option<u64> {
+        let (at, opposite) = match self {
+            Self::Expires(at) => (at, Self::Expired(at)),
+            Self::Expired(at) => (at, Self::Expires(at)),
+        };
+        others.into_iter().any(|it| it == opposite).then_some(at)
+    }
+}
+
 /// A request of a transaction, or about one. Each can be repeated. Needs [`torc_ring::Feature::Transactions`].
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
@@ -156,6 +187,18 @@ pub enum TxnRequest {
     Forget(UpdateId),
     /// Read the value under any intent.
     ReadStored,
+    /// [`Self::Decide`] once the cluster supports [`torc_ring::Feature::TransactionReplay`], which the following
+    /// requests need too.
+    DecideWith(Decide, DecideExtras),
+    /// Report the outcome under an idempotency key, on the primary. If there is none, set a [fence](Decision::Fenced).
+    LookUp {
+        /// The idempotency key.
+        key: u64,
+        /// The fingerprint of the transaction.
+        fingerprint: u32,
+    },
+    /// Delete the value if it has this expiry, which another key has reached.
+    Expire(u64),
 }
 
 /// A register's reply to a [`TxnRequest`], or to another request that meets an intent.
@@ -187,6 +230,11 @@ pub enum TxnReply {
     Blocked(Attempt),
     /// The value to read is this one if the attempt has committed.
     Staged(Attempt, Record),
+    /// [`Self::Locked`] for a key with a lifetime. This and the following replies need
+    /// [`torc_ring::Feature::TransactionReplay`].
+    LockedWith(Vec<TxnResult>, Lifetime),
+    /// An earlier attempt with the idempotency key committed, with these results.
+    Replayed(KeptResults),
 }
 
 /// How an attempt ended, as its receipt records it.
@@ -206,13 +254,30 @@ pub enum Decision {
     TooManyKeys,
     /// It writes, and the bucket is read-only.
     ReadOnly,
+    /// Only in the receipt of an idempotency key: it committed, and its results follow. This and the following
+    /// decisions need [`torc_ring::Feature::TransactionReplay`].
+    CommittedWithResults,
+    /// A lookup found no outcome under the idempotency key at this time, in microseconds since 1970. From then on a
+    /// Decide must name that time, which none that was already on its way can.
+    Fenced(u64),
+    /// Only some of its keys with this expiry have expired.
+    PartlyExpired(u64),
 }
 
 impl TxnRequest {
     /// Returns the priority with which the request competes for the key, if it does.
     pub(crate) fn priority(&self) -> Option<Hlc> {
         match self {
-            Self::Lock(attempt, _) | Self::Decide(Decide { attempt, .. }) => Some(attempt.priority),
+            Self::Lock(attempt, _) => Some(attempt.priority),
+            _ => self.decide().map(|decide| decide.attempt.priority),
+        }
+    }
+
+    /// Returns the Decide, in either form.
+    #[must_use]
+    pub fn decide(&self) -> Option<&Decide> {
+        match self {
+            Self::Decide(decide) | Self::DecideWith(decide, _) => Some(decide),
             _ => None,
         }
     }
@@ -220,16 +285,16 @@ impl TxnRequest {
     /// Returns the idempotency key whose receipt the request needs.
     pub(crate) fn idempotency_key(&self) -> Option<u64> {
         match self {
-            Self::Decide(decide) => decide.idempotency.map(|(key, _)| key),
-            _ => None,
+            Self::LookUp { key, .. } => Some(*key),
+            _ => self.decide()?.idempotency.map(|(key, _)| key),
         }
     }
 
     /// Returns the operations that the request runs.
     fn ops(&self) -> &[IndexedAction] {
         match self {
-            Self::Lock(_, ops) | Self::Decide(Decide { ops, .. }) => ops,
-            _ => &[],
+            Self::Lock(_, ops) => ops,
+            _ => self.decide().map_or(&[], |decide| &decide.ops),
         }
     }
 
@@ -237,11 +302,13 @@ impl TxnRequest {
     pub(crate) fn weight(&self) -> usize {
         let updates = self.ops().iter().filter_map(|(_, action)| action.update());
         let values: usize = updates.map(|update| update.value.len()).sum();
-        let keys = match self {
-            Self::Decide(decide) => decide.locked.iter().map(Vec::len).sum(),
+        let locked = self.decide().into_iter().flat_map(|it| &it.locked);
+        let keys: usize = locked.map(Vec::len).sum();
+        let results = match self {
+            Self::DecideWith(_, extras) => extras.results.len(),
             _ => 0,
         };
-        size_of_val(self.ops()) + values + keys
+        size_of_val(self.ops()) + values + keys + results
     }
 }
 

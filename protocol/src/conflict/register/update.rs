@@ -49,6 +49,9 @@ pub enum Expiry {
     /// An existing value keeps its expiry, or its lack of one. A new one expires after this many
     /// milliseconds, or after the bucket's TTL.
     Keep(Option<u64>),
+    /// Like [`Self::Keep`], but a new value expires at this time, in milliseconds since 1970. Only the coordinator of
+    /// a transaction sends it. Needs [`Feature::TransactionReplay`].
+    KeepOrAt(u64),
 }
 
 /// A precondition with the meaning of RFC 9110, section 13.1. The default always holds.
@@ -122,7 +125,9 @@ impl Update {
     #[must_use]
     pub fn keeping_ttl(self) -> Option<Self> {
         let ttl_ms = match (self.action, self.expiry) {
-            (Action::Delete | Action::Expire, _) | (_, Expiry::At(_)) => return None,
+            (Action::Delete | Action::Expire, _) | (_, Expiry::At(_) | Expiry::KeepOrAt(_)) => {
+                return None;
+            }
             (_, Expiry::Default) => None,
             (_, Expiry::After(ms)) => Some(ms),
             (_, Expiry::Keep(ttl_ms)) => ttl_ms,
@@ -130,6 +135,26 @@ impl Update {
         Some(Self {
             expiry: Expiry::Keep(ttl_ms),
             ..self
+        })
+    }
+
+    /// Returns the expiry with its TTL counted from `now_ms`, if the update has a TTL or takes the bucket's.
+    pub(crate) fn absolute_expiry(
+        &self,
+        now_ms: u64,
+        default_ttl_ms: Option<u64>,
+    ) -> Option<Expiry> {
+        let (keeps, ttl_ms) = match (self.action, self.expiry) {
+            (Action::Delete, _) | (_, Expiry::At(_) | Expiry::KeepOrAt(_)) => return None,
+            (_, Expiry::After(ttl_ms)) => (false, ttl_ms),
+            (_, Expiry::Keep(ttl_ms)) => (true, ttl_ms.or(default_ttl_ms)?),
+            (action, Expiry::Default) => (matches!(action, Action::Increment(_)), default_ttl_ms?),
+        };
+        let at = now_ms.saturating_add(ttl_ms);
+        Some(if keeps {
+            Expiry::KeepOrAt(at)
+        } else {
+            Expiry::At(at)
         })
     }
 

@@ -4,6 +4,7 @@ use torc_ring::BucketId;
 
 use crate::io::client::{ClientReply, RequestId};
 use crate::io::shard::Event;
+use crate::io::transaction::TxnOutcome;
 use crate::shard::coordinator::OpCx;
 use crate::shard::effects::{Notice, Owner, RequestHeader};
 use crate::types::time::Mono;
@@ -110,27 +111,29 @@ impl OpHeader {
 fn outcome_of(reply: &ClientReply) -> &'static str {
     use crate::io::client::ClientError as E;
     match reply {
-        ClientReply::Failed(error) => match error {
-            E::Quorum { .. } | E::Refused { .. } => "quorum",
-            E::Unavailable { .. } => "unavailable",
-            E::QuorumTooLarge { .. }
-            | E::Mode
-            | E::NoBucket
-            | E::ReadOnly
-            | E::NotFinalized(_)
-            | E::InvalidTransaction(_)
-            | E::ContextFromFuture
-            | E::NoChangeLog
-            | E::ForeignCursor
-            | E::NotOrdered => "invalid",
-            E::DiskFull { .. } => "disk_full",
-            E::Contended { .. } => "contended",
-            E::TooManySiblings => "too_many_siblings",
-            E::CursorGap => "cursor_gap",
-            E::ClockDrift => "clock",
-            E::Overloaded => "overloaded",
-            E::NotReady | E::Indexing { .. } => "not_ready",
-        },
+        ClientReply::Failed(error) | ClientReply::Transacted(TxnOutcome::NotWritten(error)) => {
+            match error {
+                E::Quorum { .. } | E::Refused { .. } => "quorum",
+                E::Unavailable { .. } => "unavailable",
+                E::QuorumTooLarge { .. }
+                | E::Mode
+                | E::NoBucket
+                | E::ReadOnly
+                | E::NotFinalized(_)
+                | E::InvalidTransaction(_)
+                | E::ContextFromFuture
+                | E::NoChangeLog
+                | E::ForeignCursor
+                | E::NotOrdered => "invalid",
+                E::DiskFull { .. } => "disk_full",
+                E::Contended { .. } => "contended",
+                E::TooManySiblings => "too_many_siblings",
+                E::CursorGap => "cursor_gap",
+                E::ClockDrift => "clock",
+                E::Overloaded => "overloaded",
+                E::NotReady | E::Indexing { .. } => "not_ready",
+            }
+        }
         ClientReply::Stored { .. }
         | ClientReply::Prepared { .. }
         | ClientReply::Updated(_)

@@ -58,7 +58,8 @@ impl Archive {
         clock: Hlc,
         request: &ArchiveRequest,
     ) {
-        let weight = 1 + request.store.len() + request.find.len();
+        let stored: usize = request.store.iter().map(KeyedReceipt::load).sum();
+        let weight = 1 + stored + request.find.len();
         if self.receipts + weight > RECEIPTS_MAX {
             return refuse(cx, &from, NAME, Refusal::Overloaded);
         }

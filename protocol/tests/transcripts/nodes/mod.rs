@@ -93,6 +93,8 @@ pub struct Cluster {
     pub lose: Option<(NodeId, Filter)>,
     /// The time that clients wait, in microseconds.
     pub timeout: u64,
+    /// A node whose clock is ahead, and by how many microseconds.
+    pub ahead: Option<(NodeId, u64)>,
 }
 
 impl Cluster {
@@ -149,6 +151,7 @@ impl Cluster {
             lose_floor_messages: false,
             lose: None,
             timeout: 2 * SECOND,
+            ahead: None,
         };
         for id in 1..=count {
             cluster.configure(NodeId(id));
@@ -172,7 +175,10 @@ impl Cluster {
     }
 
     pub fn input(&mut self, id: NodeId, input: Input) {
-        let now = self.now;
+        let mut now = self.now;
+        if let Some((_, micros)) = self.ahead.filter(|(node, _)| *node == id) {
+            now.wall.0 += micros;
+        }
         self.node(id).shard.handle(now, input);
         self.collect(id);
     }

@@ -2,12 +2,12 @@
 //! with the mutant that it must expose.
 
 use torc_protocol::client::ClientReply;
-use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind};
+use torc_protocol::message::{PeerBody, ReplyKind};
 use torc_protocol::register::{RegisterReply, TxnReply};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{TxnEvent, TxnOutcome};
 
-use super::{Bed, delete, get, incr, is_committed, is_decide, put, step, transact};
+use super::{Bed, asks_for, delete, get, incr, is_committed, is_decide, put, step, transact};
 
 /// Waits until no replica has a record of the key.
 fn collect(bed: &mut Bed, key: &[u8]) {
@@ -53,8 +53,29 @@ fn forgotten_commit_is_not_repeated(mut bed: Bed) -> bool {
         && bed.values(["b"]) == ["1"]
 }
 
-fn asks_for(message: &PeerMessage, key: &str) -> bool {
-    matches!(&message.body, PeerBody::Request(request) if request.kind.key().is_some_and(|it| it.key == key))
+/// The first request's Decide arrives after a retry was told that nothing was written.
+fn not_written_stops_an_earlier_decide(mut bed: Bed) -> bool {
+    bed.cluster.timeout = 500 * MS;
+    let once = || transact(&[incr("a"), incr("b")], Some(1));
+    bed.lose(|message| asks_for(message, "a"));
+    bed.cluster.client(bed.coordinator, once());
+    bed.cluster.advance(20 * MS);
+    bed.cluster.restart(bed.coordinator);
+    bed.lose(|message| asks_for(message, "b"));
+    let retry = bed.cluster.client(bed.coordinator, once());
+    bed.cluster.advance(500 * MS);
+    let reply = bed.cluster.reply(retry);
+    assert!(
+        matches!(
+            reply,
+            Some(ClientReply::Transacted(TxnOutcome::NotWritten(_)))
+        ),
+        "{reply:?}"
+    );
+    bed.cluster.lose = None;
+    bed.cluster.deliver_lost(is_decide);
+    bed.cluster.advance(5 * SECOND);
+    bed.values(["a", "b"]) == ["", ""]
 }
 
 /// Both reads of `b` find no record, but it existed whenever `a` was 1.
@@ -119,4 +140,5 @@ exposes! {
     forgotten_commit_is_not_repeated: RetryWhenTooOld,
     snapshot_notices_a_collected_write: AbsentIgnoresFloor,
     older_transaction_keeps_its_locks: EverybodyAborts,
+    not_written_stops_an_earlier_decide: FenceIgnored,
 }

@@ -7,14 +7,16 @@ use torc_protocol::register::{Action, Condition, ProposerRequest, TxnRequest, Up
 use torc_protocol::shard::ShardSettings;
 use torc_protocol::shard_io::{Event, View};
 use torc_protocol::time::{MS, SECOND};
-use torc_protocol::transaction::{Transaction, TxnAction, TxnEvent, TxnOp, TxnOutcome};
+use torc_protocol::transaction::{Transaction, TxnAction, TxnEvent, TxnOp, TxnOutcome, TxnResult};
 use torc_ring::{BucketId, ClusterVersion, ConflictMode, NodeId, PartitionId};
 
 use crate::nodes::{Cluster, Tune};
 
+mod expiry;
 mod late;
 mod operations;
 mod recovery;
+mod retries;
 
 struct Bed {
     cluster: Cluster,
@@ -34,11 +36,12 @@ impl Bed {
     }
 
     fn with(tune: Tune) -> Self {
+        Self::at(ClusterVersion::LATEST, tune)
+    }
+
+    fn at(version: ClusterVersion, tune: Tune) -> Self {
         let mut cluster = Cluster::build(4, 0, tune);
-        let mut config = cluster
-            .view(NodeId(1))
-            .config
-            .finalized(ClusterVersion::LATEST);
+        let mut config = cluster.view(NodeId(1)).config.finalized(version);
         config.buckets[0].conflict = ConflictMode::Linearizable;
         config.set_initial_layout(BucketId(1), Some(true), 0);
         let view = View::new(config);
@@ -143,6 +146,18 @@ fn is_committed(reply: Option<&ClientReply>) -> bool {
     )
 }
 
+#[track_caller]
+fn results(reply: Option<ClientReply>) -> Vec<TxnResult> {
+    match reply {
+        Some(ClientReply::Transacted(TxnOutcome::Committed(results))) => results,
+        other => panic!("not committed: {other:?}"),
+    }
+}
+
+fn asks_for(message: &PeerMessage, key: &str) -> bool {
+    matches!(&message.body, PeerBody::Request(request) if request.kind.key().is_some_and(|it| it.key == key))
+}
+
 fn step(message: &PeerMessage) -> Option<&TxnRequest> {
     match &message.body {
         PeerBody::Request(Request {
@@ -158,7 +173,7 @@ fn step(message: &PeerMessage) -> Option<&TxnRequest> {
 }
 
 fn is_decide(message: &PeerMessage) -> bool {
-    matches!(step(message), Some(TxnRequest::Decide(_)))
+    step(message).is_some_and(|request| request.decide().is_some())
 }
 
 fn is_forget(message: &PeerMessage) -> bool {

@@ -9,7 +9,9 @@ use torc_protocol::transaction::{
     FailureCause, InvalidTransaction, TxnAction, TxnEvent, TxnFailure, TxnOp, TxnOutcome,
 };
 
-use super::{Bed, delete, get, incr, is_committed, is_decide, is_forget, op, put, step, transact};
+use super::{
+    Bed, delete, get, incr, is_committed, is_decide, is_forget, op, put, results, step, transact,
+};
 
 fn must_be_absent(key: &str) -> TxnOp {
     let condition = Condition {
@@ -82,11 +84,11 @@ fn failed_operation_is_named_and_nothing_is_written() {
 fn retry_replays_although_its_condition_no_longer_holds() {
     let mut bed = Bed::new();
     let ops = [incr("count"), must_be_absent("mail"), put("mail", "7")];
-    assert!(is_committed(bed.run(transact(&ops, Some(1))).as_ref()));
+    let first = results(bed.run(transact(&ops, Some(1))));
     let outcome = |outcome| Some(ClientReply::Transacted(outcome));
     assert_eq!(
         bed.run(transact(&ops, Some(1))),
-        outcome(TxnOutcome::Replayed)
+        outcome(TxnOutcome::Replayed(Some(first)))
     );
     assert_eq!(
         bed.run(transact(&ops[..1], Some(1))),
@@ -252,7 +254,8 @@ fn read_only_is_complete_only_once_intents_are_settled() {
 fn archived_outcome_is_replayed_in_a_read_only_bucket_without_locks() {
     let mut bed = Bed::with(|_, settings| settings.inline_receipts_max = 1);
     let ops = [incr("a"), incr("b")];
-    for name in 0..10 {
+    let first = results(bed.run(transact(&ops, Some(0))));
+    for name in 1..10 {
         assert!(is_committed(bed.run(transact(&ops, Some(name))).as_ref()));
     }
     let nodes = bed.cluster.ids();
@@ -261,7 +264,7 @@ fn archived_outcome_is_replayed_in_a_read_only_bucket_without_locks() {
     let replies = [(&ops[..], 0), (&ops[..1], 1), (&ops[..], 10)]
         .map(|(ops, name)| bed.run(transact(ops, Some(name))).expect("a reply"));
     let expected = [
-        ClientReply::Transacted(TxnOutcome::Replayed),
+        ClientReply::Transacted(TxnOutcome::Replayed(Some(first))),
         ClientReply::Transacted(TxnOutcome::KeyReused),
         ClientReply::Failed(ClientError::ReadOnly),
     ];

@@ -465,7 +465,13 @@ class TestClient:
         operations = [torc.Incr(key, 5), torc.Check(other, if_absent=True), torc.Put(other, b"\xff"), torc.Get(other)]
         results = do(atomic.transact(operations, idempotency_key=key))
         assert [[value.data for value in result.values] for result in results] == [[b"5"], [], [], [b"\xff"]]
-        assert do(atomic.transact(operations, idempotency_key=key)) is None
+        replay = do(atomic.transact(operations, idempotency_key=key))
+        assert replay == results and replay[0].replayed and not results[0].replayed
+        large = [torc.Incr(key + "4"), torc.Put(key + "5", bytes(20_000)), torc.Get(key + "5")]
+        do(atomic.transact(large, idempotency_key=key))
+        assert do(atomic.transact(large, idempotency_key=key)) is None
+        total, _, read = do(atomic.transact(large, idempotency_key=key, partial=True))
+        assert (total.values[0].text, read.error.kind) == ("1", "value-not-kept")
         absent = [torc.Incr(key), torc.Expire(key + "3", 1)]
         for failing, kind in [(operations, "condition-failed"), (absent, "no-such-key")]:
             with pytest.raises(torc.TorcError) as raised:
@@ -885,6 +891,22 @@ def app(environ, respond):
             assert lossy(atomic.get).text == "2"
             with pytest.raises(torc.OutcomeUnknown):
                 lossy(client.bucket().put, "v", idempotency_key=key)
+
+    def test_refused_retry_is_unknown(self, torc, key, monkeypatch):
+        transport = torc._http.Transport
+        with torc.Client(NODES, token="wrong") as client:
+            with pytest.raises(torc.OutcomeUnknown, match="401"):
+                client.bucket("atomic").incr(key, idempotency_key=key)
+            with pytest.raises(torc.TorcError, match="401") as raised:
+                client.bucket("atomic").transaction(lambda txn: txn.incr(key))
+            assert not isinstance(raised.value, torc.OutcomeUnknown)
+
+        def refuse_connection(self, request):
+            raise torc._http.TransportError(ConnectionRefusedError(), sent=False)
+
+        monkeypatch.setattr(transport, "send", refuse_connection)
+        with torc.Client(NODES) as client, pytest.raises(torc.OutcomeUnknown):
+            client.bucket("atomic").batch([torc.Incr(key, idempotency_key=key)])
 
     def test_credentials(self, torc, monkeypatch):
         with torc.Client(NODES, token="wrong") as client, pytest.raises(torc.TorcError, match="401"):

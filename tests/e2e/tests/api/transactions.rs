@@ -60,7 +60,10 @@ fn all_operations_take_effect_or_none() {
     let read = expect(b, &Request::get("/kv/b/new"), 200);
     assert_eq!(etag(&read).trim_matches('"'), results[1]["etag"]);
     assert_eq!(text(c, "old"), None);
-    assert_eq!(expect(b, &once, 200).json(), json!({"replayed": true}));
+    assert_eq!(
+        expect(b, &once, 200).json(),
+        json!({"replayed": true, "results": results})
+    );
     let other = transaction(&json!([{"op": "delete", "key": "new"}]));
     expect(c, &other.header("idempotency-key", "once"), 422);
 
@@ -93,6 +96,117 @@ fn all_operations_take_effect_or_none() {
     c.wait_metric("torc_transaction_aborts_total", &condition, |count| {
         count >= 6.0
     });
+}
+
+#[test]
+fn retry_of_a_commit_is_never_not_written() {
+    let mut cluster = start(5);
+    let pay = |number: usize, name: &str| {
+        let ops = json!([
+            {"op": "incr", "key": format!("from/{number}"), "by": -5},
+            {"op": "incr", "key": format!("to/{number}"), "by": 5},
+        ]);
+        transaction(&ops).header("idempotency-key", name)
+    };
+    let commit =
+        |number| expect(&cluster.nodes[0], &pay(number, "paid"), 200).json()["results"].take();
+    let firsts: Vec<_> = (0..64).map(commit).collect();
+    cluster.nodes[3].kill();
+    cluster.nodes[4].kill();
+    let node = &cluster.nodes[0];
+    let has_majority = |key: String| {
+        torc_e2e::wait::until("the deaths are noticed", Duration::from_secs(60), || {
+            let read = node
+                .ask(&Request::get(&format!("/kv/b/{key}")))
+                .expect("a response");
+            match read.status {
+                200 => Ok(true),
+                _ if read.json()["type"] == "urn:torc:problem:unavailable" => Ok(false),
+                _ => Err(read.text()),
+            }
+        })
+    };
+    for (number, first) in firsts.iter().enumerate() {
+        let outcome = |request: &Request| expect(node, request, 503).json()["outcome"].take();
+        if has_majority(format!("from/{number}")) {
+            let replay = expect(node, &pay(number, "paid"), 200).json();
+            assert_eq!(replay, json!({"replayed": true, "results": first}));
+            if !has_majority(format!("to/{number}")) {
+                assert_eq!(outcome(&pay(number, "new")), "not-written");
+            }
+        } else {
+            assert_eq!(outcome(&pay(number, "paid")), "unknown");
+        }
+    }
+}
+
+#[test]
+fn replay_marks_the_values_that_it_lacks() {
+    let cluster = start(1);
+    let node = &cluster.nodes[0];
+    node.put("/kv/b/large", "v".repeat(20_000));
+    let ops = json!([{"op": "incr", "key": "n", "by": 7}, {"op": "get", "key": "large"}]);
+    let once = transaction(&ops).header("idempotency-key", "once");
+    let first = expect(node, &once, 200).json()["results"].take();
+    let replay = expect(node, &once, 200).json();
+    assert_eq!(replay.get("results"), None);
+    let [sum, read] = [0, 1].map(|at| &replay["partial_results"][at]);
+    assert_eq!(*sum, first[0]);
+    assert_eq!(
+        json!([read["status"], read["etag"]]),
+        json!([410, first[1]["etag"]])
+    );
+
+    std::fs::write(cluster.folder().join("ops.json"), ops.to_string()).expect("a file");
+    let output = cli(&cluster, "txn --idempotency-key once ops.json")
+        .output()
+        .expect("run torc");
+    let printed = String::from_utf8(output.stdout).expect("text");
+    let line: Value = serde_json::from_str(printed.lines().next().expect("a line")).expect("JSON");
+    assert_eq!(json!([line["value"], line["replayed"]]), json!(["7", true]));
+    assert!(String::from_utf8_lossy(&output.stderr).contains("not all of its results"));
+}
+
+#[test]
+fn one_ttl_gives_one_expiry() {
+    let cluster = start(3);
+    let node = &cluster.nodes[0];
+    node.put("/kv/b/old", "v");
+    let ops = json!([
+        {"op": "put", "key": "first", "value": "v", "ttl": "1h"},
+        {"op": "expire", "key": "old", "ttl": "1h"},
+        {"op": "incr", "key": "hits", "ttl": "1h", "keep_ttl": true},
+    ]);
+    expect(node, &transaction(&ops), 200);
+    let gets = ["first", "old", "hits"].map(|key| json!({"op": "get", "key": key}));
+    let snapshot = expect(node, &transaction(&json!(gets)), 200).json();
+    let [first, old, hits] = [0, 1, 2].map(|at| snapshot["results"][at]["expires_ms"].as_u64());
+    assert!(
+        first.is_some() && first == old && first == hits,
+        "{snapshot}"
+    );
+}
+
+#[test]
+fn batch_refuses_nulls_that_drop_a_safeguard() {
+    let cluster = start(1);
+    cluster.create_bucket_in_mode("carts", "siblings");
+    let node = &cluster.nodes[0];
+    for (bucket, op, field) in [
+        ("b", "delete", "if_match"),
+        ("b", "delete", "if_none_match"),
+        ("b", "incr", "by"),
+        ("b", "incr", "idempotency_key"),
+        ("carts", "delete", "context"),
+    ] {
+        let key = format!("/kv/{bucket}/k");
+        node.put(&key, "1");
+        let batch = Request::new("POST", &format!("/kv/{bucket}/_batch"))
+            .header("content-type", "application/x-ndjson")
+            .body(json!({"op": op, "key": "k", field: null}).to_string());
+        assert_eq!(expect(node, &batch, 200).json()["status"], 400, "{field}");
+        assert_eq!(node.get(&key).as_deref(), Some(&b"1"[..]));
+    }
 }
 
 #[test]

@@ -236,7 +236,7 @@ pub(super) fn refusal(error: ClientError) -> &'static str {
 }
 
 pub(super) fn is_ok(reply: &ClientReply) -> bool {
-    !matches!(reply, ClientReply::Failed(_))
+    !matches!(reply, ClientReply::Failed(_)) && super::transactions::not_written(reply).is_none()
 }
 
 /// Returns the name under which a reply is counted.

@@ -11,7 +11,7 @@ use torc_protocol::register::{Action, Condition, Expiry, Tags, Update};
 use torc_protocol::transaction::{Transaction, TxnAction, TxnOp, TxnOutcome, TxnResult};
 
 use super::OpKind;
-use super::transactions::number_in;
+use super::transactions::{not_written, number_in};
 use crate::check::{Invariant, Violation};
 use crate::world::World;
 
@@ -272,11 +272,14 @@ impl World {
         let customer = self.customer(client);
         let is_retried = customer.transfer.as_ref().is_some_and(|it| it.is_retried);
         let (has_committed, count) = match reply {
+            _ if not_written(reply).is_some() => (false, None),
             ClientReply::Failed(error) if is_retried || error.may_have_applied() => return true,
             ClientReply::Failed(_) | ClientReply::Transacted(TxnOutcome::Failed { .. }) => {
                 (false, None)
             }
-            ClientReply::Transacted(TxnOutcome::Replayed) if is_retried => (true, None),
+            ClientReply::Transacted(TxnOutcome::Replayed(Some(results))) if is_retried => {
+                (true, results.iter().find_map(|result| result.number))
+            }
             ClientReply::Transacted(TxnOutcome::Committed(results)) => {
                 (true, results.iter().find_map(|result| result.number))
             }

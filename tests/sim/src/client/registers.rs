@@ -240,7 +240,9 @@ impl World {
                     maybe_applied: true,
                 },
             ) => return,
-            ClientReply::Failed(_) if attempt.is_retry => return,
+            ClientReply::Failed(error) if attempt.is_retry && !error.excludes_earlier_commit() => {
+                return;
+            }
             ClientReply::Failed(_) => Response::Refused,
             _ => {
                 return self.fail(Violation::new(

@@ -55,6 +55,7 @@ impl World {
         let outcome = match reply {
             ClientReply::Stored { digest, .. } => Outcome::Written(*digest),
             ClientReply::Updated(outcome) => *outcome,
+            ClientReply::Failed(error) if error.excludes_earlier_commit() => Outcome::ReadOnly,
             _ => return,
         };
         if outcome != replay.expected {

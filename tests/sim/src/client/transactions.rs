@@ -35,6 +35,8 @@ struct Sent {
     at: u64,
     is_retried: bool,
     status: Status,
+    /// From the first response that had them.
+    results: Option<Vec<TxnResult>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,6 +52,15 @@ pub(super) fn number_in(result: &TxnResult) -> Option<i64> {
     let bytes = result.value.as_ref()?.value_bytes();
     let number = String::from_utf8_lossy(&bytes).parse();
     Some(number.expect("clients write only numbers"))
+}
+
+/// Returns the error of a response that rules out every request with the same idempotency key, as `not-written` does.
+pub(super) fn not_written(reply: &ClientReply) -> Option<ClientError> {
+    match *reply {
+        ClientReply::Transacted(TxnOutcome::NotWritten(error)) => Some(error),
+        ClientReply::Failed(error) if error.excludes_earlier_commit() => Some(error),
+        _ => None,
+    }
 }
 
 /// Makes a call one that saw this value, or none, without learning its number.
@@ -124,6 +135,7 @@ impl World {
             at: self.now,
             is_retried: false,
             status: Status::Unknown,
+            results: None,
         });
         self.send_transaction(client, node, index)
     }
@@ -199,15 +211,30 @@ impl World {
             is_retried, status, ..
         } = state.sent[index];
         let (new, is_replay) = match reply {
-            ClientReply::Transacted(TxnOutcome::Committed(_)) => (Status::Committed, false),
-            ClientReply::Transacted(TxnOutcome::Replayed) => (Status::Committed, true),
+            ClientReply::Transacted(
+                outcome @ (TxnOutcome::Committed(results) | TxnOutcome::Replayed(Some(results))),
+            ) => {
+                let first = state.sent[index]
+                    .results
+                    .get_or_insert_with(|| results.clone());
+                if first != results {
+                    let what = format!("a replay got {results:?} instead of {first:?}");
+                    return self.fail(Violation::new(Invariant::Serializable, what));
+                }
+                (
+                    Status::Committed,
+                    matches!(outcome, TxnOutcome::Replayed(_)),
+                )
+            }
             &ClientReply::Transacted(TxnOutcome::Failed { failure, replayed }) => {
                 (Status::Failed(failure), replayed)
             }
-            ClientReply::Failed(error) if is_retried || error.may_have_applied() => {
+            ClientReply::Failed(error)
+                if not_written(reply).is_none() && (is_retried || error.may_have_applied()) =>
+            {
                 return self.on_transaction_error(*error);
             }
-            ClientReply::Failed(error) => {
+            ClientReply::Failed(error) | ClientReply::Transacted(TxnOutcome::NotWritten(error)) => {
                 self.on_transaction_error(*error);
                 (Status::Refused, false)
             }
@@ -248,14 +275,14 @@ impl World {
         for (at, (op, &(key, place))) in ops.iter().zip(&calls).enumerate() {
             let call = &mut self.history(key).calls[place];
             match reply {
-                ClientReply::Transacted(TxnOutcome::Committed(results)) => {
+                ClientReply::Transacted(
+                    TxnOutcome::Committed(results) | TxnOutcome::Replayed(Some(results)),
+                ) => {
                     if results.len() != ops.len() || !record_result(call, &op.action, &results[at])
                     {
                         return false;
                     }
                 }
-                // It took effect by now, with unknown results.
-                ClientReply::Transacted(TxnOutcome::Replayed) => {}
                 ClientReply::Transacted(TxnOutcome::Failed { failure, .. })
                     if usize::from(failure.index) == at =>
                 {

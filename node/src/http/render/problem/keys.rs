@@ -58,6 +58,9 @@ impl From<KeyError> for Refused {
                 problem.name_regions(&lacking_regions);
                 problem
             }
+            KeyError::NotWritten(error) => Problem::client(error, Access::Write, Ok(()))
+                .excluding_earlier_attempts()
+                .boxed(),
             KeyError::NoQueue => Problem::no_queue(),
             KeyError::NotQueueable(name) => Problem::not_asynchronous(name),
             KeyError::Queue(error) => Problem::queue(error),

@@ -53,6 +53,7 @@ impl Problem {
             .with("limit", IDEMPOTENCY_KEYS_MAX)
             .retry(5),
         };
+        let problem = problem.excluding_earlier_attempts();
         problem.with("outcome", "not-written").boxed()
     }
 }

@@ -3,8 +3,8 @@
 use http::StatusCode;
 use torc_protocol::register::{Outcome, revision};
 use torc_protocol::transaction::{
-    FailureCause, InvalidTransaction, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX, TXN_OPS_MAX,
-    TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX, TxnFailure,
+    FailureCause, InvalidTransaction, KEPT_VALUE_BYTES_MAX, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX,
+    TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX, TxnFailure,
 };
 
 use super::{Problem, Refused};
@@ -24,6 +24,14 @@ impl Problem {
             InvalidTransaction::ValuesTooLarge => TXN_WRITE_BYTES_MAX,
         };
         Self::transaction_too_large(error.to_string(), limit)
+    }
+
+    /// Describes a get of a replayed transaction whose value was not kept.
+    pub(crate) fn value_not_kept() -> Self {
+        let detail = format!(
+            "the transaction read a value here, but a replay keeps only {KEPT_VALUE_BYTES_MAX} bytes of values; read the key again, and compare its ETag"
+        );
+        Self::new(StatusCode::GONE, "value-not-kept", "Value not kept", detail)
     }
 
     pub(crate) fn transaction_condition() -> Refused {

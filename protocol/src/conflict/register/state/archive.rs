@@ -5,7 +5,7 @@
 //! none of an update that did not happen. Records are collected like deleted registers, after their window.
 
 use super::{KeyedReceipt, Ledger, State};
-use crate::conflict::register::Outcome;
+use crate::conflict::register::{KeptResults, Outcome};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Version;
@@ -13,6 +13,8 @@ use crate::types::version::Version;
 /// A ledger holds at most this multiple of the receipts at which archiving begins. Further updates wait for the
 /// next round.
 const HEADROOM: usize = 4;
+/// This many bytes of kept results count as one more receipt.
+const RESULT_BYTES_PER_RECEIPT: usize = 256;
 
 /// The work that a round needs from a majority of the acceptors before it can apply its updates.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -32,6 +34,7 @@ impl KeyedReceipt {
             fingerprint: 0,
             until,
             outcome: Outcome::TooManyKeys,
+            results: KeptResults::default(),
         }
     }
 
@@ -39,14 +42,19 @@ impl KeyedReceipt {
         self.outcome == Outcome::TooManyKeys
     }
 
+    /// Returns the number of receipts that it counts as against a limit.
+    pub(crate) fn load(&self) -> usize {
+        1 + self.results.len() / RESULT_BYTES_PER_RECEIPT
+    }
+
     pub(crate) fn idempotency_key(&self) -> u64 {
         self.key
     }
 
     /// Encodes the receipt as a register that was never written and has nothing else in its ledger.
-    pub(crate) fn to_record(self, ballot: Version) -> Record {
+    pub(crate) fn to_record(&self, ballot: Version) -> Record {
         let ledger = Ledger {
-            keyed: vec![self],
+            keyed: vec![self.clone()],
             ..Ledger::default()
         };
         let dead_at = Hlc::from_micros(self.until);
@@ -61,10 +69,10 @@ impl KeyedReceipt {
 
 impl State {
     /// Returns the receipt of an idempotency key that [`Self::knows`].
-    pub(super) fn receipt_of(&self, key: u64) -> Option<KeyedReceipt> {
-        let mut own = self.ledger.keyed.iter().copied();
+    pub(super) fn receipt_of(&self, key: u64) -> Option<&KeyedReceipt> {
+        let mut own = self.ledger.keyed.iter();
         own.find(|receipt| receipt.key == key && !receipt.is_marker())
-            .or_else(|| *self.archived.get(&key)?)
+            .or_else(|| self.archived.get(&key)?.as_ref())
     }
 
     /// Returns whether the state can tell if an idempotency key has a receipt.
@@ -76,8 +84,12 @@ impl State {
 
     /// Returns whether this round can apply an update with this idempotency key.
     pub(crate) fn can_apply(&self, key: u64, inline_max: usize) -> bool {
-        self.receipt_of(key).is_some()
-            || (self.knows(key) && self.ledger.keyed.len() <= HEADROOM * inline_max)
+        self.final_receipt(key).is_some()
+            || (self.knows(key) && self.inline_load() <= HEADROOM * inline_max)
+    }
+
+    fn inline_load(&self) -> usize {
+        self.ledger.keyed.iter().map(KeyedReceipt::load).sum()
     }
 
     /// Returns what a round with these idempotency keys needs from the archive, if anything. `is_chosen` says
@@ -88,13 +100,13 @@ impl State {
         is_chosen: bool,
         inline_max: usize,
     ) -> Option<ArchiveRequest> {
-        let unknown = keys.filter(|&key| self.receipt_of(key).is_none());
+        let unknown = keys.filter(|&key| self.final_receipt(key).is_none());
         let find: Vec<u64> = unknown.take(HEADROOM * inline_max).collect();
-        let is_known = self.knows(*find.first()?);
+        let is_known = find.iter().all(|&key| self.knows(key));
         let keyed = &self.ledger.keyed;
         let mut store = Vec::new();
-        if is_chosen && keyed.len() > inline_max {
-            store.extend(keyed.iter().filter(|receipt| !receipt.is_marker()));
+        if is_chosen && !find.is_empty() && self.inline_load() > inline_max {
+            store.extend(keyed.iter().filter(|receipt| !receipt.is_marker()).cloned());
         }
         (!is_known || !store.is_empty()).then_some(ArchiveRequest { store, find })
     }
@@ -105,8 +117,11 @@ impl State {
         for receipt in found.iter().chain(&request.store) {
             // A key that is used again after its window has a later receipt.
             let known = self.archived.entry(receipt.key).or_default();
-            if known.is_none_or(|known| known.until < receipt.until) {
-                *known = Some(*receipt);
+            if known
+                .as_ref()
+                .is_none_or(|known| known.until < receipt.until)
+            {
+                *known = Some(receipt.clone());
             }
         }
         if !request.store.is_empty() {

@@ -6,8 +6,8 @@
 
 use super::{RoundContext, State, encode, format};
 use crate::conflict::register::{
-    Attempt, Decide, Decision, FailureCause, IndexedAction, Outcome, TXN_READ_BYTES_MAX, TxnAction,
-    TxnFailure, TxnReply, TxnRequest, TxnResult, UpdateId,
+    Attempt, Decide, DecideExtras, Decision, FailureCause, IndexedAction, KeptResults, Lifetime,
+    Outcome, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnReply, TxnRequest, TxnResult, UpdateId,
 };
 use crate::mutant::Mutant;
 use crate::types::hlc::Hlc;
@@ -139,7 +139,8 @@ impl State {
         let (id, waits) = match request {
             TxnRequest::Status(id) => return Some(self.status(*id)),
             TxnRequest::Lock(attempt, _) => (attempt.id, true),
-            TxnRequest::Decide(decide) => (
+            TxnRequest::Expire(_) => return self.holder().cloned().map(TxnReply::Blocked),
+            TxnRequest::Decide(decide) | TxnRequest::DecideWith(decide, _) => (
                 decide.attempt.id,
                 !decide.ops.is_empty() && decide.failure.is_none(),
             ),
@@ -156,14 +157,24 @@ impl State {
         context: &RoundContext,
         has: impl Fn(Mutant) -> bool + Copy,
     ) -> Option<TxnReply> {
-        let ignores_intent =
-            matches!(request, TxnRequest::Decide(_)) && has(Mutant::DecideIgnoresIntent);
+        let ignores_intent = request.decide().is_some() && has(Mutant::DecideIgnoresIntent);
         if let Some(reply) = self.peek(request).filter(|_| !ignores_intent) {
             return Some(reply);
         }
         Some(match *request {
             TxnRequest::Lock(ref attempt, ref ops) => self.lock(attempt, ops, context, has),
-            TxnRequest::Decide(ref decide) => self.decide(decide, context, has),
+            TxnRequest::Decide(ref decide) => self.decide(decide, None, context, has),
+            TxnRequest::DecideWith(ref decide, ref extras) => {
+                let reply = self.decide(decide, Some(extras), context, has);
+                self.with_results(reply, request.idempotency_key())
+            }
+            TxnRequest::LookUp { key, fingerprint } => self.look_up((key, fingerprint), context),
+            TxnRequest::Expire(at) => {
+                if self.lifetime() == Some(Lifetime::Expires(at)) {
+                    self.end_lifetime(context);
+                }
+                TxnReply::Removed { found: false }
+            }
             TxnRequest::Abort(id) if has(Mutant::AbortWithoutReceipt) && self.is_new(id) => {
                 TxnReply::Ended(Some(Decision::Aborted))
             }
@@ -229,6 +240,7 @@ impl State {
     fn decide(
         &mut self,
         decide: &Decide,
+        extras: Option<&DecideExtras>,
         context: &RoundContext,
         has: impl Fn(Mutant) -> bool,
     ) -> TxnReply {
@@ -243,43 +255,67 @@ impl State {
         }
         let earlier = decide
             .idempotency
-            .and_then(|(key, fingerprint)| self.keyed_outcome(key, fingerprint))
+            .and_then(|idempotency| self.keyed_decision(idempotency))
             .filter(|_| decide.failure.is_some() || !has(Mutant::ReplayCommits));
-        if let Some(outcome) = earlier {
-            let decision = match outcome {
-                Outcome::Transaction(Decision::Committed) => Decision::Replayed(None),
-                Outcome::Transaction(Decision::Failed(failure)) => {
-                    Decision::Replayed(Some(failure))
-                }
-                Outcome::TooManyKeys => Decision::TooManyKeys,
-                Outcome::ReadOnly => Decision::ReadOnly,
-                _ => Decision::KeyReused,
-            };
+        let refusal = earlier
+            .or(is_refused.then_some(Decision::ReadOnly))
+            .or_else(|| self.obstacle(decide, extras, &has));
+        if let Some(decision) = refusal {
             return self.conclude(id, decision, context);
-        }
-        if is_refused {
-            return self.conclude(id, Decision::ReadOnly, context);
         }
         let execution = match decide.failure {
             Some(failure) => Err(failure),
             None => self.run(&decide.ops, context),
         };
+        let (mut recorded, mut results) = (Decision::Committed, KeptResults::default());
         let decision = match execution {
-            Ok(execution) => match self.commit(decide, execution) {
-                Ok(()) => Decision::Committed,
-                Err(oldest) => {
+            Ok(execution) => {
+                if let Some(extras) = extras.filter(|_| decide.idempotency.is_some()) {
+                    (recorded, results) = (Decision::CommittedWithResults, extras.results.clone());
+                    let indexes = decide.ops.iter().map(|&(index, _)| index);
+                    results.add(indexes.zip(&execution.results));
+                }
+                if let Err(oldest) = self.commit(decide, execution) {
                     return TxnReply::Blocked(Attempt {
                         id: oldest,
                         ..decide.attempt.clone()
                     });
                 }
-            },
-            Err(failure) => Decision::Failed(failure),
+                Decision::Committed
+            }
+            Err(failure) => {
+                recorded = Decision::Failed(failure);
+                recorded
+            }
         };
-        if let Some((key, fingerprint)) = decide.idempotency {
-            self.record_keyed(key, fingerprint, Outcome::Transaction(decision), context);
+        if let Some(idempotency) = decide.idempotency {
+            self.record_keyed(
+                idempotency,
+                Outcome::Transaction(recorded),
+                results,
+                context,
+            );
         }
         self.conclude(id, decision, context)
+    }
+
+    /// Returns why this attempt must not commit, although a later one may.
+    fn obstacle(
+        &self,
+        decide: &Decide,
+        extras: Option<&DecideExtras>,
+        has: impl Fn(Mutant) -> bool,
+    ) -> Option<Decision> {
+        let fence = decide.idempotency.and_then(|(key, _)| self.fence_of(key));
+        if let Some(at) = fence.filter(|_| !has(Mutant::FenceIgnored))
+            && extras.is_none_or(|extras| extras.fence != at)
+        {
+            return Some(Decision::Fenced(at));
+        }
+        let others = extras?.lifetimes.iter().copied();
+        self.lifetime()?
+            .conflict(others)
+            .map(Decision::PartlyExpired)
     }
 
     /// Writes the primary and adds the commit record. Fails with the oldest record's attempt if there is no space.

@@ -1,5 +1,7 @@
 //! Applies forwarded requests to a register's state, and builds their replies.
 
+use torc_ring::Feature;
+
 use super::mutants;
 use crate::conflict::register::{Action, RoundContext, State, TxnReply};
 use crate::mutant::Mutant;
@@ -52,9 +54,17 @@ pub(super) fn apply(
                     .or_else(|| state.apply(*id, update, context)),
             ),
         }),
-        ProposerRequest::Transaction(request) => state
-            .transact(request, context, |mutant| topo.has(mutant))
-            .map(transaction),
+        ProposerRequest::Transaction(request) => {
+            let reply = state.transact(request, context, |mutant| topo.has(mutant))?;
+            Some(transaction(match (reply, state.lifetime()) {
+                (TxnReply::Locked(results), Some(lifetime))
+                    if topo.supports(Feature::TransactionReplay) =>
+                {
+                    TxnReply::LockedWith(results, lifetime)
+                }
+                (reply, _) => reply,
+            }))
+        }
         ProposerRequest::Read | ProposerRequest::Probe => None,
     }
 }

@@ -1,11 +1,12 @@
 //! A transaction's operations grouped by key, and their results so far.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use crate::conflict::register::{
-    FailureCause, IndexedAction, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
+    Expiry, FailureCause, IndexedAction, KeptResults, Lifetime, TXN_READ_BYTES_MAX, TxnAction,
+    TxnFailure, TxnResult,
 };
 use crate::io::transaction::Transaction;
 
@@ -14,6 +15,42 @@ use crate::io::transaction::Transaction;
 pub(super) struct Group {
     pub(super) key: Bytes,
     pub(super) ops: Vec<IndexedAction>,
+    /// As it was last read or locked.
+    pub(super) lifetime: Option<Lifetime>,
+}
+
+/// The time from which an attempt's TTLs count, so that keys with one TTL get one expiry.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct TtlOrigin {
+    /// In milliseconds since 1970.
+    pub(super) now_ms: u64,
+    pub(super) default_ttl_ms: Option<u64>,
+    /// The cluster supports [`Expiry::KeepOrAt`].
+    pub(super) can_keep: bool,
+}
+
+impl TtlOrigin {
+    fn expiry_of(self, action: &TxnAction) -> Option<Expiry> {
+        let expiry = action
+            .update()?
+            .absolute_expiry(self.now_ms, self.default_ttl_ms)?;
+        (self.can_keep || matches!(expiry, Expiry::At(_))).then_some(expiry)
+    }
+}
+
+impl Group {
+    /// Returns the operations to send.
+    pub(super) fn ops_from(&self, origin: Option<TtlOrigin>) -> Vec<IndexedAction> {
+        let mut ops = self.ops.clone();
+        for (_, action) in &mut ops {
+            if let Some(expiry) = origin.and_then(|origin| origin.expiry_of(action))
+                && let TxnAction::Write(update) = action
+            {
+                update.expiry = expiry;
+            }
+        }
+        ops
+    }
 }
 
 #[derive(Debug)]
@@ -32,7 +69,11 @@ impl Keys {
             let at = *positions.entry(&op.key).or_insert(groups.len());
             if at == groups.len() {
                 let (key, ops) = (op.key.clone(), Vec::new());
-                groups.push(Group { key, ops });
+                groups.push(Group {
+                    key,
+                    ops,
+                    lifetime: None,
+                });
             }
             groups[at].ops.push((index, op.action.clone()));
         }
@@ -60,6 +101,42 @@ impl Keys {
         groups.map(|group| group.key.clone()).collect()
     }
 
+    pub(super) fn op_count(&self) -> usize {
+        self.groups.iter().map(|group| group.ops.len()).sum()
+    }
+
+    /// Returns whether several keys get a TTL. A single one is better left to the clock that enforces it.
+    pub(super) fn need_origin(&self, origin: TtlOrigin) -> bool {
+        let has_ttl = |group: &&Group| {
+            group
+                .ops
+                .iter()
+                .any(|(_, it)| origin.expiry_of(it).is_some())
+        };
+        self.groups.iter().filter(has_ttl).count() > 1
+    }
+
+    pub(super) fn lifetimes(&self) -> BTreeSet<Lifetime> {
+        self.groups.iter().filter_map(|it| it.lifetime).collect()
+    }
+
+    /// Returns an expiry that only some of the keys with it have reached.
+    pub(super) fn partly_expired(&self) -> Option<u64> {
+        let all = self.lifetimes();
+        all.iter().find_map(|it| it.conflict(all.iter().copied()))
+    }
+
+    /// Encodes the results so far for a receipt. A mutant reverses them.
+    pub(super) fn kept_results(&self, reverses: bool) -> KeptResults {
+        let mut indexes: Vec<u16> = self.results.keys().copied().collect();
+        if reverses {
+            indexes.reverse();
+        }
+        let mut kept = KeptResults::default();
+        kept.add(indexes.into_iter().zip(self.results.values()));
+        kept
+    }
+
     /// Stores the results of the operations on one key. Fails once the values exceed their limit.
     pub(super) fn add_results(
         &mut self,
@@ -82,7 +159,9 @@ impl Keys {
     pub(super) fn take_results(&mut self) -> Option<Vec<TxnResult>> {
         self.read_bytes = 0;
         let results = std::mem::take(&mut self.results);
-        let count: usize = self.groups.iter().map(|group| group.ops.len()).sum();
-        (results.len() == count).then(|| results.into_values().collect())
+        for group in &mut self.groups {
+            group.lifetime = None;
+        }
+        (results.len() == self.op_count()).then(|| results.into_values().collect())
     }
 }

@@ -3,9 +3,11 @@
 //! Invariant: the second round starts after the first has ended. If no key has changed, all had those values at
 //! that moment. Source: Afek et al., "Atomic Snapshots of Shared Memory" (1993): double collect.
 
+use torc_ring::Feature;
+
 use super::TaskCx;
 use super::keys::Keys;
-use crate::conflict::register::TxnFailure;
+use crate::conflict::register::{TxnFailure, lifetime};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::Absence;
 use crate::types::record::{Kind, Record};
@@ -24,7 +26,7 @@ pub(super) enum Progress {
     /// All results are stored.
     Complete,
     Failed(TxnFailure),
-    /// A key may have changed between the rounds.
+    /// A key may have changed between the rounds, or only some keys with one expiry have expired.
     Changed,
 }
 
@@ -75,6 +77,7 @@ impl Snapshot {
             }
         } else {
             self.stamps[group] = stamp;
+            keys.groups[group].lifetime = record.and_then(lifetime);
             // A condition that fails on a value that its key once had fails the transaction at that moment.
             let value = record.filter(|record| record.kind() == Kind::Value);
             let results = keys.groups[group].ops.iter().map(|&(index, ref action)| {
@@ -89,6 +92,9 @@ impl Snapshot {
         }
         if self.in_flight > 0 {
             return Progress::Pending;
+        }
+        if task.cx.topo.supports(Feature::TransactionReplay) && keys.partly_expired().is_some() {
+            return Progress::Changed;
         }
         if self.is_last_round
             || self.stamps.len() == 1

@@ -1,17 +1,19 @@
 //! Coordinates a client's transaction: locks the other keys, commits on the primary, and retries after a conflict.
 //!
 //! Invariant: once a Decide is sent, intents are dropped and the client is told of a failure only on the
-//! primary's answer. Without one, the outcome is reported as unknown.
+//! primary's answer. Without one, the outcome is reported as unknown. Under an idempotency key, only the primary
+//! can tell that nothing was written, because an earlier request may have committed.
 
 use bytes::Bytes;
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::keys::Keys;
+use super::keys::{Keys, TtlOrigin};
 use super::snapshot::{Progress, Snapshot};
 use super::{CallResult, Response, Settle, TaskCx, backoff};
 use crate::conflict::register::{
-    Attempt, Decide, Decision, TxnFailure, TxnReply, TxnRequest, UpdateId, fingerprint,
+    Attempt, Decide, DecideExtras, Decision, Lifetime, TxnFailure, TxnReply, TxnRequest, TxnResult,
+    UpdateId, fingerprint,
 };
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{Transaction, TxnEvent, TxnOutcome};
@@ -21,7 +23,7 @@ use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
 
-/// The most time that is kept for learning the outcome of a Decide without a reply, in microseconds.
+/// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
 const ABORT_TIME_MAX: u64 = 500 * MS;
 
 #[derive(Debug)]
@@ -39,6 +41,12 @@ enum Phase {
     Probing {
         missing: usize,
     },
+    /// Deletes the values whose expiry another key has reached, before the next attempt.
+    Expiring {
+        missing: usize,
+    },
+    /// Asks the primary for the outcome under the idempotency key. The request fails with this error if it has none.
+    LookingUp(ClientError),
 }
 
 #[derive(Debug)]
@@ -58,6 +66,9 @@ pub(super) struct Transact {
     lacks_locks: bool,
     /// The key whose Lock failed in this attempt.
     unlocked: Option<Bytes>,
+    ttl_origin: Option<TtlOrigin>,
+    /// The last fence that an attempt has met.
+    fence: u64,
     phase: Phase,
 }
 
@@ -78,6 +89,8 @@ impl Transact {
             attempt: None,
             lacks_locks: false,
             unlocked: None,
+            ttl_origin: None,
+            fence: 0,
             phase: Phase::Backoff,
         }
     }
@@ -107,7 +120,7 @@ impl Transact {
 
     fn begin_attempt(&mut self, task: &mut TaskCx<'_, '_>) {
         if let Err(error) = self.check_startable(task) {
-            return report_error(task, error);
+            return self.fail(task, error);
         }
         let cx = &mut *task.cx;
         let Ok(hlc) = cx.fx.clock.mint(cx.now.wall) else {
@@ -128,6 +141,18 @@ impl Transact {
         };
         // New intents would keep a change to read-only from completing.
         self.lacks_locks = !self.is_read_only && cx.topo.is_read_only(task.header.bucket);
+        let view = cx.topo.view.as_ref();
+        let bucket = view.and_then(|view| view.bucket(task.header.bucket));
+        let origin = TtlOrigin {
+            // As in `lww` buckets. The HLC is not behind the peers' clocks, so a slow coordinator shortens no TTL.
+            now_ms: hlc
+                .micros()
+                .saturating_sub(cx.topo.clock_offset())
+                .div_ceil(MS),
+            default_ttl_ms: bucket.and_then(|bucket| bucket.ttl_ms),
+            can_keep: cx.topo.supports(Feature::TransactionReplay),
+        };
+        self.ttl_origin = self.keys.need_origin(origin).then_some(origin);
         let groups = self
             .keys
             .groups
@@ -135,7 +160,7 @@ impl Transact {
             .enumerate()
             .filter(|_| !self.lacks_locks);
         for (tag, group) in groups.skip(self.keys.first_locked()) {
-            let lock = TxnRequest::Lock(attempt.clone(), group.ops.clone());
+            let lock = TxnRequest::Lock(attempt.clone(), group.ops_from(self.ttl_origin));
             task.call(tag, &group.key, Some(lock), self.work_deadline);
         }
         (self.attempt, self.unlocked) = (Some(attempt), None);
@@ -196,14 +221,15 @@ impl Transact {
                     }
                 }
             }
-            (Phase::Reading(_), Err(error)) => report_error(task, error),
-            (Phase::Locking { missing }, Ok(Response::Reply(TxnReply::Locked(results), _))) => {
-                *missing -= 1;
-                match self.keys.add_results(tag, results) {
-                    Ok(()) if *missing == 0 => self.decide(task, None),
-                    Ok(()) => {}
-                    Err(failure) => self.on_lock_failed(task, failure),
-                }
+            (Phase::Reading(_) | Phase::Expiring { .. }, Err(error)) => self.fail(task, error),
+            (Phase::Locking { .. }, Ok(Response::Reply(TxnReply::Locked(results), _))) => {
+                self.on_locked(task, tag, results, None);
+            }
+            (
+                Phase::Locking { .. },
+                Ok(Response::Reply(TxnReply::LockedWith(results, lifetime), _)),
+            ) => {
+                self.on_locked(task, tag, results, Some(lifetime));
             }
             (Phase::Locking { .. }, Ok(Response::Reply(TxnReply::LockFailed(failure), _))) => {
                 self.unlocked = Some(self.keys.groups[tag].key.clone());
@@ -217,7 +243,7 @@ impl Transact {
                 if !(is_deciding && error.may_have_applied()) =>
             {
                 self.release(task, 0);
-                report_error(task, error);
+                self.fail(task, error);
             }
             (Phase::Deciding | Phase::Aborting(_), Ok(Response::Reply(reply, _))) => {
                 self.on_decided(task, reply);
@@ -240,9 +266,48 @@ impl Transact {
                 self.release(task, 1);
                 self.retry(task);
             }
-            (Phase::Probing { missing }, _) if *missing > 1 => *missing -= 1,
+            (Phase::Probing { missing } | Phase::Expiring { missing }, _) if *missing > 1 => {
+                *missing -= 1;
+            }
+            (Phase::Expiring { .. }, _) => self.retry(task),
+            (&mut Phase::LookingUp(error), result) => self.on_looked_up(task, error, result),
             _ => self.report_unknown(task),
         }
+    }
+
+    fn on_locked(
+        &mut self,
+        task: &mut TaskCx<'_, '_>,
+        tag: usize,
+        results: Vec<TxnResult>,
+        lifetime: Option<Lifetime>,
+    ) {
+        self.keys.groups[tag].lifetime = lifetime;
+        if let Err(failure) = self.keys.add_results(tag, results) {
+            self.on_lock_failed(task, failure);
+        } else if let Phase::Locking {
+            missing: missing @ 2..,
+        } = &mut self.phase
+        {
+            *missing -= 1;
+        } else if let Some(at) = self.keys.partly_expired() {
+            self.release(task, 0);
+            self.expire(task, at);
+        } else {
+            self.decide(task, None);
+        }
+    }
+
+    /// Expires the remaining keys with the expiry `at`. The primary may be one, since it need not have been locked.
+    fn expire(&mut self, task: &mut TaskCx<'_, '_>, at: u64) {
+        for (tag, group) in self.keys.groups.iter().enumerate() {
+            if tag == 0 || group.lifetime == Some(Lifetime::Expires(at)) {
+                let request = Some(TxnRequest::Expire(at));
+                task.call(tag, &group.key, request, self.work_deadline);
+            }
+        }
+        let missing = task.actions.calls.len();
+        self.phase = Phase::Expiring { missing };
     }
 
     fn on_lock_failed(&mut self, task: &mut TaskCx<'_, '_>, failure: TxnFailure) {
@@ -268,12 +333,27 @@ impl Transact {
             let others = self.keys.groups[1..].iter();
             decide.locked = others.map(|group| group.key.to_vec()).collect();
             if self.keys.first_locked() > 0 {
-                decide.ops.clone_from(&primary.ops);
+                decide.ops = primary.ops_from(self.ttl_origin);
             }
         }
         (task.actions.cancels_calls, self.phase) = (true, Phase::Deciding);
-        let request = Some(TxnRequest::Decide(decide));
-        task.call(0, &primary.key, request, self.work_deadline);
+        let mut extras = DecideExtras {
+            fence: self.fence,
+            ..DecideExtras::default()
+        };
+        if failure.is_none() {
+            extras.lifetimes.extend(self.keys.lifetimes());
+            if self.idempotency.is_some() {
+                let reverses = task.cx.topo.has(Mutant::KeptResultsMisplaced);
+                extras.results = self.keys.kept_results(reverses);
+            }
+        }
+        let request = if task.cx.topo.supports(Feature::TransactionReplay) {
+            TxnRequest::DecideWith(decide, extras)
+        } else {
+            TxnRequest::Decide(decide)
+        };
+        task.call(0, &primary.key, Some(request), self.work_deadline);
     }
 
     fn on_decided(&mut self, task: &mut TaskCx<'_, '_>, reply: TxnReply) {
@@ -287,6 +367,10 @@ impl Transact {
                     Ok(()) => self.succeed(task),
                     Err(_) => self.report_unknown(task),
                 };
+            }
+            TxnReply::Replayed(_) => {
+                self.release(task, 1);
+                return self.report_earlier(task, &reply);
             }
             TxnReply::Ended(Some(decision)) => decision,
             TxnReply::Ended(None) if task.cx.topo.has(Mutant::RetryWhenTooOld) => Decision::Aborted,
@@ -304,23 +388,81 @@ impl Transact {
         if decision != Decision::Committed {
             self.release(task, 1);
         }
-        let cause = "idempotency_key";
-        let (event, outcome) = match (decision, &self.phase) {
+        let maybe_applied = false;
+        match (decision, &self.phase) {
             // Another node has settled it already.
-            (Decision::Committed, _) => return self.succeed(task),
-            (Decision::Aborted, &Phase::Aborting(error)) => return report_error(task, error),
-            (Decision::ReadOnly, _) => return report_error(task, ClientError::ReadOnly),
-            (Decision::Aborted, _) => return self.retry(task),
-            (Decision::Failed(failure), _) => return report_failure(task, failure),
-            (Decision::Replayed(None), _) => (TxnEvent::Replayed, TxnOutcome::Replayed),
-            (Decision::Replayed(Some(failure)), _) => {
-                let replayed = true;
-                (TxnEvent::Replayed, TxnOutcome::Failed { failure, replayed })
+            (Decision::Committed, _) => self.succeed(task),
+            (
+                Decision::Aborted | Decision::Fenced(_) | Decision::PartlyExpired(_),
+                &Phase::Aborting(error),
+            ) => self.fail(task, error),
+            // The reply to an Abort has no results.
+            (Decision::Replayed(None), &Phase::Aborting(error)) if self.can_look_up(task) => {
+                self.fail(task, error);
             }
-            (Decision::KeyReused, _) => (TxnEvent::Aborted { cause }, TxnOutcome::KeyReused),
-            (Decision::TooManyKeys, _) => (TxnEvent::Aborted { cause }, TxnOutcome::TooManyKeys),
+            (Decision::ReadOnly, _) => report_error(task, ClientError::ReadOnly),
+            (Decision::Aborted, _) => self.retry(task),
+            // A later request with this key has been told that nothing was written.
+            (Decision::Fenced(at), _) if self.priority.is_some_and(|began| began.micros() < at) => {
+                self.fail(task, ClientError::Contended { maybe_applied });
+            }
+            (Decision::Fenced(at), _) => {
+                self.fence = at;
+                self.pause(task);
+            }
+            (Decision::PartlyExpired(at), _) => self.expire(task, at),
+            (Decision::Failed(failure), _) => report_failure(task, failure),
+            _ => self.report_earlier(task, &reply),
+        }
+    }
+
+    /// Reports what the primary has recorded under the idempotency key.
+    fn report_earlier(&mut self, task: &mut TaskCx<'_, '_>, reply: &TxnReply) {
+        let outcome = match *reply {
+            TxnReply::Replayed(ref kept) => TxnOutcome::Replayed(kept.unpack(self.keys.op_count())),
+            TxnReply::Ended(Some(Decision::Replayed(None))) => TxnOutcome::Replayed(None),
+            TxnReply::Ended(Some(Decision::Replayed(Some(failure)))) => {
+                let replayed = true;
+                TxnOutcome::Failed { failure, replayed }
+            }
+            TxnReply::Ended(Some(Decision::KeyReused)) => TxnOutcome::KeyReused,
+            TxnReply::Ended(Some(Decision::TooManyKeys)) => TxnOutcome::TooManyKeys,
+            _ => return self.report_unknown(task),
+        };
+        let cause = "idempotency_key";
+        let event = match outcome {
+            TxnOutcome::KeyReused | TxnOutcome::TooManyKeys => TxnEvent::Aborted { cause },
+            _ => TxnEvent::Replayed,
         };
         respond(task, event, ClientReply::Transacted(outcome));
+    }
+
+    fn can_look_up(&self, task: &TaskCx<'_, '_>) -> bool {
+        self.idempotency.is_some() && task.cx.topo.supports(Feature::TransactionReplay)
+    }
+
+    /// Ends a request that has written nothing itself. An earlier one with its idempotency key may have.
+    fn fail(&mut self, task: &mut TaskCx<'_, '_>, error: ClientError) {
+        let Some((key, fingerprint)) = self.idempotency.filter(|_| self.can_look_up(task)) else {
+            return report_error(task, error);
+        };
+        if task.cx.topo.has(Mutant::RefusalSkipsReceipt) {
+            return report_not_written(task, error);
+        }
+        (task.actions.cancels_calls, self.phase) = (true, Phase::LookingUp(error));
+        let request = Some(TxnRequest::LookUp { key, fingerprint });
+        let deadline = task.header.request.deadline;
+        task.call(0, &self.keys.primary().key, request, deadline);
+    }
+
+    fn on_looked_up(&mut self, task: &mut TaskCx<'_, '_>, error: ClientError, result: CallResult) {
+        match result {
+            Ok(Response::Reply(TxnReply::Ended(Some(Decision::Fenced(_))), _)) => {
+                report_not_written(task, error);
+            }
+            Ok(Response::Reply(reply, _)) => self.report_earlier(task, &reply),
+            _ => report_error(task, error),
+        }
     }
 
     /// Ends an attempt that cannot commit, and drops its intents in the keys from index `first` on.
@@ -398,18 +540,24 @@ fn report_failure(task: &mut TaskCx<'_, '_>, failure: TxnFailure) {
     );
 }
 
-/// Reports an error after which nothing was written.
+/// Reports an error after which this request has written nothing.
 fn report_error(task: &mut TaskCx<'_, '_>, error: ClientError) {
+    let error = with_effect(error, false).unwrap_or(error);
+    respond(task, abort_event(error), ClientReply::Failed(error));
+}
+
+/// Reports an error after which no request with the idempotency key has written anything.
+fn report_not_written(task: &mut TaskCx<'_, '_>, error: ClientError) {
+    let outcome = TxnOutcome::NotWritten(with_effect(error, false).unwrap_or(error));
+    respond(task, abort_event(error), ClientReply::Transacted(outcome));
+}
+
+fn abort_event(error: ClientError) -> TxnEvent {
     let cause = match error {
         ClientError::Contended { .. } => "timeout",
         _ => "unavailable",
     };
-    let error = with_effect(error, false).unwrap_or(error);
-    respond(
-        task,
-        TxnEvent::Aborted { cause },
-        ClientReply::Failed(error),
-    );
+    TxnEvent::Aborted { cause }
 }
 
 fn respond(task: &mut TaskCx<'_, '_>, event: TxnEvent, reply: ClientReply) {

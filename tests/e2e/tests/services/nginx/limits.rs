@@ -130,6 +130,8 @@ fn a_streamed_write_is_never_sent_twice() {
             (unsent.status, unsent.header("retry-after")),
             (503, Some("1"))
         );
+        let retry = put().header("idempotency-key", "once").body("v").encode();
+        assert_eq!(send(&proxy, &retry).json()["outcome"], "unknown");
         proxy.stop();
     }
 

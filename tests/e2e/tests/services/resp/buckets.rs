@@ -255,3 +255,22 @@ fn scan_cursors_survive_deletes_and_work_on_any_node() {
         clients[1].expect("FLUSHDB => +OK\nDBSIZE => :0");
     }
 }
+
+#[test]
+fn keys_of_one_exec_expire_together() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    client.expect(
+        "SET old v => +OK
+        MULTI => +OK
+        SET a v EX 100 => +QUEUED
+        SETEX b 100 v => +QUEUED
+        EXPIRE old 100 => +QUEUED",
+    );
+    assert_eq!(client.inline("EXEC").items().len(), 3);
+    let times = ["a", "b", "old"].map(|key| client.inline(&format!("PEXPIRETIME {key}")).text());
+    assert!(
+        times[0].len() > 12 && times.iter().all(|it| *it == times[0]),
+        "{times:?}"
+    );
+}

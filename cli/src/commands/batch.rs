@@ -1,20 +1,36 @@
 //! `torc batch`.
+//!
+//! Invariant: whatever stops it, short of SIGKILL, its error says where, and what became of the operations so far.
 
+mod document;
 mod input;
+mod tally;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
-use torc_client::{BatchReply, plural};
+use torc_client::{BatchReply, Client, Outcome, plural};
 
-use self::input::Input;
+use self::input::{Group, Input};
+use self::tally::Tally;
 use crate::support::args::DataArgs;
-use crate::support::errors::{UNREACHABLE, Unreachable, is_output_closed, refusal_code};
+use crate::support::errors::{Unreachable, is_output_closed};
+use crate::support::signals::StopSignals;
 use crate::support::{connect, output};
 
+const INTERRUPTED: &str = "interrupted by a signal";
+/// How long the last replies may take to print after a signal.
+const PRINT_TIMEOUT: Duration = Duration::from_secs(2);
+
 #[derive(Debug, Args)]
+#[command(
+    after_help = "A file is checked before anything is sent; the lines of a pipe are sent as they arrive. If the \
+        command stops early, it names the line, counts the operations that were applied, and lists those whose \
+        outcome is unknown."
+)]
 pub(crate) struct BatchArgs {
     /// File of operations, such as {"op":"put","key":"k","value":"v"} [default: standard input]
     file: Option<PathBuf>,
@@ -25,53 +41,150 @@ pub(crate) struct BatchArgs {
     data: DataArgs,
 }
 
-/// Sends the lines as they arrive, one request at a time. It stops at a request that fails as a whole, but not when
-/// the reader of its output exits.
+/// The cause of an early stop.
+struct Stop {
+    /// The line at which it happened; `None` if between two requests.
+    line: Option<u64>,
+    cause: anyhow::Error,
+}
+
+impl From<anyhow::Error> for Stop {
+    fn from(cause: anyhow::Error) -> Self {
+        Self { line: None, cause }
+    }
+}
+
+struct Batch {
+    client: Client,
+    signals: StopSignals,
+    tally: Tally,
+    is_output_open: bool,
+}
+
 pub(crate) async fn run(args: BatchArgs) -> anyhow::Result<ExitCode> {
-    // A single node gives the writes to a key increasing versions, regardless of the other nodes' clocks.
-    let client = connect::data(&args.data)?.sticky();
-    let mut input = Input::open(args.file.as_deref())?;
-    let (mut done, mut refused, mut unavailable) = (0, 0, 0);
-    let mut is_output_open = true;
-    while refused == 0 || !args.fail_fast {
-        let lines = input.next_lines().context("cannot read the operations")?;
-        if lines.is_empty() {
-            break;
-        }
-        let replies = client
-            .batch_lines(&args.data.bucket, &lines)
-            .await
-            .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
-        done += replies.len();
-        for reply in &replies {
-            // A 404 is a normal result for a get. For an expire, whose error has an `outcome`, it is a failure.
-            let has_outcome = || {
-                reply
-                    .more
-                    .get("error")
-                    .is_some_and(|it| it["outcome"].is_string())
+    let mut batch = Batch {
+        // A single node gives the writes to a key increasing versions, regardless of the other nodes' clocks.
+        client: connect::data(&args.data)?.sticky(),
+        signals: StopSignals::respecting_nohup().context("cannot listen for signals")?,
+        tally: Tally::default(),
+        is_output_open: true,
+    };
+    let file = args.file.clone();
+    let opened = batch
+        .until_signal(move || Input::open(file.as_deref()))
+        .await;
+    let input = opened
+        .and_then(|input| input)
+        .context("0 operations applied, nothing was sent")?;
+    let sent = batch.send_all(input, &args).await;
+    let tally = batch.tally;
+    match sent {
+        Ok(()) if tally.failures() == 0 => Ok(ExitCode::SUCCESS),
+        Ok(()) => Err(failure(&tally, &format!(": {tally}"))),
+        Err(Stop { line, cause }) => {
+            let place = match line {
+                Some(line) => format!("at line {line}"),
+                None if tally.sent == 0 => "at line 1".to_owned(),
+                None => format!("after line {}", tally.last_line),
             };
-            if reply.status >= 400 && (reply.status != 404 || has_outcome()) {
-                refused += 1;
-                unavailable += usize::from(refusal_code(reply.status) == UNREACHABLE);
+            Err(cause.context(format!(
+                "stopped {place} with {tally}, and the rest not sent"
+            )))
+        }
+    }
+}
+
+/// Returns the error for operations that failed individually.
+fn failure(tally: &Tally, details: &str) -> anyhow::Error {
+    let message = format!(
+        "{} of {} failed{details}; see the output for details",
+        tally.failures(),
+        plural(tally.sent, "operation")
+    );
+    if tally.lacked_only_quorums() {
+        Unreachable(message).into()
+    } else {
+        anyhow!(message)
+    }
+}
+
+impl Batch {
+    /// Sends the operations as they arrive, one request at a time. It stops at a request that fails as a whole, but not
+    /// when the reader of its output exits.
+    async fn send_all(&mut self, mut input: Input, args: &BatchArgs) -> Result<(), Stop> {
+        self.tally.is_document = input.is_document;
+        loop {
+            let group;
+            (group, input) = self
+                .until_signal(move || (input.next_group(), input))
+                .await?;
+            if !group.operations.is_empty() {
+                self.send(&args.data.bucket, &group).await?;
+            }
+            if let Some((line, cause)) = group.failure {
+                let line = Some(line);
+                return Err(Stop { line, cause });
+            }
+            if group.operations.is_empty() {
+                return Ok(());
+            }
+            if args.fail_fast && self.tally.failures() > 0 {
+                return Err(failure(&self.tally, "").into());
             }
         }
-        is_output_open = is_output_open
-            && print_replies(&replies)
-                .with_context(|| format!("stopped after {}", plural(done, "operation")))?;
     }
-    if refused == 0 {
-        return Ok(ExitCode::SUCCESS);
+
+    /// Sends one request and prints its replies. A first signal waits for them; a second one does not.
+    async fn send(&mut self, bucket: &str, group: &Group) -> Result<(), Stop> {
+        let mut is_interrupted = false;
+        let result = {
+            let mut request = std::pin::pin!(self.client.batch_lines(bucket, &group.operations));
+            loop {
+                tokio::select! {
+                    result = &mut request => break result.map_err(|error| (error.outcome(), error.into())),
+                    () = self.signals.wait() => {}
+                }
+                if std::mem::replace(&mut is_interrupted, true) {
+                    break Err((Outcome::Unknown, anyhow!(INTERRUPTED)));
+                }
+                output::note("torc: stopping after the request in flight");
+            }
+        };
+        let replies = result.map_err(|(outcome, cause)| {
+            self.tally.add_request(&group.lines, outcome);
+            let line = group.lines.first().copied();
+            Stop { line, cause }
+        })?;
+        self.tally.add_replies(&group.lines, &replies);
+        if is_interrupted {
+            let printed = tokio::time::timeout(PRINT_TIMEOUT, self.print(replies)).await;
+            printed.context(INTERRUPTED)??;
+            return Err(anyhow!(INTERRUPTED).into());
+        }
+        Ok(self.print(replies).await?)
     }
-    let message = format!(
-        "{refused} of {} failed; see the output for details",
-        plural(done, "operation")
-    );
-    // If unavailability caused every failure, the same operations may succeed later.
-    if unavailable == refused {
-        bail!(Unreachable(message));
+
+    async fn print(&mut self, replies: Vec<BatchReply>) -> anyhow::Result<()> {
+        if self.is_output_open {
+            self.is_output_open = self.until_signal(move || print_replies(&replies)).await??;
+        }
+        Ok(())
     }
-    bail!(message)
+
+    /// Runs work that may block on a pipe. It gets its own thread, because the runtime's would delay the exit.
+    async fn until_signal<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> anyhow::Result<T> {
+        let (sender, receiver) = tokio::sync::oneshot::channel();
+        let thread = std::thread::Builder::new().spawn(move || drop(sender.send(work())));
+        thread.context("cannot start a thread")?;
+        tokio::select! {
+            biased;
+            () = self.signals.wait() => bail!(INTERRUPTED),
+            result = receiver => Ok(result?),
+        }
+    }
 }
 
 /// Prints the replies. Returns false if the reader of standard output has exited.

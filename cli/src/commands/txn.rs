@@ -4,7 +4,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use serde::Deserialize;
 use serde_json::json;
@@ -13,9 +13,10 @@ use torc_client::{TransactOptions, TransactResponse};
 
 use crate::support::args::DataArgs;
 use crate::support::errors::is_output_closed;
+use crate::support::text_reader::{TextReader, stray_line_remedy};
 use crate::support::{connect, output};
 
-/// Maximum size of the input: twice the largest request, for indentation or UTF-16.
+/// Maximum size of the input: twice the largest request, for indentation.
 const INPUT_BYTES_MAX: u64 = 32 << 20;
 
 #[derive(Debug, Args)]
@@ -86,17 +87,22 @@ fn read(input: impl Read) -> anyhow::Result<Vec<String>> {
     }
 
     let mut bytes = Vec::new();
-    input.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    let mut limited = TextReader::new(input).take(INPUT_BYTES_MAX + 1);
+    limited.read_to_end(&mut bytes)?;
     ensure!(
         bytes.len() as u64 <= INPUT_BYTES_MAX,
         "the input exceeds {}",
         output::size(INPUT_BYTES_MAX)
     );
-    let text = decode(&bytes)?;
+    let text = String::from_utf8(bytes)?;
     let values = serde_json::Deserializer::from_str(&text).into_iter::<&RawValue>();
-    let values = values
-        .collect::<Result<Vec<_>, _>>()
-        .context("invalid JSON")?;
+    let values = values.collect::<Result<Vec<_>, _>>().map_err(|error| {
+        let line = text.lines().nth(error.line().saturating_sub(1));
+        match line.and_then(|line| stray_line_remedy(line.as_bytes())) {
+            Some(remedy) => anyhow!("invalid JSON on line {}: {remedy}", error.line()),
+            None => anyhow!("invalid JSON: {error}"),
+        }
+    })?;
     let is_request = |value: &RawValue| {
         let probe = serde_json::from_str::<Probe>(value.get());
         value.get().starts_with('{') && probe.is_ok_and(|probe| probe.ops.is_some())
@@ -112,19 +118,6 @@ fn read(input: impl Read) -> anyhow::Result<Vec<String>> {
     };
     ensure!(!operations.is_empty(), "the input has no operations");
     Ok(operations.iter().map(|op| op.get().to_owned()).collect())
-}
-
-/// Decodes UTF-8, or the UTF-16 that Windows PowerShell writes, and removes a byte order mark.
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    let (encoding, mark) = encoding_rs::Encoding::for_bom(bytes).unwrap_or((encoding_rs::UTF_8, 0));
-    let text = encoding.decode_without_bom_handling_and_without_replacement(&bytes[mark..]);
-    let name = encoding.name();
-    let text = text.with_context(|| format!("the input is not valid {name}; save it as UTF-8"))?;
-    ensure!(
-        !text.contains('\0'),
-        "the input has NUL bytes, as UTF-16 does; save it as UTF-8"
-    );
-    Ok(text.into_owned())
 }
 
 #[cfg(test)]
@@ -154,6 +147,7 @@ mod tests {
             (format!("[{GET}] [{GET}]"), "more than one"),
             (format!(r#"{{"ops":[{GET}]}} {GET}"#), "more than one"),
             (format!(r#"{{"ops":[{GET}],"else":[]}}"#), "unknown field"),
+            (format!("{GET}\n# note"), "line 2: comments"),
             (" \n".to_owned(), "no operations"),
         ] {
             let error = read(input.as_bytes()).unwrap_err().to_string();

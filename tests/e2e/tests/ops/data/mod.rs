@@ -1,6 +1,7 @@
 //! Import, export, backup and restore, with real nodes.
 
 mod backup;
+mod batch;
 mod disaster;
 mod import;
 mod interruptions;

@@ -5,10 +5,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use torc_client::plural;
 use torc_import::{
-    Checked, ColumnType, Columns, Format, Import, JsonLayout, Options, Progress, Summary,
+    Checked, ColumnType, Columns, CsvDialect, Format, Import, JsonLayout, Options, Progress,
+    Summary,
 };
 
 use crate::support::args::DataArgs;
@@ -57,6 +59,24 @@ pub(crate) struct ImportArgs {
     /// CSV field delimiter [default: comma, semicolon, tab or |, as in the header]
     #[arg(long, value_name = "CHAR", value_parser = delimiter)]
     delimiter: Option<u8>,
+    /// Program that wrote a CSV or tab-separated file, which decides its escapes and NULLs [default: csv, unless
+    /// the file is ambiguous]
+    #[arg(long, value_name = "NAME", value_parser = dialect(), conflicts_with = "json_layout")]
+    dialect: Option<CsvDialect>,
+    /// Column names of a CSV file without a header, such as key,value
+    #[arg(
+        long,
+        value_name = "NAMES",
+        value_delimiter = ',',
+        conflicts_with = "json_layout"
+    )]
+    columns: Option<Vec<String>>,
+    /// CSV field that means NULL when it is not quoted [default: the dialect's]
+    #[arg(long, value_name = "TEXT")]
+    null: Option<String>,
+    /// No CSV field means NULL: store empty fields and the text NULL as they are
+    #[arg(long, conflicts_with = "null")]
+    no_null: bool,
     /// Remove whitespace around CSV fields
     #[arg(long)]
     trim: bool,
@@ -109,6 +129,15 @@ fn delimiter(text: &str) -> Result<u8, &'static str> {
     }
 }
 
+fn dialect() -> impl TypedValueParser<Value = CsvDialect> {
+    PossibleValuesParser::new(CsvDialect::ALL.map(CsvDialect::name)).try_map(|name| {
+        let mut dialects = CsvDialect::ALL.into_iter();
+        dialects
+            .find(|it| it.name() == name)
+            .ok_or("unknown dialect")
+    })
+}
+
 fn options(args: &ImportArgs) -> Options {
     let column_type = |kind| match kind {
         ColumnTypeArg::Text => ColumnType::Text,
@@ -123,6 +152,10 @@ fn options(args: &ImportArgs) -> Options {
         JsonLayoutArg::Consul => JsonLayout::Consul,
         JsonLayoutArg::Map => JsonLayout::Map,
     });
+    options.dialect = args.dialect;
+    options.columns.clone_from(&args.columns);
+    options.null.clone_from(&args.null);
+    options.no_null = args.no_null;
     options.trim = args.trim;
     options.skip_nulls = args.skip_nulls;
     options.key_type = args.key_type.map(column_type);
@@ -133,6 +166,13 @@ fn options(args: &ImportArgs) -> Options {
 pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     if args.json_layout.is_some() && matches!(args.format, Some(FormatArg::Csv | FormatArg::Sql)) {
         bail!(Usage("--json-layout is only for JSON exports".to_owned()));
+    }
+    if (args.dialect.is_some() || args.columns.is_some())
+        && matches!(args.format, Some(FormatArg::Jsonl | FormatArg::Sql))
+    {
+        bail!(Usage(
+            "--dialect and --columns are only for CSV and tab-separated files".to_owned()
+        ));
     }
     let format = match args.format {
         Some(FormatArg::Csv) => Format::Csv,

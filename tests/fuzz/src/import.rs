@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Columns, Format, JsonLayout, Options, Reader, Record};
+use super::{Columns, CsvDialect, Format, JsonLayout, Options, Reader, Record};
 
 /// Checks that any input yields records until its end or an error, that buffering does not change the result, and that
 /// the records survive a round trip.
@@ -18,30 +18,81 @@ pub fn import_file(data: &[u8]) {
         (Format::JsonLines, Some(JsonLayout::Map)),
         (Format::Sql, None),
     ] {
-        let (records, error) = read(data, format, layout);
-        let bytewise = read(BufReader::with_capacity(1, data), format, layout);
-        assert_eq!((&records, &error), (&bytewise.0, &bytewise.1), "{format}");
-        assert!(records.iter().all(|record| !record.key.is_empty()));
+        let mut options = Options::default();
+        options.json_layout = layout;
+        let records = read_both_ways(data, format, &options);
         let serialized = serialize(&records, format);
-        let round_trip = read(serialized.as_slice(), format, None);
+        let round_trip = read(serialized.as_slice(), format, &Options::default());
         assert_eq!(round_trip, (records, None), "{format}");
+    }
+    // One dialect for each input keeps the target fast.
+    let choice = data.iter().fold(0, |sum, &byte| sum + usize::from(byte));
+    let dialect = CsvDialect::ALL[choice % CsvDialect::ALL.len()];
+    let mut options = Options::default();
+    options.dialect = Some(dialect);
+    options.skip_nulls = true;
+    read_both_ways(data, Format::Csv, &options);
+    options.columns = Some(vec!["key".to_owned(), "value".to_owned()]);
+    read_both_ways(data, Format::Csv, &options);
+
+    let record = Record {
+        key: b"k".to_vec(),
+        value: [b"v", data].concat(),
+    };
+    let row = [b"k\t", &escape(&record.value, dialect)[..], b"\n"].concat();
+    options.columns = None;
+    let export = [b"key\tvalue\n", &row[..]].concat();
+    let round_trip = read(export.as_slice(), Format::Csv, &options);
+    assert_eq!(round_trip, (vec![record], None), "{dialect}");
+}
+
+/// Writes a tab-delimited field as the dialect's program does.
+fn escape(field: &[u8], dialect: CsvDialect) -> Vec<u8> {
+    let replace = |text: &[u8], pairs: &[(u8, &[u8])]| -> Vec<u8> {
+        let escaped = text.iter().flat_map(|byte| {
+            let pair = pairs.iter().find(|(plain, _)| plain == byte);
+            pair.map_or(std::slice::from_ref(byte), |pair| pair.1)
+                .to_vec()
+        });
+        escaped.collect()
+    };
+    let quote = |text: Vec<u8>| [b"\"", &text[..], b"\""].concat();
+    let common = [
+        (b'\\', &b"\\\\"[..]),
+        (b'\n', b"\\n"),
+        (b'\t', b"\\t"),
+        (b'\r', b"\\r"),
+    ];
+    let outfile = [common[0], (b'\n', b"\\\n"), (b'\t', b"\\\t"), (0, b"\\0")];
+    let quotes = [(b'"', &b"\\\""[..])];
+    match dialect {
+        CsvDialect::PostgresText => replace(field, &common),
+        CsvDialect::MysqlBatch => replace(field, &common[..3]),
+        CsvDialect::Mysql => replace(field, &outfile),
+        CsvDialect::MysqlQuoted => quote(replace(&replace(field, &outfile), &quotes)),
+        CsvDialect::Cqlsh => replace(&replace(field, &common), &[common[0], quotes[0]]),
+        CsvDialect::CqlshLegacy => quote(replace(&replace(field, &common), &quotes)),
+        _ => quote(replace(field, &[(b'"', b"\"\"")])),
     }
 }
 
-fn read(
-    input: impl BufRead,
-    format: Format,
-    layout: Option<JsonLayout>,
-) -> (Vec<Record>, Option<String>) {
+/// Returns the records before the end or an error, and checks that buffering changes neither.
+fn read_both_ways(data: &[u8], format: Format, options: &Options) -> Vec<Record> {
+    let whole = read(data, format, options);
+    let bytewise = read(BufReader::with_capacity(1, data), format, options);
+    assert_eq!(whole, bytewise, "{format}");
+    assert!(whole.0.iter().all(|record| !record.key.is_empty()));
+    whole.0
+}
+
+fn read(input: impl BufRead, format: Format, options: &Options) -> (Vec<Record>, Option<String>) {
     let columns = Columns {
         table: "kv".to_owned(),
         key: "key".to_owned(),
         value: "value".to_owned(),
     };
     let mut records = Vec::new();
-    let mut options = Options::default();
-    options.json_layout = layout;
-    let mut reader = match Reader::with_options(input, format, &columns, options) {
+    let mut reader = match Reader::with_options(input, format, &columns, options.clone()) {
         Ok(reader) => reader,
         Err(error) => return (records, Some(error.to_string())),
     };

@@ -24,7 +24,7 @@ mod http {
 }
 
 use torc_client::bulk::{EntryValue, Expiry};
-use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
+use torc_import::{Columns, CsvDialect, Format, JsonLayout, Options, Reader, Record};
 
 use self::http::path::{KeyPathError, parse_key_path};
 use self::http::syntax;

@@ -10,7 +10,7 @@ use torc_client::plural;
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::checkpoint::file_error;
-use crate::delimited::{find_header, lines};
+use crate::delimited::{self, find_header, lines};
 use crate::input::{Input, head, peek};
 use crate::read::{Dialect, Warnings, malformed};
 use crate::run::{checksum, format_checksum, may_have_expired};
@@ -88,12 +88,17 @@ impl Checked {
         }
         if options.json_layout.is_some() {
             import.format = Format::JsonLines;
+        } else if options.dialect.is_some() || options.columns.is_some() {
+            import.format = Format::Csv;
         } else if options.detect_format {
             import.format =
                 detect(head(&reader), &import.columns, options).unwrap_or(import.format);
         }
         let mut warnings = Warnings::default();
-        if import.format == Format::Sql {
+        if import.format == Format::Csv {
+            let open = || input.text(encoding).map(|text| text.reader);
+            delimited::check(open, &import.columns, options)?;
+        } else if import.format == Format::Sql {
             let tables = sql::select_tables(reader, &import.columns, &dialect, &mut warnings);
             dialect.tables = Some(tables.map_err(|reason| malformed(0, &reason))?);
         } else if import.format == Format::JsonLines
@@ -102,8 +107,9 @@ impl Checked {
         {
             dialect.options.json_layout = Some(JsonLayout::Map);
         }
-        let format = match dialect.options.json_layout {
-            Some(JsonLayout::Map) => "json map".to_owned(),
+        let format = match (dialect.options.json_layout, options.dialect) {
+            (Some(JsonLayout::Map), _) => "json map".to_owned(),
+            (None, Some(dialect)) => dialect.to_string(),
             _ => import.format.to_string(),
         };
         let mut checked = Self {

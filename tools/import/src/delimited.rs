@@ -1,26 +1,37 @@
 //! CSV and other delimited text.
 
-use std::io::{self, Read};
+mod ambiguity;
+mod dialect;
+mod split;
 
-use csv::{ByteRecord, ReaderBuilder};
+use std::io::BufRead;
+
+use csv::ReaderBuilder;
 use torc_client::bulk::Entry;
 use torc_client::plural;
 
+pub(crate) use self::ambiguity::check;
+pub use self::dialect::CsvDialect;
+use self::split::{Field, RawRow, Splitter};
 use crate::input::{Peeked, head, peek};
-use crate::read::{COLUMNS_MAX, ColumnType, Columns, Options, RECORD_BYTES_MAX, Warnings};
-use crate::sql::bytea;
+use crate::read::{ColumnType, Columns, Options, Warnings};
 
 const DELIMITERS: &[u8] = b",;\t|";
 /// Maximum number of non-empty lines that are searched for the header.
 const HEADER_LINES_MAX: usize = 50;
 
+/// The key and the value of a row, without escapes; `None` is NULL.
+type Cells = [Option<Vec<u8>>; 2];
+
 pub(crate) struct Rows<R> {
-    reader: csv::Reader<QuoteChecker<Peeked<R>>>,
-    header: ByteRecord,
-    key: usize,
-    value: usize,
-    row: ByteRecord,
-    title_lines: u64,
+    splitter: Splitter<Peeked<R>>,
+    options: Options,
+    dialect: CsvDialect,
+    delimiter: u8,
+    header: Vec<Vec<u8>>,
+    /// The positions of the key and the value.
+    columns: [usize; 2],
+    row: RawRow,
 }
 
 pub(crate) struct Header {
@@ -42,8 +53,8 @@ pub(crate) fn find_header(head: &[u8], columns: &Columns, delimiter: Option<u8>)
             let mut reader = ReaderBuilder::new()
                 .delimiter(delimiter)
                 .from_reader(&head[offset..]);
-            let names = reader.byte_headers().ok()?;
-            let has = |name: &str| !positions(names, name).is_empty();
+            let names: Vec<_> = reader.byte_headers().ok()?.iter().map(Vec::from).collect();
+            let has = |name: &str| !positions(&names, name).is_empty();
             if has(&columns.key) && has(&columns.value) {
                 return Some(Header { offset, delimiter });
             }
@@ -73,11 +84,11 @@ fn normalize(name: &[u8]) -> String {
 }
 
 /// Returns the columns of exactly this name or, if there are none, of a similar name.
-fn positions(header: &ByteRecord, name: &str) -> Vec<usize> {
+fn positions(header: &[Vec<u8>], name: &str) -> Vec<usize> {
     let all = 0..header.len();
     let exact: Vec<usize> = all
         .clone()
-        .filter(|&at| &header[at] == name.as_bytes())
+        .filter(|&at| header[at] == name.as_bytes())
         .collect();
     if !exact.is_empty() {
         return exact;
@@ -86,21 +97,59 @@ fn positions(header: &ByteRecord, name: &str) -> Vec<usize> {
     all.filter(|&at| normalize(&header[at]) == name).collect()
 }
 
-impl<R: Read> Rows<R> {
+/// Returns the delimiter with which the first row of a file without a header has `count` fields.
+fn find_delimiter(head: &[u8], dialect: CsvDialect, count: usize) -> Result<u8, String> {
+    let start = lines(head).next().map_or(0, |(offset, _)| offset);
+    let fits = |&delimiter: &u8| {
+        let mut row = RawRow::default();
+        // The head may end within the row, so an error is left to the real pass.
+        let read = Splitter::new(&head[start..], dialect, delimiter, 1).read(&mut row);
+        row.len() + usize::from(read.is_err() && row.len() > 0) == count
+    };
+    let found: Vec<u8> = DELIMITERS.iter().copied().filter(fits).collect();
+    let usual = match dialect {
+        CsvDialect::Csv => None,
+        _ if dialect.has_quotes() => Some(b','),
+        _ => Some(b'\t'),
+    };
+    match (usual.filter(|usual| found.contains(usual)), &found[..]) {
+        (Some(delimiter), _) | (None, &[delimiter]) => Ok(delimiter),
+        (None, []) => Err(format!(
+            "the first row does not have the {} of --columns; see --delimiter and --dialect",
+            plural(count, "field")
+        )),
+        (None, _) => Err(
+            "the export is ambiguous: several delimiters fit its first row; pass --delimiter"
+                .to_owned(),
+        ),
+    }
+}
+
+fn is_in_quotes(text: &[u8]) -> bool {
+    matches!(text, [b'"', .., b'"'])
+}
+
+impl<R: BufRead> Rows<R> {
     pub(crate) fn new(
         input: R,
         columns: &Columns,
-        delimiter: Option<u8>,
+        options: Options,
         warnings: &mut Warnings,
     ) -> Result<Self, String> {
+        let dialect = options.dialect.unwrap_or(CsvDialect::Csv);
         let mut input = peek(input).map_err(|error| error.to_string())?;
-        let Header { offset, delimiter } =
-            find_header(head(&input), columns, delimiter).unwrap_or(Header {
-                offset: 0,
-                delimiter: delimiter.unwrap_or(b','),
-            });
+        let found = find_header(head(&input), columns, options.delimiter);
+        let (offset, delimiter) = match (&options.columns, found, options.delimiter) {
+            (Some(_), Some(Header { offset: 0, .. }), _) => {
+                return Err("the file has a header; omit --columns".to_owned());
+            }
+            (None, Some(header), _) => (header.offset, header.delimiter),
+            (_, _, Some(delimiter)) => (0, delimiter),
+            (Some(names), _, None) => (0, find_delimiter(head(&input), dialect, names.len())?),
+            (None, None, None) => (0, b','),
+        };
         let title = &head(&input)[..offset];
-        let title_lines = title.split(|&byte| byte == b'\n').count() as u64 - 1;
+        let line = title.split(|&byte| byte == b'\n').count() as u64;
         if lines(title).next().is_some() {
             warnings.add(format!(
                 "skipped {} above the header",
@@ -108,53 +157,80 @@ impl<R: Read> Rows<R> {
             ));
         }
         input.get_mut().0.set_position(offset as u64);
-        let mut reader = ReaderBuilder::new()
-            .delimiter(delimiter)
-            .flexible(true)
-            .from_reader(QuoteChecker::new(input, delimiter, title_lines + 1));
-        let header = reader
-            .byte_headers()
-            .map_err(|error| error.to_string())?
-            .clone();
+        let mut splitter = Splitter::new(input, dialect, delimiter, line);
+        let mut row = RawRow::default();
+        let header: Vec<Vec<u8>> = if let Some(names) = &options.columns {
+            names.iter().map(|name| name.clone().into()).collect()
+        } else {
+            while splitter.read(&mut row)? && row.text.is_empty() {}
+            row.fields().map(|field| field.text.to_vec()).collect()
+        };
+        if !dialect.has_quotes() && header.iter().any(|name| is_in_quotes(name)) {
+            return Err(format!(
+                "the header has quotes, which --dialect {dialect} does not use"
+            ));
+        }
         let position = |name: &str| match positions(&header, name)[..] {
             [at] => Ok(at),
             [] => Err(format!(
-                "the header has no column `{name}` (it has {}); see --key-column, --value-column, --delimiter and --format",
+                "the header has no column `{name}` (it has {}); see --key-column, --value-column, --delimiter and \
+                 --format, or --columns for a file without a header",
                 quote_names(header.iter())
             )),
             _ => Err(format!("the header has more than one column `{name}`")),
         };
-        let (key, value) = (position(&columns.key)?, position(&columns.value)?);
+        let columns = [position(&columns.key)?, position(&columns.value)?];
         let others =
-            (0..header.len()).filter(|&at| at != key && at != value && !header[at].is_empty());
+            (0..header.len()).filter(|at| !columns.contains(at) && !header[*at].is_empty());
         let others = quote_names(others.map(|at| &header[at]));
         if !others.is_empty() {
             warnings.add(format!("columns that are not imported: {others}"));
         }
         Ok(Self {
-            reader,
+            splitter,
+            options,
+            dialect,
+            delimiter,
             header,
-            key,
-            value,
-            row: ByteRecord::new(),
-            title_lines,
+            columns,
+            row,
         })
     }
 
-    pub(crate) fn next_entry(
-        &mut self,
-        options: &Options,
-        warnings: &mut Warnings,
-    ) -> Result<Option<Entry>, String> {
-        let row = &mut self.row;
-        while self
-            .reader
-            .read_byte_record(row)
-            .map_err(|error| error.to_string())?
-        {
+    pub(crate) fn next_entry(&mut self, warnings: &mut Warnings) -> Result<Option<Entry>, String> {
+        let Some([key, value]) = self.next_row()? else {
+            if self.splitter.syntax.lacks_last_ending {
+                warnings
+                    .add("the last line has no line break; check that the file is not truncated");
+            }
+            return Ok(None);
+        };
+        let texts = || self.row.fields().map(|field| field.text);
+        if texts().eq(self.header.iter().map(Vec::as_slice)) {
+            warnings.add("a row repeats the header and is imported as a record");
+        }
+        if !self.dialect.has_quotes() && texts().all(is_in_quotes) {
+            warnings.add(format!(
+                "a row has quotes around every field, which --dialect {} keeps",
+                self.dialect
+            ));
+        }
+        let key = key.ok_or("the key is empty or NULL")?;
+        let key = self.decode(key, self.options.key_type, warnings)?;
+        let value = value.map(|value| self.decode(value, self.options.value_type, warnings));
+        let is_null = value.is_none();
+        let mut entry = Entry::new(key, value.transpose()?.unwrap_or_default());
+        entry.values.retain(|_| !is_null);
+        Ok(Some(entry))
+    }
+
+    /// Returns the next row that is not blank.
+    fn next_row(&mut self) -> Result<Option<Cells>, String> {
+        while self.splitter.read(&mut self.row)? {
+            let row = &self.row;
             let fits = row.len() == self.header.len();
-            if row.as_slice().is_empty()
-                || (!fits || options.trim) && row.as_slice().trim_ascii().is_empty()
+            if row.text.is_empty()
+                || (!fits || self.options.trim) && row.text.trim_ascii().is_empty()
             {
                 continue;
             }
@@ -162,148 +238,72 @@ impl<R: Read> Rows<R> {
                 return Err(format!(
                     "line {} has {}, but the header has {}: a quote is missing, the line is not \
                      data, or the file is truncated",
-                    self.title_lines + row.position().map_or(0, csv::Position::line),
+                    row.line,
                     plural(row.len(), "field"),
                     self.header.len()
                 ));
             }
-            let (key, value) = (&row[self.key], &row[self.value]);
-            if *row == self.header {
-                warnings.add("a row repeats the header and is imported as a record");
-            }
-            return Ok(Some(Entry::new(
-                decode(key, options.key_type, options.trim, warnings)?,
-                decode(value, options.value_type, options.trim, warnings)?,
-            )));
-        }
-        if self.reader.get_ref().record_bytes > 0 {
-            warnings.add("the last line has no line break; check that the file is not truncated");
+            let [key, value] = self.columns;
+            return Ok(Some([self.cell(key)?, self.cell(value)?]));
         }
         Ok(None)
     }
-}
 
-fn decode(
-    mut field: &[u8],
-    kind: Option<ColumnType>,
-    trim: bool,
-    warnings: &mut Warnings,
-) -> Result<Vec<u8>, String> {
-    if trim {
-        field = field.trim_ascii();
-    } else if field.starts_with(b" ") || field.ends_with(b" ") {
-        warnings.add("spaces around keys or values are kept; --trim removes them");
-    }
-    match kind {
-        Some(ColumnType::Bytea) => return bytea(field),
-        None if field.starts_with(b"\\x") => {
-            warnings.add("fields that start with \\x are imported as text; --key-type bytea and --value-type bytea decode them");
+    fn field(&self, at: usize) -> Field<'_> {
+        let mut field = self.row.field(at);
+        if self.options.trim {
+            field.text = field.text.trim_ascii();
         }
-        _ => {}
-    }
-    warnings.check_utf8(field);
-    Ok(field.to_vec())
-}
-
-fn quote_names<'a>(names: impl Iterator<Item = &'a [u8]>) -> String {
-    let quote = |name| format!("`{:.60}`", String::from_utf8_lossy(name));
-    names.take(20).map(quote).collect::<Vec<_>>().join(", ")
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    FieldStart,
-    Unquoted,
-    Quoted,
-    /// After a quote inside a quoted field: its end, or half of an escaped quote.
-    AfterQuote,
-}
-
-/// Checks quoting and record sizes on the way to the `csv` crate, which accepts any input and would
-/// turn the rows after an unclosed quote into one value.
-struct QuoteChecker<R> {
-    input: R,
-    delimiter: u8,
-    state: State,
-    line: u64,
-    quote_line: u64,
-    record_bytes: usize,
-    fields: usize,
-    /// Reported once the bytes before it have been parsed.
-    error: Option<String>,
-}
-
-impl<R> QuoteChecker<R> {
-    fn new(input: R, delimiter: u8, line: u64) -> Self {
-        Self {
-            input,
-            delimiter,
-            state: State::FieldStart,
-            line,
-            quote_line: line,
-            record_bytes: 0,
-            fields: 0,
-            error: None,
-        }
+        field
     }
 
-    fn accept(&mut self, byte: u8) -> Result<(), String> {
-        self.record_bytes += 1;
-        self.state = match (self.state, byte) {
-            (State::Quoted, b'"') => State::AfterQuote,
-            (State::Quoted, _) | (State::AfterQuote, b'"') => State::Quoted,
-            (State::FieldStart, b'"') => {
-                self.quote_line = self.line;
-                State::Quoted
-            }
-            (_, b'\n' | b'\r') => {
-                (self.record_bytes, self.fields) = (0, 0);
-                State::FieldStart
-            }
-            _ if byte == self.delimiter => {
-                self.fields += 1;
-                State::FieldStart
-            }
-            (State::AfterQuote, _) => {
-                return Err(format!(
-                    "the quote opened on line {} is not closed at the end of a field (line {}); write a quote inside a field as \"\"",
-                    self.quote_line, self.line
-                ));
-            }
-            _ => State::Unquoted,
+    /// Returns a field of the current row without its escapes, or `None` for NULL.
+    fn cell(&self, at: usize) -> Result<Option<Vec<u8>>, String> {
+        let Field { text, is_quoted } = self.field(at);
+        let null = self.options.null.as_deref().or(self.dialect.null());
+        let null = null.filter(|_| !self.options.no_null).map(str::as_bytes);
+        let decoded = self.dialect.unescape(text, is_quoted, self.delimiter);
+        // cqlsh escapes its marker like any other text.
+        let is_cqlsh = matches!(self.dialect, CsvDialect::Cqlsh | CsvDialect::CqlshLegacy);
+        let marker = if is_cqlsh && text.contains(&b'\\') {
+            decoded.as_deref()
+        } else {
+            (!is_quoted).then_some(text)
         };
-        self.line += u64::from(byte == b'\n');
-        if self.record_bytes > RECORD_BYTES_MAX || self.fields > COLUMNS_MAX {
-            return Err(format!(
-                "a record is longer than {RECORD_BYTES_MAX} bytes or {COLUMNS_MAX} fields, or a quote is not closed"
-            ));
+        // Where `\N` is the usual marker, it is no valid escape, whatever the options say.
+        let is_usual = decoded.is_none() && self.dialect.null().map(str::as_bytes) == marker;
+        if marker.is_some() && (null == marker || is_usual) {
+            return Ok(None);
         }
-        Ok(())
+        decoded.map(Some).ok_or_else(|| {
+            format!(
+                "on line {}, `{:.60}` is not escaped as --dialect {} expects",
+                self.row.line,
+                String::from_utf8_lossy(text),
+                self.dialect
+            )
+        })
+    }
+
+    fn decode(
+        &self,
+        text: Vec<u8>,
+        kind: Option<ColumnType>,
+        warnings: &mut Warnings,
+    ) -> Result<Vec<u8>, String> {
+        let is_padded = text.starts_with(b" ") || text.ends_with(b" ");
+        if is_padded && self.dialect == CsvDialect::Csv {
+            warnings.add("spaces around keys or values are kept; --trim removes them");
+        }
+        if kind == Some(ColumnType::Bytea) {
+            return self.dialect.binary().decode(&text);
+        }
+        warnings.check_utf8(&text);
+        Ok(text)
     }
 }
 
-impl<R: Read> Read for QuoteChecker<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut valid = 0;
-        if self.error.is_none() {
-            let read = self.input.read(buffer)?;
-            if read == 0 && self.state == State::Quoted {
-                self.error = Some(format!(
-                    "the quote opened on line {} is never closed, or the file is truncated",
-                    self.quote_line
-                ));
-            }
-            while valid < read {
-                if let Err(error) = self.accept(buffer[valid]) {
-                    self.error = Some(error);
-                    break;
-                }
-                valid += 1;
-            }
-        }
-        match &self.error {
-            Some(error) if valid == 0 => Err(io::Error::other(error.clone())),
-            _ => Ok(valid),
-        }
-    }
+fn quote_names<'a>(names: impl Iterator<Item = &'a Vec<u8>>) -> String {
+    let quote = |name: &Vec<u8>| format!("`{:.60}`", String::from_utf8_lossy(name));
+    names.take(20).map(quote).collect::<Vec<_>>().join(", ")
 }

@@ -25,6 +25,11 @@ const CONTAINERS: &[(usize, &[u8], &str)] = &[
         b"toc.dat\0",
         "a pg_dump archive in tar format; run `pg_restore -f - FILE | torc import -`",
     ),
+    (
+        0,
+        b"PGCOPY\n\xff",
+        "PostgreSQL's binary COPY format; export with `FORMAT csv, HEADER`",
+    ),
     (257, b"ustar\0", "a tar archive; unpack it first"),
     (257, b"ustar  \0", "a tar archive; unpack it first"),
     (

@@ -14,9 +14,8 @@ use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 
-use self::ambiguity::ConsulEvidence;
-pub use self::stream::JsonObjects;
-use self::stream::{Container, Object, TOO_MANY_FIELDS};
+use self::ambiguity::{ConsulEvidence, CopyEvidence};
+use self::stream::{Container, JsonObjects, Object, TOO_MANY_FIELDS};
 use crate::read::{Columns, JsonLayout, Warnings};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
@@ -70,6 +69,7 @@ pub(crate) struct Records<R> {
     /// Detected for each object if `None`.
     layout: Option<JsonLayout>,
     evidence: ConsulEvidence,
+    copy_evidence: CopyEvidence,
 }
 
 impl<R: BufRead> Records<R> {
@@ -79,6 +79,7 @@ impl<R: BufRead> Records<R> {
             columns,
             layout,
             evidence: ConsulEvidence::default(),
+            copy_evidence: CopyEvidence::default(),
         }
     }
 
@@ -109,6 +110,7 @@ impl<R: BufRead> Records<R> {
         if self.has_read_one_object() && !warnings.0.is_empty() {
             warnings.add(format!("the export is read as one record; {MAP_HINT}"));
         }
+        self.copy_evidence.check(warnings);
         self.evidence.check(warnings)
     }
 
@@ -137,6 +139,12 @@ impl<R: BufRead> Records<R> {
         let has_string = object
             .iter()
             .any(|(name, raw)| name.eq_ignore_ascii_case("value") && raw.get().starts_with('"'));
+        // `torc export` writes `expires_ms`.
+        if self.layout.is_none() && !has("expires_ms") {
+            for raw in object.values() {
+                self.copy_evidence.add(raw.get());
+            }
+        }
         let fields = Fields(object);
         let entry = match self.layout {
             Some(JsonLayout::Consul) => fields.consul(warnings)?,

@@ -7,7 +7,7 @@ use std::io::{BufRead, Read};
 use torc_client::bulk::Entry;
 
 use crate::Error;
-use crate::delimited::Rows;
+use crate::delimited::{CsvDialect, Rows};
 use crate::json::Records;
 use crate::sql::{Statements, TableName};
 
@@ -98,6 +98,14 @@ pub struct Options {
     pub value_type: Option<ColumnType>,
     /// Layout of a JSON export; detected by default.
     pub json_layout: Option<JsonLayout>,
+    /// The program that wrote a CSV file. By default it is read as RFC 4180, and refused if that is ambiguous.
+    pub dialect: Option<CsvDialect>,
+    /// The column names of a CSV file without a header.
+    pub columns: Option<Vec<String>>,
+    /// The unquoted CSV field that means NULL; by default that of the dialect.
+    pub null: Option<String>,
+    /// No CSV field means NULL.
+    pub no_null: bool,
 }
 
 /// The options, and what an earlier pass over the export found.
@@ -182,7 +190,7 @@ impl<R: BufRead> Reader<R> {
         let options = dialect.options.clone();
         let source = match format {
             Format::Csv => {
-                let rows = Rows::new(input, columns, options.delimiter, &mut warnings);
+                let rows = Rows::new(input, columns, options.clone(), &mut warnings);
                 Source::Csv(Box::new(rows.map_err(|reason| malformed(0, &reason))?))
             }
             Format::JsonLines => Source::Json(Box::new(Records::new(
@@ -258,7 +266,7 @@ impl<R: BufRead> Reader<R> {
     fn parse(&mut self) -> Result<Option<Entry>, String> {
         let warnings = &mut self.warnings;
         match &mut self.source {
-            Source::Csv(rows) => rows.next_entry(&self.options, warnings),
+            Source::Csv(rows) => rows.next_entry(warnings),
             Source::Json(records) => records.next_entry(warnings),
             Source::Sql(statements) => statements.next_entry(warnings),
         }

@@ -19,8 +19,8 @@ use torc_client::plural;
 pub(crate) use self::catalog::TableName;
 use self::catalog::{Catalog, Column, consume, list, position};
 use self::scan::{Scanner, Token};
-pub(crate) use self::value::bytea;
 use self::value::{Cell, Charset, decode_copy_cell};
+pub(crate) use self::value::{bytea, hex};
 use crate::read::{COLUMNS_MAX, ColumnType, Columns, Dialect, RECORD_BYTES_MAX, Warnings};
 
 pub(crate) struct Statements<R> {

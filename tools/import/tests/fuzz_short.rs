@@ -8,7 +8,7 @@ mod edits;
 #[path = "../../../tests/fuzz/src/import.rs"]
 mod targets;
 
-use torc_import::{Columns, Format, JsonLayout, Options, Reader, Record};
+use torc_import::{Columns, CsvDialect, Format, JsonLayout, Options, Reader, Record};
 
 /// Not part of `make check`.
 mod aside {
@@ -20,6 +20,8 @@ mod aside {
             include_bytes!("../../../tests/fuzz/seeds/import_file/cockroach.sql").to_vec(),
             include_bytes!("../../../tests/fuzz/seeds/import_file/pg.sql").to_vec(),
             include_bytes!("../../../tests/fuzz/seeds/import_file/rows.csv").to_vec(),
+            include_bytes!("../../../tests/fuzz/seeds/import_file/escapes.tsv").to_vec(),
+            include_bytes!("../../../tests/fuzz/seeds/import_file/escapes.csv").to_vec(),
             include_bytes!("../../../tests/fuzz/seeds/import_file/lines.jsonl").to_vec(),
             include_bytes!("../../../tests/fuzz/seeds/import_file/arrays.json").to_vec(),
             include_bytes!("../../../tests/fuzz/seeds/import_file/partitions.sql").to_vec(),

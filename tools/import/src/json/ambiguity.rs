@@ -1,4 +1,4 @@
-//! Recognises JSON that may be a Consul export, whose values are base64, but may as well be plain records.
+//! Recognises JSON whose values may be encoded once more: in base64 by Consul, or with escapes by PostgreSQL's `COPY`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -69,5 +69,36 @@ impl ConsulEvidence {
             ));
         }
         Ok(())
+    }
+}
+
+/// Evidence that the JSON went through `COPY` in text format, which doubles each backslash and often leaves it valid.
+#[derive(Default)]
+pub(super) struct CopyEvidence {
+    has_doubled_escape: bool,
+    has_other_escape: bool,
+}
+
+impl CopyEvidence {
+    pub(super) fn add(&mut self, mut json: &str) {
+        while !self.has_other_escape
+            && let Some(at) = json.find('\\')
+        {
+            match json.as_bytes()[at..] {
+                [_, b'\\', b'\\', b'\\', ..] => json = &json[at + 4..],
+                [_, b'\\', b'b' | b'f' | b'n' | b'r' | b't' | b'u', ..] => json = &json[at + 3..],
+                _ => self.has_other_escape = true,
+            }
+            self.has_doubled_escape = true;
+        }
+    }
+
+    pub(super) fn check(&self, warnings: &mut Warnings) {
+        if self.has_doubled_escape && !self.has_other_escape {
+            warnings.add(
+                "every backslash is doubled, as PostgreSQL's COPY does to JSON; if it wrote the file, export again \
+                 with `psql -At -c 'SELECT ...'`; --json-layout records confirms that the values are right",
+            );
+        }
     }
 }

@@ -94,7 +94,7 @@ pub(crate) fn bytea(mut text: &[u8]) -> Result<Vec<u8>, String> {
     }
 }
 
-pub(super) fn hex(digits: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn hex(digits: &[u8]) -> Option<Vec<u8>> {
     let digit = |b: u8| char::from(b).to_digit(16).map(|d| d as u8);
     if !digits.len().is_multiple_of(2) {
         return None;

@@ -18,10 +18,10 @@ const PG_DUMPS: [&[u8]; 3] = [
 ];
 
 /// Returns the records, sorted by key, and the warnings.
-fn read_with(
+pub(super) fn read_with(
     content: &[u8],
     table: &str,
-    set: fn(&mut Options),
+    set: impl Fn(&mut Options),
 ) -> Result<(Vec<Entry>, String), Error> {
     let directory = TempDir::new().expect("a directory");
     let mut import = import(&directory, "");
@@ -39,14 +39,14 @@ fn read_with(
 }
 
 #[track_caller]
-fn read(content: &[u8]) -> Vec<Entry> {
+pub(super) fn read(content: &[u8]) -> Vec<Entry> {
     read_with(content, "", |_| {})
         .unwrap_or_else(|error| panic!("{}: {error}", content.escape_ascii()))
         .0
 }
 
 #[track_caller]
-fn assert_rejected(content: &[u8], cause: &str) {
+pub(super) fn assert_rejected(content: &[u8], cause: &str) {
     let error = read_with(content, "", |_| {}).expect_err(cause).to_string();
     assert!(error.contains(cause), "expected `{cause}` in: {error}");
 }
@@ -61,10 +61,10 @@ fn gzip(content: &[u8]) -> Vec<u8> {
 fn all_layouts_and_encodings_give_the_same_records() {
     let expected = [Entry::new("city", "Köln"), Entry::new("none", "")];
     for text in [
-        "key,value\ncity,Köln\nnone,\n",
-        "Copy of settings;\r\n;\r\n KEY ;\"Value\"\r\ncity;\"Köln\"\r\n;\r\n \r\nnone;\r\n",
-        "sep=|\nvalue|id|key\nKöln|1|city\n|2|none",
-        "key\tvalue\rcity\tKöln\rnone\t\r",
+        "key,value\ncity,Köln\nnone,\"\"\n",
+        "Copy of settings;\r\n;\r\n KEY ;\"Value\"\r\ncity;\"Köln\"\r\n;\r\n \r\nnone;\"\"\r\n",
+        "sep=|\nvalue|id|key\nKöln|1|city\n\"\"|2|none",
+        "\"key\"\t\"value\"\rcity\tKöln\rnone\t\"\"\r",
         "[\n {\"Key\": \"city\",\n  \"Value\": \"Köln\"},\n {\"key\": \"none\", \"value\": \"\"}\n]\n",
         r#"{"key":"Y2l0eQ","value":"S8O2\r\nbG4=","encoding":"base64"} {"key":"none","value":""}"#,
         r#"[{"key":"city","flags":0,"value":"S8O2bG4="},{"key":"none","flags":0,"value":null}]"#,
@@ -232,12 +232,6 @@ fn ambiguous_input_warning_names_the_option() {
         "5€",
     );
     check(b"key, value\nk, v\n", "--trim", |o| o.trim = true, "v");
-    check(
-        b"key,value\nk,\\x41\n",
-        "--value-type",
-        |o| o.value_type = Some(ColumnType::Bytea),
-        "A",
-    );
     let undeclared = b"INSERT INTO t (key, value) VALUES ('k', '\\x41');";
     check(
         undeclared,
@@ -256,7 +250,8 @@ fn json_that_may_be_a_consul_export_needs_a_layout() {
         r#"[{"key":"k","value":"aGk="},{"key":"z","flags":0,"value":"YWJj"}]"#,
     ] {
         assert_rejected(text.as_bytes(), "--json-layout consul");
-        let first = |set| read_with(text.as_bytes(), "", set).expect(text).0.remove(0);
+        let first =
+            |set: fn(&mut Options)| read_with(text.as_bytes(), "", set).expect(text).0.remove(0);
         let decoded = first(|o| o.json_layout = Some(JsonLayout::Consul));
         let plain = first(|o| o.json_layout = Some(JsonLayout::Records));
         assert_eq!(

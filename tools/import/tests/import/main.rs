@@ -1,5 +1,6 @@
 //! Imports into a store that fails at chosen moments.
 
+mod dialects;
 mod formats;
 
 use std::collections::BTreeMap;

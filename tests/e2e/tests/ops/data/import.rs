@@ -140,6 +140,42 @@ fn a_flat_map_is_imported_and_ambiguous_json_is_not() {
 }
 
 #[test]
+fn database_export_is_refused_until_its_dialect_is_named() {
+    let cluster = start(1);
+    for (name, text, option) in [
+        (
+            "text",
+            "key\tvalue\ntext\ta\\nb\\\\\nnull\t\\N\n",
+            "--dialect postgres-text",
+        ),
+        ("csv", "key,value\ncsv,\"a\nb\\\"\nnull,\n", "--null"),
+        (
+            "cql",
+            "key,value\r\ncql,a\\\\nb\\\\\\\\\r\nnull,\r\n",
+            "--dialect cqlsh",
+        ),
+        ("mysql", "mysql\ta\\\nb\\\\\nnull\t\\N\n", "--columns"),
+    ] {
+        fs::write(cluster.folder().join(name), text).unwrap();
+        fails(&cluster, &format!("import {name}"), option);
+    }
+    assert_eq!(ok(&cluster, "ls"), "");
+    for (name, options) in [
+        ("text", "postgres-text"),
+        ("csv", "postgres-csv"),
+        ("cql", "cqlsh"),
+        ("mysql", "mysql --columns key,value"),
+    ] {
+        ok(
+            &cluster,
+            &format!("import {name} --skip-nulls --dialect {options}"),
+        );
+        assert_eq!(ok(&cluster, &format!("get {name}")), "a\nb\\");
+    }
+    assert_eq!(ok(&cluster, "ls").lines().count(), 4);
+}
+
+#[test]
 fn a_dry_run_and_a_value_over_the_nodes_limit_store_nothing() {
     let cluster = start(1);
     let rows = format!("key,value\nsmall,1\nlarge,{}\n", "x".repeat(5 << 20));

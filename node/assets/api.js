@@ -55,6 +55,21 @@ export async function getJson(path) {
   return response.json();
 }
 
+/**
+ * Returns a check for a form that shows `shown` and whose route has no conditions. The check throws if any of `fields`
+ * differs in the state `now`, and accepts that state from then on, so that the user can decide and submit again.
+ */
+export function changeGuard(what, shown, fields) {
+  let last = shown;
+  return (now) => {
+    if (!now) throw new Refused("Nothing was changed", `${what} no longer exists.`);
+    const text = (state, name) => JSON.stringify(state[name] ?? "none");
+    const changes = fields.filter((name) => text(now, name) !== text(last, name)).map((name) => `${name} is now ${text(now, name)}`);
+    last = now;
+    if (changes.length) throw new Refused("Nothing was changed", `${what} was changed since you opened this form: ${changes.join(", ")}. Submit again to continue anyway.`);
+  };
+}
+
 /** Encodes the parameters that have a value. */
 export const query = (parameters) => new URLSearchParams(Object.entries(parameters).filter(([, value]) => value || value === 0));
 

@@ -3,13 +3,15 @@
 import { describe, getJson, query } from "./api.js";
 import { $, button, make, offer, onSubmit, patch, span } from "./dom.js";
 import { base64, compare, decoded, keyText, marked, named, plural, readable, size, unbase64, utf8 } from "./format.js";
-import { askToDeleteFolder, newKey, onBucketChange, openKey, showControls } from "./key.js";
+import { askToDeleteFolder, newKey, onBucketChange, openKey, refreshKey, showControls } from "./key.js";
 import { bucketPath } from "./kv.js";
 import { address, bucketNamed, bucketNames, can, remember, withinScope } from "./session.js";
 
 const PAGE_KEYS = 1000;
 const KEYS_MAX = 10000;
 const FILTER_DELAY_MS = 250;
+/** A listing may read the whole bucket, so the next one waits this many times as long as it took. */
+const RELIST_PAUSE_FACTOR = 10;
 const BASE64 = /^(?:[A-Za-z0-9+/]{4})*[A-Za-z0-9+/]{2}(?:[A-Za-z0-9+/]{2}|[A-Za-z0-9+/]=|==)$/;
 
 let listing = null;
@@ -19,11 +21,13 @@ let filterTimer;
 
 const parentOf = (name) => name.slice(0, name.lastIndexOf("/") + 1);
 
+const emptyContents = () => ({ keys: new Map(), folders: new Set(), hasBinaryFolders: false, cursor: null, pages: 0 });
+
 function list(prefix) {
   clearTimeout(filterTimer);
   const bucket = $("bucket").value;
   if ($("prefix").value !== prefix) $("prefix").value = prefix;
-  listing = { bucket, prefix, keys: new Map(), folders: new Set(), cursor: null, delimited: $("folders").checked && bucketNamed(bucket)?.ordered };
+  listing = { bucket, prefix, ...emptyContents(), delimited: $("folders").checked && bucketNamed(bucket)?.ordered, listed: Date.now(), cost: 0, edits: 0 };
   render();
   loadPage();
 }
@@ -34,7 +38,8 @@ function navigate(prefix, replace = false) {
 }
 
 function note(text, mood = "") {
-  Object.assign($("list-note"), { textContent: text, className: `hint ${mood}` });
+  $("list-note").className = `hint ${mood}`;
+  patch($("list-note"), text);
 }
 
 async function fetchPage(own) {
@@ -49,27 +54,57 @@ async function fetchPage(own) {
   }
 }
 
+async function addPage(own) {
+  const started = performance.now();
+  const page = await fetchPage(own).finally(() => { own.cost += performance.now() - started; });
+  for (const prefix of page.prefixes ?? []) {
+    const name = readable(decoded({ prefix, encoding: page.prefixes_encoding }, "prefix"));
+    if (name) own.folders.add(name);
+    else own.hasBinaryFolders = true;
+  }
+  for (const entry of page.keys) {
+    const key = decoded(entry, "key");
+    own.keys.set(base64(key), { key, size: entry.size });
+  }
+  Object.assign(own, { cursor: page.cursor, loaded: true, pages: own.pages + 1 });
+}
+
 async function loadPage() {
   const own = listing;
-  $("more").disabled = true;
+  own.edits += 1;
+  own.isLoading = $("more").disabled = true;
   note("Loading…");
   try {
-    const page = await fetchPage(own);
-    for (const prefix of page.prefixes ?? []) {
-      const name = readable(decoded({ prefix, encoding: page.prefixes_encoding }, "prefix"));
-      if (name) own.folders.add(name);
-      else own.hasBinaryFolders = true;
-    }
-    for (const entry of page.keys) {
-      const key = decoded(entry, "key");
-      own.keys.set(base64(key), { key, size: entry.size });
-    }
-    Object.assign(own, { cursor: page.cursor, loaded: true });
+    await addPage(own);
     if (own === listing) render();
   } catch (error) {
     if (own === listing) note(describe(error), "bad");
   } finally {
+    own.isLoading = false;
+    pause(own);
     if (own === listing) $("more").disabled = false;
+  }
+}
+
+function pause(own) {
+  own.due = performance.now() + RELIST_PAUSE_FACTOR * own.cost;
+}
+
+/** Loads the same number of pages again. The result is dropped if the user has changed the list meanwhile. */
+async function relist(own) {
+  const fresh = { ...own, ...emptyContents(), listed: Date.now(), cost: 0 };
+  const isWanted = () => own === listing && own.edits === fresh.edits;
+  own.isRelisting = true;
+  try {
+    do await addPage(fresh); while (fresh.cursor && fresh.pages < own.pages && isWanted());
+    if (!isWanted()) return;
+    Object.assign(own, fresh);
+    render();
+  } catch (error) {
+    if (isWanted()) note(`${own.loaded ? "The list is out of date. " : ""}${describe(error)}`, "bad");
+  } finally {
+    Object.assign(own, { isRelisting: false, cost: fresh.cost });
+    pause(own);
   }
 }
 
@@ -92,11 +127,14 @@ function render() {
   }
   const row = (className, name, onclick, detail, value = "") => make("li", {},
     make("button", { type: "button", className, onclick, value, title: name, tabIndex: -1 }, span("name", name), span("hint", detail)));
+  const focused = document.activeElement.closest("#keys button")?.title;
   patch($("keys"),
     [...folders].sort(compare).map((name) => row("folder", marked(name), () => navigate(parent + name))),
     files.sort((a, b) => compare(a.name, b.name)).map((file) => row("file", file.name, () => openKey(file.key), size(file.size), file.id)));
   // The list is one stop of the Tab key; the arrow keys move within it.
   $("keys").querySelector("button")?.setAttribute("tabindex", 0);
+  // Rows are reused by position, and a refresh may have moved the focused key.
+  if (focused !== undefined) [...$("keys").querySelectorAll("button")].find((other) => other.title === focused)?.focus({ preventScroll: true });
   markOpened();
   const steps = parent.match(/[^/]*\//g) ?? [];
   patch($("crumbs"), [bucket, ...steps].map((name, depth) => button(marked(name), () => navigate(withinScope(steps.slice(0, depth).join(""))), "crumb")));
@@ -110,17 +148,27 @@ function render() {
   else note(folders.size + files.length ? `${total}.` : "No matching keys.");
 }
 
-function refresh() {
+function showBuckets() {
   // A deleted bucket stays selected, so that a Put cannot go to another one.
   offer($("bucket"), [...new Set([...bucketNames(), $("bucket").value].filter(Boolean))]);
   showControls();
+}
+
+/** The time of the oldest data on the page. */
+let updated;
+
+/** Starts reading the list and the open key again. It does not wait for them, because either may be slow. */
+function refresh() {
+  showBuckets();
+  if (listing && !listing.isLoading && !listing.isRelisting && performance.now() >= listing.due) relist(listing);
+  updated = Math.min(listing?.listed ?? Infinity, refreshKey());
 }
 
 /** Shows what the address names, or else the token's scope. */
 function enter(parameters) {
   const names = bucketNames();
   const bucket = parameters.get("bucket") ?? listing?.bucket ?? (names.includes("default") ? "default" : names[0]);
-  refresh();
+  showBuckets();
   if (!names.includes(bucket)) {
     listing = null;
     patch($("keys"));
@@ -138,6 +186,7 @@ function enter(parameters) {
 // Without an index, a new listing would read the whole bucket again.
 document.addEventListener("written", ({ detail }) => {
   if (!listing?.loaded || listing.bucket !== detail.bucket || !utf8(listing.prefix).every((byte, at) => detail.key[at] === byte)) return;
+  listing.edits += 1;
   if (detail.size === undefined) listing.keys.delete(base64(detail.key));
   else listing.keys.set(base64(detail.key), detail);
   render();
@@ -167,4 +216,4 @@ $("more").addEventListener("click", loadPage);
 $("new-key").addEventListener("click", () => newKey(parentOf(listing?.prefix ?? "")));
 $("delete-folder").addEventListener("click", () => { if (listing) askToDeleteFolder(listing.bucket, listing.prefix); });
 
-export const keysPage = { title: "Keys", role: "read", enter, refresh, leave: () => clearTimeout(filterTimer) };
+export const keysPage = { title: "Keys", role: "read", enter, refresh, updated: () => updated, leave: () => clearTimeout(filterTimer) };

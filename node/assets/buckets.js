@@ -1,6 +1,6 @@
 // Listing, creating, changing and deleting buckets.
 
-import { Refused, getJson, send, sendJson } from "./api.js";
+import { Refused, changeGuard, getJson, send } from "./api.js";
 import { $, button, code, dialog, field, hint, link, make, notice, patch, span, table } from "./dom.js";
 import { NONE, date, number, relative, replicasText, size } from "./format.js";
 import { survival } from "./overview.js";
@@ -65,12 +65,20 @@ function edits(controls, bucket) {
 }
 
 /** `PUT` both creates and changes, so each checks that it does the intended one. */
-async function exists(name) {
-  return (await getJson("/buckets")).buckets.some((bucket) => bucket.name === name);
+const find = async (name) => (await getJson("/buckets")).buckets.find((bucket) => bucket.name === name);
+
+/** Returns a check that the bucket is still the one that a form shows. */
+function guard(bucket) {
+  const check = changeGuard(`The bucket ${bucket.name}`, bucket, ["n", ...Object.keys(SETTINGS)]);
+  return async () => {
+    const now = await find(bucket.name);
+    if (now && now.id !== bucket.id) throw new Refused("Nothing was changed", `The bucket ${bucket.name} was deleted and created again. Close this form.`);
+    check(now);
+  };
 }
 
-function report(text, warnings = []) {
-  patch($("buckets-note"), notice("good", text), warnings.map((warning) => notice("warn", warning)));
+function report(text, warnings = [], mood = "good") {
+  patch($("buckets-note"), notice(mood, text), warnings.map((warning) => notice("warn", warning)));
   usage.due = 0;
   refreshSoon();
   return true;
@@ -78,44 +86,51 @@ function report(text, warnings = []) {
 
 async function create(controls) {
   const name = controls.bucket.value;
-  if (await exists(name)) throw new Refused("Name in use", `The bucket ${name} already exists.`);
-  const { warnings = [], tokens } = await sendJson("PUT", path(name), edits(controls));
+  if (await find(name)) throw new Refused("Name in use", `The bucket ${name} already exists.`);
+  const response = await send("PUT", path(name), edits(controls));
+  const { warnings = [], tokens } = await response.json();
+  if (response.status !== 201) return report(`Another client created the bucket ${name} at the same moment. Your settings were applied to it.`, warnings, "warn");
   return report(`Created the bucket ${name}.`, tokens ? [...warnings, `These existing tokens have access to it: ${tokens.join(", ")}.`] : warnings);
 }
 
-async function change(controls, bucket) {
+async function change(controls, bucket, check) {
   const { name } = bucket;
   const update = edits(controls, bucket);
   const count = Object.keys(update).length;
   if (count === 0) return true;
+  await check();
   if ("n" in update || "replicas" in update) {
     if (count > 1) throw new Refused("Nothing was changed", "A change of replicas moves data. Save it separately from other settings.");
     const changes = [{ change: "replicas", bucket: name, ...update }];
     if (!await commitChanges(changes, await planChanges(changes))) return false;
     return report([`The replicas of ${name} are changing to ${replicasText(update)}. `, link("Follow the progress", address({ page: "ring" }))]);
   }
-  if (!await exists(name)) throw new Refused("No such bucket", `The bucket ${name} was deleted.`);
-  const { warnings } = await sendJson("PUT", path(name), update, { timeout: CHANGE_TIMEOUT_MS });
+  const response = await send("PUT", path(name), update, { timeout: CHANGE_TIMEOUT_MS });
+  const { warnings } = await response.json();
+  if (response.status === 201) return report(`Another client deleted the bucket ${name} at the same moment. Saving created an empty one.`, warnings, "warn");
   return report(`Changed ${name}: ${Object.entries(update).map(([setting, value]) => `${setting} = ${value ?? "none"}`).join(", ")}.`, warnings);
 }
 
 function edit(bucket) {
   const name = !bucket && field("Name", { name: "bucket", required: true, pattern: "[a-z0-9_\\-]{1,64}", help: "Up to 64 of a-z, 0-9, _ and -" });
+  const check = bucket && guard(bucket);
   dialog({
     title: bucket ? `Bucket ${bucket.name}` : "New bucket", action: bucket ? "Save" : "Create",
     body: make("div", { className: "fields" }, name, fields(bucket)),
-    submit: (controls) => (bucket ? change(controls, bucket) : create(controls)),
+    submit: (controls) => (bucket ? change(controls, bucket, check) : create(controls)),
   });
 }
 
 function remove(bucket, used) {
   const { name } = bucket;
+  const check = guard(bucket);
   dialog({
     title: `Delete the bucket ${name}?`, action: "Delete", danger: true,
     body: [make("p", {}, `This deletes all of its keys${used ? `, about ${number(used.keys)},` : ""} and cannot be undone. Last backup: `, lastBackup(bucket), "."),
       field("Type its name to confirm", { name: "bucket", required: true })],
     submit: async (controls) => {
       if (controls.bucket.value !== name) throw new Refused("Nothing was deleted", "The name does not match.");
+      await check();
       const tokens = (await send("DELETE", path(name))).headers.get("X-Torc-Tokens");
       return report(`Deleted the bucket ${name}.`, tokens ? [`These tokens would have access to a new bucket of that name: ${tokens}.`] : []);
     },

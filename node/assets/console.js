@@ -1,7 +1,7 @@
 // The console's shell: signing in, navigation and periodic refreshes.
 //
 // A page has a `title`, may need a `role` and the `admin` listener, and may define `enter(parameters)`, `refresh()`
-// and `leave()`. Its element is `#page-NAME`.
+// and `leave()`, and `updated()` if its data can be older than its last refresh. Its element is `#page-NAME`.
 
 import { TOKEN, describe } from "./api.js";
 import { keysPage } from "./browse.js";
@@ -104,7 +104,7 @@ async function update() {
     await current?.refresh?.();
     $("offline").hidden = true;
     $("main").classList.remove("stale");
-    $("seen").textContent = `Updated ${clock(Date.now())}`;
+    $("seen").textContent = `Updated ${clock(current?.updated?.() ?? Date.now())}`;
   } catch (error) {
     if (error.status === 401) {
       // A request with the previous secret says nothing about the present one.

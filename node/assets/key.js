@@ -1,13 +1,13 @@
 // The form that reads, writes and deletes one key.
 
-import { Refused, getJson, sleep } from "./api.js";
-import { $, button, code, confirmed, facts, hint, make, onSubmit, patch } from "./dom.js";
+import { Refused, describe, getJson, sleep } from "./api.js";
+import { $, button, code, confirmed, facts, hint, make, notice, onSubmit, patch } from "./dom.js";
 import * as editor from "./editor.js";
 import { deleteFolder } from "./folder.js";
 import { base64, date, decoded, keyText, named, plural, size, unbase64, utf8 } from "./format.js";
-import { isLinearizable, keyPath, read, write } from "./kv.js";
+import { isLinearizable, isSame, keyPath, read, reread, write } from "./kv.js";
 import { compareReplicas } from "./replicas.js";
-import { can, keyAddress, onAdmin, remember, session } from "./session.js";
+import { bucketNamed, can, keyAddress, onAdmin, remember, session } from "./session.js";
 
 /** For how long a queued write is followed. */
 const FOLLOW_MS = 60000;
@@ -15,8 +15,13 @@ const FOLLOW_MS = 60000;
 const UPLOAD_MAX = 64 << 20;
 const SUPERSEDED = "A newer version already exists and is kept.";
 
-/** The last state seen of one key: its `path`, whether it `exists`, and its `etag`, `context` and `expires` (0 for never, absent if unknown). */
+/**
+ * The last state that the user saw of one key: `at` and its `path`, whether it `exists`, and its `etag`, `context` and
+ * `expires` (0 for never, absent if unknown). Only the user's actions change it, never a refresh.
+ */
 let seen = {};
+/** The refresh of the open key: the newer state that is `shown`, and the time of its last success. */
+let watch = {};
 
 function chosenKey() {
   const text = $("key").value;
@@ -33,7 +38,7 @@ const chosen = () => ({ bucket: $("bucket").value, key: chosenKey() });
 const knownOf = (at) => (seen.path === keyPath(at) ? seen : {});
 
 function see(at, { exists, etag, context, siblings, expires_ms: expires }) {
-  seen = { path: keyPath(at), exists, etag, context: context ?? undefined, expires: siblings ? undefined : expires };
+  seen = { at, path: keyPath(at), exists, etag, context: context ?? undefined, expires: siblings ? undefined : expires };
   $("ttl").placeholder = seen.expires ? "unchanged" : "default";
   // The user may have gone to another page meanwhile.
   if (!$("page-keys").hidden) remember(keyAddress(at.bucket, at.key));
@@ -59,6 +64,55 @@ function showFacts(at, reply, { bytes, type }) {
   }), download(at.key, bytes, type));
 }
 
+/** Shows the value or the siblings of a read. */
+const previews = (now) => (now.siblings ? now.siblings.map((sibling) => editor.preview(decoded(sibling, "value"), sibling.content_type))
+  : now.exists && editor.preview(now.bytes, now.content_type));
+
+function difference(at, now) {
+  const existed = knownOf(at).exists;
+  const what = !now.exists ? "was deleted, or expired, since you read it"
+    : existed === undefined ? "already exists" : `was ${existed ? "changed" : "created"} since you read it`;
+  return `${named(at.key)} ${what}.${now.siblings ? " Its values are now:" : now.exists ? " Its value is now:" : ""}`;
+}
+
+function resetWatch() {
+  watch = { checked: Date.now() };
+  patch($("key-news"));
+}
+
+function isOpen() {
+  try {
+    return seen.path === keyPath(chosen());
+  } catch {
+    return false;
+  }
+}
+
+/** Shows another client's change of the open key above the editor. Returns when the key was last read. */
+export function refreshKey() {
+  if (!isOpen()) return Date.now();
+  if (!isBusy && !watch.isReading) checkKey(watch);
+  return watch.checked ?? Date.now();
+}
+
+async function checkKey(own) {
+  const [{ at }, last] = [seen, own.shown ?? seen];
+  own.isReading = true;
+  const now = await reread(at, last).catch((error) => ({ error }));
+  own.isReading = false;
+  if (own !== watch || isBusy) return;
+  const tell = (...children) => $("key-news").replaceChildren(...make("div", {}, children).childNodes);
+  if (now.error) {
+    own.shown = undefined;
+    tell(notice("warn", `${named(at.key)} could not be checked for changes. ${describe(now.error)}`));
+    return;
+  }
+  own.checked = Date.now();
+  if (isSame(seen, now)) tell();
+  else if (!isSame(last, now)) tell(notice("warn", difference(at, now)), previews(now), button("Load into the editor", () => run(getKey), "small"));
+  own.shown = now;
+}
+
 function showSiblings(key, siblings) {
   say("warn", `${named(key)} has ${siblings.length} values.`, "They were written concurrently. Put replaces all that are shown here.",
     make("div", { className: "siblings" }, siblings.map((sibling) => {
@@ -82,6 +136,7 @@ function restoreKey() {
 }
 
 function clear() {
+  resetWatch();
   editor.load();
   $("ttl").value = "";
   patch($("key-facts"));
@@ -97,7 +152,7 @@ export function forgetKey() {
 async function getKey() {
   const at = chosen();
   const isHeld = held.every(([id, value]) => !value || $(id).value === value);
-  const reply = await read(at, $("one").checked).catch((error) => {
+  const reply = await read(at, { r: $("one").checked ? "one" : undefined }).catch((error) => {
     // Otherwise Put would store the previous key's value under this one.
     if (!isHeld) (editor.isChanged() ? restoreKey : clear)();
     throw error;
@@ -114,14 +169,30 @@ async function getKey() {
   return showFacts(at, reply, { bytes: reply.bytes, type: reply.content_type });
 }
 
-/** Explains a failed condition, with the value that is stored now. The edit stays in the editor. */
-async function showConflict(at, title, isPut = false) {
-  const now = await read(at);
-  const existed = knownOf(at).exists;
-  const change = now.exists && existed === undefined ? "already exists" : `was ${!now.exists ? "deleted" : existed ? "changed" : "created"} since you read it`;
+/** Explains why nothing was written, with the state `now`. The edit stays in the editor. */
+function showConflict(at, now, title, isPut = false) {
   const insist = () => run(() => { see(at, now); return putKey(); });
-  say("bad", title, `${named(at.key)} ${change}.${now.exists ? " Its value is now:" : ""}`,
-    now.exists && editor.preview(now.bytes, now.content_type), isPut && button(now.exists ? "Replace it with mine" : "Create it again", insist, "small danger"));
+  const label = !now.exists ? "Create it again" : `Replace ${now.siblings ? "them" : "it"} with mine`;
+  watch.shown = knownOf(at) === seen ? now : undefined;
+  say("bad", title, difference(at, now), previews(now), isPut && button(label, insist, "small danger"));
+}
+
+/** Stands in for a condition, which only a linearizable bucket has. Returns whether the write may go ahead. */
+async function isUnchanged(at, known, value) {
+  const title = `Nothing was ${value ? "stored" : "deleted"}.`;
+  let now;
+  try {
+    now = await reread(at, known);
+  } catch (error) {
+    // A write may need fewer replicas than a read.
+    if (error.status !== 503) throw error;
+    const agreed = await confirmed("Continue without checking?", value ? "Store" : "Delete",
+      hint(`${named(at.key)} could not be read, so it may have a value that you have not seen. ${describe(error)}`));
+    if (!agreed) say("warn", title);
+    return agreed;
+  }
+  if (!isSame(known, now)) showConflict(at, now, title, Boolean(value));
+  return isSame(known, now);
 }
 
 /** Stores a value, or deletes the key if there is none. */
@@ -129,13 +200,17 @@ async function change(at, known, value) {
   const ttl = value ? $("ttl").value.trim() : "";
   const expires = value && !ttl ? known.expires : undefined;
   if (expires && expires < Date.now()) throw new Refused("The value has expired", "Enter a new TTL, or “never”.");
+  if (!isLinearizable(at.bucket) && !await isUnchanged(at, known, value)) return undefined;
   let reply;
   try {
     reply = await write(at, known, value, { ttl, expires: expires || undefined, queued: $("queued").checked && !isLinearizable(at.bucket) });
   } catch (error) {
     if (error.status !== 412) throw error;
-    return showConflict(at, `Nothing was ${value ? "stored" : "deleted"} (412).`, Boolean(value)).catch(() => { throw error; });
+    return showConflict(at, await read(at).catch(() => { throw error; }), `Nothing was ${value ? "stored" : "deleted"} (412).`, Boolean(value));
   }
+  if (reply.superseded) return say("warn", "The write had no effect.", SUPERSEDED);
+  const isQueued = reply.status === 202;
+  if (isQueued && !await isApplied(reply.location)) return undefined;
   see(at, value ? { ...reply, exists: true, expires_ms: expires } : { exists: false, context: reply.context });
   holdKey();
   if (value) {
@@ -144,22 +219,28 @@ async function change(at, known, value) {
   } else {
     clear();
   }
-  const what = value ? `Stored ${size(value.bytes.length)} as ${named(at.key)}` : `Deleted ${named(at.key)}`;
-  if (reply.status === 202 && !await isApplied(reply.location)) return undefined;
   document.dispatchEvent(new CustomEvent("written", { detail: { ...at, size: value?.bytes.length } }));
-  const actual = value && !expires ? await learnExpiry(at, reply.etag) : undefined;
-  const gained = expires === 0 && actual;
+  const what = `${value ? `Stored ${size(value.bytes.length)} as` : "Deleted"} ${named(at.key)}${isQueued ? ", by a worker" : ""}`;
+  const now = await reread(at, {}).catch(() => undefined);
+  const isStored = now?.exists && isOwn(now, reply, value);
+  // A replica may still have the replaced value.
+  if (now?.exists && !isStored && !isSame(known, now)) {
+    watch.shown = now;
+    // The write's ETag may cover siblings that its context does not.
+    seen.etag = undefined;
+    return say("warn", `${what}, but another client wrote it too.`, now.siblings ? "Its values are now:" : "Its value is now:", previews(now));
+  }
+  // The next Put needs the ETag and context that a read gives, and keeps the expiry.
+  if (isStored) see(at, now);
+  const gained = expires === 0 && isStored && now.expires_ms;
   if (gained) return say("warn", `${what}, with the bucket's TTL.`, `It had no expiry, and now expires at ${date(gained)}. To undo that, Put it with the TTL “never”.`);
-  return reply.status === 202 ? say("good", `${what}, by a worker`) : say(reply.superseded ? "warn" : "good", what, reply.superseded ? SUPERSEDED : "");
+  return say("good", what);
 }
 
-/** Reads the expiry that a write got from its TTL or from the bucket, so that the next Put can keep it. */
-async function learnExpiry(at, etag) {
-  const now = await read(at).catch(() => ({}));
-  if (!now.exists || now.siblings || now.etag !== etag) return undefined;
-  seen.expires = now.expires_ms;
-  $("ttl").placeholder = seen.expires ? "unchanged" : "default";
-  return now.expires_ms;
+/** Returns whether a read found only the value that was just written. A queued write has no ETag. */
+function isOwn(now, reply, value) {
+  if (!value || now.siblings) return false;
+  return now.etag === reply.etag || (now.bytes.length === value.bytes.length && now.bytes.every((byte, at) => byte === value.bytes[at]));
 }
 
 /** Follows a queued write. Says what became of it unless it took effect. */
@@ -197,11 +278,11 @@ async function removeFolder(bucket, prefix) {
 /** A delete succeeds whether or not the key exists, so this checks first. */
 async function deleteKey() {
   const at = chosen();
-  const known = knownOf(at).exists ? knownOf(at) : await read(at);
+  const known = knownOf(at).exists ? knownOf(at) : await reread(at, {});
   const folder = keyText(at.key)?.endsWith("/") && keyText(at.key);
   if (!known.exists && folder) return removeFolder(at.bucket, folder);
   if (!known.exists) return say("warn", "Nothing was deleted.", `${named(at.key)} does not exist.`);
-  if (isLinearizable(at.bucket) && knownOf(at).exists === false) return showConflict(at, "Nothing was deleted.");
+  if (knownOf(at).exists === false) return showConflict(at, known, "Nothing was deleted.");
   const agreed = await confirmed(`Delete ${named(at.key)}?`, "Delete",
     hint(`This deletes one key from the bucket ${at.bucket}.`, folder && " The keys in the folder of that name stay."));
   return agreed && change(at, known);
@@ -223,6 +304,7 @@ let nextKey = null;
 async function run(work) {
   if (isBusy) return;
   setBusy(true);
+  resetWatch();
   try {
     await work();
   } catch (error) {
@@ -266,12 +348,14 @@ export const askToDeleteFolder = (bucket, prefix) => run(() => removeFolder(buck
 /** Offers only what the token, the listener and the bucket allow. */
 export function showControls() {
   for (const control of document.querySelectorAll("#page-keys .writes")) control.hidden = !can("write");
+  $("unconditional").hidden = !can("write") || bucketNamed($("bucket").value)?.conflict !== "lww";
   $("compare").hidden = !onAdmin || !can("admin");
   $("queued").parentNode.hidden = !can("write") || isLinearizable($("bucket").value) || (session.health.components?.queue?.status ?? "absent") === "absent";
 }
 
 /** Drops what is shown of the previous bucket, except an edit. */
 export function onBucketChange() {
+  resetWatch();
   if (!editor.isChanged()) clear();
   showControls();
 }
@@ -290,6 +374,7 @@ $("value").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) { event.preventDefault(); run(putKey); }
 });
 $("value").addEventListener("input", holdKey);
+$("key-form-of").addEventListener("change", resetWatch);
 // What is shown belongs to the previous key.
-$("key").addEventListener("input", () => { patch($("key-facts")); show(); });
+$("key").addEventListener("input", () => { patch($("key-facts")); show(); resetWatch(); });
 $("bucket").addEventListener("change", onBucketChange);

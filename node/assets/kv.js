@@ -39,18 +39,31 @@ async function byPath(path, options) {
     revision: header("X-Torc-Revision"), content_type: header("Content-Type"), written: header("Last-Modified"),
     expires_ms: Number(header("X-Torc-Expires") ?? 0), superseded: header("X-Torc-Superseded") === "true",
   };
+  if (response.status === 304) return reply;
   if (response.status === 300) return { ...reply, ...await response.json() };
   if (!response.ok) return { ...reply, error: await refusal(response) };
   return { ...reply, bytes: new Uint8Array(await response.arrayBuffer()) };
 }
 
-/** Reads a key. The reply's `exists` is false if the key is absent; other failures throw. */
-export async function read(at, fromOne = false) {
-  const reply = await (isDots(at.key) ? byBatch(at, { op: "get" })
-    : byPath(keyPath(at) + (fromOne ? "?r=one" : ""), { headers: { Accept: "application/json" } }));
+/**
+ * Reads a key. The reply's `exists` is false if the key is absent; other failures throw. If the key still has the ETag
+ * `unless`, the reply may lack the value.
+ */
+export async function read(at, { r, unless } = {}) {
+  const headers = { Accept: "application/json", ...unless && { "If-None-Match": unless } };
+  const reply = await (isDots(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r ? `?r=${r}` : ""), { headers }));
   if (reply.status === 404 && !reply.error?.facts.type?.endsWith(":no-such-bucket")) return { exists: false, context: reply.context };
   if (reply.error) throw reply.error;
   return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0 };
+}
+
+/** Returns whether two states of a key are the same. A key that was never seen counts as absent. */
+export const isSame = (known, now) => (now.exists ? Boolean(known.exists) && known.etag === now.etag : !known.exists);
+
+/** Reads a key to compare it with `known`. One replica, or the cache, may not have another client's write. */
+export function reread(at, known) {
+  const readsOne = ["one", "1"].includes(String(bucketNamed(at.bucket)?.r));
+  return read(at, { r: readsOne ? "quorum" : undefined, unless: known.exists && known.etag });
 }
 
 /**
@@ -77,10 +90,5 @@ export async function write(at, known, value, { ttl = "", expires, queued = fals
       { method: value ? "PUT" : "DELETE", headers: headers.filter(([, text]) => text), body: value?.bytes });
   }
   if (reply.error) throw reply.error;
-  if (value && !reply.context && !isConditional) {
-    // Without a new context, the next Put would add a sibling. It may cover only the value just written.
-    const now = await read(at).catch(() => ({}));
-    if (now.status === 200 && now.etag === reply.etag) reply.context = now.context;
-  }
   return reply;
 }

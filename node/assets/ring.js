@@ -117,8 +117,18 @@ function progress({ phase, done, total, bytes, seconds_left: left, waits_for: wa
       waits.length > 0 && ` Waiting for ${waits.join(", ")}.`)];
 }
 
+/** Identifies the running change that the page shows: each change that ends alters one of its parts. */
+let shownChange;
+
+async function abort(shown) {
+  const { ring_version: ring, last } = await getJson("/ring/change");
+  if (JSON.stringify([ring, last]) !== shown) throw new Refused("Nothing was aborted", "That change has ended or moved on. Close this form to see the present state.");
+  return sendJson("POST", "/ring/abort", {});
+}
+
 async function refresh() {
-  const { plan, last, waiting: joiners } = await getJson("/ring/change");
+  const { plan, last, waiting: joiners, ring_version: ring } = await getJson("/ring/change");
+  shownChange = JSON.stringify([ring, last]);
   const { change } = session.status;
   waiting = joiners.map(({ name }) => name);
   showForm();
@@ -132,7 +142,7 @@ onSubmit("change-form", addChange);
 $("change").addEventListener("change", () => { $("change-to").value = ""; showForm(); });
 $("abort").addEventListener("click", () => dialog({
   title: "Abort the running ring change?", action: "Abort", danger: true, body: hint("The cluster returns to the ring that it had before."),
-  submit: () => sendJson("POST", "/ring/abort", {}),
+  submit: abort.bind(null, shownChange),
 }).then(refreshSoon));
 
 export const ringPage = { title: "Ring", role: "metrics", admin: true, enter: showForm, refresh };

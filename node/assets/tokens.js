@@ -1,6 +1,6 @@
 // Listing, creating, changing and revoking tokens.
 
-import { TOKEN, getJson, send, sendJson } from "./api.js";
+import { TOKEN, changeGuard, getJson, send, sendJson } from "./api.js";
 import { $, button, code, dialog, field, hint, make, notice, patch, span, state, table } from "./dom.js";
 import { date, relative } from "./format.js";
 import { refreshSoon, session } from "./session.js";
@@ -30,11 +30,18 @@ function fields(token) {
     token && field("Replace the secret", { name: "rotate", value: false, help: "The old one stops working" }));
 }
 
-function save(controls, token) {
+/** Returns a check that the token still has the settings that a form shows. */
+function guard(token) {
+  const check = changeGuard(`The token ${token.name}`, token, ["role", "bucket", "prefix", "expires_ms"]);
+  return async () => check((await getJson("/tokens")).tokens.find(({ name }) => name === token.name));
+}
+
+async function save(controls, token, check) {
   const expires = controls.expires.value.trim();
   const wanted = { role: controls.role.value, bucket: controls.bucket.value.trim() || null, prefix: controls.prefix.value || null };
   const expiry = expires && { expires: expires === "never" ? null : expires };
   if (!token) return sendJson("POST", "/tokens", { name: controls.token.value.trim(), ...wanted, ...expiry });
+  await check();
   // A text field drops line breaks, so an untouched field may differ from its setting.
   const changed = Object.entries(wanted).filter(([name, value]) => (value ?? "") !== (token[name] ?? "").replace(/[\r\n]/g, ""));
   return sendJson("PUT", path(token.name), { ...Object.fromEntries(changed), ...expiry, rotate: controls.rotate.checked });
@@ -42,8 +49,9 @@ function save(controls, token) {
 
 async function edit(token) {
   const wasOwn = token && isOwn(token.name);
+  const check = token && guard(token);
   const saved = await dialog({
-    title: token ? `Token ${token.name}` : "New token", action: token ? "Save" : "Create", submit: (controls) => save(controls, token),
+    title: token ? `Token ${token.name}` : "New token", action: token ? "Save" : "Create", submit: (controls) => save(controls, token, check),
     body: [fields(token), token && notice("", "A new role, bucket or prefix also replaces the secret: its clients then need the new one.")],
   });
   if (!saved) return;
@@ -52,9 +60,10 @@ async function edit(token) {
   if (saved.token) showSecret(saved.name, saved.token);
 }
 
-async function revoke({ name }) {
+async function revoke(token) {
+  const [{ name }, check] = [token, guard(token)];
   const revoked = await dialog({
-    title: `Revoke the token ${name}?`, action: "Revoke", danger: true, submit: () => send("DELETE", path(name)),
+    title: `Revoke the token ${name}?`, action: "Revoke", danger: true, submit: () => check().then(() => send("DELETE", path(name))),
     body: make("p", {}, "Its secret stops working for good.", isOwn(name) && " You are signed in with it."),
   });
   if (revoked) report(`Revoked the token ${name}.`);

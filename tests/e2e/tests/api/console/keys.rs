@@ -8,13 +8,13 @@ use torc_e2e::http::Request;
 use super::{DIALOG, admin_request, assert_clean, assert_fits, go_to, open, start, submit_dialog};
 
 #[track_caller]
-fn press(browser: &mut Browser, button: &str, outcome: &str) {
+pub(super) fn press(browser: &mut Browser, button: &str, outcome: &str) {
     browser.activate(button);
     browser.shows("#result", outcome);
 }
 
 #[track_caller]
-fn put(browser: &mut Browser, value: &str, outcome: &str) {
+pub(super) fn put(browser: &mut Browser, value: &str, outcome: &str) {
     browser.fill("#value", value);
     press(browser, "#put", outcome);
 }

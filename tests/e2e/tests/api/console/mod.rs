@@ -3,6 +3,7 @@
 //! Screenshots are kept under `target/tmp/console/`.
 
 mod access;
+mod conflicts;
 mod documents;
 mod keys;
 mod operations;

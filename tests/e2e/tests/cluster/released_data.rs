@@ -1,6 +1,7 @@
 //! Data directories written by each release (`released/generate*.sh`) open intact and can be upgraded.
 
 mod v0_2;
+mod v0_3;
 
 use std::path::Path;
 use std::process::Command;
@@ -24,11 +25,11 @@ fn lock_addresses() -> std::fs::File {
 }
 
 fn released_cluster(now: i128) -> Cluster {
-    unpack("format-1.tar.gz", 25, now)
+    unpack("format-1.tar.gz", 25, 2, now)
 }
 
-/// Returns the archive's two nodes, at 127.`network`.0.x and with their clocks set to `now`.
-fn unpack(archive: &str, network: u8, now: i128) -> Cluster {
+/// Returns the archive's nodes, at 127.`network`.0.x and with their clocks set to `now`.
+fn unpack(archive: &str, network: u8, nodes: u8, now: i128) -> Cluster {
     let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster/released");
     let config = Some("[floor]\ninterval = \"0s\"\n".to_owned());
     let mut cluster = Cluster::empty(Options {
@@ -50,7 +51,7 @@ fn unpack(archive: &str, network: u8, now: i128) -> Cluster {
         .arg(fixture.join("machine.c")));
     let shift = now - i128::from(UNIX_EPOCH.elapsed().expect("after 1970").as_secs());
     let library = cluster.folder().join("machine.so").display().to_string();
-    for host in 1..=2 {
+    for host in 1..=nodes {
         let node = cluster.add();
         // The peer addresses are those in the stored config. The HTTP addresses change.
         node.peer = ([127, network, 0, host], 7125).into();

@@ -9,7 +9,7 @@ use torc_e2e::process;
 use super::{REOPENED_AT, unpack};
 
 fn fixture() -> Cluster {
-    unpack("format-8.tar.gz", 26, REOPENED_AT)
+    unpack("format-8.tar.gz", 26, 2, REOPENED_AT)
 }
 
 fn read(directory: &Path, name: &str) -> String {

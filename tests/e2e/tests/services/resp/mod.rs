@@ -9,6 +9,7 @@ mod faults;
 mod generate;
 mod limits;
 mod nginx;
+mod released;
 
 use std::net::SocketAddr;
 

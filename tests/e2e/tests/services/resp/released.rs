@@ -1,0 +1,41 @@
+//! The replies of release 0.3.0, which `released-0.3.0` freezes as lines of the form `COMMAND => REPLY`.
+
+use super::Nodes;
+use super::client::Reply;
+
+/// Formats a reply with the type bytes of all its parts.
+fn typed(reply: &Reply) -> String {
+    match reply {
+        Reply::Line(line) => line.clone(),
+        Reply::Blob(kind, text) => format!("{kind}\"{text}\""),
+        Reply::List(kind, items) => {
+            let items: Vec<_> = items.iter().map(typed).collect();
+            format!("{kind}[{}]", items.join(" "))
+        }
+    }
+}
+
+/// Returns whether `reply` matches `pattern`, in which `...` stands for any text.
+fn is_match(pattern: &str, reply: &str) -> bool {
+    let Some((start, pattern)) = pattern.split_once("...") else {
+        return pattern == reply;
+    };
+    reply
+        .strip_prefix(start)
+        .is_some_and(|rest| (0..=rest.len()).any(|at| is_match(pattern, &rest[at..])))
+}
+
+#[test]
+fn released_replies_are_unchanged() {
+    let nodes = Nodes::start(1, "");
+    let node = &nodes.cluster.nodes[0];
+    nodes.cluster.create_bucket_in_mode("second", "siblings");
+    node.assert_command("bucket create third --read-only true", 0, "third");
+    let mut client = nodes.client();
+    let lines = include_str!("released-0.3.0").lines();
+    for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
+        let (command, expected) = line.split_once(" => ").expect("an arrow");
+        let reply = typed(&client.inline(command));
+        assert!(is_match(expected, &reply), "{line}\ngot {reply}");
+    }
+}

@@ -1,4 +1,4 @@
-"""Compares the Python client's interface with that of 0.2.0, which python_interface_0.2.json freezes."""
+"""Compares the Python client with the frozen files python_interface_*.json, which list what each release added."""
 
 import dataclasses
 import inspect
@@ -11,7 +11,11 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[4] / "client/python"))
 import torc
 
-FROZEN = json.loads(Path(__file__).with_name("python_interface_0.2.json").read_text())
+FROZEN = [
+    pytest.param(name, interface, id=f"{release}-{name}")
+    for release in ["0.2", "0.3"]
+    for name, interface in json.loads(Path(__file__).with_name(f"python_interface_{release}.json").read_text()).items()
+]
 
 
 def parameters(function):
@@ -37,9 +41,15 @@ def assert_accepts_old_calls(old, new):
     assert all(name in known or kind.startswith("VAR_") or default for name, kind, default in new)
 
 
-@pytest.mark.parametrize("name", FROZEN)
-def test_released_class(name):
-    old, new = FROZEN[name], getattr(torc, name)
+def test_released_error_attributes():
+    problem = {"type": "urn:torc:problem:condition-failed", "status": 412, "index": 1}
+    error = torc.ConditionFailed("message", problem)
+    assert (error.problem, error.kind, error.status, error.index) == (problem, "condition-failed", 412, 1)
+
+
+@pytest.mark.parametrize(("name", "old"), FROZEN)
+def test_released_class(name, old):
+    new = getattr(torc, name)
     assert name in torc.__all__
     assert set(old["bases"]) <= {base.__name__ for base in new.__mro__}
     assert set(old.get("keys", [])) <= getattr(new, "__optional_keys__", set())

@@ -6,6 +6,8 @@ mod macros;
 mod shapes;
 mod v0_2_methods;
 mod v0_2_types;
+mod v0_3_methods;
+mod v0_3_types;
 
 use std::time::Duration;
 

@@ -20,6 +20,16 @@ macro_rules! enums {
     (@any $type:ty) => { _ };
 }
 
+/// Builds these variants, with exactly these fields, of enums that may gain more.
+macro_rules! variants {
+    ($($name:ident { $($variant:ident $(($inner:ty))? $({ $($field:ident: $type:ty),+ })?),+ })+) => {$($(
+        const _: fn($($inner)? $($($type),+)?) -> $name = variants!(@build $name::$variant $(($inner))? $({ $($field),+ })?);
+    )+)+};
+    (@build $name:ident::$variant:ident) => { || $name::$variant };
+    (@build $name:ident::$variant:ident($inner:ty)) => { $name::$variant };
+    (@build $name:ident::$variant:ident { $($field:ident),+ }) => { |$($field),+| $name::$variant { $($field),+ } };
+}
+
 macro_rules! traits {
     ($($bound:path: $($type:ty),+;)+) => {$(
         const _: () = {

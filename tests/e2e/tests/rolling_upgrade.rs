@@ -1,74 +1,190 @@
 //! A rolling upgrade from a released binary under quorum load. Run by `make upgrade-test`.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX, REQUEST_MAX};
-use torc_e2e::http::{self, Request};
+use torc_e2e::http::{self, Request, Response};
 use torc_e2e::workload::{Load, Mix, seed};
 use torc_e2e::{linearize, wait};
+use torc_ring::{ClusterVersion, Feature};
 
 const FINALIZE: &str = "upgrade finalize --yes";
 
-/// A client of the features that 0.2.0 added: counters with retries, siblings, scans and blob files.
-struct ModesLoad {
-    stop: Arc<AtomicBool>,
-    client: JoinHandle<u32>,
+/// Sends each request to the next node, and retries it while nodes are stopped or unavailable.
+struct Client(std::iter::Cycle<std::vec::IntoIter<SocketAddr>>);
+
+impl Client {
+    fn new(nodes: Vec<SocketAddr>) -> Self {
+        Self(nodes.into_iter().cycle())
+    }
+
+    fn send(&mut self, request: &Request) -> Response {
+        wait::until(request.target(), READY_MAX, || {
+            let node = self.0.next().expect("a node");
+            let response = http::send(node, request, REQUEST_MAX).map_err(|e| e.to_string())?;
+            match response.status {
+                503 => Err(response.text()),
+                200..=300 => Ok(response),
+                _ => panic!("{}: {}", request.target(), response.text()),
+            }
+        })
+    }
 }
 
-impl ModesLoad {
-    fn start(cluster: &Cluster) -> Self {
-        cluster.create_linearizable_bucket("atomic");
-        cluster.create_bucket_in_mode("carts", "siblings");
-        let (nodes, stop) = (cluster.addresses(), Arc::new(AtomicBool::new(false)));
+fn post(target: &str, body: &Value) -> Request {
+    let request = Request::new("POST", target).header("content-type", "application/json");
+    request.body(body.to_string())
+}
+
+/// A thread that runs numbered rounds of requests and checks.
+struct Rounds {
+    name: &'static str,
+    stop: Arc<AtomicBool>,
+    thread: JoinHandle<u32>,
+}
+
+impl Rounds {
+    fn start(name: &'static str, mut run: impl FnMut(u32) + Send + 'static) -> Self {
+        let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
-        let client = std::thread::spawn(move || {
-            let mut nodes = nodes.into_iter().cycle();
-            let mut send = |request: Request| {
-                wait::until(request.target(), READY_MAX, || {
-                    let node = nodes.next().expect("a node");
-                    let response =
-                        http::send(node, &request, REQUEST_MAX).map_err(|e| e.to_string())?;
-                    match response.status {
-                        503 => Err(response.text()),
-                        200..=300 => Ok(response),
-                        _ => panic!("{}: {}", request.target(), response.text()),
-                    }
-                })
-            };
+        let thread = std::thread::spawn(move || {
             let mut round = 0;
             while !stopped.load(Ordering::Relaxed) {
                 round += 1;
-                let (number, large) = (round.to_string(), format!("{round:020000}"));
-                let incr = Request::new("POST", "/kv/atomic/counter?incr=1");
-                assert_eq!(send(incr.header("idempotency-key", &number)).text(), number);
-                for (bucket, value) in
-                    [("atomic", &number), ("carts", &number), ("default", &large)]
-                {
-                    let key = format!("/kv/{bucket}/round/{round:06}");
-                    send(Request::put(&key, value.clone()));
-                    assert!(send(Request::get(&key)).text().contains(value));
-                    let page = send(Request::get(&format!("/kv/{bucket}?prefix=round/"))).json();
-                    let keys = page["keys"].as_array().expect("keys");
-                    assert_eq!(keys.len(), 1, "{bucket}: {page}");
-                    send(Request::delete(&key));
-                }
+                run(round);
                 std::thread::sleep(Duration::from_millis(50));
             }
             round
         });
-        Self { stop, client }
+        Self { name, stop, thread }
     }
 
     fn finish(self) {
         self.stop.store(true, Ordering::Relaxed);
-        let rounds = self.client.join().expect("the client's checks pass");
+        let rounds = self.thread.join().expect(self.name);
         assert!(rounds > 0);
-        eprintln!("{rounds} rounds in every conflict mode");
+        eprintln!("{rounds} rounds of {}", self.name);
     }
+}
+
+/// Uses the features of 0.2.0: counters with retries, siblings, scans and blob files.
+fn use_conflict_modes(cluster: &Cluster) -> Rounds {
+    cluster.create_linearizable_bucket("atomic");
+    cluster.create_bucket_in_mode("carts", "siblings");
+    let mut client = Client::new(cluster.addresses());
+    Rounds::start("every conflict mode", move |round| {
+        let (number, large) = (round.to_string(), format!("{round:020000}"));
+        let incr = Request::new("POST", "/kv/atomic/counter?incr=1");
+        let sum = client.send(&incr.header("idempotency-key", &number));
+        assert_eq!(sum.text(), number);
+        for (bucket, value) in [("atomic", &number), ("carts", &number), ("default", &large)] {
+            let key = format!("/kv/{bucket}/round/{round:06}");
+            client.send(&Request::put(&key, value.clone()));
+            assert!(client.send(&Request::get(&key)).text().contains(value));
+            let scan = Request::get(&format!("/kv/{bucket}?prefix=round/"));
+            let page = client.send(&scan).json();
+            let keys = page["keys"].as_array().expect("keys");
+            assert_eq!(keys.len(), 1, "{bucket}: {page}");
+            client.send(&Request::delete(&key));
+        }
+    })
+}
+
+/// A consumer of a bucket's change stream. It keeps one cursor through the whole upgrade, so a gap fails the test.
+struct Consumer {
+    target: String,
+    cursor: Value,
+    values: BTreeMap<String, Value>,
+}
+
+impl Consumer {
+    /// Creates a bucket with a change log and these flags, and starts following it.
+    fn of_new_bucket(cluster: &Cluster, bucket: &str, flags: &str) -> Self {
+        let create = format!("bucket create {bucket} --changes 16MiB {flags}");
+        cluster.nodes[0].assert_command(&create, 0, bucket);
+        for node in &cluster.nodes {
+            node.wait_command("bucket list", bucket);
+        }
+        let target = format!("/kv/{bucket}/_changes");
+        let first = Client::new(cluster.addresses()).send(&post(&target, &json!({})));
+        Self {
+            target,
+            cursor: first.json()["cursor"].take(),
+            values: BTreeMap::new(),
+        }
+    }
+
+    /// Follows the stream until its keys and values are exactly `expected`.
+    fn wait_for(&mut self, client: &mut Client, expected: &Value) {
+        wait::until(&self.target, READY_MAX, || {
+            let request = post(&self.target, &json!({"cursor": self.cursor}));
+            let mut page = client.send(&request).json();
+            for change in page["changes"].as_array().expect("changes") {
+                let key = change["key"].as_str().expect("a key").to_owned();
+                if change["op"] == "delete" {
+                    self.values.remove(&key);
+                } else {
+                    self.values.insert(key, change["value"].clone());
+                }
+            }
+            self.cursor = page["cursor"].take();
+            let values = json!(self.values);
+            (values == *expected).then_some(()).ok_or(values)
+        });
+    }
+}
+
+/// Uses the transactions of 0.3.0 across regions, and follows their changes. Each is sent twice and must apply once.
+fn use_transactions(cluster: &Cluster) -> Rounds {
+    let flags = "--conflict linearizable --replicas eu=2,us=1";
+    let mut consumer = Consumer::of_new_bucket(cluster, "ledger", flags);
+    let mut client = Client::new(cluster.addresses());
+    Rounds::start("transactions", move |round| {
+        let (number, debt, entry) = (round.to_string(), format!("-{round}"), format!("n{round}"));
+        let transfer = json!({"ops": [
+            {"op": "incr", "key": "payer", "by": -1},
+            {"op": "incr", "key": "payee", "by": 1},
+            {"op": "put", "key": entry, "value": "paid"},
+            {"op": "delete", "key": format!("n{}", round - 1)},
+        ]});
+        let transfer = post("/kv/ledger/_txn", &transfer).header("idempotency-key", &number);
+        client.send(&transfer);
+        assert_eq!(client.send(&transfer).json()["replayed"], true);
+        let gets = ["payer", "payee"].map(|key| json!({"op": "get", "key": key}));
+        let snapshot = post("/kv/ledger/_txn", &json!({"ops": gets}));
+        let results = client.send(&snapshot).json()["results"].take();
+        assert_eq!(
+            [&results[0]["value"], &results[1]["value"]],
+            [&debt, &number]
+        );
+        let expected = json!({"payer": debt, "payee": number, entry: "paid"});
+        consumer.wait_for(&mut client, &expected);
+    })
+}
+
+/// Uses the regional quorums of 0.3.0: writes in one region, and reads and follows the changes in the other.
+fn use_regions(cluster: &Cluster) -> Rounds {
+    let mut consumer = Consumer::of_new_bucket(cluster, "sessions", "--replicas eu=3,us=3");
+    let addresses = cluster.addresses();
+    let mut clients = [0..3, 3..6].map(|nodes| Client::new(addresses[nodes].to_vec()));
+    Rounds::start("regional quorums", move |round| {
+        clients.reverse();
+        let ([writer, reader], number) = (&mut clients, round.to_string());
+        for (w, r) in [("local", "each"), ("each", "local")] {
+            let key = format!("/kv/sessions/{w}");
+            writer.send(&Request::put(&format!("{key}?w={w}"), number.clone()));
+            let read = reader.send(&Request::get(&format!("{key}?r={r}")));
+            assert_eq!(read.text(), number, "w={w}, r={r}");
+        }
+        consumer.wait_for(reader, &json!({"local": number, "each": number}));
+    })
 }
 
 fn run_load(load: &Load) {
@@ -100,6 +216,25 @@ fn start(cluster: &mut Cluster, load: &Load, index: usize, binary: Option<&PathB
     run_load(load);
 }
 
+/// Starts three nodes of the old binary, or if it has regions, three in each of two.
+fn start_old_cluster(old: &Path, has_regions: bool) -> Cluster {
+    let mut cluster = Cluster::empty(Options {
+        config: has_regions.then(|| "partition_bits = 5\n".to_owned()),
+        ..Options::default()
+    });
+    for index in 0..if has_regions { 6 } else { 3 } {
+        let node = cluster.add();
+        node.binary = Some(old.to_owned());
+        if has_regions {
+            let flags = ["--region", ["eu", "us"][index / 3]];
+            node.options.arguments.extend(flags.map(str::to_owned));
+        }
+    }
+    let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
+    cluster.form(&peers);
+    cluster
+}
+
 #[test]
 fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     let old = PathBuf::from(std::env::var_os("TORC_OLD_BIN").expect("run `make upgrade-test`"));
@@ -107,13 +242,15 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
         .expect("run `make upgrade-test`")
         .parse()
         .expect("a number");
-    let mut cluster = Cluster::empty(Options::default());
-    for _ in 0..3 {
-        cluster.add().binary = Some(old.clone());
+    let supports = |feature: Feature| ClusterVersion(version) >= feature.version();
+    let mut cluster = start_old_cluster(&old, supports(Feature::Regions));
+    let mut rounds = Vec::new();
+    if supports(Feature::BlobFiles) {
+        rounds.push(use_conflict_modes(&cluster));
     }
-    let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
-    cluster.form(&peers);
-    let modes = (version > 1).then(|| ModesLoad::start(&cluster));
+    if supports(Feature::Regions) {
+        rounds.extend([use_transactions(&cluster), use_regions(&cluster)]);
+    }
     let mix = Mix {
         clients: 4,
         keys: 500,
@@ -125,38 +262,59 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     if version == 1 {
         cluster.nodes[0].assert_command(FINALIZE, 1, "an upgraded node");
     }
-    for index in 0..3 {
+    for index in 0..cluster.nodes.len() {
         stop(&mut cluster, &load, index);
         start(&mut cluster, &load, index, None);
     }
+    let status = cluster.nodes[0].ask_admin(&Request::get("/upgrade"));
+    let status = status.expect("a response").json();
+    assert_eq!(status["cluster_version"], version);
+    // Without a newer cluster version there is nothing to finalize, and the old binary is never refused.
+    let has_new_formats = status["newest_version"] != version;
+
     // The old binary must also read a config that the new one has written.
     cluster.nodes[1].assert_command("bucket create mixed", 0, "mixed");
     stop(&mut cluster, &load, 1);
     cluster.nodes[0].assert_command("status --safe-to-stop node-3", 1, "no quorum");
-    cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` is unreachable");
+    if has_new_formats {
+        cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` is unreachable");
+    }
     start(&mut cluster, &load, 1, Some(&old));
-    cluster.nodes[0].assert_command("upgrade status", 0, "is waiting for node-2");
-    cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` supports cluster version");
+    if has_new_formats {
+        cluster.nodes[0].assert_command("upgrade status", 0, "is waiting for node-2");
+        cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` supports cluster version");
+    }
     stop(&mut cluster, &load, 1);
     start(&mut cluster, &load, 1, None);
-    cluster.nodes[0].assert_command("status --until healthy", 0, "not finalized");
+    let health = cluster.nodes[0].assert_command("status --until healthy", 0, "healthy");
+    assert_eq!(
+        health.contains("not finalized"),
+        has_new_formats,
+        "{health}"
+    );
     cluster.nodes[0].assert_command(FINALIZE, 0, ": finalized");
 
-    stop(&mut cluster, &load, 2);
-    cluster.nodes[2].binary = Some(old.clone());
-    let verb = if version == 1 { "knows" } else { "supports" };
-    cluster.nodes[2].assert_exits(&Formation::Known, &format!("{verb} format {version}"));
-    start(&mut cluster, &load, 2, None);
+    if has_new_formats {
+        stop(&mut cluster, &load, 2);
+        cluster.nodes[2].binary = Some(old.clone());
+        let verb = if version == 1 { "knows" } else { "supports" };
+        cluster.nodes[2].assert_exits(&Formation::Known, &format!("{verb} format {version}"));
+        start(&mut cluster, &load, 2, None);
+    }
 
     let seen = load.finish_reading(&cluster.addresses());
     assert_eq!(seen.failures_count, 0, "{:#?}", seen.failures);
     linearize::check(&seen.operations).unwrap_or_else(|violation| panic!("{violation}"));
-    if let Some(modes) = modes {
-        modes.finish();
-    }
+    rounds.into_iter().for_each(Rounds::finish);
     eprintln!("{} operations, none failed", seen.succeeded());
 
+    let join = Formation::Join(cluster.nodes.iter().map(|node| node.peer).collect());
+    let arguments = cluster.nodes[0].options.arguments.clone();
     let joiner = cluster.add();
-    joiner.binary = Some(old);
-    joiner.assert_exits(&Formation::Join(peers), "the cluster is at version");
+    (joiner.binary, joiner.options.arguments) = (Some(old), arguments);
+    if has_new_formats {
+        joiner.assert_exits(&join, "the cluster is at version");
+    } else {
+        joiner.start(&join);
+    }
 }

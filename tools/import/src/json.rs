@@ -15,7 +15,8 @@ use serde_json::value::RawValue;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 
 use self::ambiguity::{ConsulEvidence, CopyEvidence};
-use self::stream::{Container, JsonObjects, Object, TOO_MANY_FIELDS};
+pub use self::stream::JsonObjects;
+use self::stream::{Container, Object, TOO_MANY_FIELDS};
 use crate::read::{Columns, JsonLayout, Warnings};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(

@@ -23,6 +23,7 @@ mod store;
 pub use check::{Checked, Contents};
 pub use checkpoint::Checkpoint;
 pub use delimited::CsvDialect;
+pub use json::JsonObjects;
 pub use read::{ColumnType, Columns, Format, JsonLayout, Options, Reader, Record};
 pub use run::{Import, Progress, Summary, run, run_checked};
 pub use store::Store;

@@ -28,7 +28,7 @@ pub(super) enum Container {
 }
 
 /// The objects in JSON Lines, in concatenated JSON or in JSON arrays, one at a time.
-pub(super) struct JsonObjects<R> {
+pub struct JsonObjects<R> {
     input: R,
     pub(super) container: Container,
     pub(super) has_array: bool,
@@ -42,7 +42,7 @@ pub(super) struct JsonObjects<R> {
 
 impl<R: BufRead> JsonObjects<R> {
     /// Reads from the start of `input`.
-    pub(super) fn new(input: R) -> Self {
+    pub fn new(input: R) -> Self {
         Self {
             input,
             container: Container::None,
@@ -52,6 +52,18 @@ impl<R: BufRead> JsonObjects<R> {
             is_first_element: false,
             budget: 0,
         }
+    }
+
+    /// Returns the next object as one line of JSON, or `None` at the end.
+    ///
+    /// # Errors
+    /// Describes input that is malformed, truncated or too large.
+    pub fn next_line(&mut self) -> Result<Option<String>, String> {
+        let Some(object) = self.next_object()? else {
+            return Ok(None);
+        };
+        let text = serde_json::to_string(&object).map_err(|error| error.to_string())?;
+        Ok(Some(text.replace(['\n', '\r'], " ")))
     }
 
     pub(super) fn next_object(&mut self) -> Result<Option<Object>, String> {

@@ -227,7 +227,6 @@ impl Shard {
                 self.topo.applied = self.topo.applied.max(ring);
                 // At once, so that a compaction after a ring change erases the names of dropped keys.
                 self.replica.logs.fit_to_config(local!(self));
-                self.indexer.advance(local!(self));
             }
             Input::Repair => self.repair.on_wish(local!(self)),
             Input::CheckFloors => self.gc.make_all_due(now.mono),

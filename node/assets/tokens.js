@@ -56,6 +56,8 @@ async function edit(token) {
   });
   if (!saved) return;
   if (saved.token && wasOwn) sessionStorage.setItem(TOKEN, saved.token);
+  // The next form must start from this change, or its guard takes it for another client's. The page's own refresh reports errors.
+  await refresh().catch(() => {});
   report(`${token ? "Changed" : "Created"} the token ${saved.name}.`);
   if (saved.token) showSecret(saved.name, saved.token);
 }

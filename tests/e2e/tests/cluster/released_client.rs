@@ -94,11 +94,7 @@ async fn use_keys(client: &Client) -> Result<(), Error> {
 async fn administer(admin: &Admin) -> Result<(), Error> {
     assert_eq!(admin.ready().await?, Ok::<(), String>(()));
     let status: Status = admin.status().await?;
-    assert_eq!(
-        status.verdict,
-        Verdict::Degraded,
-        "one node for three replicas"
-    );
+    assert_eq!(status.verdict, Verdict::Healthy, "one node without a fault");
     let owners: OwnersView = admin.owners("default", b"a").await?;
     let verified: VerifyView = admin.verify("default", b"a").await?;
     assert_eq!(

@@ -216,8 +216,8 @@ fn nodes_are_grouped_by_region() {
     cluster.nodes[1].kill();
     browser.shows("#regions", "0 of 1 up");
     cluster.nodes[0].put("/kv/wide/k", "v");
-    let is_behind = "[...document.querySelectorAll('#regions [data-label=Behind]')].some((cell) => parseFloat(cell.innerText) > 0)";
-    browser.until("the lag of a region", is_behind);
+    let is_behind = "[...document.querySelectorAll('#regions [data-label=Behind]')].some((cell) => cell.innerText === 'unknown')";
+    browser.until("an unknown lag while a node is dead", is_behind);
     assert_fits(browser, "regions");
     go_to(browser, "metrics");
     browser.shows("#charts [data-chart=wan] .current", "s");

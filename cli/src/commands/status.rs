@@ -19,6 +19,8 @@ use crate::support::progress::Progress;
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(5);
+/// How long `--until healthy` waits for others to join a single node. Scripts start all nodes at once, and then wait.
+const JOIN_WAIT: Duration = Duration::from_secs(3);
 /// Timeout for probing each of several addresses.
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -38,6 +40,9 @@ pub(crate) struct StatusArgs {
     /// Exit 0 only if the cluster is healthy now; 1 if it is degraded, 3 if unavailable
     #[arg(long, conflicts_with_all = ["watch", "until", "safe_to_stop"])]
     check: bool,
+    /// With --until, also wait for this many members. Without it, `healthy` gives others 3 s to join a single node
+    #[arg(long, value_name = "COUNT", requires = "until")]
+    nodes: Option<usize>,
     /// Maximum time to wait with --until
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
     timeout: Duration,
@@ -118,7 +123,10 @@ async fn wait(admin: &Admin, until: Until, args: &StatusArgs) -> anyhow::Result<
         );
         let seen = match tokio::time::timeout(left, admin.status_report()).await {
             Ok(Ok(report)) => {
-                let Some(obstacle) = until.obstacle(&report, waited)? else {
+                let Some(obstacle) = until
+                    .obstacle(&report, waited)?
+                    .or_else(|| missing_members(&report.status, args, waited))
+                else {
                     progress.finish();
                     show(&report, args.admin.output)?;
                     return Ok(ExitCode::SUCCESS);
@@ -140,6 +148,16 @@ async fn wait(admin: &Admin, until: Until, args: &StatusArgs) -> anyhow::Result<
         last = Some(seen);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Returns why the wait continues for more members, if it does.
+fn missing_members(status: &Status, args: &StatusArgs, waited: Duration) -> Option<String> {
+    let members = status.nodes.len();
+    if let Some(wanted) = args.nodes {
+        return (members < wanted).then(|| format!("{members} of {wanted} nodes have joined"));
+    }
+    let is_early = args.until == Some(Until::Healthy) && waited < JOIN_WAIT.min(args.timeout / 2);
+    (members == 1 && is_early).then(|| "other nodes may be about to join".to_owned())
 }
 
 impl Until {

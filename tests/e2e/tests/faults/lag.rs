@@ -134,5 +134,7 @@ fn single_node_is_healthy_without_redundancy() {
         let cluster = Cluster::start(1, options);
         cluster.nodes[0].assert_command("status --check", 0, "no redundancy");
         cluster.nodes[0].assert_command(SYNCED, 0, "healthy");
+        let wait_for_three = "status --until healthy --nodes 3 --timeout 2s";
+        cluster.nodes[0].assert_command(wait_for_three, 3, "1 of 3 nodes");
     }
 }

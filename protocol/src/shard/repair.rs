@@ -41,23 +41,18 @@ mod bulk;
 mod catch_up;
 mod diff;
 mod mutants;
+mod purpose;
 mod receive;
 mod reconcile;
 mod save;
 mod serve;
 mod session;
+mod start;
 mod transfer;
 mod window;
 
-pub(crate) use self::session::Purpose;
+pub(crate) use self::purpose::Purpose;
 pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
-
-/// Maximum number of concurrent anti-entropy and catch-up sessions, within one region.
-const COMPARES_MAX: usize = 4;
-/// Maximum number of concurrent transfer sessions, within one region.
-const COVERS_MAX: usize = 8;
-/// Maximum number of concurrent GC sessions.
-const FLOORS_MAX: usize = 4;
 
 /// The shard's side of anti-entropy and transfer.
 #[derive(Debug)]
@@ -592,98 +587,6 @@ impl Repair {
                 }
             }
         }
-    }
-
-    fn begin_sessions(&mut self, cx: &mut LocalCx<'_>) {
-        if !cx.topo.may_tend() || self.ring != cx.topo.ring_version() {
-            return;
-        }
-        loop {
-            let running = |purpose: Purpose| {
-                self.sessions
-                    .values()
-                    .filter(move |session| session.purpose == purpose)
-            };
-            let cover = match &self.coverage {
-                Some(coverage)
-                    if running(Purpose::Cover).count() < self.shared.window.scale(COVERS_MAX) =>
-                {
-                    let busy: BTreeSet<PartitionId> = running(Purpose::Cover)
-                        .map(|session| session.partition)
-                        .collect();
-                    coverage.next(cx, &busy)
-                }
-                _ => None,
-            };
-            if let Some((pair, buckets)) = cover {
-                self.begin(cx, Purpose::Cover, pair, buckets);
-                continue;
-            }
-            let floors = self
-                .sessions
-                .values()
-                .filter(|session| matches!(session.purpose, Purpose::Floor(_)));
-            if floors.count() < FLOORS_MAX
-                && let Some(GcSessionRequest { why, tree, peer }) = cx.floors.wanted.pop_front()
-            {
-                let pair = (tree.1, peer);
-                self.begin(cx, Purpose::Floor(why), pair, vec![tree.0]);
-                continue;
-            }
-            let Some((purpose, pair)) = self.next_comparison(cx) else {
-                return;
-            };
-            self.begin(cx, purpose, pair, antientropy::shared_buckets(cx, pair));
-        }
-    }
-
-    /// Returns the next catch-up or anti-entropy session. Catching up goes first, but leaves one slot to anti-entropy.
-    /// A partition has one session at a time, because two would transfer the same keys twice.
-    fn next_comparison(&mut self, cx: &LocalCx<'_>) -> Option<(Purpose, antientropy::PairId)> {
-        let running = |purpose| {
-            self.sessions
-                .values()
-                .filter(move |it| it.purpose == purpose)
-        };
-        let all = running(Purpose::Compare).chain(running(Purpose::CatchUp));
-        let busy: BTreeSet<PartitionId> = all.map(|it| it.partition).collect();
-        let limit = self.shared.window.scale(COMPARES_MAX);
-        if busy.len() >= limit {
-            return None;
-        }
-        let catch_ups = running(Purpose::CatchUp).count();
-        let catch_up = self.catch_up.next(cx, &busy);
-        let catch_up = catch_up.map(|pair| (Purpose::CatchUp, pair));
-        if catch_up.is_some() && catch_ups < (limit - 1).max(1) {
-            return catch_up;
-        }
-        let compare = self.schedule.next(cx, &busy);
-        compare.map(|pair| (Purpose::Compare, pair)).or(catch_up)
-    }
-
-    fn begin(
-        &mut self,
-        cx: &mut LocalCx<'_>,
-        purpose: Purpose,
-        pair: antientropy::PairId,
-        buckets: Vec<BucketId>,
-    ) {
-        let (partition, peer) = pair;
-        // Only the first session does a bulk transfer; records that a rebuild has fetched need not be sent again.
-        let mut young = self.young.take(partition, &buckets);
-        if purpose == Purpose::Cover {
-            let trees = buckets.iter().map(|&bucket| (bucket, partition));
-            cx.floors.covering.extend(trees);
-        }
-        // A copy from another new replica begins with the roots, which show whether that one is complete.
-        let is_seed = |&bucket: &BucketId| transfer::is_seed(cx.topo, (bucket, partition), peer);
-        if purpose != Purpose::Cover || buckets.iter().any(is_seed) {
-            young.clear();
-        }
-        let session = Session::new(cx!(self, cx), purpose, peer, partition, buckets, &young);
-        let id = session.id;
-        self.sessions.insert(id, session);
-        self.drive(cx, id, Session::begin);
     }
 }
 

@@ -1,6 +1,7 @@
 //! Deliberate bugs of repair sessions.
 
-use super::session::{Purpose, Session, Stage};
+use super::Purpose;
+use super::session::{Session, Stage};
 use crate::mutant::Mutant;
 use crate::shard::local::floors::GcSessionPurpose;
 use crate::shard::topology::Topology;

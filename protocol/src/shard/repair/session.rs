@@ -15,7 +15,7 @@ use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 use super::bulk::Bulk;
 use super::diff::{self, Diff, Direction};
 use super::transfer::is_seed;
-use super::{Continuation, SessionCx};
+use super::{Continuation, Purpose, SessionCx};
 use crate::conflict;
 use crate::io::store::{DigestEntry, Found, StoreError};
 use crate::mutant::Mutant;
@@ -38,42 +38,6 @@ const TREES_DEADLINE: u64 = 60 * SECOND;
 const PATIENCE: u32 = 100;
 /// Tree levels descended per request.
 const LEVELS: u8 = 5;
-
-/// The purpose of a session.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Purpose {
-    /// Anti-entropy: both sides get the records that they lack.
-    Compare,
-    /// This side gets the records that it lacks, because it has missed writes.
-    CatchUp,
-    /// A transfer: this side gets the records that it lacks.
-    Cover,
-    /// Tombstone GC: a raise, in which both sides get the records that they lack, or a rebuild of this side.
-    Floor(GcSessionPurpose),
-}
-
-impl Purpose {
-    /// Returns the timestamp up to which the replicas must agree at the end.
-    fn upto(self) -> Hlc {
-        match self {
-            Self::Floor(GcSessionPurpose::Raise(_, to)) => to,
-            Self::Compare
-            | Self::CatchUp
-            | Self::Cover
-            | Self::Floor(GcSessionPurpose::Rebuild(_)) => Hlc(u64::MAX),
-        }
-    }
-
-    fn rebuilds(self) -> Option<Hlc> {
-        match self {
-            Self::Floor(GcSessionPurpose::Rebuild(floor)) => Some(floor),
-            Self::Compare
-            | Self::CatchUp
-            | Self::Cover
-            | Self::Floor(GcSessionPurpose::Raise(..)) => None,
-        }
-    }
-}
 
 /// Failure reason: the peer has a higher floor, which this replica must adopt first.
 pub(crate) const HIGHER_FLOOR: &str = "higher_floor";

@@ -14,8 +14,10 @@ use super::Handle;
 
 /// A change waits this long at most for others to be decided.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A change waits this long for a majority, which may have just returned: one round of pings.
-const MAJORITY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A change waits this long for a majority, which may have just returned: a reconnection and some rounds of pings.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(4);
+/// A majority that is reachable decides some change within this time.
+const DECISION_TIME_MAX: Duration = Duration::from_secs(1);
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// A member that was heard from within this time counts as reachable, in microseconds.
 const SILENCE_MAX: u64 = 3_000_000;
@@ -63,7 +65,7 @@ where
     let budget = client.deadline.map(|at| (at - began) * 3 / 4);
     let give_up_at = began + budget.map_or(RETRY_TIMEOUT, |it| it.min(RETRY_TIMEOUT));
     let cause_of_timeout = || {
-        if began.elapsed() >= MAJORITY_TIMEOUT && applied_version(handle) == first_version {
+        if began.elapsed() >= DECISION_TIME_MAX && applied_version(handle) == first_version {
             AdminError::NoMajority
         } else {
             AdminError::Contended
@@ -71,7 +73,8 @@ where
     };
     let queue = &handle.0.config_changes;
     let _slot = queue.slots.try_acquire().map_err(|_| AdminError::TooMany)?;
-    await_majority(handle, give_up_at.min(began + MAJORITY_TIMEOUT)).await?;
+    let majority_by = give_up_at.min(began + MAJORITY_TIMEOUT);
+    await_majority(handle, majority_by).await?;
     let turn = timeout_at(give_up_at, queue.turn.lock()).await;
     let _turn = turn.map_err(|_| cause_of_timeout())?;
     loop {
@@ -89,7 +92,7 @@ where
         if Instant::now() >= give_up_at {
             return Err(cause_of_timeout().into());
         }
-        await_majority(handle, began).await?;
+        await_majority(handle, majority_by).await?;
     }
 }
 

@@ -47,7 +47,6 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::SupersededUntold
         | Mutant::ListOverreaches
         | Mutant::PromiseMissesCopy
-        | Mutant::PrepareSkipped
         | Mutant::BallotSurvivesConfig
         | Mutant::RepairedStateVotes
         | Mutant::PromiseLost
@@ -57,6 +56,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::UnchosenReceiptsArchived
         | Mutant::ArchiveReadsLastReply
         | Mutant::ExpiryWithoutConsensus => &[I::Order],
+        // The lag check may notice a lost write before a client does.
+        Mutant::PrepareSkipped => &[I::Order, I::Lag],
         Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => &[I::ReadOnly],
         // A ring change does not transfer what a comparison misses either.
         Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],

@@ -226,4 +226,5 @@ fn syndrome(fragment: &[u8]) -> u32 {
 }
 
 #[cfg(test)]
+#[path = "log_file/tests.rs"] // for the fuzz crate, which includes this file by its path
 mod tests;

@@ -3,6 +3,15 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
+use crate::log_file;
+
+// `pub` is for the fuzz targets, which share these files.
+#[allow(unreachable_pub)]
+#[path = "../../../tests/fuzz/src/edits.rs"]
+mod edits;
+#[allow(unreachable_pub)]
+#[path = "../../../tests/fuzz/src/storage.rs"]
+mod targets;
 
 const WAL: Format = Format::Wal(12);
 
@@ -87,6 +96,12 @@ proptest! {
         prop_assert_eq!(prefixes.len(), lengths.len());
         prop_assert!(fault.is_none_or(|it| it.offset >= valid.len() as u64));
     }
+}
+
+#[test]
+fn any_bytes_are_records_up_to_a_fault() {
+    let seeds = [Format::Manifest, WAL].map(|format| framed(format, &[0, 5, 20, 600]));
+    edits::feed(&seeds, targets::log_framing);
 }
 
 #[test]

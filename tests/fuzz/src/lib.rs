@@ -39,6 +39,9 @@ mod glob;
 #[path = "../../../client/src/fetch/items.rs"]
 mod items;
 #[allow(dead_code)]
+#[path = "../../../storage/src/log_file.rs"]
+mod log_file;
+#[allow(dead_code)]
 #[path = "../../../tools/backup/src/records.rs"]
 mod records;
 #[path = "../../../node/src/resp/request.rs"]
@@ -50,4 +53,5 @@ pub mod import;
 pub mod node;
 pub mod protocol;
 pub mod resp;
+pub mod storage;
 pub mod transaction;

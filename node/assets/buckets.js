@@ -77,7 +77,9 @@ function guard(bucket) {
   };
 }
 
-function report(text, warnings = [], mood = "good") {
+async function report(text, warnings = [], mood = "good") {
+  // The next form must start from this change, or its guard takes it for another client's. The page's own refresh reports errors.
+  await refresh().catch(() => {});
   patch($("buckets-note"), notice(mood, text), warnings.map((warning) => notice("warn", warning)));
   usage.due = 0;
   refreshSoon();

@@ -77,6 +77,9 @@ pub(crate) struct ImportArgs {
     /// No CSV field means NULL: store empty fields and the text NULL as they are
     #[arg(long, conflicts_with = "null")]
     no_null: bool,
+    /// Line ending of a MySQL export, whose values may end with CR [default: that of the header or the first row]
+    #[arg(long, value_name = "NAME", value_parser = ["lf", "crlf"], requires = "dialect")]
+    line_ending: Option<String>,
     /// Remove whitespace around CSV fields
     #[arg(long)]
     trim: bool,
@@ -156,6 +159,7 @@ fn options(args: &ImportArgs) -> Options {
     options.columns.clone_from(&args.columns);
     options.null.clone_from(&args.null);
     options.no_null = args.no_null;
+    options.crlf = args.line_ending.as_ref().map(|name| name == "crlf");
     options.trim = args.trim;
     options.skip_nulls = args.skip_nulls;
     options.key_type = args.key_type.map(column_type);

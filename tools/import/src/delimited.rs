@@ -158,6 +158,12 @@ impl<R: BufRead> Rows<R> {
         }
         input.get_mut().0.set_position(offset as u64);
         let mut splitter = Splitter::new(input, dialect, delimiter, line);
+        if let Some(crlf) = options.crlf {
+            if !dialect.has_bare_cr() {
+                return Err("--line-ending applies only to the MySQL dialects".to_owned());
+            }
+            (splitter.syntax.has_cr_ending, splitter.syntax.has_lf_ending) = (crlf, !crlf);
+        }
         let mut row = RawRow::default();
         let header: Vec<Vec<u8>> = if let Some(names) = &options.columns {
             names.iter().map(|name| name.clone().into()).collect()

@@ -111,7 +111,7 @@ impl<R: BufRead> Records<R> {
         if self.has_read_one_object() && !warnings.0.is_empty() {
             warnings.add(format!("the export is read as one record; {MAP_HINT}"));
         }
-        self.copy_evidence.check(warnings);
+        self.copy_evidence.check()?;
         self.evidence.check(warnings)
     }
 

@@ -106,6 +106,8 @@ pub struct Options {
     pub null: Option<String>,
     /// No CSV field means NULL.
     pub no_null: bool,
+    /// Whether the rows of a MySQL export end with CRLF, or with LF; by default as its first row shows.
+    pub crlf: Option<bool>,
 }
 
 /// The options, and what an earlier pass over the export found.

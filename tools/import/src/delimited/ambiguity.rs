@@ -37,7 +37,19 @@ pub(crate) fn check<R: BufRead>(
         dialect.has_escapes() && (is_tabbed || dialect != CsvDialect::MysqlBatch)
     });
     let mut evidence = Evidence::default();
-    if let Err(mut reason) = evidence.gather(&mut own) {
+    let gathered = evidence.gather(&mut own);
+    // Neither a header nor a quote shows where the first row's text ends, and MySQL does not escape CR.
+    if own.dialect.has_bare_cr()
+        && !own.dialect.has_quotes()
+        && (options.columns.is_some() && options.crlf.is_none())
+        && own.splitter.syntax.has_cr_ending
+    {
+        return Err(ambiguous(
+            "the first row ends with CR and LF; pass --line-ending lf if the CR belongs to its last field, as by \
+             MySQL's default, or --line-ending crlf",
+        ));
+    }
+    if let Err(mut reason) = gathered {
         let fits = |&dialect: &CsvDialect| {
             let syntax = rows(Some(dialect)).and_then(read_to_end);
             syntax.is_ok_and(|syntax| is_tabbed || syntax.has_backslash)

@@ -93,12 +93,13 @@ impl CopyEvidence {
         }
     }
 
-    pub(super) fn check(&self, warnings: &mut Warnings) {
+    pub(super) fn check(&self) -> Result<(), &'static str> {
         if self.has_doubled_escape && !self.has_other_escape {
-            warnings.add(
-                "every backslash is doubled, as PostgreSQL's COPY does to JSON; if it wrote the file, export again \
-                 with `psql -At -c 'SELECT ...'`; --json-layout records confirms that the values are right",
+            return Err(
+                "the JSON is ambiguous: every backslash is doubled, as PostgreSQL's COPY does; if it wrote the file, \
+                 export again with `psql -At -c 'SELECT ...'`; --json-layout records stores the values as they are",
             );
         }
+        Ok(())
     }
 }

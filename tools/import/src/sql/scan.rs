@@ -63,6 +63,8 @@ impl Token {
     }
 }
 
+const MYSQL_DUMP: &str = "MySQL dumps are not supported; export the table as CSV or JSON";
+
 pub(super) struct Scanner<R> {
     input: R,
     pub(super) charset: Charset,
@@ -105,11 +107,7 @@ impl<R: BufRead> Scanner<R> {
                 let name = self.quoted_name()?;
                 Token::QuotedName(self.decode_name(name)?)
             }
-            (b'`', _) => {
-                return Err(
-                    "MySQL dumps are not supported; export the table as CSV or JSON".to_owned(),
-                );
-            }
+            (b'`', _) => return Err(MYSQL_DUMP.to_owned()),
             (b'$', _) => self.dollar_quoted()?,
             (b'.', next) if !next.is_some_and(|byte| byte.is_ascii_digit()) => Token::Symbol(first),
             _ => match self.word_from(first)? {
@@ -312,6 +310,9 @@ impl<R: BufRead> Scanner<R> {
             | b"- PostgreSQL database cluster dump complete" => {
                 self.open_dumps = self.open_dumps.saturating_sub(1);
             }
+            text if text.starts_with(b"- MySQL dump") || text.starts_with(b"- MariaDB dump") => {
+                return Err(MYSQL_DUMP.to_owned());
+            }
             text if text.contains(&b'\r') => {
                 return Err("the dump has CR line endings; convert them to LF".to_owned());
             }
@@ -330,6 +331,16 @@ impl<R: BufRead> Scanner<R> {
                 }
                 Some(b'/') if self.peek()? == Some(b'*') => {
                     self.take()?;
+                    // With ANSI quotes, only the versioned comments show that a dump's strings have MySQL's escapes.
+                    if self.peek()? == Some(b'M') {
+                        self.take()?;
+                    }
+                    if self.peek()? == Some(b'!') {
+                        self.take()?;
+                        if self.peek()?.is_some_and(|byte| byte.is_ascii_digit()) {
+                            return Err(MYSQL_DUMP.to_owned());
+                        }
+                    }
                     while !(self
                         .take()?
                         .ok_or("the dump ends within a comment: it is truncated")?

@@ -1,7 +1,7 @@
 //! Delimited files as databases write them.
 
 use torc_client::bulk::Entry;
-use torc_import::{ColumnType, CsvDialect, Options};
+use torc_import::{ColumnType, CsvDialect, JsonLayout, Options};
 
 use super::formats::{assert_rejected, read, read_with};
 
@@ -218,14 +218,35 @@ fn wrong_dialect_names_the_right_one() {
 }
 
 #[test]
-fn json_with_doubled_backslashes_gets_a_warning() {
-    for (value, warns) in [
+fn json_with_doubled_backslashes_needs_a_layout() {
+    for (value, is_ambiguous) in [
         (r"a\\nb\\\\c", true),
         (r"a\nb\\n", false),
         (r"C:\\Users", false),
     ] {
         let text = format!(r#"{{"key":"k","value":"{value}"}}"#);
-        let (_, warnings) = read_with(text.as_bytes(), "", |_| {}).expect(value);
-        assert_eq!(warnings.contains("COPY"), warns, "{value}");
+        let error = read_with(text.as_bytes(), "", |_| {}).err();
+        let names_option = error.is_some_and(|it| it.to_string().contains("--json-layout records"));
+        assert_eq!(names_option, is_ambiguous, "{value}");
+        entries(&text, |it| it.json_layout = Some(JsonLayout::Records));
+    }
+}
+
+#[test]
+fn cr_at_the_end_of_a_mysql_row_needs_a_line_ending() {
+    let options = |crlf| {
+        move |options: &mut Options| {
+            options.dialect = Some(CsvDialect::Mysql);
+            options.columns = Some(vec!["key".into(), "value".into()]);
+            options.crlf = crlf;
+        }
+    };
+    for text in ["a\tx\r\nb\ty\n", "a\tx\r\nb\ty\r\n"] {
+        let error = read_with(text.as_bytes(), "", options(None)).expect_err(text);
+        assert!(error.to_string().contains("--line-ending lf"), "{error}");
+    }
+    for (crlf, value) in [(false, "x\r"), (true, "x")] {
+        let expected = [Entry::new("a", value), Entry::new("b", value)];
+        assert_eq!(entries("a\tx\r\nb\tx\r\n", options(Some(crlf))), expected);
     }
 }

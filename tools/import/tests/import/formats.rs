@@ -168,6 +168,14 @@ fn refusals_name_their_cause() {
         (r#"{"key":"x","value":null}"#, "--skip-nulls"),
         ("INSERT INTO `kv` VALUES ('x','1');", "MySQL"),
         (
+            "/*!40101 SET NAMES utf8 */;\nINSERT INTO \"kv\" VALUES ('x','a\\nb');",
+            "MySQL",
+        ),
+        (
+            "-- MariaDB dump 10.19\nINSERT INTO \"kv\" VALUES ('x','a\\nb');",
+            "MySQL",
+        ),
+        (
             "INSERT INTO kv (key, value) VALUES ('x', DEFAULT);",
             "not a literal",
         ),

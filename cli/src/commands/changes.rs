@@ -4,6 +4,7 @@
 //! taken.
 
 mod line_output;
+mod socket_queue;
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;

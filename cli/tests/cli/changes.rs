@@ -4,6 +4,8 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::{Child, Command, Stdio};
 
@@ -39,6 +41,10 @@ fn stub_node(second: usize) -> String {
 
 /// Runs a shell script in which `"$@"` is `torc changes` with the cursor file `cursor`.
 fn start(script: &str, second_value: usize) -> (TempDir, Child) {
+    start_with_output(script, second_value, Stdio::piped())
+}
+
+fn start_with_output(script: &str, second_value: usize, output: Stdio) -> (TempDir, Child) {
     let directory = tempfile::tempdir().expect("directory");
     fs::write(directory.path().join("cursor"), "first").expect("write");
     let child = Command::new("/bin/sh")
@@ -47,7 +53,7 @@ fn start(script: &str, second_value: usize) -> (TempDir, Child) {
         .arg(stub_node(second_value))
         .env_clear()
         .current_dir(directory.path())
-        .stdout(Stdio::piped())
+        .stdout(output)
         .spawn();
     (directory, child.expect("run torc"))
 }
@@ -109,4 +115,23 @@ fn lines_left_in_a_pipe_keep_the_old_cursor() {
     let read = |name| fs::read_to_string(directory.path().join(name)).unwrap();
     assert_eq!(value_lengths(&read("lines")), [1, 1]);
     assert_eq!(read("cursor"), "second\n");
+}
+
+#[test]
+fn lines_left_in_a_socket_keep_the_old_cursor() {
+    for (reads_all, code, cursor) in [(false, 1, "first"), (true, 0, "second\n")] {
+        let (mut reader, output) = UnixStream::pair().unwrap();
+        let output = OwnedFd::from(output).into();
+        let (directory, mut child) = start_with_output(r#"exec "$@""#, 1, output);
+        reader.read_exact(&mut [0]).unwrap();
+        // Time for a wrong version to save its cursor.
+        std::thread::sleep(std::time::Duration::from_millis(300));
+        if reads_all {
+            reader.read_to_end(&mut Vec::new()).unwrap();
+        }
+        drop(reader);
+        assert_eq!(child.wait().unwrap().code(), Some(code));
+        let saved = fs::read_to_string(directory.path().join("cursor"));
+        assert_eq!(saved.unwrap(), cursor);
+    }
 }

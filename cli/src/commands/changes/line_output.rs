@@ -16,6 +16,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::timeout;
 
+use super::socket_queue;
 use crate::support::output;
 
 /// How long a stop signal waits for a slow reader to accept the rest of a write.
@@ -95,10 +96,12 @@ impl LineOutput {
         let watched = AsyncFd::with_interest(self.file.as_fd(), Interest::ERROR)?;
         let (mut before, mut since) = (u64::MAX, Instant::now());
         loop {
-            // A socket reports only the bytes that this end has yet to read.
-            let is_pipe = self.metadata.file_type().is_fifo();
-            let unread = is_pipe.then(|| rustix::io::ioctl_fionread(&self.file));
-            let unread = unread.transpose()?.unwrap_or(0);
+            let unread = if self.metadata.file_type().is_fifo() {
+                rustix::io::ioctl_fionread(&self.file)?
+            } else {
+                // Node.js and ksh use Unix sockets as pipes. A network socket does not show what its peer has read.
+                socket_queue::unread(self.metadata.ino()).unwrap_or(0)
+            };
             let pause = (since.elapsed() / 4).max(Duration::from_millis(1));
             if timeout(pause, watched.ready(Interest::ERROR)).await.is_ok() {
                 return Ok(Delivery::ReaderGone);

@@ -68,6 +68,11 @@ pub(crate) async fn run(args: MirrorArgs) -> anyhow::Result<ExitCode> {
     check_pair(&bucket, &target.bucket)?;
     let file = CursorFile::open(&args.cursor_file, prefix, Some(target.id()))?;
     let _lock = file.lock()?;
+    if args.resync && file.cursor().is_some() {
+        output::note(
+            "torc: resuming from the cursor; --resync copies all keys only after a gap, or without the cursor file",
+        );
+    }
     let mirror = Mirror {
         source,
         bucket: bucket.name,

@@ -55,7 +55,8 @@ pub struct MetricsPoint {
     pub repaired_keys_per_second: f64,
     /// Time since the least recently verified replica was verified; the maximum over the nodes.
     pub agreement_age_seconds: u64,
-    /// For how long another region has lacked writes; the maximum over the nodes. Null without regions.
+    /// For how long another region has lacked writes; the maximum over the nodes. It rises while a member is dead
+    /// or cut off, because its writes are unknown. Null without regions.
     pub wan_lag_seconds: Option<f64>,
 }
 

@@ -62,15 +62,19 @@ fn gauges(handle: &RuntimeHandle, time_ms: u64) -> Sample {
     let (disk, free) = store.map_or((0, 0), |it| {
         (it.disk_bytes + it.memtable_bytes, it.free_bytes)
     });
-    let has_regions = handle.view().is_some_and(|view| view.ring.has_regions());
-    let wan_lag = handle.region_lag().into_values().max().unwrap_or_default();
+    let view = handle.view().filter(|view| view.ring.has_regions());
+    let wan_lag = view.map(|view| {
+        let silence = super::sync::longest_dead(&view.config, &handle.state());
+        let lags = handle.region_lag().into_values();
+        lags.fold(Duration::from_micros(silence), Duration::max)
+    });
     Sample {
         time_ms,
         disk,
         free,
         hints: handle.state().hints.iter().map(|hints| hints.1).sum(),
         agreement_age: handle.agreement().age.as_secs(),
-        wan_lag: has_regions.then_some(wan_lag.as_secs_f64()),
+        wan_lag: wan_lag.map(|lag| lag.as_secs_f64()),
         ..Sample::default()
     }
 }

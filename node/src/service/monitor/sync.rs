@@ -110,7 +110,7 @@ pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::C
 }
 
 /// Returns for how many microseconds a member has been dead. It may have acknowledged writes all that time.
-fn longest_dead(config: &Config, state: &State) -> u64 {
+pub(super) fn longest_dead(config: &Config, state: &State) -> u64 {
     let since = config
         .all_members()
         .filter_map(|it| state.dead_since.get(&it.id));

@@ -21,6 +21,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(5);
 /// How long `--until healthy` waits for others to join a single node. Scripts start all nodes at once, and then wait.
 const JOIN_WAIT: Duration = Duration::from_secs(3);
+/// `--until healthy` does not wait for the writes of this long before it began.
+const IN_FLIGHT: Duration = Duration::from_secs(1);
 /// Timeout for probing each of several addresses.
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
 
@@ -41,7 +43,7 @@ pub(crate) struct StatusArgs {
     #[arg(long, conflicts_with_all = ["watch", "until", "safe_to_stop"])]
     check: bool,
     /// With --until, also wait for this many members. Without it, `healthy` gives others 3 s to join a single node
-    #[arg(long, value_name = "COUNT", requires = "until")]
+    #[arg(long, value_name = "COUNT", requires = "until", conflicts_with_all = ["watch", "safe_to_stop", "check"])]
     nodes: Option<usize>,
     /// Maximum time to wait with --until
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "60s", requires = "until")]
@@ -51,7 +53,7 @@ pub(crate) struct StatusArgs {
 /// What `torc status --until` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Until {
-    /// Every member is alive and nothing is pending
+    /// Every member is alive and has caught up, and nothing is pending
     Healthy,
     /// Every replica, in every region, has all writes that were acknowledged before this command began
     Synced,
@@ -163,16 +165,23 @@ fn missing_members(status: &Status, args: &StatusArgs, waited: Duration) -> Opti
 impl Until {
     /// Returns why a status that was requested after waiting this long is not in this state; `None` if it is.
     fn obstacle(self, report: &StatusReport, waited: Duration) -> anyhow::Result<Option<String>> {
-        if self == Self::Healthy {
-            let status = &report.status;
-            return Ok((status.verdict != Verdict::Healthy).then(|| status.reasons.join(" ")));
+        if self == Self::Healthy && report.status.verdict != Verdict::Healthy {
+            return Ok(Some(report.status.reasons.join(" ")));
         }
         let Some(sync) = report.sync.as_ref().filter(|sync| sync.supported) else {
+            if self == Self::Healthy {
+                return Ok(None);
+            }
             bail!(
                 "this cluster cannot measure its lag yet: upgrade every node, then run `torc upgrade finalize --yes`"
             );
         };
-        if sync.is_synced(waited) {
+        // A short timeout must not fail on the writes that are in flight.
+        let slack = match self {
+            Self::Healthy => IN_FLIGHT,
+            Self::Synced => Duration::ZERO,
+        };
+        if sync.is_synced(waited + slack) {
             return Ok(None);
         }
         if let Some(reason) = &sync.lag_unknown {

@@ -45,16 +45,21 @@ impl Status {
             self.reasons
                 .push(format!("No report on hints and lag came from {names}."));
         }
-        // Any other reason explains a lag. Within one region, quorum reads do not depend on an unknown one.
+        // Any other reason explains a lag. Within one region, a brief unknown one follows every restart and ring change.
         if self.reasons.is_empty() && sync.supported {
             let unknown = sync.lag_unknown.as_ref().filter(|_| regions.len() > 1);
             self.reasons.extend(unknown.map(|reason| {
                 format!("The lag is unknown, so `local` reads may miss writes: {reason}.")
             }));
-            let nodes = sync.nodes.iter().filter(|it| !it.lag_unknown);
-            for node in nodes.filter(|it| it.lag_seconds >= f64::from(BEHIND_SECONDS)) {
+            let nodes = sync.nodes.iter();
+            let nodes = nodes.filter(|it| it.lag_seconds >= f64::from(BEHIND_SECONDS));
+            for node in nodes.filter(|it| !it.lag_unknown || unknown.is_none()) {
                 let (name, lag) = (&node.name, node.lag_seconds.ceil());
-                self.reasons.push(format!("{name} is {lag} s behind."));
+                self.reasons.push(if node.lag_unknown {
+                    format!("{name} is catching up, and may lack writes older than {lag} s.")
+                } else {
+                    format!("{name} is {lag} s behind.")
+                });
             }
         }
         if self.verdict == Verdict::Healthy && !self.reasons.is_empty() {
@@ -108,6 +113,11 @@ mod tests {
         let behind = judge(0, |sync| sync.nodes[0].lag_seconds = 11.2);
         assert_eq!([silent.verdict, behind.verdict], [Verdict::Degraded; 2]);
         assert_eq!(behind.reasons, ["node-3 is 12 s behind."]);
+        let restarted = judge(0, |sync| {
+            sync.lag_unknown = Some("a reason".to_owned());
+            (sync.nodes[0].lag_seconds, sync.nodes[0].lag_unknown) = (26.4, true);
+        });
+        assert_eq!(restarted.verdict, Verdict::Degraded);
     }
 
     #[test]

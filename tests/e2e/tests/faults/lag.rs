@@ -111,6 +111,23 @@ fn hints_on_another_node_keep_the_cluster_degraded() {
 }
 
 #[test]
+fn healthy_waits_for_writes_that_have_no_hints() {
+    let mut options = Options::default();
+    extend_deadline(&mut options);
+    let no_hints = ["--set", "hints.bytes_per_target=0B"];
+    options.arguments.extend(no_hints.map(str::to_owned));
+    let mut cluster = Cluster::start(3, options);
+    cluster.nodes[2].kill();
+    let keys: Vec<String> = (0..100).map(|number| format!("k{number}")).collect();
+    for key in &keys {
+        cluster.nodes[0].put(&format!("/kv/default/{key}"), "v");
+    }
+    cluster.nodes[2].start(&Formation::Known);
+    cluster.nodes[1].assert_command("status --until healthy --timeout 2m", 0, "healthy");
+    assert_on_all_replicas(&cluster.nodes[1], &keys);
+}
+
+#[test]
 fn replicas_are_not_reported_as_verified_after_a_restart() {
     let mut cluster = Cluster::start(3, Options::default());
     cluster.nodes[0].assert_command(SYNCED, 0, "");

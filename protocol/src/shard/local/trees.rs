@@ -6,11 +6,12 @@
 //! Bounds: [`DIGESTS_MAX`] keys per read, [`READS_MAX`] reads in flight, and about `tree_bytes_max` for all
 //! trees: the more trees there are, the fewer leaves each has.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::{PartitionId, Token};
+use torc_ring::{BucketId, PartitionId, Token};
 
+use self::survey::Survey;
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::budget::Budget;
@@ -22,6 +23,8 @@ use crate::types::merkle::{DEPTH_MAX, Span, Tree, TreeKey};
 use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{DIGESTS_MAX, Root};
+
+mod survey;
 
 /// Maximum number of page reads in flight without a rate limit. With a limit it is one.
 const READS_MAX: usize = 4;
@@ -35,6 +38,7 @@ const DEPTH_BLANK: u8 = 5;
 pub(crate) struct Trees {
     slots: BTreeMap<TreeId, Slot>,
     weight: usize,
+    survey: Option<Survey>,
     /// The hash key; set by the first config.
     pub(crate) key: Option<TreeKey>,
 }
@@ -61,6 +65,7 @@ impl Trees {
     /// Marks a key's leaf dirty after a record was, or may have been, stored.
     pub(crate) fn mark(&mut self, key: &RecordKey, bits: u8) {
         let partition = key.token.partition(bits);
+        self.exclude_from_survey((key.bucket, partition));
         match self.slots.get_mut(&(key.bucket, partition)) {
             None => {}
             Some(Slot::Full(tree)) => {
@@ -198,6 +203,8 @@ pub(crate) struct Refresher {
     reads: BTreeMap<ReadId, (TreeId, u64)>,
     rounds: u64,
     ended: Vec<Ended>,
+    /// The buckets that need no further survey under this config.
+    surveyed: BTreeSet<BucketId>,
 }
 
 /// A finished refresh round of one tree.
@@ -216,6 +223,8 @@ struct Job {
     /// The round that follows, if a refresh was requested while this one was running.
     next: Option<u64>,
     started: bool,
+    /// The tree was created for this round.
+    is_first: bool,
     /// The leaf being read, and the last leaf of its run of dirty leaves.
     leaf: usize,
     last: Option<usize>,
@@ -231,6 +240,7 @@ impl Job {
             round,
             next: None,
             started: false,
+            is_first: false,
             leaf: 0,
             last: None,
             sum: 0,
@@ -256,7 +266,8 @@ impl Refresher {
         if cx.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
             return None;
         }
-        if !cx.trees.contains(id) {
+        let is_first = !cx.trees.contains(id);
+        if is_first {
             let tree = Tree::unknown(depth_max(cx));
             cx.trees.put(id, Slot::Full(Box::new(tree)));
         }
@@ -271,7 +282,9 @@ impl Refresher {
             return job.next;
         }
         self.rounds += 1;
-        self.jobs.insert(id, Job::new(self.rounds));
+        let mut job = Job::new(self.rounds);
+        job.is_first = is_first;
+        self.jobs.insert(id, job);
         self.queue.push_back(id);
         Some(self.rounds)
     }
@@ -296,7 +309,9 @@ impl Refresher {
 
     /// Aborts the refreshes of dropped trees. The node may regain the partition before a read completes,
     /// and would then mistake the old contents for the current ones.
-    pub(crate) fn drop_others(&mut self, trees: &Trees) {
+    pub(crate) fn drop_others(&mut self, trees: &mut Trees) {
+        trees.cancel_survey();
+        self.surveyed.clear();
         let gone = |id: &TreeId| !trees.contains(*id);
         self.queue.retain(|id| !gone(id));
         let ended = &mut self.ended;
@@ -322,9 +337,14 @@ impl Refresher {
     }
 
     fn read(&mut self, cx: &mut LocalCx<'_>, id: TreeId) {
+        let survey = self.begin_survey(cx, id);
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
+        if let Some(read) = survey {
+            self.reads.insert(read, (id, job.round));
+            return;
+        }
         job.started = true;
         let span = span(cx, id);
         let Some(tree) = cx.trees.full(id) else {
@@ -362,9 +382,14 @@ impl Refresher {
         result: &Result<Found, StoreError>,
     ) -> Option<u64> {
         let (id, round) = self.reads.remove(&read)?;
+        let surveyed = self.end_survey(cx, read, result);
         if self.jobs.get(&id).is_none_or(|job| job.round != round) {
             // The partition was dropped during the read.
             return Some(0);
+        }
+        if surveyed.is_some() {
+            self.queue.push_front(id);
+            return surveyed;
         }
         let Ok(Found::Digests {
             entries,
@@ -531,6 +556,7 @@ pub(crate) fn filled(cx: &mut LocalCx<'_>, key: &RecordKey, digest: &Digest) {
         return wrote(cx, key);
     };
     allocate_blank(cx, key);
+    cx.trees.exclude_from_survey((key.bucket, partition));
     match cx.trees.full((key.bucket, partition)) {
         Some(tree) => {
             let leaf = Span { partition, bits }.leaf(key.token, tree.depth());

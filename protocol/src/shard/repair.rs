@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{BucketId, Feature, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use self::budgets::Budgets;
 use self::catch_up::CatchUp;
@@ -234,7 +234,11 @@ impl Repair {
                 {
                     cx.floors.hear((bucket, partition), from, floor);
                 }
-                serve::on_question(cx!(self, cx), &mut self.waiters, question);
+                if self.postpones(cx, &question) {
+                    serve::postpone(cx, &question);
+                } else {
+                    serve::on_question(cx!(self, cx), &mut self.waiters, question);
+                }
             }
             SyncBody::Answer(answer) => {
                 if let SyncAnswer::Refused(SyncRefusal::RingVersion { config }) = &answer
@@ -417,13 +421,10 @@ impl Repair {
         self.go_on(cx);
     }
 
-    /// Queues anti-entropy with the peers that have come back. Another region catches up on request instead, because
-    /// these comparisons would send it each value once for every replica.
+    /// Queues anti-entropy with the peers that have come back.
     pub(crate) fn on_liveness(&mut self, cx: &mut LocalCx<'_>, before: &BTreeSet<NodeId>) {
-        let view = cx.topo.view.as_ref();
-        let catches_up = view.is_some_and(|view| view.config.supports(Feature::CatchUp));
         for &node in before.difference(&cx.topo.dead) {
-            if !(catches_up && cx.topo.is_remote(node)) {
+            if antientropy::is_doubted(cx, node) {
                 self.schedule.doubt_node(cx.now, node);
             }
         }
@@ -518,7 +519,7 @@ impl Repair {
         match session.purpose {
             Purpose::Compare | Purpose::CatchUp => {
                 let started = ok.then_some(session.started);
-                self.catch_up.ended(cx.now.mono, pair, started);
+                self.catch_up.ended(cx.now.mono, pair, session.started, ok);
                 if session.purpose == Purpose::Compare {
                     self.schedule.ended(cx, pair, started);
                 } else if ok {

@@ -135,7 +135,7 @@ pub(crate) struct Place {
     intake: Hlc,
     /// The highest floor that another replica has reported. It stays known when a rebuild to it fails.
     heard: Hlc,
-    rebuilding: bool,
+    pub(crate) rebuilding: bool,
     /// The time at which this node became a fallback replica of the partition.
     role_since: Hlc,
     /// This node is a new fallback replica, and has not inherited the replicas' close yet.

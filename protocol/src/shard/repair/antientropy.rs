@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, Feature, NodeId, PartitionId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::shard::budget::Budget;
@@ -17,7 +17,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{Ended, Refresher};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
-use crate::types::time::{Mono, Now, SECOND};
+use crate::types::time::{MS, Mono, Now, SECOND};
 
 /// Full rounds per target age, when nothing is in doubt.
 const ROUNDS: u64 = 4;
@@ -28,6 +28,8 @@ const BACKOFF_MAX: u64 = 30 * SECOND;
 const TURNS: u32 = 4;
 /// How long a newly started node waits for its peers to start comparing, in microseconds.
 const START_PATIENCE: u64 = 5 * SECOND;
+/// The pause after a search that found no pair, in microseconds. A search visits all pairs, and follows every input.
+const SEARCH_PAUSE: u64 = 50 * MS;
 /// Interval between reports of the agreement age, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
 /// Leaves that the scrub rereads per step.
@@ -46,6 +48,8 @@ pub(crate) struct Schedule {
     last_start: Mono,
     /// The number of sessions started.
     turn: u32,
+    /// No search before this time, unless a doubt arises or a session ends.
+    next_search: Mono,
     reported: Mono,
     scrub: Scrub,
 }
@@ -78,6 +82,7 @@ impl Schedule {
             doubts: BTreeSet::new(),
             last_start: now.mono,
             turn: 0,
+            next_search: now.mono,
             reported: now.mono,
             scrub: Scrub {
                 budget: Budget::new(rate),
@@ -133,6 +138,7 @@ impl Schedule {
             self.doubts.remove(&(old, id));
         }
         self.doubts.insert((now.mono, id));
+        self.next_search = now.mono;
     }
 
     /// Marks all pairs with `node` as in doubt, since it may have missed any write while it was down.
@@ -148,7 +154,7 @@ impl Schedule {
     /// have repaired them. Peers that saw this node down compare at once. If all nodes went down together,
     /// none saw another down, so after a delay one node of each pair starts.
     pub(crate) fn doubt_at_start(&mut self, cx: &LocalCx<'_>) {
-        self.doubt_all(cx.now);
+        self.doubt_where(cx.now, |(_, peer)| is_doubted(cx, peer));
         for ((_, peer), pair) in &mut self.pairs {
             let patience = if cx.topo.node() < *peer { 1 } else { 2 };
             pair.not_before = cx.now.mono.plus(patience * START_PATIENCE);
@@ -193,12 +199,24 @@ impl Schedule {
 
     // ---- sessions
 
-    /// Returns the next pair to compare whose partition has no running session.
-    pub(crate) fn next(
+    /// Like [`Self::next`], but pauses after a search in vain.
+    pub(crate) fn poll(
         &mut self,
         cx: &LocalCx<'_>,
         busy: &BTreeSet<PartitionId>,
     ) -> Option<PairId> {
+        if cx.now.mono < self.next_search {
+            return None;
+        }
+        let found = self.next(cx, busy);
+        if found.is_none() {
+            self.next_search = cx.now.mono.plus(SEARCH_PAUSE.min(self.pace(cx)));
+        }
+        found
+    }
+
+    /// Returns the next pair to compare whose partition has no running session.
+    fn next(&mut self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
         let now = cx.now.mono;
         let may = |id: PairId, pair: &Pair| {
             !busy.contains(&id.0) && pair.not_before <= now && !cx.topo.dead.contains(&id.1)
@@ -249,6 +267,7 @@ impl Schedule {
 
     /// Records the end of a session. `started` is its start time if it succeeded, and `None` if it failed.
     pub(crate) fn ended(&mut self, cx: &LocalCx<'_>, id: PairId, started: Option<Mono>) {
+        self.next_search = cx.now.mono;
         if let Some(pair) = self.pairs.get_mut(&id) {
             if started.is_some() {
                 pair.failures = 0;
@@ -335,6 +354,12 @@ const FIRST_TREE: TreeId = (BucketId(0), PartitionId(0));
 /// Returns the pause after a failed session that follows this many others, in microseconds.
 pub(super) fn backoff(failures: u32) -> u64 {
     (BACKOFF << failures.min(8)).min(BACKOFF_MAX)
+}
+
+/// Returns whether a restart or an outage raises a doubt about this peer. Another region catches up on request
+/// instead, because these comparisons would send it each value once for every replica.
+pub(super) fn is_doubted(cx: &LocalCx<'_>, peer: NodeId) -> bool {
+    !(cx.topo.is_remote(peer) && cx.topo.supports(Feature::CatchUp))
 }
 
 /// The buckets of which both this node and the other one own the partition.
@@ -472,6 +497,21 @@ mod tests {
                 assert_eq!(compared(&mut schedule, &cx).map(|id| id.1), Some(peer));
             }
         }
+    }
+
+    #[test]
+    fn a_search_in_vain_pauses_until_a_doubt() {
+        let mut cx = local_cx(3);
+        let mut schedule = schedule(&cx);
+        let pair = (PartitionId(0), NodeId(3));
+        schedule.doubt(cx.now, pair);
+        assert_eq!(schedule.poll(&cx, &BTreeSet::from([pair.0])), None);
+        assert_eq!(schedule.poll(&cx, IDLE), None);
+        cx.now.mono = cx.now.mono.plus(SEARCH_PAUSE);
+        assert_eq!(compared(&mut schedule, &cx), Some(pair));
+        assert_eq!(schedule.poll(&cx, IDLE), None);
+        schedule.doubt(cx.now, pair);
+        assert_eq!(schedule.poll(&cx, IDLE), Some(pair));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! The schedule of catch-up sessions, in which this replica merges from the other replicas of a partition.
 //!
 //! Invariant: only a session that this node started shows what it has, because only then is its start known on this
-//! clock. Sessions only fetch, and those within the region come first, so a value crosses into a region about once.
+//! clock. A value crosses into a region about once: sessions only fetch, a region's replicas take each partition in
+//! turn, and each fetches from the others just before it asks another region.
 //! Bounds: one entry per pair.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,10 +19,12 @@ use crate::types::time::{Mono, SECOND};
 const TURN: u64 = 4 * SECOND;
 /// The time for which the set of dead members must be unchanged before their writes are fetched, in microseconds.
 const DEAD_FOR: u64 = 3 * SECOND;
+/// The longest pause within a [`Series`], in microseconds.
+const PAUSE_MAX: u64 = SECOND / 4;
 
-/// A position in the queue: the turn, a number that orders partitions differently on each node so that replicas seldom
-/// fetch the same one at once, and whether the peer is in another region.
-type Rank = (u64, u64, bool);
+/// A position in the queue: the turn, this replica's [`position`], a number that orders partitions differently on each
+/// node, and whether the peer is in another region.
+type Rank = (u64, usize, u64, bool);
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
@@ -31,6 +34,7 @@ pub(super) struct CatchUp {
     valid_after: Mono,
     wanted: BTreeMap<PairId, Wanted>,
     queue: BTreeSet<(Rank, PairId)>,
+    series: BTreeMap<PartitionId, Series>,
     /// When to fetch the writes that dead coordinators have left without hints.
     orphans_due: Option<Mono>,
 }
@@ -42,6 +46,19 @@ struct Wanted {
     rank: Rank,
     not_before: Mono,
     failures: u32,
+}
+
+/// The latest sessions of a partition that followed each other without a pause, successful or not.
+#[derive(Debug, Default)]
+struct Series {
+    peers: BTreeSet<NodeId>,
+    ended: Mono,
+}
+
+impl Series {
+    fn continues_at(&self, time: Mono) -> bool {
+        time.since(self.ended) <= PAUSE_MAX
+    }
 }
 
 impl CatchUp {
@@ -66,7 +83,9 @@ impl CatchUp {
         let wanted = self.wanted.entry(id).or_insert_with(|| {
             let shuffled =
                 Rng::new(cx.topo.node().0.rotate_left(16) ^ u64::from(id.0.0)).next_u64();
-            let rank = (cx.now.mono.0 / TURN, shuffled, cx.topo.is_remote(id.1));
+            let (turn, is_remote) = (cx.now.mono.0 / TURN, cx.topo.is_remote(id.1));
+            let position = position(cx, id.0, cx.topo.node());
+            let rank = (turn, position, shuffled, is_remote);
             self.queue.insert((rank, id));
             Wanted {
                 after,
@@ -83,15 +102,35 @@ impl CatchUp {
     pub(super) fn next(&self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
         let now = cx.now.mono;
         let may_start = |wanted: &Wanted| wanted.not_before <= now && wanted.after < now;
-        self.queue.iter().map(|&(_, id)| id).find(|id| {
+        let (partition, peer) = self.queue.iter().map(|&(_, id)| id).find(|id| {
             !busy.contains(&id.0)
                 && !cx.topo.dead.contains(&id.1)
                 && self.wanted.get(id).is_some_and(may_start)
-        })
+        })?;
+        if !cx.topo.is_remote(peer) {
+            return Some((partition, peer));
+        }
+        // The request may be as old as a cut. Another replica in this region may have fetched the writes since.
+        let series = self.series.get(&partition);
+        let series = series.filter(|it| it.continues_at(now));
+        let mut peers = peers(cx, partition).into_iter().flatten();
+        let unasked = peers.find(|node| {
+            !cx.topo.is_remote(*node)
+                && !cx.topo.dead.contains(node)
+                && series.is_none_or(|it| !it.peers.contains(node))
+        });
+        Some((partition, unasked.unwrap_or(peer)))
     }
 
-    /// Records the end of a session that this node started. `started` is `None` if it failed.
-    pub(super) fn ended(&mut self, now: Mono, id: PairId, started: Option<Mono>) {
+    /// Records the end of a session that this node started.
+    pub(super) fn ended(&mut self, now: Mono, id: PairId, started: Mono, succeeded: bool) {
+        let series = self.series.entry(id.0).or_default();
+        if !series.continues_at(started) {
+            series.peers.clear();
+        }
+        series.peers.insert(id.1);
+        series.ended = now;
+        let started = succeeded.then_some(started);
         if let Some(started) = started {
             self.merged.insert(id, started);
         }
@@ -157,6 +196,23 @@ impl CatchUp {
             }
         }
     }
+}
+
+/// Returns how many replicas in this region should fetch the partition from other regions before `node`. Each is
+/// first for an equal share of the partitions.
+pub(super) fn position(cx: &LocalCx<'_>, partition: PartitionId, node: NodeId) -> usize {
+    let replicas = peers(cx, partition)
+        .into_iter()
+        .flatten()
+        .chain([cx.topo.node()]);
+    let (remote, local): (Vec<_>, Vec<_>) = replicas.partition(|&it| cx.topo.is_remote(it));
+    if remote.is_empty() {
+        return 0;
+    }
+    let index = local.iter().filter(|&&it| it < node).count();
+    // Shuffled, because a shard's partitions are evenly spaced.
+    let offset = Rng::new(u64::from(partition.0)).next_u64() as u16;
+    (index + usize::from(offset)) % local.len()
 }
 
 /// Returns the nodes that share a bucket's partition with this one; `None` while one of these partitions moves.

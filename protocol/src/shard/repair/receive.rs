@@ -29,9 +29,10 @@ impl SessionCx<'_, '_> {
     /// Returns a tree's root, with the local floor and whether the replica is complete.
     pub(super) fn root(&self, tree: TreeId) -> Option<Root> {
         let mut root = self.local.trees.root(tree)?;
-        root.floor = self.local.floors.floor(tree);
+        let place = self.local.floors.place(tree);
+        root.floor = place.map_or(Hlc(0), |it| it.mark.floor);
         let in_transfer = self.coverage.is_some_and(|coverage| coverage.is_open(tree));
-        root.whole = !in_transfer && !self.local.floors.is_rebuilding(tree);
+        root.whole = !in_transfer && !place.is_some_and(|it| it.rebuilding);
         Some(root)
     }
 

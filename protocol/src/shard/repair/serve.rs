@@ -23,6 +23,8 @@ use crate::wire::sync::{
 const WAITERS_MAX: usize = 256;
 /// Maximum number of disk operations in flight. Further requests that need the disk get `Busy`.
 const ANSWERS_MAX: usize = 64;
+/// The pause after a postponed request, in microseconds.
+const POSTPONED_FOR: u64 = 200 * MS;
 
 /// A request that waits for tree refreshes.
 #[derive(Debug)]
@@ -85,6 +87,11 @@ impl Requester {
         };
         cx.fx.send(self.node, PeerBody::Sync(message));
     }
+}
+
+/// Tells the peer to repeat its request later.
+pub(super) fn postpone(cx: &mut LocalCx<'_>, question: &SyncRequest) {
+    Requester::new(cx, question).answer(cx, busy(POSTPONED_FOR));
 }
 
 /// Handles a request. One that must wait for tree refreshes is added to `waiters`.

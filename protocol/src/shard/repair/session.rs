@@ -298,9 +298,10 @@ impl Session {
             {
                 return Flow::Failed(INCOMPLETE);
             }
-            cx.local
-                .floors
-                .hear((bucket, self.partition), self.peer, theirs.floor);
+            if theirs.floor > ours.floor {
+                let tree = (bucket, self.partition);
+                cx.local.floors.hear(tree, self.peer, theirs.floor);
+            }
             self.hear(bucket, theirs.floor);
             self.uneven |= theirs.floor != ours.floor;
             let of_use = match self.purpose {
@@ -321,8 +322,9 @@ impl Session {
     }
 
     fn hear(&mut self, bucket: BucketId, floor: Hlc) {
-        let heard = self.heard.entry(bucket).or_default();
-        *heard = floor.max(*heard);
+        if floor > self.heard.get(&bucket).copied().unwrap_or_default() {
+            self.heard.insert(bucket, floor);
+        }
     }
 
     /// Whether the peer has a higher floor in some bucket. Merging its records is then not enough: this replica may

@@ -4,10 +4,12 @@ use std::collections::BTreeSet;
 
 use torc_ring::{BucketId, PartitionId};
 
+use super::serve::SyncRequest;
 use super::session::Session;
-use super::{Purpose, Repair, SessionCx, antientropy, transfer};
+use super::{Purpose, Repair, SessionCx, antientropy, catch_up, transfer};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::GcSessionRequest;
+use crate::wire::sync::SyncAsk;
 
 /// Maximum number of concurrent anti-entropy and catch-up sessions, within one region.
 const COMPARES_MAX: usize = 4;
@@ -60,6 +62,21 @@ impl Repair {
         }
     }
 
+    /// Returns whether a session of a peer in this region must wait, because this replica is fetching the partition from
+    /// another region, or has begun to catch up and goes first. The peer would fetch the same records from there.
+    pub(super) fn postpones(&self, cx: &LocalCx<'_>, request: &SyncRequest) -> bool {
+        if !matches!(request.ask, SyncAsk::Roots { .. }) || cx.topo.is_remote(request.from) {
+            return false;
+        }
+        let position = |node| catch_up::position(cx, request.partition, node);
+        self.sessions.values().any(|session| {
+            (session.partition, session.purpose) == (request.partition, Purpose::CatchUp)
+                && !cx.topo.dead.contains(&session.peer)
+                && (cx.topo.is_remote(session.peer)
+                    || position(cx.topo.node()) < position(request.from))
+        })
+    }
+
     /// Returns the next catch-up or anti-entropy session. Catching up goes first, but leaves one slot to anti-entropy.
     /// A partition has one session at a time, because two would transfer the same keys twice.
     fn next_comparison(&mut self, cx: &LocalCx<'_>) -> Option<(Purpose, antientropy::PairId)> {
@@ -80,7 +97,7 @@ impl Repair {
         if catch_up.is_some() && catch_ups < (limit - 1).max(1) {
             return catch_up;
         }
-        let compare = self.schedule.next(cx, &busy);
+        let compare = self.schedule.poll(cx, &busy);
         compare.map(|pair| (Purpose::Compare, pair)).or(catch_up)
     }
 

@@ -102,6 +102,36 @@ fn write_through_a_region_without_replicas_counts_as_lag() {
 }
 
 #[test]
+fn catching_up_fetches_a_value_about_once() {
+    const VALUE: &[u8] = &[7; 100 << 10];
+    for restarts in [false, true] {
+        let mut cluster = in_regions(Cluster::with_bits(6, 7), "eu=3,us=3", ConflictMode::Lww);
+        cluster.repair();
+        cluster.advance(20 * SECOND);
+        cut_off(&mut cluster, &US);
+        if restarts {
+            // Its requests wait for the end of the cut, long after the sessions within the region.
+            cluster.restart(D);
+        }
+        for id in cluster.ids() {
+            cluster.believe_dead(id, if EU.contains(&id) { &US } else { &EU });
+        }
+        let keys = || (0..120_u8).map(|number| [number]);
+        keys().for_each(|key| cluster.write(A, &key, VALUE));
+        cluster.advance(20 * SECOND);
+        (cluster.delay, cluster.traffic) = (50 * MS, Some(BTreeMap::new()));
+        cluster.heal();
+        for id in cluster.ids() {
+            cluster.believe_dead(id, &[]);
+        }
+        cluster.advance(30 * SECOND);
+        assert!(keys().all(|key| has_value(&cluster, &US, &key)));
+        let copies = crossed(&cluster) as f64 / (keys().len() * VALUE.len()) as f64;
+        assert!(copies < 1.15, "{copies:.2} copies, restarts: {restarts}");
+    }
+}
+
+#[test]
 fn replicas_count_as_unverified_after_a_restart() {
     let unverified = |cluster: &Cluster| {
         cluster.events(A).iter().rev().find_map(|it| match it {

@@ -29,6 +29,13 @@ fn start(mut regions: Regions) -> Regions {
     regions
 }
 
+/// Also waits for the comparisons that follow a ring change, which would fetch writes that are in flight.
+fn start_synced(regions: Regions) -> Regions {
+    let regions = start(regions);
+    regions.cluster.nodes[0].assert_command("status --until synced --timeout 2m", 0, "");
+    regions
+}
+
 /// Starts clients that stay in one region, on keys of their own and with the bucket's default quorums.
 fn load(regions: &Regions, region: &'static str, query: &'static str) -> Load {
     let mix = Mix {
@@ -196,7 +203,7 @@ fn a_region_is_added_and_the_first_is_removed_under_load() {
 fn a_value_crosses_the_wan_once() {
     const VALUES_PER_BATCH: usize = 30;
     const VALUE_BYTES: usize = 16 << 10;
-    let regions = start(two_regions(20, 0));
+    let regions = start_synced(two_regions(20, 0));
     let nodes = &regions.cluster.nodes;
     let reported = || -> f64 {
         let sent = |node: &Node| node.metric("torc_wan_bytes_total", &[("direction", "out")]);
@@ -239,7 +246,7 @@ fn catching_up_sends_a_value_about_once() {
         let arguments = &mut node.options.arguments;
         arguments.extend(["--set", "partition_bits=8"].map(str::to_owned));
     }
-    let regions = start(regions);
+    let regions = start_synced(regions);
     let eu = regions.nodes("eu");
     regions.cut_off("us");
     for node in &eu {

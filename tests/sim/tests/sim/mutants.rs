@@ -36,7 +36,8 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             plan.conflict == ConflictMode::Linearizable && !plan.fsync
         }
         Mutant::RemoteStandIn => plan.sloppy,
-        Mutant::FloorSkipsRegion => plan.floor_interval > 0,
+        Mutant::DigestOfVersion => plan.faults.twins > 0,
+        Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,
         Mutant::ShardsShareIds => plan.is_contended(),
         Mutant::LockAppliedTwice => plan.faults.late_steps > 0,
         Mutant::StreamReadUnrepaired => {

@@ -129,11 +129,19 @@ impl World {
 
     /// Returns whether a node has this write or a later one, or has collected it.
     fn has_write(&self, node: usize, key: &RecordKey, ack: &Ack) -> bool {
-        let store = &self.nodes[node].disk.visible;
-        let floor = store.floor(key.bucket, key.token.partition(self.plan.bits));
-        match store.records.get(key).and_then(|it| self.written(it)) {
+        let partition = key.token.partition(self.plan.bits);
+        let floor = |node: usize| self.nodes[node].disk.visible.floor(key.bucket, partition);
+        let record = self.nodes[node].disk.visible.records.get(key);
+        // A proposer continues from an empty register once one acceptor has collected the deletion.
+        let follows_collection = |record: &Record| {
+            let collecting = ack.collected_from..record.version().hlc;
+            (0..self.nodes.len()).any(|other| collecting.contains(&floor(other)))
+        };
+        match record.and_then(|it| self.written(it)) {
             Some(version) if version >= ack.version => true,
-            None if self.has_registers() => ack.collected_from <= floor,
+            None if self.has_registers() => {
+                ack.collected_from <= floor(node) || record.is_some_and(follows_collection)
+            }
             _ => self.is_collected(node, key, ack.version),
         }
     }

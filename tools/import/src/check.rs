@@ -80,6 +80,7 @@ impl Checked {
         let mut dialect = Dialect {
             options: options.clone(),
             is_decoded: text.is_decoded,
+            is_flat_map: false,
             tables: None,
         };
         let reader = peek(text.reader).map_err(unreadable)?;
@@ -101,13 +102,11 @@ impl Checked {
         } else if import.format == Format::Sql {
             let tables = sql::select_tables(reader, &import.columns, &dialect, &mut warnings);
             dialect.tables = Some(tables.map_err(|reason| malformed(0, &reason))?);
-        } else if import.format == Format::JsonLines
-            && options.json_layout.is_none()
-            && json::is_flat_map(reader, &import.columns)
-        {
-            dialect.options.json_layout = Some(JsonLayout::Map);
+        } else if import.format == Format::JsonLines && options.json_layout.is_none() {
+            dialect.is_flat_map = json::is_flat_map(reader, &import.columns);
         }
-        let format = match (dialect.options.json_layout, options.dialect) {
+        let detected = dialect.is_flat_map.then_some(JsonLayout::Map);
+        let format = match (options.json_layout.or(detected), options.dialect) {
             (Some(JsonLayout::Map), _) => "json map".to_owned(),
             (None, Some(dialect)) => dialect.to_string(),
             _ => import.format.to_string(),

@@ -17,7 +17,7 @@ use torc_client::bulk::{Entry, EntryValue, Expiry};
 use self::ambiguity::{ConsulEvidence, CopyEvidence};
 pub use self::stream::JsonObjects;
 use self::stream::{Container, Object, TOO_MANY_FIELDS};
-use crate::read::{Columns, JsonLayout, Warnings};
+use crate::read::{Columns, Dialect, JsonLayout, Warnings};
 
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -69,16 +69,20 @@ pub(crate) struct Records<R> {
     columns: Columns,
     /// Detected for each object if `None`.
     layout: Option<JsonLayout>,
+    /// The user has chosen the layout, and so confirmed the values.
+    is_confirmed: bool,
     evidence: ConsulEvidence,
     copy_evidence: CopyEvidence,
 }
 
 impl<R: BufRead> Records<R> {
-    pub(crate) fn new(input: R, columns: Columns, layout: Option<JsonLayout>) -> Self {
+    pub(crate) fn new(input: R, columns: Columns, dialect: &Dialect) -> Self {
+        let chosen = dialect.options.json_layout;
         Self {
             objects: JsonObjects::new(input),
             columns,
-            layout,
+            layout: chosen.or(dialect.is_flat_map.then_some(JsonLayout::Map)),
+            is_confirmed: chosen.is_some(),
             evidence: ConsulEvidence::default(),
             copy_evidence: CopyEvidence::default(),
         }
@@ -89,6 +93,7 @@ impl<R: BufRead> Records<R> {
             let Some((key, raw)) = self.objects.next_member()? else {
                 return Ok(None);
             };
+            self.copy_evidence.add(raw.get());
             let is_null = raw.get() == "null";
             let value = decode(&key, raw, false)?;
             let mut entry = Entry::new(key, value);
@@ -111,7 +116,15 @@ impl<R: BufRead> Records<R> {
         if self.has_read_one_object() && !warnings.0.is_empty() {
             warnings.add(format!("the export is read as one record; {MAP_HINT}"));
         }
-        self.copy_evidence.check()?;
+        if let Some(doubt) = self.copy_evidence.doubt() {
+            if !self.is_confirmed {
+                let layout = self.layout.map_or("records", |_| "map");
+                return Err(format!(
+                    "the JSON is ambiguous: {doubt}; --json-layout {layout} stores the values as they are"
+                ));
+            }
+            warnings.add(doubt);
+        }
         self.evidence.check(warnings)
     }
 
@@ -141,7 +154,7 @@ impl<R: BufRead> Records<R> {
             .iter()
             .any(|(name, raw)| name.eq_ignore_ascii_case("value") && raw.get().starts_with('"'));
         // `torc export` writes `expires_ms`.
-        if self.layout.is_none() && !has("expires_ms") {
+        if !has("expires_ms") {
             for raw in object.values() {
                 self.copy_evidence.add(raw.get());
             }

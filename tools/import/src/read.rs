@@ -116,6 +116,8 @@ pub(crate) struct Dialect {
     pub(crate) options: Options,
     /// Whether the input has been converted to UTF-8.
     pub(crate) is_decoded: bool,
+    /// Whether a JSON export without a chosen layout is a flat map.
+    pub(crate) is_flat_map: bool,
     /// Tables to read; without them, `Columns::table` is matched while reading.
     pub(crate) tables: Option<BTreeSet<TableName>>,
 }
@@ -195,11 +197,9 @@ impl<R: BufRead> Reader<R> {
                 let rows = Rows::new(input, columns, options.clone(), &mut warnings);
                 Source::Csv(Box::new(rows.map_err(|reason| malformed(0, &reason))?))
             }
-            Format::JsonLines => Source::Json(Box::new(Records::new(
-                input,
-                columns.clone(),
-                options.json_layout,
-            ))),
+            Format::JsonLines => {
+                Source::Json(Box::new(Records::new(input, columns.clone(), dialect)))
+            }
             Format::Sql => Source::Sql(Box::new(Statements::new(
                 input,
                 columns.clone(),

@@ -18,7 +18,7 @@ use torc_client::plural;
 
 pub(crate) use self::catalog::TableName;
 use self::catalog::{Catalog, Column, consume, list, position};
-use self::scan::{Scanner, Token};
+use self::scan::{Backslashes, Scanner, Token};
 use self::value::{Cell, Charset, decode_copy_cell};
 pub(crate) use self::value::{bytea, hex};
 use crate::read::{COLUMNS_MAX, ColumnType, Columns, Dialect, RECORD_BYTES_MAX, Warnings};
@@ -65,6 +65,12 @@ pub(crate) fn select_tables(
     };
     let mut statements = Statements::new(input, columns.clone(), nothing);
     while statements.statement(warnings)? {}
+    if statements.scanner.backslashes == Backslashes::Ambiguous {
+        return Err("the dump is ambiguous: its backslashes may be MySQL's escapes; if MySQL wrote it, export the \
+                    table as CSV or JSON; to store them as they are, begin the dump with \
+                    `SET standard_conforming_strings = on;`"
+            .to_owned());
+    }
     statements.catalog.select(columns, warnings)
 }
 
@@ -158,6 +164,8 @@ impl<R: BufRead> Statements<R> {
             "insert" | "upsert" | "replace" => self.insert(rest)?,
             "copy" => self.copy(rest)?,
             "set" => self.set(rest),
+            // SQLite's dumps begin with one.
+            "pragma" => self.scanner.backslashes = Backslashes::Standard,
             "use" => self.catalog.database = rest.first().and_then(Token::name).unwrap_or_default(),
             "begin" | "start" => self.in_transaction = true,
             "commit" | "end" => self.in_transaction = false,
@@ -240,7 +248,10 @@ impl<R: BufRead> Statements<R> {
             "client_encoding" | "names" if !self.dialect.is_decoded => {
                 self.scanner.charset = Charset::from_name(&value);
             }
-            "standard_conforming_strings" => self.scanner.backslash_escapes = value == "off",
+            "standard_conforming_strings" => {
+                self.scanner.backslash_escapes = value == "off";
+                self.scanner.backslashes = Backslashes::Standard;
+            }
             "search_path" => self.catalog.schema = Some(value).filter(|name| !name.is_empty()),
             "database" => self.catalog.database = value,
             _ => {}

@@ -93,13 +93,10 @@ impl CopyEvidence {
         }
     }
 
-    pub(super) fn check(&self) -> Result<(), &'static str> {
-        if self.has_doubled_escape && !self.has_other_escape {
-            return Err(
-                "the JSON is ambiguous: every backslash is doubled, as PostgreSQL's COPY does; if it wrote the file, \
-                 export again with `psql -At -c 'SELECT ...'`; --json-layout records stores the values as they are",
-            );
-        }
-        Ok(())
+    pub(super) fn doubt(&self) -> Option<&'static str> {
+        (self.has_doubled_escape && !self.has_other_escape).then_some(
+            "every backslash is doubled, as PostgreSQL's COPY does; if it wrote the file, export again with \
+             `psql -At -c 'SELECT ...'`",
+        )
     }
 }

@@ -65,11 +65,36 @@ impl Token {
 
 const MYSQL_DUMP: &str = "MySQL dumps are not supported; export the table as CSV or JSON";
 
+/// What the dump has shown about the backslashes in its plain strings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Backslashes {
+    None,
+    /// Each could begin one of MySQL's escapes.
+    Ambiguous,
+    /// The dump is not from MySQL.
+    Standard,
+}
+
+impl Backslashes {
+    fn add(&mut self, text: &[u8]) {
+        let mut bytes = text.iter();
+        while *self != Self::Standard && bytes.any(|&byte| byte == b'\\') {
+            let is_escape = bytes.next().is_some_and(|it| b"0nrtZ\\'\"".contains(it));
+            *self = if is_escape {
+                Self::Ambiguous
+            } else {
+                Self::Standard
+            };
+        }
+    }
+}
+
 pub(super) struct Scanner<R> {
     input: R,
     pub(super) charset: Charset,
     /// Whether `standard_conforming_strings` is off.
     pub(super) backslash_escapes: bool,
+    pub(super) backslashes: Backslashes,
     /// Dumps whose opening comment has been read, but not their closing comment.
     pub(super) open_dumps: u64,
 }
@@ -80,6 +105,7 @@ impl<R: BufRead> Scanner<R> {
             input,
             charset: Charset::Raw,
             backslash_escapes: false,
+            backslashes: Backslashes::None,
             open_dumps: 0,
         }
     }
@@ -91,7 +117,11 @@ impl<R: BufRead> Scanner<R> {
         };
         let charset = self.charset;
         Ok(Some(match (first.to_ascii_lowercase(), self.peek()?) {
-            (b'\'', _) => Token::Text(charset.decode(self.quoted(self.backslash_escapes)?)?),
+            (b'\'', _) => {
+                let text = self.quoted(self.backslash_escapes)?;
+                self.backslashes.add(&text);
+                Token::Text(charset.decode(text)?)
+            }
             (prefix @ (b'e' | b'b' | b'x'), Some(b'\'')) => {
                 self.take()?;
                 let text = self.quoted(prefix != b'x')?;
@@ -305,6 +335,7 @@ impl<R: BufRead> Scanner<R> {
         match self.line()?.unwrap_or_default().trim_ascii_end() {
             b"- PostgreSQL database dump" | b"- PostgreSQL database cluster dump" => {
                 self.open_dumps += 1;
+                self.backslashes = Backslashes::Standard;
             }
             b"- PostgreSQL database dump complete"
             | b"- PostgreSQL database cluster dump complete" => {

@@ -233,6 +233,30 @@ fn json_with_doubled_backslashes_needs_a_layout() {
 }
 
 #[test]
+fn a_map_with_doubled_backslashes_needs_a_layout() {
+    let text = br#"{"a":"l1\\nl2"}"#;
+    assert_rejected(text, "--json-layout map");
+    let confirm = |it: &mut Options| it.json_layout = Some(JsonLayout::Map);
+    let (entries, warnings) = read_with(text, "", confirm).unwrap();
+    assert_eq!(entries, [Entry::new("a", r"l1\nl2")]);
+    assert!(warnings.contains("COPY"), "{warnings}");
+}
+
+#[test]
+fn sql_whose_backslashes_may_be_escapes_needs_a_declaration() {
+    let insert = r#"INSERT INTO "kv" ("key", "value") VALUES ('a', 'l1\nl2');"#;
+    assert_rejected(insert.as_bytes(), "standard_conforming_strings");
+    for evidence in [
+        "SET standard_conforming_strings = on;",
+        "PRAGMA foreign_keys=OFF;",
+        r"INSERT INTO kv (key, value) VALUES ('b', 'C:\Users');",
+    ] {
+        let entries = read(format!("{evidence}\n{insert}").as_bytes());
+        assert_eq!(entries[0], Entry::new("a", r"l1\nl2"), "{evidence}");
+    }
+}
+
+#[test]
 fn cr_at_the_end_of_a_mysql_row_needs_a_line_ending() {
     let options = |crlf| {
         move |options: &mut Options| {

@@ -25,7 +25,7 @@ impl Shard {
             PeerBody::Relay(relay) => self.on_relay(from, *relay),
             PeerBody::Cluster(_) => {}
             PeerBody::Sync(message) => {
-                if message.body == SyncBody::Answer(SyncAnswer::Noted) {
+                if let SyncBody::Answer(SyncAnswer::CaughtUp { .. }) = message.body {
                     self.unconfirmed
                         .on_confirmed(message.partition, message.session);
                 }

@@ -202,6 +202,7 @@ impl Repair {
                     let version = torc_ring::ConfigVersion(ring.0);
                     cx.fx.emit(Output::NewerConfig(from, version));
                 }
+                let mut covered = None;
                 match ask {
                     SyncAsk::Verified { age_us } if ring == cx.topo.ring_version() => {
                         self.schedule.verified(cx, (partition, from), age_us);
@@ -212,7 +213,10 @@ impl Repair {
                         let at = Mono(cx.now.mono.0.saturating_sub(age_us));
                         let is_current =
                             ring == cx.topo.ring_version() && !cx.topo.is_behind(config);
-                        if !(is_current && self.catch_up.request(cx, partition, at)) {
+                        if is_current {
+                            covered = self.catch_up.request(cx, partition, at);
+                        }
+                        if covered.is_none() {
                             return self.go_on(cx);
                         }
                     }
@@ -234,11 +238,17 @@ impl Repair {
                 {
                     cx.floors.hear((bucket, partition), from, floor);
                 }
-                if self.postpones(cx, &question) {
+                if let Some(covered) = covered {
+                    serve::confirm(cx!(self, cx), &question, covered);
+                } else if self.postpones(cx, &question) {
                     serve::postpone(cx, &question);
                 } else {
                     serve::on_question(cx!(self, cx), &mut self.waiters, question);
                 }
+            }
+            SyncBody::Answer(SyncAnswer::CaughtUp { age_us }) => {
+                let pair = (partition, from);
+                self.catch_up.on_caught_up(cx, pair, session, age_us);
             }
             SyncBody::Answer(answer) => {
                 if let SyncAnswer::Refused(SyncRefusal::RingVersion { config }) = &answer
@@ -518,12 +528,11 @@ impl Repair {
         }
         match session.purpose {
             Purpose::Compare | Purpose::CatchUp => {
-                let started = ok.then_some(session.started);
-                self.catch_up.ended(cx.now.mono, pair, session.started, ok);
+                for (pair, time) in self.catch_up.ended(cx, pair, session.started, ok) {
+                    self.schedule.merged(pair, time);
+                }
                 if session.purpose == Purpose::Compare {
-                    self.schedule.ended(cx, pair, started);
-                } else if ok {
-                    self.schedule.merged(pair, session.started);
+                    self.schedule.ended(cx, pair, ok.then_some(session.started));
                 }
             }
             Purpose::Floor(why) => {

@@ -346,31 +346,39 @@ fn have_replicas_changed(cx: &Cx<'_>, before: &View) -> bool {
     is_changed && is_steady(new) && !cx.topo.has(Mutant::RingChangeForgetsLag)
 }
 
+fn sync_request(view: &View, session: OpId, partition: PartitionId, ask: SyncAsk) -> PeerBody {
+    let remaining_us = PAUSE_MAX as u32;
+    PeerBody::Sync(SyncMessage {
+        session,
+        number: 0,
+        ring: view.config.ring_version,
+        partition,
+        floor: Hlc(0),
+        body: SyncBody::Ask { remaining_us, ask },
+    })
+}
+
+/// Returns a request that a replica get all that the others held `age_us` ago.
+pub(crate) fn catch_up_request(
+    view: &View,
+    id: OpId,
+    partition: PartitionId,
+    age_us: u64,
+) -> PeerBody {
+    let config = view.config.version;
+    sync_request(view, id, partition, SyncAsk::CatchUp { age_us, config })
+}
+
 fn send(
     cx: &mut Cx<'_>,
     view: &View,
     (partition, replica): (PartitionId, NodeId),
     request: &Request,
 ) {
-    let message = |ask| {
-        PeerBody::Sync(SyncMessage {
-            session: request.id,
-            number: 0,
-            ring: view.config.ring_version,
-            partition,
-            floor: Hlc(0),
-            body: SyncBody::Ask {
-                remaining_us: request.pause as u32,
-                ask,
-            },
-        })
-    };
     if view.config.supports(Feature::CatchUp) {
-        let ask = SyncAsk::CatchUp {
-            age_us: cx.now.mono.since(request.covers),
-            config: view.config.version,
-        };
-        return cx.fx.send(replica, message(ask));
+        let age_us = cx.now.mono.since(request.covers);
+        let message = catch_up_request(view, request.id, partition, age_us);
+        return cx.fx.send(replica, message);
     }
     // Older nodes only take a notice, which does not tell when the repair is complete.
     let owners = cx.topo.all_owners(partition).flat_map(|it| it.current);
@@ -379,7 +387,9 @@ fn send(
     owners.dedup();
     for owner in owners {
         if owner != replica {
-            cx.fx.send(owner, message(SyncAsk::Doubt { node: replica }));
+            let doubt = SyncAsk::Doubt { node: replica };
+            cx.fx
+                .send(owner, sync_request(view, request.id, partition, doubt));
         }
     }
 }

@@ -185,10 +185,15 @@ pub enum SyncAnswer {
     },
     /// Response to [`SyncAsk::Push`]: the records are fsynced.
     Stored,
-    /// Response to [`SyncAsk::Verified`], [`SyncAsk::Doubt`] and [`SyncAsk::CatchUp`].
+    /// Response to [`SyncAsk::Verified`] and [`SyncAsk::Doubt`].
     Noted,
     /// The request was refused.
     Refused(SyncRefusal),
+    /// Response to [`SyncAsk::CatchUp`].
+    CaughtUp {
+        /// The responder has all that the other replicas held this many microseconds ago.
+        age_us: u64,
+    },
 }
 
 /// The root of a tree.

@@ -3,7 +3,7 @@
 use torc_protocol::cluster_message::ClusterMessage;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{OpId, PeerBody, Relay, Route};
-use torc_protocol::sync_message::{SyncAsk, SyncBody, SyncMessage};
+use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncMessage};
 use torc_protocol::wire::{decode_config, encode_config};
 use torc_ring::change::stage;
 use torc_ring::{
@@ -39,7 +39,7 @@ pub(crate) fn samples(write: PeerBody, member: Member) -> Vec<(&'static str, Pee
     ]
 }
 
-pub(crate) fn catch_up() -> [(&'static str, PeerBody); 1] {
+pub(crate) fn catch_up() -> [(&'static str, PeerBody); 2] {
     let message = SyncMessage {
         session: OpId(0x70),
         number: 3,
@@ -54,7 +54,14 @@ pub(crate) fn catch_up() -> [(&'static str, PeerBody); 1] {
             },
         },
     };
-    [("sync catch up", PeerBody::Sync(message))]
+    let response = SyncMessage {
+        body: SyncBody::Answer(SyncAnswer::CaughtUp { age_us: 5 }),
+        ..message
+    };
+    [
+        ("sync catch up", PeerBody::Sync(message)),
+        ("sync caught up", PeerBody::Sync(response)),
+    ]
 }
 
 #[test]

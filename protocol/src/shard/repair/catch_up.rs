@@ -1,19 +1,22 @@
 //! The schedule of catch-up sessions, in which this replica merges from the other replicas of a partition.
 //!
 //! Invariant: only a session that this node started shows what it has, because only then is its start known on this
-//! clock. A value crosses into a region about once: sessions only fetch, a region's replicas take each partition in
-//! turn, and each fetches from the others just before it asks another region.
+//! clock. A value crosses into a region about once: sessions only fetch, and one replica in a region fetches for the
+//! others. Where that fails, they take each partition in turn, and each asks the others just before another region.
 //! Bounds: one entry per pair.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{NodeId, PartitionId};
 
+use self::delegation::Delegation;
 use super::antientropy::{PairId, backoff};
 use crate::shard::local::LocalCx;
 use crate::shard::topology::shard_partitions;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, SECOND};
+
+mod delegation;
 
 /// Requests within this many microseconds share a turn in the queue.
 const TURN: u64 = 4 * SECOND;
@@ -28,13 +31,14 @@ type Rank = (u64, usize, u64, bool);
 
 #[derive(Debug, Default)]
 pub(super) struct CatchUp {
-    /// The start of this node's last successful session with each pair.
+    /// The time up to which this replica has merged from each peer, directly or through a delegate.
     merged: BTreeMap<PairId, Mono>,
     /// Sessions that began up to this time may have left out a bucket.
     valid_after: Mono,
     wanted: BTreeMap<PairId, Wanted>,
     queue: BTreeSet<(Rank, PairId)>,
     series: BTreeMap<PartitionId, Series>,
+    delegations: BTreeMap<PartitionId, Delegation>,
     /// When to fetch the writes that dead coordinators have left without hints.
     orphans_due: Option<Mono>,
 }
@@ -62,23 +66,35 @@ impl Series {
 }
 
 impl CatchUp {
-    /// Returns whether this replica has all that the others held at the time `at`. If not, queues the sessions.
-    pub(super) fn request(&mut self, cx: &LocalCx<'_>, partition: PartitionId, at: Mono) -> bool {
-        let Some(peers) = peers(cx, partition) else {
-            return false;
+    /// Returns a time after `at` such that this replica has all that the others held then. Otherwise begins to fetch it.
+    pub(super) fn request(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        partition: PartitionId,
+        at: Mono,
+    ) -> Option<Mono> {
+        let (peers, at) = (peers(cx, partition)?, at.max(self.valid_after));
+        let merged = |&peer: &NodeId| self.merged.get(&(partition, peer)).copied();
+        let Some(covered) = peers.iter().map(merged).min() else {
+            return Some(cx.now.mono);
         };
-        let mut is_complete = true;
-        for peer in peers {
-            is_complete &= !self.want(cx, (partition, peer), at);
+        if covered > Some(at) {
+            self.forget_delegation(partition);
+            return covered;
         }
-        is_complete
+        if !self.delegate(cx, partition, at) {
+            for peer in peers {
+                self.want(cx, (partition, peer), at);
+            }
+        }
+        None
     }
 
-    /// Queues a session, unless one has succeeded that began after `after`. Returns whether one is needed.
-    fn want(&mut self, cx: &LocalCx<'_>, id: PairId, after: Mono) -> bool {
+    /// Queues a session, unless one has succeeded that began after `after`.
+    fn want(&mut self, cx: &LocalCx<'_>, id: PairId, after: Mono) {
         let after = after.max(self.valid_after);
         if self.merged.get(&id).is_some_and(|&began| began > after) {
-            return false;
+            return;
         }
         let wanted = self.wanted.entry(id).or_insert_with(|| {
             let shuffled =
@@ -95,7 +111,6 @@ impl CatchUp {
             }
         });
         wanted.after = wanted.after.max(after);
-        true
     }
 
     /// Returns the next pair whose partition has no running session.
@@ -122,31 +137,50 @@ impl CatchUp {
         Some((partition, unasked.unwrap_or(peer)))
     }
 
-    /// Records the end of a session that this node started.
-    pub(super) fn ended(&mut self, now: Mono, id: PairId, started: Mono, succeeded: bool) {
+    /// Records the end of a session that this node started. Returns the pairs from which this replica has now merged,
+    /// each with the time up to which it has.
+    pub(super) fn ended(
+        &mut self,
+        cx: &LocalCx<'_>,
+        id: PairId,
+        started: Mono,
+        succeeded: bool,
+    ) -> Vec<(PairId, Mono)> {
         let series = self.series.entry(id.0).or_default();
         if !series.continues_at(started) {
             series.peers.clear();
         }
         series.peers.insert(id.1);
-        series.ended = now;
-        let started = succeeded.then_some(started);
-        if let Some(started) = started {
-            self.merged.insert(id, started);
+        series.ended = cx.now.mono;
+        if !succeeded {
+            if let Some(wanted) = self.wanted.get_mut(&id) {
+                wanted.not_before = cx.now.mono.plus(backoff(wanted.failures));
+                wanted.failures += 1;
+            }
+            return Vec::new();
         }
+        let mut merged = vec![(id, started)];
+        if let Some(covers) = self.complete_delegation(id, started) {
+            let peers = peers(cx, id.0).into_iter().flatten();
+            merged.extend(peers.map(|peer| ((id.0, peer), covers)));
+        }
+        for &(id, time) in &merged {
+            self.record(id, time);
+        }
+        merged
+    }
+
+    /// Records that this replica has all that the peer held at this time.
+    fn record(&mut self, id: PairId, time: Mono) {
+        let merged = self.merged.entry(id).or_default();
+        *merged = time.max(*merged);
         let Some(wanted) = self.wanted.get_mut(&id) else {
             return;
         };
-        match started {
-            Some(started) if started > wanted.after => {
-                self.queue.remove(&(wanted.rank, id));
-                self.wanted.remove(&id);
-            }
-            Some(_) => wanted.failures = 0,
-            None => {
-                wanted.not_before = now.plus(backoff(wanted.failures));
-                wanted.failures += 1;
-            }
+        wanted.failures = 0;
+        if time > wanted.after {
+            self.queue.remove(&(wanted.rank, id));
+            self.wanted.remove(&id);
         }
     }
 
@@ -157,6 +191,7 @@ impl CatchUp {
         }
         self.valid_after = cx.now.mono;
         self.merged.clear();
+        self.delegations.clear();
         self.queue.clear();
         for id in std::mem::take(&mut self.wanted).into_keys() {
             if peers(cx, id.0).is_some_and(|peers| peers.contains(&id.1)) {

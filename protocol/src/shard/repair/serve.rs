@@ -12,7 +12,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
-use crate::types::time::{MS, SECOND};
+use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::{Cursor, OpId, PeerBody, RecordKey};
 use crate::wire::sync::{
     DIGEST_BYTES, DIGESTS_MAX, KEYS_MAX, Root, SUMS_MAX, SYNC_BYTES_MAX, SyncAnswer, SyncAsk,
@@ -92,6 +92,14 @@ impl Requester {
 /// Tells the peer to repeat its request later.
 pub(super) fn postpone(cx: &mut LocalCx<'_>, question: &SyncRequest) {
     Requester::new(cx, question).answer(cx, busy(POSTPONED_FOR));
+}
+
+/// Responds to a request to catch up: this replica has all that the others held at the time `covered`.
+pub(super) fn confirm(cx: &mut SessionCx<'_, '_>, question: &SyncRequest, covered: Mono) {
+    let age_us = cx.local.now.mono.since(covered);
+    let admitted = admit(cx, question);
+    let answer = admitted.map_or_else(SyncAnswer::Refused, |()| SyncAnswer::CaughtUp { age_us });
+    Requester::new(cx.local, question).answer(cx.local, answer);
 }
 
 /// Handles a request. One that must wait for tree refreshes is added to `waiters`.
@@ -185,9 +193,10 @@ pub(super) fn on_question(
             }
         }
         // The schedules have already handled these.
-        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } | SyncAsk::CatchUp { .. } => {
+        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => {
             asker.answer(cx.local, SyncAnswer::Noted);
         }
+        SyncAsk::CatchUp { .. } => {}
     }
 }
 

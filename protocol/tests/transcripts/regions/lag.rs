@@ -132,6 +132,37 @@ fn catching_up_fetches_a_value_about_once() {
 }
 
 #[test]
+fn one_replica_catches_up_for_its_region() {
+    let mut cluster = in_regions(Cluster::with_bits(6, 0), "eu=3,us=3", ConflictMode::Lww);
+    cluster.repair();
+    cluster.advance(20 * SECOND);
+    cluster.traffic = Some(BTreeMap::new());
+    cluster.restart(A);
+    cluster.advance(10 * SECOND);
+    assert_eq!(lag_of(&cluster, &cluster.ids()), Lag::NONE);
+    // Without delegates, each of these six pairs would have two sessions.
+    let links = cluster.traffic.iter().flat_map(BTreeMap::keys);
+    let used = links.filter(|(from, to)| [B, C].contains(from) && US.contains(to));
+    assert!(used.count() <= 4, "{:?}", cluster.traffic);
+}
+
+#[test]
+fn replicas_catch_up_although_a_neighbour_is_full() {
+    for stuck in US {
+        let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+        cut_off(&mut cluster, &US);
+        cluster.write(A, b"k", b"v");
+        cluster.restart(A);
+        cluster.heal();
+        cluster.fill_disk(stuck, true);
+        cluster.advance(25 * SECOND);
+        let others: Vec<_> = US.into_iter().filter(|&it| it != stuck).collect();
+        assert!(has_value(&cluster, &others, b"k"), "{stuck}");
+        assert!(!lag_of(&cluster, &US).known);
+    }
+}
+
+#[test]
 fn replicas_count_as_unverified_after_a_restart() {
     let unverified = |cluster: &Cluster| {
         cluster.events(A).iter().rev().find_map(|it| match it {

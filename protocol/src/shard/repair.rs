@@ -42,11 +42,13 @@ mod catch_up;
 mod diff;
 mod mutants;
 mod purpose;
+mod ranges;
 mod receive;
 mod reconcile;
 mod save;
 mod serve;
 mod session;
+mod silence;
 mod start;
 mod transfer;
 mod window;
@@ -454,6 +456,7 @@ impl Repair {
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.housekeeping(cx);
         self.catch_up.housekeeping(cx);
+        self.check_silent_peers(cx);
         if let Some(coverage) = &mut self.coverage {
             coverage.report(cx);
         }

@@ -14,6 +14,7 @@ use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use super::bulk::Bulk;
 use super::diff::{self, Diff, Direction};
+use super::ranges::ranges;
 use super::transfer::is_seed;
 use super::{Continuation, Purpose, SessionCx};
 use crate::conflict;
@@ -72,6 +73,8 @@ pub(crate) struct Session {
     number: u32,
     /// The request that is in flight or waiting to be sent.
     open: Option<SyncAsk>,
+    /// When it was last sent.
+    pub(super) sent: Mono,
     /// The open request is delayed by the local or the peer's rate limit.
     waits: bool,
     patience: u32,
@@ -137,6 +140,7 @@ impl Session {
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
             number: 0,
             open: None,
+            sent: cx.local.now.mono,
             waits: false,
             patience: 0,
             reckoned: 0,
@@ -618,21 +622,35 @@ impl Session {
             budget.take(self.reckoned, now);
         }
         self.number = self.number.wrapping_add(1);
+        self.open = Some(ask);
+        self.arm(cx, Some(now.plus(ASK_DEADLINE)));
+        self.send(cx);
+        Flow::Going
+    }
+
+    /// Returns the request that awaits its response.
+    pub(super) fn in_flight(&self) -> Option<&SyncAsk> {
+        self.open.as_ref().filter(|_| !self.waits)
+    }
+
+    /// Sends the request in flight.
+    pub(super) fn send(&mut self, cx: &mut SessionCx<'_, '_>) {
+        self.sent = cx.local.now.mono;
+        let (Some(ask), Some(due)) = (self.in_flight(), self.timer) else {
+            return;
+        };
         let message = SyncMessage {
             session: self.id,
             number: self.number,
             ring: self.ring,
             partition: self.partition,
-            floor: self.floor_of(cx, &ask),
+            floor: self.floor_of(cx, ask),
             body: SyncBody::Ask {
-                remaining_us: ASK_DEADLINE as u32,
+                remaining_us: due.since(self.sent) as u32,
                 ask: ask.clone(),
             },
         };
-        self.open = Some(ask);
-        self.arm(cx, Some(now.plus(ASK_DEADLINE)));
         cx.local.fx.send(self.peer, PeerBody::Sync(message));
-        Flow::Going
     }
 
     /// Returns the local floor in the request's bucket.
@@ -651,38 +669,5 @@ impl Session {
     /// Cancels the timer. Must be called when the session ends.
     pub(super) fn disarm(&mut self, cx: &mut SessionCx<'_, '_>) {
         self.arm(cx, None);
-    }
-}
-
-/// Returns the token ranges of sorted tree nodes, with adjacent ones merged.
-fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<(torc_ring::Token, torc_ring::Token)> {
-    let mut rows: Vec<(u16, u16)> = Vec::new();
-    for &node in nodes {
-        match rows.last_mut() {
-            Some(row) if row.1 + 1 == node => row.1 = node,
-            _ => rows.push((node, node)),
-        }
-    }
-    rows.into_iter()
-        .map(|(first, last)| span.tokens(level, usize::from(first), usize::from(last)))
-        .collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn adjacent_nodes_merge_into_one_range() {
-        let span = Span {
-            partition: PartitionId(0),
-            bits: 0,
-        };
-        let eighth = |first: u64, last: u64| {
-            let end = torc_ring::Token(((last + 1) << 61).wrapping_sub(1));
-            (torc_ring::Token(first << 61), end)
-        };
-        let found = ranges(span, 3, &[0, 2, 3, 4, 7]);
-        assert_eq!(found, [eighth(0, 0), eighth(2, 4), eighth(7, 7)]);
     }
 }

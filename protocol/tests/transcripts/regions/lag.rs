@@ -132,6 +132,20 @@ fn catching_up_fetches_a_value_about_once() {
 }
 
 #[test]
+fn sessions_that_began_in_a_cut_do_not_wait_for_their_timeout() {
+    let mut cluster = synced(ConflictMode::Lww, "eu=3,us=3");
+    cut_off(&mut cluster, &US);
+    cluster.write(A, b"k", b"v");
+    cluster.restart(A);
+    cluster.restart(D);
+    cluster.advance(3 * SECOND);
+    cluster.heal();
+    cluster.advance(9 * SECOND);
+    assert!(has_value(&cluster, &US, b"k"));
+    assert_eq!(lag_of(&cluster, &cluster.ids()), Lag::NONE);
+}
+
+#[test]
 fn one_replica_catches_up_for_its_region() {
     let mut cluster = in_regions(Cluster::with_bits(6, 0), "eu=3,us=3", ConflictMode::Lww);
     cluster.repair();

@@ -1,0 +1,42 @@
+//! Frees comparisons whose messages were lost in a cut or a restart. Until they time out, they hold all the slots.
+
+use super::session::Flow;
+use super::{Purpose, Repair};
+use crate::shard::local::LocalCx;
+use crate::types::time::SECOND;
+use crate::wire::message::OpId;
+use crate::wire::sync::SyncAsk;
+
+/// A request is repeated after this many microseconds without a response.
+const RESEND_AFTER: u64 = 2 * SECOND;
+
+impl Repair {
+    fn comparisons(&self) -> Vec<OpId> {
+        let sessions = self.sessions.values();
+        let compares =
+            sessions.filter(|it| matches!(it.purpose, Purpose::Compare | Purpose::CatchUp));
+        compares.map(|it| it.id).collect()
+    }
+
+    /// Ends the comparisons with dead peers, and repeats the requests of silent ones.
+    pub(super) fn check_silent_peers(&mut self, cx: &mut LocalCx<'_>) {
+        for id in self.comparisons() {
+            self.drive(cx, id, |session, cx| {
+                if cx.local.topo.dead.contains(&session.peer) {
+                    return Flow::Failed("timeout");
+                }
+                // Records are not requested twice, because the link may only be slow.
+                let is_small = session.in_flight().is_some_and(|ask| {
+                    !matches!(
+                        ask,
+                        SyncAsk::Pull { .. } | SyncAsk::Page { .. } | SyncAsk::Push { .. }
+                    )
+                });
+                if is_small && cx.local.now.mono.since(session.sent) >= RESEND_AFTER {
+                    session.send(cx);
+                }
+                Flow::Going
+            });
+        }
+    }
+}

@@ -26,7 +26,7 @@ use crate::wire::sync::{DIGESTS_MAX, Root};
 
 mod survey;
 
-/// Maximum number of page reads in flight without a rate limit. With a limit it is one.
+/// Maximum number of page reads in flight. With a rate limit it is one, unless the pages are small.
 const READS_MAX: usize = 4;
 /// Minimum tree depth when memory is short.
 const DEPTH_CRAMPED: u8 = 2;
@@ -203,6 +203,8 @@ pub(crate) struct Refresher {
     reads: BTreeMap<ReadId, (TreeId, u64)>,
     rounds: u64,
     ended: Vec<Ended>,
+    /// The size of the latest page, in bytes; `None` before the first.
+    page_bytes: Option<u64>,
     /// The buckets that need no further survey under this config.
     surveyed: BTreeSet<BucketId>,
 }
@@ -291,7 +293,10 @@ impl Refresher {
 
     /// Reads further pages while the budget allows. Returns the wait in microseconds if the budget is exhausted.
     pub(crate) fn pump(&mut self, cx: &mut LocalCx<'_>, budget: &Budget) -> Option<u64> {
-        let reads_max = if budget.is_limited() { 1 } else { READS_MAX };
+        // A small read mostly waits for its thread, and on a busy node all sessions would queue behind it.
+        let is_small = self.page_bytes.is_some_and(|bytes| bytes <= budget.piece());
+        let may_overlap = is_small || !budget.is_limited();
+        let reads_max = if may_overlap { READS_MAX } else { 1 };
         while self.reads.len() < reads_max {
             if self.queue.is_empty() {
                 return None;
@@ -408,6 +413,7 @@ impl Refresher {
             return Some(*bytes);
         };
         job.bytes += *bytes;
+        self.page_bytes = Some(*bytes);
         let last = job.last.unwrap_or(job.leaf);
         let floor = cx.floors.floor(id);
         for entry in entries {

@@ -8,7 +8,7 @@ mod target;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -98,6 +98,21 @@ fn check_pair(source: &BucketIdentity, target: &BucketIdentity) -> Result<(), Us
     Err(Usage(reason.to_owned()))
 }
 
+/// Names the cursor file if the source has refused its cursor.
+fn explain_source(error: torc_client::Error, file: &Path) -> anyhow::Error {
+    let is_refused = error
+        .problem()
+        .is_some_and(|it| it.kind == "urn:torc:problem:cursor");
+    anyhow::Error::from(error).context(if is_refused {
+        format!(
+            "cannot continue from {}; to copy the source again, remove it and pass --resync",
+            file.display()
+        )
+    } else {
+        "cannot read the source".to_owned()
+    })
+}
+
 struct Mirror {
     source: Client,
     bucket: String,
@@ -121,7 +136,8 @@ impl Mirror {
         let (mut report, mut step) = (transfer::reporter(), "applying changes");
         let (mut has_caught_up, mut reported) = (false, 0);
         loop {
-            match follower.next().await.context("cannot read the source")? {
+            let event = follower.next().await;
+            match event.map_err(|error| explain_source(error, &args.cursor_file))? {
                 FollowEvent::ScanStart => {
                     self.begin_copy(args.resync).await?;
                     (step, has_caught_up) = ("copying", false);

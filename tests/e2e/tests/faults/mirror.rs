@@ -281,6 +281,11 @@ fn refusals_and_gaps_stop_the_mirror_until_they_are_resolved() {
     assert_eq!(copied.pop().map(|it| it.key), Some(other[0].key.clone()));
     assert_eq!(copied, source.contents("b"));
 
+    for words in ["bucket delete b --yes", "bucket create b --changes 4KiB"] {
+        source.cluster.nodes[0].assert_command(words, 0, "");
+    }
+    assert_mirror(sides, flags, 1, "cannot continue from cursor");
+
     admin("bucket delete b --yes");
     admin("bucket create b");
     assert_mirror(sides, flags, 1, "was deleted");

@@ -74,7 +74,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::FloorSkipsHints => &[I::Floors, I::Progress, I::Readable, I::Order, I::Durable],
         // A resurrected value shows at a ring switch, in place of a newer collected tombstone, or in a listing.
         Mutant::LowerFloorTrusted => &[I::Floors, I::Deleted, I::Covered, I::Order],
-        Mutant::SessionCountedEarly | Mutant::FloorSkipsRegion => &[I::Floors, I::Deleted],
+        Mutant::FloorSkipsRegion => &[I::Floors, I::Deleted],
+        // The real commit advances the session a second time, which it may notice.
+        Mutant::SessionCountedEarly => &[I::Floors, I::Deleted, I::Asserted],
         Mutant::LostFileKeepsFloor => &[I::Deleted, I::Readable],
         Mutant::MergeByExpiry => &[I::Converge, I::Order, I::Durable, I::Readable],
         Mutant::UnionQuorum => &[I::Durable, I::OneRing, I::Order],

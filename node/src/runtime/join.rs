@@ -50,7 +50,8 @@ pub(crate) async fn contact(
                     candidates.retain(|candidate| *candidate != address);
                     // At a known member's address, it is the other node that is in the wrong cluster.
                     let foreign = error.reason() == Some(Reason::OtherCluster)
-                        && !member_addresses.contains(&address);
+                        && !member_addresses.contains(&address)
+                        && !has_member_at(&handle, &address);
                     let barred = matches!(
                         error.reason(),
                         Some(Reason::Excluded | Reason::DuplicateId | Reason::OwnId)
@@ -81,6 +82,10 @@ pub(crate) async fn contact(
             return rediscover(&transport, &candidates, &mail).await;
         }
         tokio::time::sleep(pause).await;
+        // Without this, a node that has joined during the pause would exit if its contact has been wiped since.
+        if still.is_empty() && handle.view().is_some() {
+            return rediscover(&transport, &candidates, &mail).await;
+        }
         pause = (pause * 2).min(PAUSE_MAX);
         left = if still.is_empty() {
             candidates.clone()
@@ -88,6 +93,11 @@ pub(crate) async fn contact(
             still
         };
     }
+}
+
+fn has_member_at(handle: &RuntimeHandle, address: &str) -> bool {
+    let view = handle.view();
+    view.is_some_and(|view| view.config.all_members().any(|it| it.peer == address))
 }
 
 /// Dials `addresses` whenever a member has no connection: all recorded addresses may be stale.

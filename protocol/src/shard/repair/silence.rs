@@ -25,14 +25,18 @@ impl Repair {
                 if cx.local.topo.dead.contains(&session.peer) {
                     return Flow::Failed("timeout");
                 }
-                // Records are not requested twice, because the link may only be slow.
-                let is_small = session.in_flight().is_some_and(|ask| {
+                // Records are not requested twice, because the link may only be slow. A repeated `Verified` would
+                // carry its first age, and so date the comparison too late.
+                let may_repeat = session.in_flight().is_some_and(|ask| {
                     !matches!(
                         ask,
-                        SyncAsk::Pull { .. } | SyncAsk::Page { .. } | SyncAsk::Push { .. }
+                        SyncAsk::Pull { .. }
+                            | SyncAsk::Page { .. }
+                            | SyncAsk::Push { .. }
+                            | SyncAsk::Verified { .. }
                     )
                 });
-                if is_small && cx.local.now.mono.since(session.sent) >= RESEND_AFTER {
+                if may_repeat && cx.local.now.mono.since(session.sent) >= RESEND_AFTER {
                     session.send(cx);
                 }
                 Flow::Going

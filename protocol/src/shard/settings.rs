@@ -69,6 +69,8 @@ pub struct ShardSettings {
     pub always_fsyncs: bool,
     /// A register with more receipts of idempotency keys than this moves them to records of their own; 1 to 1,000.
     pub inline_receipts_max: usize,
+    /// A transaction reads, locks or resolves this many keys at a time, or more if its deadline requires it; at least 1.
+    pub call_window_min: usize,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
@@ -107,6 +109,7 @@ impl ShardSettings {
             change_logs: Vec::new(),
             always_fsyncs: true,
             inline_receipts_max: 128,
+            call_window_min: 16,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

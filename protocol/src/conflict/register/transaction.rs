@@ -264,6 +264,21 @@ pub enum Decision {
     PartlyExpired(u64),
 }
 
+impl TxnReply {
+    /// Returns the total length of the values in it, in bytes.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        match self {
+            Self::Locked(results) | Self::LockedWith(results, _) => {
+                let values = results.iter().filter_map(|result| result.value.as_ref());
+                values.map(Record::len).sum()
+            }
+            Self::Staged(_, value) => value.len(),
+            _ => 0,
+        }
+    }
+}
+
 impl TxnRequest {
     /// Returns the priority with which the request competes for the key, if it does.
     pub(crate) fn priority(&self) -> Option<Hlc> {

@@ -5,11 +5,12 @@
 //!
 //! Invariant: a task gets exactly one result for each call that it has not cancelled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use torc_ring::BucketId;
 
+use self::calls::{Call, Calls};
 use self::recovery::Recoveries;
 pub(super) use self::settle::{Settle, Verdict};
 use self::transact::Transact;
@@ -28,6 +29,7 @@ use crate::types::rng::Rng;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::OpId;
 
+mod calls;
 mod keys;
 mod recovery;
 mod settle;
@@ -81,17 +83,16 @@ pub(super) enum Response {
     Reply(TxnReply, bool),
 }
 
-type CallResult = Result<Response, ClientError>;
-
-/// A call that is yet to be started.
-#[derive(Debug)]
-struct Call {
-    tag: usize,
-    key: Bytes,
-    /// `None` for a read.
-    request: Option<TxnRequest>,
-    deadline: Mono,
+impl Response {
+    fn value_bytes(&self) -> usize {
+        match self {
+            Self::Value(record, _) => record.as_ref().map_or(0, Record::len),
+            Self::Reply(reply, _) => reply.value_bytes(),
+        }
+    }
 }
+
+type CallResult = Result<Response, ClientError>;
 
 #[derive(Debug)]
 enum Procedure {
@@ -103,8 +104,7 @@ enum Procedure {
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) header: OpHeader,
-    /// The tag of each call in flight.
-    calls: BTreeMap<OpId, usize>,
+    calls: Calls,
     /// The blocked operation that waits for this task's verdict.
     waiter: Option<OpId>,
     procedure: Procedure,
@@ -127,6 +127,7 @@ struct TaskCx<'a, 'cx> {
     cx: &'a mut OpCx<'cx>,
     header: &'a mut OpHeader,
     open_attempts: &'a mut BTreeSet<Hlc>,
+    calls: &'a Calls,
     actions: Actions,
 }
 
@@ -175,7 +176,7 @@ impl Task {
     fn new(header: OpHeader, waiter: Option<OpId>, procedure: Procedure) -> Box<Self> {
         Box::new(Self {
             header,
-            calls: BTreeMap::new(),
+            calls: Calls::default(),
             waiter,
             procedure,
         })
@@ -226,7 +227,10 @@ impl Coordinator {
         let Some(Op::Task(task)) = self.ops.get_mut(&id) else {
             return;
         };
-        if let Some(tag) = task.calls.remove(&call) {
+        if let Some(tag) = task
+            .calls
+            .finish(call, result.as_ref().map_or(0, Response::value_bytes))
+        {
             self.update_task(cx, id, |procedure, task| match procedure {
                 Procedure::Transact(transact) => transact.on_result(task, tag, result),
                 Procedure::Settle(settle) => settle.on_result(task, result),
@@ -249,24 +253,22 @@ impl Coordinator {
             cx,
             header: &mut task.header,
             open_attempts: &mut self.transactions.open_attempts,
+            calls: &task.calls,
             actions: Actions::default(),
         };
         step(&mut task.procedure, &mut borrowed);
         let actions = borrowed.actions;
-        let mut cancelled = BTreeMap::new();
+        let mut cancelled = Vec::new();
         if actions.cancels_calls || actions.is_done {
-            cancelled = std::mem::take(&mut task.calls);
+            cancelled = task.calls.cancel();
         }
-        let calls = actions.calls.into_iter();
-        let calls: Vec<_> = calls.map(|call| (cx.fx.new_op(), call)).collect();
-        task.calls
-            .extend(calls.iter().map(|(op, call)| (*op, call.tag)));
+        let calls = task.calls.start(cx, task.header.bucket, actions.calls);
         let verdict = actions
             .verdict
             .and_then(|it| Some((task.waiter.take()?, it)));
         let (bucket, trace) = (task.header.bucket, task.header.request.trace.clone());
 
-        for call in cancelled.into_keys() {
+        for call in cancelled {
             self.remove(cx, call);
         }
         if actions.is_done {

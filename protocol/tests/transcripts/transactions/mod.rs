@@ -17,6 +17,7 @@ mod late;
 mod operations;
 mod recovery;
 mod retries;
+mod windows;
 
 struct Bed {
     cluster: Cluster,

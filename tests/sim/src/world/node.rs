@@ -391,6 +391,7 @@ impl World {
         if plan.archives_receipts() || (plan.has_transactions() && plan.seed % 5 < 2) {
             settings.inline_receipts_max = 1 + (plan.seed / 4 % 3) as usize;
         }
+        settings.call_window_min = [16, 16, 16, 16, 16, 2, 1][(plan.seed % 7) as usize];
         // Opening a store syncs what it replays.
         this.disk.sync();
         settings.seed = seed.wrapping_add(u64::from(index) << 32);

@@ -4,6 +4,8 @@
 //! primary's answer. Without one, the outcome is reported as unknown. Under an idempotency key, only the primary
 //! can tell that nothing was written, because an earlier request may have committed.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use torc_ring::{Feature, NodeId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -473,6 +475,10 @@ impl Transact {
         task.open_attempts.remove(&attempt.id.version.hlc);
         let mut keys = self.keys.starting_at(first.max(self.keys.first_locked()));
         keys.retain(|key| !self.lacks_locks && Some(key) != self.unlocked.as_ref());
+        if matches!(self.phase, Phase::Locking { .. }) {
+            let never_locked: BTreeSet<_> = task.calls.waiting_keys().collect();
+            keys.retain(|key| !never_locked.contains(key));
+        }
         task.actions.cancels_calls = true;
         task.actions.settle = Some(Settle::known(
             attempt.id,

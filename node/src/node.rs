@@ -305,6 +305,7 @@ fn start_transport(
     let metrics = Arc::clone(&switchboard.metrics);
     let of_node = TransportSettings {
         advertise,
+        queue_bytes: defaults.queue_bytes.min(MemoryShares::of(settings.memory).peer_queue as usize),
         ..defaults
     };
     let transport = Transport::start(of_node, metrics, Arc::new(switchboard))?;
@@ -505,6 +506,7 @@ fn shard_settings(
 ) -> Result<ShardSettings, NodeError> {
     let count = settings.shards;
     debug_assert!(count <= usize::from(CLUSTER_BOUND));
+    let shares = MemoryShares::of(settings.memory);
     Ok(ShardSettings {
         zone: settings.zone.clone(),
         always_fsyncs: settings.durability == crate::config::Durability::Fsync,
@@ -522,7 +524,9 @@ fn shard_settings(
         antientropy_age_target: settings.antientropy.age_target.as_micros() as u64,
         floor_interval: settings.floor_interval.as_micros() as u64,
         floor_margin: settings.floor_margin().as_micros() as u64,
-        tree_bytes_max: MemoryShares::of(settings.memory).merkle_trees as usize / count,
+        tree_bytes_max: shares.merkle_trees as usize / count,
+        queued_bytes_max: (shares.peer_queue as usize / count).max(16 << 20),
+        ballot_cache_bytes: shares.ballot_cache as usize / count,
         ..ShardSettings::new(node, index as u8, count as u8)
     })
 }

@@ -29,6 +29,7 @@ use crate::shard::sweeper::Sweeper;
 use crate::shard::topology::Topology;
 use crate::shard::unconfirmed::Unconfirmed;
 use crate::types::time::{MS, Mono, Now};
+use crate::wire::message::PeerBody;
 
 // Macros rather than methods, so that a context leaves the component itself unborrowed.
 macro_rules! cx {
@@ -257,6 +258,22 @@ impl Shard {
         self.topo.over_budget = true;
         self.handle(now, input);
         self.topo.over_budget = false;
+    }
+
+    /// Returns the bucket for which a read result or a peer's reply is awaited, to charge its value to that bucket.
+    #[must_use]
+    pub fn bucket_of(&self, input: &Input) -> Option<BucketId> {
+        match input {
+            Input::Read(id, _) => self.replica.bucket_of(*id),
+            Input::Peer(_, message) => match &message.body {
+                PeerBody::Reply(reply) => {
+                    let bucket = self.coordinator.bucket_of(reply.op);
+                    bucket.or_else(|| self.proposer.bucket_of(reply.op))
+                }
+                _ => None,
+            },
+            _ => None,
+        }
     }
 
     fn set_time(&mut self, physical: Now) {

@@ -21,6 +21,9 @@ pub(crate) struct MemoryShares {
     pub(crate) bodies: u64,
     pub(crate) merkle_trees: u64,
     pub(crate) commit_queue: u64,
+    /// For each of the queues that hold requests of peers, and for the messages to one peer.
+    pub(crate) peer_queue: u64,
+    pub(crate) ballot_cache: u64,
 }
 
 impl MemoryShares {
@@ -33,6 +36,8 @@ impl MemoryShares {
             bodies: (memory / 4).min((memory / 64).max(256 * MIB)),
             merkle_trees: (memory / 16).min(64 * MIB),
             commit_queue: (memory / 8).min(128 * MIB),
+            peer_queue: (memory / 16).clamp(16 * MIB, 512 * MIB),
+            ballot_cache: (memory / 32).min(64 * MIB),
         }
     }
 

@@ -11,7 +11,10 @@ use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, Request, RequestKind};
+use torc_protocol::record::Record;
 use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncEntry};
+use torc_protocol::wire::register::RegisterReply;
+use torc_protocol::wire::scan::ScanEntry;
 use torc_protocol::wire::{self, WireError};
 
 use super::frame::PREFIX_LEN;
@@ -105,8 +108,14 @@ impl Queue {
     pub(super) fn push(&self, message: PeerMessage) -> Result<(), Rejected> {
         let payload = payload_len(&message);
         let mut state = self.state.lock();
+        // Small messages may exceed the byte limit by a quarter, so that large values cannot lock them out.
+        let reserve = if payload > SMALL_LEN_MAX {
+            0
+        } else {
+            self.bounds.bytes / 4
+        };
         // An empty queue accepts even a message that exceeds the byte limit.
-        let fits = state.bytes + payload <= self.bounds.bytes || state.messages == 0;
+        let fits = state.bytes + payload <= self.bounds.bytes + reserve || state.messages == 0;
         if state.messages >= self.bounds.messages || !fits {
             return Err(Rejected::Full);
         }
@@ -265,6 +274,12 @@ fn payload_len(message: &PeerMessage) -> usize {
             ReplyKind::Full {
                 record: Some(record),
             } => record.as_bytes().len(),
+            ReplyKind::Register(reply) => register_len(reply),
+            ReplyKind::Scanned(page) => {
+                let len =
+                    |it: &ScanEntry| it.key.0.len() + it.record.as_ref().map_or(0, Record::len);
+                page.entries.iter().map(len).sum()
+            }
             _ => 0,
         },
         PeerBody::Sync(message) => match &message.body {
@@ -288,6 +303,22 @@ fn written_len(request: &Request) -> usize {
         RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => {
             record.as_bytes().len()
         }
+        RequestKind::Acceptor { request, .. } => request.weight(),
+        RequestKind::Proposer { request, .. } => request.weight(),
+        RequestKind::Mint { write, .. } => write.record.len(),
+        _ => 0,
+    }
+}
+
+fn register_len(reply: &RegisterReply) -> usize {
+    match reply {
+        RegisterReply::Value(Some(record))
+        | RegisterReply::Promised(Some(record))
+        | RegisterReply::Vote {
+            value: Some(record),
+            ..
+        } => record.len(),
+        RegisterReply::Transaction(reply) => reply.value_bytes(),
         _ => 0,
     }
 }

@@ -526,9 +526,10 @@ async fn a_full_queue_drops_and_counts() {
     for number in 0..10 {
         a.transport.send(NodeId(2), value(number, 8_000));
     }
-    assert_eq!(a.queued(), 6);
+    // Small messages have a reserve of a quarter.
+    assert_eq!(a.queued(), 7);
     a.transport.send(NodeId(3), value(1, 1));
-    assert_eq!(a.counts.shed.load(Ordering::Relaxed), 155);
+    assert_eq!(a.counts.shed.load(Ordering::Relaxed), 154);
 }
 
 /// Completes a handshake as `id`, and returns the raw connection for the test to write to.

@@ -126,6 +126,10 @@ impl Coordinator {
         headers.any(|header| header.bucket == bucket && header.caller.may_write)
     }
 
+    pub(crate) fn bucket_of(&self, op: OpId) -> Option<BucketId> {
+        Some(self.ops.get(&op)?.header().bucket)
+    }
+
     pub(crate) fn op_ids(&self) -> Vec<OpId> {
         self.ops.keys().copied().collect()
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use torc_ring::{NodeId, RingVersion};
+use torc_ring::{BucketId, NodeId, RingVersion};
 
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError};
@@ -257,6 +257,12 @@ impl Replica {
                 floor,
             },
         );
+    }
+
+    /// Returns the bucket of a read in flight.
+    pub(crate) fn bucket_of(&self, id: ReadId) -> Option<BucketId> {
+        let own = self.reads.get(&id).map(|read| read.tree.0);
+        own.or_else(|| self.acceptor.bucket_of(id))
     }
 
     /// Handles the result of a read.

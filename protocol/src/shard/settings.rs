@@ -61,6 +61,10 @@ pub struct ShardSettings {
     pub floor_margin: u64,
     /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
     pub tree_bytes_max: usize,
+    /// Memory for the requests that wait for the proposer, and likewise for the acceptor and for sibling writes, in bytes.
+    pub queued_bytes_max: usize,
+    /// Memory for the proposer's cache of chosen registers, in bytes.
+    pub ballot_cache_bytes: usize,
     /// Adds a change feed entry to the batch of every record that this node stores as a current replica.
     pub change_feed: bool,
     /// The buckets whose change logs are on disk at startup.
@@ -69,7 +73,7 @@ pub struct ShardSettings {
     pub always_fsyncs: bool,
     /// A register with more receipts of idempotency keys than this moves them to records of their own; 1 to 1,000.
     pub inline_receipts_max: usize,
-    /// A transaction reads, locks or resolves this many keys at a time, or more if its deadline requires it; at least 1.
+    /// A transaction reads this many values at a time at first; at least 1.
     pub call_window_min: usize,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
@@ -105,6 +109,8 @@ impl ShardSettings {
             floor_interval: 0,
             floor_margin: 180 * SECOND,
             tree_bytes_max: 64 << 20,
+            queued_bytes_max: 128 << 20,
+            ballot_cache_bytes: (64 << 20) / usize::from(count.max(1)),
             change_feed: false,
             change_logs: Vec::new(),
             always_fsyncs: true,
@@ -113,5 +119,13 @@ impl ShardSettings {
             #[cfg(feature = "mutants")]
             mutant: None,
         }
+    }
+
+    /// Returns whether a queue that holds `queued` bytes accepts a request with this payload. Small requests may exceed
+    /// the limit by a quarter, so that one bucket's large values do not lock out the others.
+    pub(crate) fn admits_queued(&self, queued: usize, payload: usize) -> bool {
+        const SMALL_BYTES: usize = 16 << 10;
+        let limit = self.queued_bytes_max;
+        queued < limit || (payload <= SMALL_BYTES && queued < limit + limit / 4)
     }
 }

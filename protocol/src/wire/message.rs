@@ -441,7 +441,9 @@ impl ReplyKind {
         match self {
             Self::Full { record }
             | Self::Register(
-                RegisterReply::Value(record) | RegisterReply::Vote { value: record, .. },
+                RegisterReply::Value(record)
+                | RegisterReply::Promised(record)
+                | RegisterReply::Vote { value: record, .. },
             ) => record.as_mut(),
             _ => None,
         }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::{ConflictMode, NodeId};
+use torc_ring::{BucketId, ConflictMode, NodeId};
 
 use self::cache::BallotCache;
 use self::proposal::{Proposal, Waiter};
@@ -24,9 +24,6 @@ mod proposal;
 mod replies;
 mod stragglers;
 
-/// Maximum size of all waiting requests, in bytes.
-const QUEUED_BYTES_MAX: usize = 128 << 20;
-
 /// The proposer of all registers in a shard.
 #[derive(Debug)]
 pub(crate) struct Proposer {
@@ -44,7 +41,7 @@ impl Proposer {
             proposals: BTreeMap::new(),
             by_key: BTreeMap::new(),
             queued_bytes: 0,
-            cache: BallotCache::new(settings.count),
+            cache: BallotCache::new(settings.ballot_cache_bytes),
             stragglers: Stragglers::default(),
         }
     }
@@ -77,7 +74,11 @@ impl Proposer {
             ReplyKind::Register(RegisterReply::InProgress(in_progress))
         } else if !cx.topo.clock_fit {
             ReplyKind::Refused(Refusal::ClockDrift)
-        } else if self.queued_bytes >= QUEUED_BYTES_MAX {
+        } else if !cx
+            .topo
+            .settings
+            .admits_queued(self.queued_bytes, request.weight())
+        {
             ReplyKind::Refused(Refusal::Overloaded)
         } else {
             let waiter = Waiter::new(node, op, cx.now.mono.plus(remaining_us.into()), request);
@@ -94,6 +95,10 @@ impl Proposer {
     /// Returns whether replies to this operation belong here.
     pub(crate) fn awaits(&self, op: OpId) -> bool {
         self.proposals.contains_key(&op) || self.stragglers.key(op).is_some()
+    }
+
+    pub(crate) fn bucket_of(&self, op: OpId) -> Option<BucketId> {
+        Some(self.proposals.get(&op)?.key().bucket)
     }
 
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, reply: Reply) {

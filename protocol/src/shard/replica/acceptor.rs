@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::{NodeId, RingVersion};
+use torc_ring::{BucketId, NodeId, RingVersion};
 
 use super::archive::{self, Archive};
 use super::{Requester, accept_at, admit_write, refusal_of, refuse, stale};
@@ -24,8 +24,7 @@ use crate::types::version::{Digest, Version};
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, WritePurpose};
 use crate::wire::register::{AcceptorRequest, RegisterReply, promise_key};
 
-/// Maximum size of all queued requests, and the overhead counted per request, in bytes.
-const QUEUED_BYTES_MAX: usize = 128 << 20;
+/// Memory of a queued request besides its payload, in bytes.
 const REQUEST_BYTES: usize = 4 << 10;
 
 /// The acceptor of all registers in a shard.
@@ -122,7 +121,11 @@ impl Acceptor {
                 .archive
                 .on_request(cx, from, &key, *ballot, *clock, request);
         }
-        if self.queued_bytes >= QUEUED_BYTES_MAX {
+        if !cx
+            .topo
+            .settings
+            .admits_queued(self.queued_bytes, request.weight())
+        {
             return refuse(cx, &from, name_of(&request), Refusal::Overloaded);
         }
         self.queued_bytes += REQUEST_BYTES + request.weight();
@@ -196,6 +199,9 @@ impl Acceptor {
             return self.retire_if_idle(cx, &load.key);
         };
         let found = cx.alive(tree, found);
+        if cx.topo.over_budget {
+            self.shed_readers(cx, &mut load);
+        }
         if load.reads_promise {
             return self.serve(cx, load, found.as_ref().map(Record::version));
         }
@@ -217,6 +223,33 @@ impl Acceptor {
                 .read(Owner::Acceptor, Query::Record(promise_key(&load.key)));
             self.loads.insert(id, load);
         }
+    }
+
+    /// Refuses the requests whose replies would carry a register that exceeds the memory budget.
+    fn shed_readers(&mut self, cx: &mut LocalCx<'_>, load: &mut Load) {
+        for (from, _) in load.promises.drain(..) {
+            refuse(cx, &from, "promise", Refusal::Overloaded);
+        }
+        let Some(queue) = self.queues.get_mut(&load.key) else {
+            return;
+        };
+        queue.retain(|(from, request)| {
+            let is_shed = match request {
+                // This node's own coordinator sheds the read when it gets the value.
+                AcceptorRequest::Read { with_value } => *with_value && from.node != cx.topo.node(),
+                AcceptorRequest::Prepare { .. } => true,
+                _ => false,
+            };
+            if is_shed {
+                self.queued_bytes -= REQUEST_BYTES + request.weight();
+                refuse(cx, from, name_of(request), Refusal::Overloaded);
+            }
+            !is_shed
+        });
+    }
+
+    pub(super) fn bucket_of(&self, read: ReadId) -> Option<BucketId> {
+        Some(self.loads.get(&read)?.key.bucket)
     }
 
     /// Makes a key idle and returns true, unless requests wait for it.

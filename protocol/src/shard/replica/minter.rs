@@ -21,8 +21,7 @@ use crate::types::siblings::{Causal, Dot, Siblings};
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, SiblingWrite, WritePurpose};
 
-/// Maximum size of all queued writes, and the overhead counted per write, in bytes.
-const QUEUED_BYTES_MAX: usize = 128 << 20;
+/// Memory of a queued request besides its record, in bytes.
 const REQUEST_BYTES: usize = 8 << 10;
 /// The number of recent requests remembered to detect duplicates.
 const RECENT_MAX: usize = 4_096;
@@ -79,7 +78,11 @@ impl Minter {
         if !cx.topo.has_siblings(key.bucket) {
             return refuse(cx, &from, OP, Refusal::NotOwner);
         }
-        if self.queued_bytes >= QUEUED_BYTES_MAX {
+        if !cx
+            .topo
+            .settings
+            .admits_queued(self.queued_bytes, write.record.len())
+        {
             return refuse(cx, &from, OP, Refusal::Overloaded);
         }
         self.queued_bytes += REQUEST_BYTES + write.record.len();

@@ -24,6 +24,8 @@ use crate::wire::scan::{ScanPage, ScanRequest};
 
 /// The maximum number of scans in flight in one shard. Each may hold a page in memory.
 const SCANS_MAX: usize = 256;
+/// Beyond [`SCANS_MAX`], this many further scans are admitted for buckets that have at most a quarter as many.
+const SCANS_RESERVE: usize = 64;
 /// The maximum number of range watches in one shard. Every write is compared with those of its bucket.
 const WATCHES_MAX: usize = 4_096;
 
@@ -41,13 +43,19 @@ pub(crate) struct Scanner {
 }
 
 impl Scanner {
+    fn has_room(&self, bucket: BucketId) -> bool {
+        let total = self.reads.len() + self.syncing.len();
+        let own = self.reads.values().filter(|(_, it)| it.bucket == bucket);
+        total < SCANS_MAX || (total < SCANS_MAX + SCANS_RESERVE && own.count() < SCANS_RESERVE / 4)
+    }
+
     pub(super) fn scan(
         &mut self,
         cx: &mut LocalCx<'_>,
         from: Requester,
         request: Box<ScanRequest>,
     ) {
-        if self.reads.len() + self.syncing.len() >= SCANS_MAX {
+        if !self.has_room(request.bucket) {
             return refuse(cx, &from, "scan", Refusal::Overloaded);
         }
         let query = match cx.topo.index_origin(request.bucket) {

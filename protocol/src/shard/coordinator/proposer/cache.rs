@@ -6,8 +6,6 @@ use crate::types::quorum::Need;
 use crate::types::record::Record;
 use crate::wire::message::RecordKey;
 
-/// Memory of the caches of all shards of a node, in bytes.
-const NODE_BYTES_MAX: usize = 64 << 20;
 /// Memory of an entry besides its key and record, in bytes.
 const ENTRY_BYTES: usize = 256;
 
@@ -30,11 +28,11 @@ fn weight(key: &RecordKey, chosen: &Chosen) -> usize {
 }
 
 impl BallotCache {
-    pub(super) fn new(shards: u8) -> Self {
+    pub(super) fn new(bytes_max: usize) -> Self {
         Self {
             entries: BTreeMap::new(),
             bytes: 0,
-            bytes_max: NODE_BYTES_MAX / usize::from(shards),
+            bytes_max,
         }
     }
 

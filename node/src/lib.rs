@@ -6,6 +6,7 @@
 
 pub mod config;
 mod error;
+mod fair_pool;
 pub mod http;
 mod log_rate_limiter;
 pub mod logs;

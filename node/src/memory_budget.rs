@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::fair_pool::Account;
 
 /// Bodies up to this many bytes are small.
 pub(crate) const SMALL: usize = 16 << 10;
@@ -18,34 +19,70 @@ pub(crate) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// Accounting granularity in bytes.
 const UNIT: usize = 1 << 10;
 
-/// A shared memory budget.
+/// An account in a shared memory budget. Clones use the same account.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
-    units: Arc<Semaphore>,
+    units: Arc<Account>,
     refused_at: Arc<Mutex<Option<Instant>>>,
 }
 
 /// A reservation from the budget, released on drop.
 #[derive(Debug)]
-pub(crate) struct Share(OwnedSemaphorePermit);
+pub(crate) struct Share {
+    account: Arc<Account>,
+    units: usize,
+}
 
 impl MemoryBudget {
+    /// Creates a budget of `bytes`, with a reserve of a quarter for the accounts that use less than their share.
     pub(crate) fn new(bytes: usize) -> Self {
-        let units = (bytes / UNIT).min(Semaphore::MAX_PERMITS);
+        let units = bytes / UNIT;
         Self {
-            units: Arc::new(Semaphore::new(units)),
+            units: Arc::new(Account::in_new_pool(units, units / 4)),
             refused_at: Arc::default(),
         }
     }
 
+    /// Opens another account in the same budget.
+    pub(crate) fn sibling(&self) -> Self {
+        Self {
+            units: Arc::new(self.units.sibling()),
+            refused_at: Arc::clone(&self.refused_at),
+        }
+    }
+
+    /// Returns the size of the budget in bytes.
+    pub(crate) fn capacity(&self) -> usize {
+        self.units.capacity() * UNIT
+    }
+
+    /// Returns whether this account has no reservation.
+    pub(crate) fn is_unused(&self) -> bool {
+        self.units.used() == 0
+    }
+
     /// Reserves `bytes`, or returns `None` if that much is not available now.
     pub(crate) fn take(&self, bytes: usize) -> Option<Share> {
-        let units = u32::try_from(bytes.div_ceil(UNIT)).ok()?;
-        let taken = Arc::clone(&self.units).try_acquire_many_owned(units);
-        if taken.is_err() {
+        let mut share = self.empty_share();
+        self.grow(&mut share, bytes).then_some(share)
+    }
+
+    fn empty_share(&self) -> Share {
+        Share {
+            account: Arc::clone(&self.units),
+            units: 0,
+        }
+    }
+
+    fn grow(&self, share: &mut Share, bytes: usize) -> bool {
+        let lacking = bytes.div_ceil(UNIT).saturating_sub(share.units);
+        let fits = lacking == 0 || share.account.take(lacking);
+        if fits {
+            share.units += lacking;
+        } else {
             *self.refused_at.lock() = Some(Instant::now());
         }
-        taken.ok().map(Share)
+        fits
     }
 
     /// Returns whether a reservation failed within the last `period`.
@@ -57,23 +94,20 @@ impl MemoryBudget {
 
     /// Grows `share` to cover at least `bytes`. Returns false if the budget is exhausted.
     pub(crate) fn widen(&self, share: &mut Option<Share>, bytes: usize) -> bool {
-        let covered = share
-            .as_ref()
-            .map_or(0, |share| share.0.num_permits() * UNIT);
-        let Some(lacking) = bytes.checked_sub(covered).filter(|&lacking| lacking > 0) else {
-            return true;
-        };
-        match (self.take(lacking), share) {
-            (None, _) => false,
-            (Some(more), Some(share)) => {
-                share.0.merge(more.0);
-                true
-            }
-            (more, share) => {
-                *share = more;
-                true
+        match share {
+            Some(share) => self.grow(share, bytes),
+            None if bytes == 0 => true,
+            None => {
+                *share = self.take(bytes);
+                share.is_some()
             }
         }
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.account.give_back(self.units);
     }
 }
 

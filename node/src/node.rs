@@ -517,7 +517,8 @@ fn shard_settings(
         hint_bytes_max: settings.hints.bytes_per_target / count as u64,
         hint_age_max: settings.hints.age.as_micros() as u64,
         hint_rate: (settings.hints.rate / count as u64).max(1),
-        ops_max: settings.limits.requests.max(64),
+        // Admission limits the requests. This leaves room for its reserve, and for the steps of wide requests.
+        ops_max: 4 * settings.limits.requests.max(1_024),
         transfer_rate: settings.transfer_rate.div_ceil(count as u64),
         repair_rate: settings.antientropy.rate.div_ceil(count as u64),
         scrub_rate: settings.antientropy.scan_rate.div_ceil(count as u64),

@@ -24,6 +24,7 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "majority-lost",
     "memory-exhausted",
     Finding::NOT_READY,
+    "overloaded",
     "peer-refused",
     Finding::PEER_UNREACHABLE,
     "region-majority",

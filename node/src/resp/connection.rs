@@ -7,6 +7,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::error::Error;
 use super::execute::Reads;
+use super::reply::Reply;
 use super::request::ParseError;
 use super::session::Session;
 use super::socket::{Socket, SocketError};
@@ -45,6 +46,8 @@ struct Connection {
     active_at: Instant,
     /// The last time that the connection was new or needed no `AUTH`.
     authenticated_at: Instant,
+    /// Whether the last command was refused with `TRYAGAIN`.
+    is_refused: bool,
 }
 
 /// Serves a connection until it ends, or until it is idle after `stop` has resolved.
@@ -57,6 +60,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         flushed_at: now,
         active_at: now,
         authenticated_at: now,
+        is_refused: false,
     };
     let (mut stop, mut check) = (pin!(stop), pin!(sleep(CHECK_INTERVAL)));
     let end = loop {
@@ -68,6 +72,10 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         }
     };
     Box::pin(connection.close(end)).await;
+}
+
+fn invites_retry(reply: &Reply) -> bool {
+    matches!(reply, Reply::Error(error) if error.invites_retry())
 }
 
 impl Connection {
@@ -93,7 +101,10 @@ impl Connection {
             while self.reads.len() > 0 {
                 self.session.refresh().map_err(End::Refused)?;
                 let (output, protocol) = (&mut self.socket.output, self.session.protocol);
-                let send = |reply| output.push(reply, protocol);
+                let send = |reply| {
+                    self.is_refused = invites_retry(&reply);
+                    output.push(reply, protocol);
+                };
                 self.session.read(&mut self.reads, send).await;
                 self.active_at = Instant::now();
             }
@@ -102,12 +113,16 @@ impl Connection {
                 Some(args) => {
                     self.session.refresh().map_err(End::Refused)?;
                     let reply = self.session.execute(&args).await;
+                    self.is_refused = invites_retry(&reply);
                     self.socket.output.push(reply, self.session.protocol);
                     self.active_at = Instant::now();
                 }
                 None if self.socket.output.len() == 0 => return Ok(()),
                 // More input may arrive during the flush.
                 None => {
+                    if std::mem::take(&mut self.is_refused) {
+                        Box::pin(self.pace_refusal()).await;
+                    }
                     self.flush().await?;
                     continue;
                 }
@@ -124,7 +139,19 @@ impl Connection {
         }
     }
 
+    /// Delays the end of a pipeline that was refused.
+    async fn pace_refusal(&mut self) {
+        let left = self.session.request().timeout.saturating_sub(self.flushed_at.elapsed());
+        self.session.keys().pace_refusal(0, left).await;
+    }
+
+    /// Charges the socket's buffers to the current token and database.
+    fn charge_buffers(&mut self) {
+        self.socket.keys.clone_from(self.session.keys());
+    }
+
     async fn flush(&mut self) -> Result<(), SocketError> {
+        self.charge_buffers();
         self.socket.flush(self.command_bytes_max()).await?;
         self.flushed_at = Instant::now();
         self.active_at = self.flushed_at;
@@ -158,6 +185,10 @@ impl Connection {
         mut check: Pin<&mut Sleep>,
     ) -> Result<(), End> {
         let was_in_command = self.socket.is_in_command();
+        if was_in_command {
+            self.session.refresh().map_err(End::Refused)?;
+            self.charge_buffers();
+        }
         loop {
             tokio::select! {
                 biased;

@@ -83,6 +83,11 @@ impl Error {
         }
     }
 
+    /// Returns whether the command was refused, and a client may repeat it at once.
+    pub(super) fn invites_retry(&self) -> bool {
+        self.text.starts_with("TRYAGAIN")
+    }
+
     fn try_again(status: u16, reason: impl Display) -> Self {
         Self::new(status, "TRYAGAIN", format!("nothing was written: {reason}"))
     }

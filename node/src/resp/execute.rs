@@ -12,7 +12,7 @@ use super::op::{ExpireIf, Guard, Op, Query, Returns, Set};
 use super::reply::Reply;
 use super::session::Session;
 use crate::service::keys::{
-    Access, Change, KeyError, KeySet, OpenBucket, WriteOptions, Written, check_key,
+    Access, Change, KeyError, KeySet, OpenBucket, Slot, WriteOptions, Written, check_key,
 };
 
 /// Consecutive reads of single keys in a pipeline, which run concurrently.
@@ -51,16 +51,15 @@ impl Session {
     /// Runs and removes the first reads, as many as the node has room for, and passes their replies to `send` in order.
     pub(super) async fn read(&self, reads: &mut Reads, mut send: impl FnMut(Reply)) {
         let began = Instant::now();
-        let wanted = reads.len().min(self.keys().spare_slots().max(1));
-        let mut slots = Vec::with_capacity(wanted);
-        let mut refusal = None;
-        while slots.len() < wanted && refusal.is_none() {
-            match self.admit(Access::Read) {
-                Ok(slot) => slots.push(slot),
-                Err(error) => refusal = Some(error),
+        let wanted = self.keys().concurrency(reads.len());
+        let (slot, mut admitted, mut refusal) = (Slot::new(self.keys().clone()), 0, None);
+        while admitted < wanted && refusal.is_none() {
+            match slot.admit(&self.caller, Access::Read) {
+                Ok(()) => admitted += 1,
+                Err(error) => refusal = Some(Error::from(error)),
             }
         }
-        let (admitted, taken) = (slots.len(), slots.len() + usize::from(refusal.is_some()));
+        let taken = admitted + usize::from(refusal.is_some());
         let mut queries = reads.queries.drain(..taken);
         let mut finish = |reply_to: &dyn Fn(Query) -> Reply| {
             if let Some((command, query)) = queries.next() {

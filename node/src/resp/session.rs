@@ -19,6 +19,8 @@ use crate::service::keys::{Access, OpenBucket, Request, Slot};
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
+    /// Charged to the caller's use of the selected database.
+    keys: Keys,
     pub(super) id: u64,
     pub(super) peer: SocketAddr,
     pub(super) caller: Caller,
@@ -37,6 +39,7 @@ pub(super) struct Session {
 impl Session {
     pub(super) fn new(shared: Arc<Shared>, id: u64, peer: SocketAddr) -> Self {
         Self {
+            keys: shared.keys.clone(),
             id,
             peer,
             caller: shared.keys.identify(None, shared.address),
@@ -52,7 +55,7 @@ impl Session {
     }
 
     pub(super) fn keys(&self) -> &Keys {
-        &self.shared.keys
+        &self.keys
     }
 
     pub(super) fn request(&self) -> Request<'_> {
@@ -66,6 +69,7 @@ impl Session {
     /// Looks the token up again. Fails if it was revoked or has expired, which ends the connection.
     pub(super) fn refresh(&mut self) -> Result<(), Error> {
         self.caller = self.caller.refreshed(self.keys());
+        self.keys = self.keys.charged_to(&self.caller, self.bucket_name());
         match self.caller.authenticate() {
             Err(denial) if self.has_token => {
                 let error = Error::from(denial);
@@ -85,7 +89,7 @@ impl Session {
     }
 
     pub(super) fn admit(&self, access: Access) -> Result<Slot, Error> {
-        let slot = Slot::new(self.keys());
+        let slot = Slot::new(self.keys().clone());
         slot.admit(&self.caller, access)?;
         Ok(slot)
     }

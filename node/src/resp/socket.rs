@@ -78,7 +78,8 @@ impl Backlog {
 
 pub(super) struct Socket {
     stream: Box<dyn Stream>,
-    keys: Keys,
+    /// Charged for the buffers.
+    pub(super) keys: Keys,
     input: Vec<u8>,
     /// The length of the start of `input` that the parser has consumed.
     consumed: usize,

@@ -103,6 +103,7 @@ impl Transaction {
 impl Session {
     /// Reserves memory for a command that the transaction keeps.
     fn reserve(&mut self, args: &[Bytes]) -> Result<(), Error> {
+        let keys = self.keys().clone();
         let (shared, transaction) = (&self.shared, &mut self.transaction);
         let size: usize = args.iter().map(|arg| arg.len() + ARG_BYTES).sum();
         let (bytes, bytes_max) = (
@@ -117,7 +118,7 @@ impl Session {
             return Err(Error::new(413, "ERR", message));
         }
         if bytes > SMALL {
-            shared.keys.widen(&mut transaction.share, bytes)?;
+            keys.widen(&mut transaction.share, bytes)?;
         }
         transaction.bytes = bytes;
         Ok(())

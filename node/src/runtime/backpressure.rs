@@ -1,188 +1,308 @@
-//! Admission control for writes, before anything is replicated.
+//! Admits a tenant's operations by their cost, before anything is sent to a replica.
 //!
-//! A write that queues behind a slow disk times out with an unknown outcome. So the coordinator limits its bytes in
-//! flight to a window: what the replicas have recently acknowledged within a target latency. Further writes wait here,
-//! where refusing them still means "not written". Latency is the only signal, so this covers remote disks and RocksDB's
+//! Work that queues behind a slow disk or a busy CPU times out, a write with an unknown outcome, and delays everyone.
+//! So a tenant's cost in flight is limited to a window: what the replicas have recently completed within a target
+//! latency. Further operations wait here, where refusing them still means "not written", and those that would wait too
+//! long are refused at once. Latency is the only signal, so this covers the load of other coordinators and RocksDB's
 //! write stalls, and ignores a slow replica that the quorum does not need.
 
+mod cost;
+mod window;
+
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_ring::Quorum;
 
-const WINDOW_MIN: usize = 256 << 10;
-const WINDOW_INITIAL: usize = 1 << 20;
-const WINDOW_MAX: usize = 32 << 20;
-/// Approximate bytes that a write stores besides its key and value.
-const OVERHEAD: usize = 64;
-/// Writes up to this size never wait behind larger ones.
-const SMALL: usize = 16 << 10;
+use self::cost::{Cost, Kind, response_bytes};
+use self::window::{Bounds, Sample, Window};
+use crate::config::Settings;
+use crate::memory_budget::SMALL;
 
-/// The write windows of a node.
+/// The smallest window of a tenant that is alone, unless timeouts are near. Active tenants divide it, down to [`SMALL`].
+const WINDOW_MIN: usize = 256 << 10;
+/// The range of the largest window, which is a 32nd of `memory`.
+const WINDOW_MAX: (u64, u64) = (4 << 20, 32 << 20);
+/// How many operations that are larger than their windows may run in each class of lane, per shard.
+const OVERSIZED_MAX: usize = 4;
+/// By kind, distance, quorum and size. So operations that wait for an unreachable replica or region do not block those
+/// that need fewer, and small ones never wait behind large ones.
+const LANES: usize = Kind::COUNT * 2 * 3 * 2;
+
+/// The windows of one tenant.
 #[derive(Debug)]
-pub(crate) struct Backpressure {
-    /// By distance, quorum and size, so that writes which wait for an unreachable replica or region do not block those
-    /// that need fewer.
-    lanes: [[[Lane; 2]; 3]; 2],
-    /// The default deadline of requests.
-    deadline: Duration,
+pub(super) struct Backpressure {
+    lanes: [OnceLock<Arc<Lane>>; LANES],
+    shared: Arc<Shared>,
 }
 
-/// The replicas that a write waits for.
+/// The state that all tenants of a node share.
+#[derive(Debug)]
+struct Shared {
+    /// The default deadline of requests.
+    deadline: Duration,
+    window_max: usize,
+    /// A window cannot hold back its first operation. So tenants whose operations exceed their windows take turns.
+    oversized: [Arc<Semaphore>; LANES],
+}
+
+/// The replicas that an operation waits for.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Reach {
-    pub(super) w: Option<Quorum>,
+    pub(super) quorum: Option<Quorum>,
     /// Set if some of them are in another region.
     pub(super) wan_round_trip: Option<Duration>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Lane {
+    kind: Kind,
     window: Mutex<Window>,
-    /// Orders the waiting writes. They hold HTTP permits, which bound their number and bytes.
+    /// Orders the waiting operations. Their requests hold slots and memory, which bound their number and bytes.
     queue: tokio::sync::Mutex<()>,
     opened: Notify,
 }
 
+/// An admitted operation. Dropping it frees its part of the window.
 #[derive(Debug)]
-struct Window {
-    size: usize,
-    in_flight: usize,
-}
-
-impl Default for Window {
-    fn default() -> Self {
-        Self {
-            size: WINDOW_INITIAL,
-            in_flight: 0,
-        }
-    }
-}
-
-/// An admitted write. Dropping it frees its part of the window.
-#[derive(Debug)]
-pub(crate) struct Permit<'a> {
-    lane: &'a Lane,
-    bytes: usize,
-    /// Bytes in flight at admission, this write included.
+pub(super) struct Permit {
+    lane: Arc<Lane>,
+    cost: usize,
     backlog: usize,
     admitted: Instant,
-    target: Duration,
-    latency: Option<Duration>,
+    bounds: Bounds,
+    is_oversized: bool,
+    turn: Option<OwnedSemaphorePermit>,
 }
 
+/// Counts an operation as waiting, until it is dropped.
+struct Queued<'a>(&'a Lane, usize);
+
 impl Backpressure {
-    pub(crate) fn new(deadline: Duration) -> Self {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let turns = |_| Arc::new(Semaphore::new(OVERSIZED_MAX * settings.shards.max(1)));
+        Self::sharing(Arc::new(Shared {
+            deadline: settings.deadline,
+            window_max: (settings.memory / 32).clamp(WINDOW_MAX.0, WINDOW_MAX.1) as usize,
+            oversized: std::array::from_fn(turns),
+        }))
+    }
+
+    /// Creates the windows of another tenant.
+    pub(super) fn sibling(&self) -> Self {
+        Self::sharing(Arc::clone(&self.shared))
+    }
+
+    fn sharing(shared: Arc<Shared>) -> Self {
         Self {
-            lanes: Default::default(),
-            deadline,
+            lanes: std::array::from_fn(|_| OnceLock::new()),
+            shared,
         }
     }
 
-    /// Waits until `op`, which has `left` until its deadline, may start. Only writes need a permit.
+    /// Returns whether a large transaction with `left` until its deadline would be refused at once.
+    pub(super) fn refuses_large_transactions(&self, left: Duration) -> bool {
+        let mut large = self
+            .lanes
+            .iter()
+            .skip(1)
+            .step_by(2)
+            .filter_map(OnceLock::get);
+        large.any(|lane| {
+            matches!(lane.kind, Kind::Snapshot | Kind::Transaction)
+                && lane.window.lock().expected_wait() > self.shared.wait_max(lane.kind, left)
+        })
+    }
+
+    /// Waits until `op`, which has `left` until its deadline, may start. `tenants` is the number of active ones.
     ///
     /// # Errors
-    /// [`ClientError::Overloaded`] if waiting longer would leave too little time to replicate.
+    /// [`ClientError::Overloaded`] if waiting would leave too little time to run it.
     pub(super) async fn admit(
         &self,
         op: &ClientOp,
         reach: impl FnOnce(Option<Quorum>) -> Reach,
         left: Duration,
-    ) -> Result<Option<Permit<'_>>, ClientError> {
-        let (bytes, w) = match op {
-            ClientOp::Put { key, value, w, .. } | ClientOp::Replace { key, value, w, .. } => {
-                (key.len() + value.as_ref().map_or(0, |v| v.bytes.len()), *w)
-            }
-            ClientOp::Store { key, record, w } => (key.len() + record.len(), *w),
-            ClientOp::Update { key, update } => (key.len() + update.value.len(), None),
-            ClientOp::Transact(transaction) if !transaction.is_read_only() => {
-                let keys = transaction.ops.iter().map(|op| op.key.len() + OVERHEAD);
-                (transaction.written_bytes() + keys.sum::<usize>(), None)
-            }
-            _ => return Ok(None),
+        tenants: usize,
+    ) -> Result<Option<Permit>, ClientError> {
+        let Some(cost) = Cost::of(op) else {
+            return Ok(None);
         };
-        let Reach { w, wan_round_trip } = reach(w);
-        let quorum = match w {
-            Some(Quorum::One | Quorum::Count(1)) => 0,
-            None | Some(Quorum::Quorum | Quorum::LOCAL | Quorum::Count(2)) => 1,
-            Some(Quorum::All | Quorum::Count(_)) => 2,
+        let reach = reach(cost.quorum);
+        let (index, shared) = (lane_index(cost, reach), &self.shared);
+        let lane = self.lanes[index].get_or_init(|| Lane::new(cost.kind));
+        let bounds = Bounds {
+            // Distance is not congestion.
+            target: shared.deadline / 8
+                + round_trips(cost.kind) * reach.wan_round_trip.unwrap_or_default(),
+            min: (WINDOW_MIN / tenants).max(SMALL),
+            max: shared.window_max,
         };
-        let lane =
-            &self.lanes[usize::from(wan_round_trip.is_some())][quorum][usize::from(bytes > SMALL)];
-        // Distance is not congestion. Consensus takes up to two round trips.
-        let target = self.deadline / 8 + 2 * wan_round_trip.unwrap_or_default();
-        let enter = || lane.enter(bytes + OVERHEAD, target);
-        if let Some(permit) = enter() {
-            return Ok(Some(permit));
-        }
+        let entered = match lane.enter(cost.bytes, bounds, false) {
+            Some(permit) if !permit.is_oversized => return Ok(Some(permit)),
+            entered => entered,
+        };
+        let wait_max = shared.wait_max(cost.kind, left);
         let wait = async {
-            let _first = lane.queue.lock().await;
-            loop {
-                match enter() {
-                    None => lane.opened.notified().await,
-                    permit => return permit,
-                }
+            let mut permit = match entered {
+                Some(permit) => permit,
+                None => lane.wait(cost.bytes, bounds, wait_max).await?,
+            };
+            if permit.is_oversized {
+                permit.turn = Arc::clone(&shared.oversized[index])
+                    .acquire_owned()
+                    .await
+                    .ok();
             }
+            Some(permit)
         };
-        let wait_max = left.saturating_sub(left.min(self.deadline) * 3 / 4);
         // Boxed to keep the futures of all other requests small.
-        let admitted = Box::pin(timeout(wait_max, wait)).await;
-        admitted.map_err(|_| ClientError::Overloaded)
+        match Box::pin(timeout(wait_max, wait)).await {
+            Ok(Some(permit)) => Ok(Some(permit)),
+            Ok(None) | Err(_) => Err(ClientError::Overloaded),
+        }
+    }
+}
+
+impl Shared {
+    /// Returns how long an operation with `left` until its deadline may wait.
+    fn wait_max(&self, kind: Kind, left: Duration) -> Duration {
+        // A write that times out has an unknown outcome, so it keeps more of its time.
+        let kept = if kind == Kind::Write { 3 } else { 2 };
+        left.saturating_sub(left.min(self.deadline) * kept / 4)
+    }
+}
+
+/// Returns the lane of an operation. Those of large operations have odd indexes.
+fn lane_index(cost: Cost, reach: Reach) -> usize {
+    let quorum = match reach.quorum {
+        Some(Quorum::One | Quorum::Count(1)) => 0,
+        None | Some(Quorum::Quorum | Quorum::LOCAL | Quorum::Count(2)) => 1,
+        Some(Quorum::All | Quorum::Count(_)) => 2,
+    };
+    let by_distance = 2 * cost.kind as usize + usize::from(reach.wan_round_trip.is_some());
+    2 * (3 * by_distance + quorum) + usize::from(cost.bytes > SMALL)
+}
+
+/// Returns the round trips that an operation may need without any contention.
+fn round_trips(kind: Kind) -> u32 {
+    match kind {
+        Kind::Read | Kind::Write | Kind::Page => 2,
+        Kind::Snapshot | Kind::Transaction => 6,
     }
 }
 
 impl Lane {
-    /// The last write may exceed the window, so a value of any size gets its turn.
-    fn enter(&self, bytes: usize, target: Duration) -> Option<Permit<'_>> {
-        let mut window = self.window.lock();
-        if window.in_flight >= window.size {
-            return None;
-        }
-        window.in_flight += bytes;
-        let backlog = window.in_flight;
-        drop(window);
-        Some(Permit {
-            lane: self,
-            bytes,
-            backlog,
-            admitted: Instant::now(),
-            target,
-            latency: None,
+    fn new(kind: Kind) -> Arc<Self> {
+        // Until responses show their size, few reads start at once.
+        let response_bytes = if kind == Kind::Write { 0 } else { SMALL };
+        Arc::new(Self {
+            kind,
+            window: Mutex::new(Window::new(response_bytes)),
+            queue: tokio::sync::Mutex::default(),
+            opened: Notify::new(),
         })
     }
-}
 
-impl Permit<'_> {
-    /// Ends the write and resizes the window by its latency. A quick failure says nothing about throughput.
-    pub(crate) fn finish(mut self, reply: &ClientReply) {
-        let latency = self.admitted.elapsed();
-        if latency > self.target || !matches!(reply, ClientReply::Failed(_)) {
-            self.latency = Some(latency);
+    /// The last operation may exceed the window, so one of any cost gets its turn.
+    fn enter(self: &Arc<Self>, bytes: usize, bounds: Bounds, is_first: bool) -> Option<Permit> {
+        let mut window = self.window.lock();
+        if window.is_full() || (window.queued.0 > 0 && !is_first) {
+            return None;
+        }
+        let cost = bytes + window.response_bytes;
+        window.in_flight += cost;
+        let (backlog, is_oversized) = (window.in_flight, cost > window.size);
+        drop(window);
+        Some(Permit {
+            lane: Arc::clone(self),
+            cost,
+            backlog,
+            admitted: Instant::now(),
+            bounds,
+            is_oversized,
+            turn: None,
+        })
+    }
+
+    /// Waits in line. Returns `None` at once if that would take longer than `wait_max`.
+    async fn wait(
+        self: &Arc<Self>,
+        bytes: usize,
+        bounds: Bounds,
+        wait_max: Duration,
+    ) -> Option<Permit> {
+        let _queued = Queued::join(self, bytes, wait_max)?;
+        let _first = self.queue.lock().await;
+        loop {
+            match self.enter(bytes, bounds, true) {
+                None => self.opened.notified().await,
+                permit => return permit,
+            }
         }
     }
 }
 
-impl Drop for Permit<'_> {
-    fn drop(&mut self) {
-        let mut window = self.lane.window.lock();
-        let was_full = window.in_flight >= window.size;
-        window.in_flight -= self.bytes;
-        if let Some(latency) = self.latency {
-            // The backlog that would have taken the target latency at the observed rate.
-            let fits = (self.backlog as f64 * self.target.div_duration_f64(latency)) as usize;
-            if latency > self.target {
-                window.size = fits.clamp(WINDOW_MIN, window.size);
-            } else if self.backlog >= window.size / 2 {
-                // At most doubles per round trip, and only while the window is in use.
-                window.size = fits.clamp(window.size, WINDOW_MAX.min(window.size + self.bytes));
-            }
+impl<'a> Queued<'a> {
+    fn join(lane: &'a Lane, bytes: usize, wait_max: Duration) -> Option<Self> {
+        let mut window = lane.window.lock();
+        if window.expected_wait() > wait_max {
+            return None;
         }
+        window.queued = (window.queued.0 + 1, window.queued.1 + bytes);
+        Some(Self(lane, bytes))
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let mut window = self.0.window.lock();
+        window.queued = (window.queued.0 - 1, window.queued.1 - self.1);
+    }
+}
+
+impl Permit {
+    /// Ends the operation, and resizes the window by its latency. A quick failure says nothing about throughput.
+    pub(super) fn finish(mut self, reply: &ClientReply) {
+        let (ended, read) = (Instant::now(), response_bytes(self.lane.kind, reply));
+        let sample = Sample {
+            cost: std::mem::take(&mut self.cost),
+            backlog: self.backlog,
+            latency: ended - self.admitted,
+            ended,
+        };
+        self.lane.leave(sample.cost, |window| {
+            if let Some(bytes) = read {
+                window.on_response(bytes);
+            }
+            if sample.latency > self.bounds.target || !matches!(reply, ClientReply::Failed(_)) {
+                window.resize(sample, self.bounds);
+            }
+        });
+    }
+}
+
+impl Lane {
+    fn leave(&self, cost: usize, update: impl FnOnce(&mut Window)) {
+        let mut window = self.window.lock();
+        window.in_flight -= cost;
+        update(&mut window);
+        let has_waiters = window.queued.0 > 0;
         drop(window);
-        if was_full {
-            self.lane.opened.notify_one();
+        if has_waiters {
+            self.opened.notify_one();
+        }
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        if self.cost > 0 {
+            self.lane.leave(self.cost, |_| {});
         }
     }
 }
@@ -190,15 +310,24 @@ impl Drop for Permit<'_> {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use futures_util::FutureExt as _;
     use torc_protocol::client::Value;
 
     use super::*;
+    use crate::config::parse_config;
 
-    const DEADLINE: Duration = Duration::from_secs(2);
+    const SHORT: Duration = Duration::from_millis(4);
+    const LONG: Duration = Duration::from_secs(60);
+    /// Larger than the initial window.
+    const HUGE: usize = 2 << 20;
 
-    fn near(w: Option<Quorum>) -> Reach {
+    fn gate() -> Backpressure {
+        Backpressure::new(&parse_config("shards = 1").unwrap())
+    }
+
+    fn near(quorum: Option<Quorum>) -> Reach {
         Reach {
-            w,
+            quorum,
             wan_round_trip: None,
         }
     }
@@ -220,52 +349,29 @@ mod tests {
         }
     }
 
-    #[test]
-    fn the_window_follows_the_rate_of_the_disk() {
-        let lane = Lane::default();
-        for (rate, expected) in [
-            (1e9, WINDOW_MAX),
-            (4e6, 1_000_000),
-            (1e5, WINDOW_MIN),
-            (4e7, 10_000_000),
-        ] {
-            for _ in 0..20 {
-                let round: Vec<_> =
-                    std::iter::from_fn(|| lane.enter(64 << 10, DEADLINE / 8)).collect();
-                for mut permit in round {
-                    permit.latency = Some(Duration::from_secs_f64(permit.backlog as f64 / rate));
-                }
-            }
-            let window = lane.window.lock();
-            assert!(window.size.abs_diff(expected) < 100, "{rate}: {window:?}");
-            assert_eq!(window.in_flight, 0);
-        }
-    }
-
     #[tokio::test]
     async fn writes_to_a_cut_region_do_not_block_local_ones() {
-        let (gate, short) = (Backpressure::new(DEADLINE), Duration::from_millis(4));
-        let far = |w| Reach {
-            w,
-            wan_round_trip: Some(short),
+        let gate = gate();
+        let far = |quorum| Reach {
+            quorum,
+            wan_round_trip: Some(SHORT),
         };
-        let stuck = [Quorum::Quorum, Quorum::EACH].map(|w| put(2 * WINDOW_INITIAL, w));
+        let stuck = [Quorum::Quorum, Quorum::EACH].map(|w| put(HUGE, w));
         let mut permits = Vec::new();
         for op in &stuck {
-            permits.push(gate.admit(op, far, short).await.unwrap());
-            assert!(gate.admit(op, far, short).await.is_err());
+            permits.push(gate.admit(op, far, SHORT, 1).await.unwrap());
+            assert!(gate.admit(op, far, SHORT, 1).await.is_err());
         }
         let local = put(1 << 20, Quorum::LOCAL);
-        assert!(gate.admit(&local, near, short).await.is_ok());
+        assert!(gate.admit(&local, near, SHORT, 1).await.is_ok());
     }
 
     #[tokio::test]
-    async fn full_window_blocks_only_its_own_lane() {
-        let (gate, short) = (Backpressure::new(DEADLINE), Duration::from_millis(4));
-        let large = put(2 * WINDOW_INITIAL, Quorum::All);
-        let first = gate.admit(&large, near, short).await.unwrap();
+    async fn full_window_blocks_only_its_own_lane_and_tenant() {
+        let (gate, large) = (gate(), put(HUGE, Quorum::All));
+        let first = gate.admit(&large, near, SHORT, 1).await.unwrap();
         assert_eq!(
-            gate.admit(&large, near, short).await.err(),
+            gate.admit(&large, near, SHORT, 1).await.err(),
             Some(ClientError::Overloaded)
         );
         let get = ClientOp::Get {
@@ -273,11 +379,39 @@ mod tests {
             r: None,
         };
         for other in [get, put(1, Quorum::All), put(1 << 20, Quorum::Quorum)] {
-            assert!(gate.admit(&other, near, short).await.is_ok());
+            assert!(gate.admit(&other, near, SHORT, 1).await.is_ok());
         }
-        let (second, ()) = tokio::join!(gate.admit(&large, near, 30 * DEADLINE), async {
+        assert!(gate.sibling().admit(&large, near, SHORT, 2).await.is_ok());
+        let (second, ()) = tokio::join!(gate.admit(&large, near, LONG, 1), async {
             drop(first);
         });
         assert!(matches!(second, Ok(Some(_))));
+    }
+
+    #[tokio::test]
+    async fn tenants_take_turns_with_oversized_operations() {
+        let (gate, large) = (gate(), put(HUGE, Quorum::All));
+        let mut permits = Vec::new();
+        for _ in 0..OVERSIZED_MAX {
+            permits.push(gate.sibling().admit(&large, near, SHORT, 1).await.unwrap());
+        }
+        assert!(gate.admit(&large, near, SHORT, 1).await.is_err());
+        permits.pop();
+        assert!(gate.admit(&large, near, SHORT, 1).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn hopeless_operation_is_refused_without_waiting() {
+        let (gate, large) = (gate(), put(HUGE, Quorum::All));
+        let admit = |left| gate.admit(&large, near, left, 1);
+        let mut slow = admit(SHORT).await.unwrap().unwrap();
+        slow.admitted -= Duration::from_secs(1);
+        slow.finish(&ClientReply::Changed);
+        let _running = admit(SHORT).await.unwrap();
+        let mut waiting = Box::pin(admit(LONG));
+        assert!((&mut waiting).now_or_never().is_none());
+        let refused = admit(Duration::from_secs(2)).now_or_never();
+        assert!(matches!(refused, Some(Err(ClientError::Overloaded))));
+        assert!(admit(LONG).now_or_never().is_none());
     }
 }

@@ -29,6 +29,8 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 const REFUSALS_MAX: usize = 8;
 /// Unreachable members that one node names, likewise.
 const UNREACHABLE_MAX: usize = 8;
+/// Overloaded buckets that one node names, likewise.
+const OVERLOADED_MAX: usize = 5;
 /// Stuck intents that one node names, likewise.
 const INTENTS_MAX: usize = 3;
 /// Bytes of a key that a message shows.
@@ -171,9 +173,10 @@ fn local<'a>(
     {
         found.notice("address-not-recorded", format!("The ring still lists the old addresses of {node}: recording new ones needs a majority and a finalized upgrade (`torc upgrade status`)."));
     }
-    if handle.values().budget().was_full_within(REFUSED_SHOWN) {
+    if handle.tenants().common.memory.was_full_within(REFUSED_SHOWN) {
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
+    overload(&mut found, &handle.tenants().overloaded_buckets());
     region_findings(&mut found, &state, config, handle.node());
     writes(&mut found, &state, config);
     intents(&mut found, &handle.intents(), config);
@@ -181,6 +184,18 @@ fn local<'a>(
     identities(&mut found, transport);
     log_output(&mut found);
     found
+}
+
+fn overload(found: &mut Findings<'_>, buckets: &[String]) {
+    let (named, rest) = buckets.split_at(buckets.len().min(OVERLOADED_MAX));
+    let (node, names) = (found.node, named.join(", "));
+    let buckets = match (named, rest.len()) {
+        ([], _) => return,
+        ([_], _) => format!("bucket {names}"),
+        (_, 0) => format!("buckets {names}"),
+        (_, more) => format!("buckets {names} and {more} more"),
+    };
+    found.problem("overloaded", format!("{node} is overloaded and refuses some requests to {buckets}: reduce that load (`torc top` shows it), or add nodes."));
 }
 
 /// A region that is cut off looks dead but keeps acknowledging writes, so with regions this advises no recovery.

@@ -13,10 +13,11 @@ use torc_protocol::time::{Mono, Now, Wall};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId};
 use torc_storage::Store;
 
-use super::backpressure::Backpressure;
+use super::backpressure::Permit;
 use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
+use super::tenants::{Tenant, Tenants};
 use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
@@ -25,6 +26,8 @@ use crate::transport::Transport;
 
 /// Timeout for admin requests. The cluster state machine responds sooner, unless the node is stopping.
 const ADMIN_WAIT: Duration = Duration::from_secs(20);
+/// A shard responds by a request's deadline. This margin is for one that is late or has exited.
+const SHARD_MARGIN: Duration = Duration::from_secs(1);
 
 /// A request on its way to a shard.
 #[derive(Debug)]
@@ -50,7 +53,7 @@ struct Inner {
     /// Spreads scans over the shards.
     scans: AtomicU16,
     published: Published,
-    backpressure: Backpressure,
+    tenants: Tenants,
     values: Values,
     /// `None` if the setting `top` is off.
     activity: Option<Activity>,
@@ -108,8 +111,8 @@ impl RuntimeHandle {
         parts: Option<Parts>,
     ) -> Self {
         Self(Arc::new(Inner {
-            values: Values::new(settings.limits.bodies, settings.limits.value_bytes),
-            backpressure: Backpressure::new(settings.deadline),
+            values: Values::default(),
+            tenants: Tenants::new(&settings),
             activity: settings.top.then(Activity::default),
             settings,
             metrics,
@@ -193,6 +196,19 @@ impl RuntimeHandle {
         &self.0.values
     }
 
+    pub(crate) fn tenants(&self) -> &Tenants {
+        &self.0.tenants
+    }
+
+    /// Returns the tenant that is charged for a bucket's work when no token is known.
+    pub(crate) fn tenant_of(&self, bucket: Option<BucketId>) -> Arc<Tenant> {
+        let view = self.view();
+        match bucket.and_then(|id| view.as_ref()?.bucket(id)) {
+            Some(bucket) => self.tenants().get(&bucket.name, None, || true),
+            None => Arc::clone(&self.tenants().common),
+        }
+    }
+
     pub(crate) fn activity(&self) -> Option<&Activity> {
         self.0.activity.as_ref()
     }
@@ -241,29 +257,32 @@ impl RuntimeHandle {
         Mono(self.0.started.elapsed().as_micros() as u64)
     }
 
-    /// Sends the request to the shard that owns its partition and waits for the response.
-    pub(crate) async fn dispatch(&self, request: ClientRequest) -> ClientReply {
+    /// Admits the request for `tenant`, sends it to the shard that owns its partition, and waits for the response.
+    pub(crate) async fn dispatch(&self, tenant: &Tenant, request: ClientRequest) -> ClientReply {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
         let shard = usize::from(partition.0) & (self.0.mailboxes.requests.len() - 1);
-        let received = self.mono();
-        let left = request.deadline.since(received);
-        let reach = |w| self.reach(request.bucket, w);
-        let admission = self
-            .0
-            .backpressure
-            .admit(&request.op, reach, Duration::from_micros(left));
+        let (received, is_write) = (self.mono(), request.op.is_write());
+        let left = Duration::from_micros(request.deadline.since(received));
+        let reach = |quorum| self.reach(request.bucket, is_write, quorum);
+        let tenants = tenant.requests.active_accounts();
+        let admission = tenant.backpressure.admit(&request.op, reach, left, tenants);
         let permit = match admission.await {
             Ok(permit) => permit,
             Err(error) => {
-                self.0.metrics.on_shed_count("write_backpressure", 1);
-                self.log_shed_write(&request, received);
+                tenant.on_overload();
+                if is_write {
+                    self.0.metrics.on_shed_count("write_backpressure", 1);
+                    self.log_shed_write(&request, received);
+                } else {
+                    self.0.metrics.on_shed_count("read_backpressure", 1);
+                }
                 return ClientReply::Failed(error);
             }
         };
         // A write needs its coordinator's disk. Refused now, it is safe to retry through another node.
-        if permit.is_some() && self.is_disk_stalled() {
+        if is_write && permit.is_some() && self.is_disk_stalled() {
             return ClientReply::Failed(ClientError::NotReady);
         }
         let (reply, answer) = oneshot::channel();
@@ -278,21 +297,12 @@ impl RuntimeHandle {
         if queue.try_send(submission).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
         }
-        // The shard responds by the deadline; the margin is for a shard that is late or has exited.
-        let margin = Duration::from_micros(left) + Duration::from_secs(1);
-        match tokio::time::timeout(margin, answer).await {
-            Ok(Ok(reply)) => {
-                if let Some(permit) = permit {
-                    permit.finish(&reply);
-                }
-                reply
-            }
-            Ok(Err(_)) | Err(_) => ClientReply::Failed(ClientError::Quorum {
-                required: 0,
-                received: 0,
-                maybe_applied: true,
-            }),
-        }
+        let mut running = Running {
+            answer: Some(answer),
+            permit,
+            timeout: left + SHARD_MARGIN,
+        };
+        running.reply().await
     }
 
     /// Registers a range watch with every shard now. The future resolves with the first shard's reply,
@@ -362,6 +372,50 @@ impl RuntimeHandle {
             | ClientOp::Quiesce { .. } => PartitionId(self.0.scans.fetch_add(1, Ordering::Relaxed)),
             ClientOp::List { partition, .. } => *partition,
         })
+    }
+}
+
+/// An operation that a shard runs. It keeps its permit until it ends, even if its client has left.
+struct Running {
+    answer: Option<oneshot::Receiver<ClientReply>>,
+    permit: Option<Permit>,
+    timeout: Duration,
+}
+
+impl Running {
+    async fn reply(&mut self) -> ClientReply {
+        let reply = match &mut self.answer {
+            Some(answer) => tokio::time::timeout(self.timeout, answer).await.ok(),
+            None => None,
+        };
+        let reply =
+            reply
+                .and_then(Result::ok)
+                .unwrap_or(ClientReply::Failed(ClientError::Quorum {
+                    required: 0,
+                    received: 0,
+                    maybe_applied: true,
+                }));
+        if let Some(permit) = self.permit.take() {
+            permit.finish(&reply);
+        }
+        reply
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        if let Some(permit) = self.permit.take()
+            && let Some(answer) = self.answer.take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            let reply = tokio::time::timeout(self.timeout, answer);
+            runtime.spawn(async move {
+                if let Ok(Ok(reply)) = reply.await {
+                    permit.finish(&reply);
+                }
+            });
+        }
     }
 }
 

@@ -16,6 +16,7 @@ mod published;
 mod shard_tally;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;
+pub(crate) mod tenants;
 pub(crate) mod tokens;
 mod values;
 

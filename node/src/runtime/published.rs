@@ -200,10 +200,10 @@ impl RuntimeHandle {
         Duration::from_micros(self.published().wan_round_trip.load(Ordering::Relaxed))
     }
 
-    /// Returns the quorum of a write to `bucket`, and whether it waits for another region.
-    pub(super) fn reach(&self, bucket: BucketId, w: Option<Quorum>) -> Reach {
+    /// Returns the quorum of an operation on `bucket`, and whether it waits for another region.
+    pub(super) fn reach(&self, bucket: BucketId, is_write: bool, quorum: Option<Quorum>) -> Reach {
         let near = Reach {
-            w,
+            quorum,
             wan_round_trip: None,
         };
         let Some(region) = self.region() else {
@@ -216,13 +216,13 @@ impl RuntimeHandle {
         else {
             return near;
         };
-        let w = w.unwrap_or(bucket.w);
+        let quorum = quorum.unwrap_or(if is_write { bucket.w } else { bucket.r });
         let is_moving = config.target_regions.iter().any(|(id, _)| *id == bucket.id);
-        let stays_local = matches!(w, Quorum::LOCAL | Quorum::One | Quorum::Count(1));
+        let stays_local = matches!(quorum, Quorum::LOCAL | Quorum::One | Quorum::Count(1));
         let is_far = !config.is_stored_in(bucket, region)
             || (!stays_local && (bucket.spans_regions() || is_moving));
         Reach {
-            w: Some(w),
+            quorum: Some(quorum),
             wan_round_trip: is_far.then(|| self.wan_round_trip()),
         }
     }

@@ -16,7 +16,7 @@ use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, R
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::refusals::Refusals;
-use torc_protocol::message::{PeerBody, PeerMessage};
+use torc_protocol::message::PeerMessage;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
 use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync};
@@ -328,18 +328,7 @@ impl Task {
     /// Hands an input to the shard, after counting a value that it brings against the memory budget.
     fn feed(&mut self, now: Now, mut input: Input) {
         self.context.on_input(&input, self.tools.handle.node());
-        let value = match &mut input {
-            Input::Read(_, Ok(Found::Record(record))) => record.as_mut(),
-            Input::Peer(
-                _,
-                PeerMessage {
-                    body: PeerBody::Reply(reply),
-                    ..
-                },
-            ) => reply.kind.value_mut(),
-            _ => None,
-        };
-        if value.is_none_or(|record| self.tools.handle.values().admit(record)) {
+        if self.tools.handle.admit_value(&self.shard, &mut input) {
             self.shard.handle(now, input);
         } else {
             self.shard.handle_over_budget(now, input);

@@ -6,14 +6,18 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use torc_protocol::message::PeerBody;
 use torc_protocol::record::Record;
+use torc_protocol::shard::Shard;
+use torc_protocol::shard_io::Input;
+use torc_protocol::store::Found;
 use torc_protocol::version::Digest;
 
-use crate::memory_budget::{BATCH_BYTES_MAX, MemoryBudget, SMALL, Share};
+use super::RuntimeHandle;
+use crate::memory_budget::{MemoryBudget, SMALL, Share};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Values {
-    budget: MemoryBudget,
     index: Arc<Mutex<Index>>,
 }
 
@@ -47,26 +51,31 @@ impl Drop for Buffer {
     }
 }
 
-impl Values {
-    pub(crate) fn new(budget: usize, value_bytes: usize) -> Self {
-        // An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
-        let least = (2 * BATCH_BYTES_MAX).max(value_bytes.saturating_mul(8));
-        Self {
-            budget: MemoryBudget::new(budget.max(least)),
-            index: Arc::default(),
-        }
-    }
-
-    /// Returns the budget, which request and response bodies use too.
-    pub(crate) fn budget(&self) -> &MemoryBudget {
-        &self.budget
-    }
-
-    /// Moves a large record into a counted buffer. Returns false if the budget has no room for it.
-    pub(crate) fn admit(&self, record: &mut Record) -> bool {
-        if record.len() <= SMALL {
+impl RuntimeHandle {
+    /// Charges a large value that an input brings to its bucket. Returns false if it does not fit.
+    pub(super) fn admit_value(&self, shard: &Shard, input: &mut Input) -> bool {
+        if value_of(input).is_none_or(|record| record.len() <= SMALL) {
             return true;
         }
+        let tenant = self.tenant_of(shard.bucket_of(input));
+        value_of(input).is_none_or(|record| self.values().admit(record, &tenant.memory))
+    }
+}
+
+fn value_of(input: &mut Input) -> Option<&mut Record> {
+    match input {
+        Input::Read(_, Ok(Found::Record(record))) => record.as_mut(),
+        Input::Peer(_, message) => match &mut message.body {
+            PeerBody::Reply(reply) => reply.kind.value_mut(),
+            _ => None,
+        },
+        _ => None,
+    }
+}
+
+impl Values {
+    /// Moves a large record into a counted buffer. Returns false if the budget has no room for it.
+    fn admit(&self, record: &mut Record, budget: &MemoryBudget) -> bool {
         let known = self
             .index
             .lock()
@@ -76,7 +85,7 @@ impl Values {
         if known.is_some_and(|buffer| record.share(Bytes::from_owner(Reader(buffer)))) {
             return true;
         }
-        let Some(share) = self.budget.take(record.len()) else {
+        let Some(share) = budget.take(record.len()) else {
             return false;
         };
         let buffer = Arc::new(Buffer {
@@ -129,20 +138,17 @@ mod tests {
                 value: &vec![7; 60 << 10],
             })
         };
-        let values = Values {
-            budget: MemoryBudget::new(100 << 10),
-            index: Arc::default(),
-        };
+        let (values, budget) = (Values::default(), MemoryBudget::new(100 << 10));
         let (mut first, mut second, mut other) = (record(1), record(1), record(2));
-        assert!(values.admit(&mut first) && values.admit(&mut second));
+        assert!(values.admit(&mut first, &budget) && values.admit(&mut second, &budget));
         assert_eq!(first.as_bytes().as_ptr(), second.as_bytes().as_ptr());
 
         let download = second.value_bytes();
         drop((first, second));
         assert!(values.holds(&download) && !values.holds(other.as_bytes()));
-        assert!(!values.admit(&mut other));
+        assert!(!values.admit(&mut other, &budget));
         drop(download);
-        assert!(values.admit(&mut other));
+        assert!(values.admit(&mut other, &budget));
         assert_eq!(values.index.lock().by_digest.len(), 1);
     }
 }

@@ -1,8 +1,8 @@
 //! The one entry point for key operations. Front ends parse a request, call [`Keys`], and render the result.
 //!
-//! A request takes three steps: [`Keys::identify`] its caller, [`Slot::admit`] it, and run operations on an
-//! [`OpenBucket`]. Invariant: every operation authorizes its caller and applies the rules of the bucket's conflict mode
-//! itself. A front end may run a check earlier, for example before it reads a large value, but never has to.
+//! A request takes four steps: [`Keys::identify`] its caller, choose the tenant with [`Keys::charged_to`],
+//! [`Slot::admit`] it, and run operations on an [`OpenBucket`]. Invariant: every operation authorizes its caller and
+//! applies the rules of the bucket's conflict mode itself. A front end may run a check earlier, but never has to.
 
 mod admission;
 mod bucket;
@@ -27,6 +27,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use governor::DefaultDirectRateLimiter;
 use parking_lot::Mutex;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
@@ -39,7 +40,6 @@ use torc_protocol::version::{Digest, Version};
 use torc_ring::auth::Role;
 use torc_ring::{BucketId, PartitionId, Quorum};
 
-use self::admission::Admission;
 pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::changes::ChangesQuery;
@@ -51,7 +51,6 @@ pub(crate) use self::modify::{KeySet, Observed};
 pub(crate) use self::queued::QueuedState;
 use self::range_watch::RangeWatches;
 pub(crate) use self::token_scan::TokenScan;
-use self::transaction::Overdrafts;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
 pub(crate) use self::write::{Change, Delivery, Precondition, Write, WriteOptions, Written};
 use super::audit::{AuditEntry, DenialLog};
@@ -60,26 +59,28 @@ use crate::config::Settings;
 use crate::memory_budget::{MemoryBudget, Share};
 use crate::metrics::{RouteCounts, Shed};
 use crate::runtime::RuntimeHandle;
+use crate::runtime::tenants::Tenant;
+use crate::runtime::tokens::limiter;
 use crate::side::Side;
 pub(crate) use crate::side::queue::PublishError;
 pub(crate) use crate::side::worker::MEDIA_TYPE as QUEUED_MEDIA_TYPE;
 use crate::status::NotReady;
 
-/// A node's key operations. Cheap to clone.
+/// A node's key operations, and the tenant that is charged for them. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys(Arc<Inner>);
+pub(crate) struct Keys(Arc<Inner>, Arc<Tenant>);
 
 #[derive(Debug)]
 struct Inner {
     runtime: RuntimeHandle,
     /// A node passes it to the constructor. Only the public `Handle::set_side` fills it later.
     side: OnceLock<Side>,
-    admission: Admission,
+    /// Enforces `limits.rate`.
+    limiter: Option<DefaultDirectRateLimiter>,
     denials: DenialLog,
     retries: RetryQueues,
     cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
-    overdrafts: Overdrafts,
     /// Signing keys, derived on first use from the cluster secret, which never changes.
     context_key: OnceLock<ContextKey>,
     queue_key: OnceLock<QueueKey>,
@@ -127,18 +128,39 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
 
 impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
-        Self(Arc::new(Inner {
-            admission: Admission::new(runtime.settings()),
+        let tenant = Arc::clone(&runtime.tenants().common);
+        let inner = Inner {
+            limiter: limiter(runtime.settings().security.rate),
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
             retries: RetryQueues::default(),
             cursors: Mutex::default(),
             range_watches: RangeWatches::default(),
-            overdrafts: Overdrafts::default(),
             context_key: OnceLock::new(),
             queue_key: OnceLock::new(),
-        }))
+        };
+        Self(Arc::new(inner), tenant)
+    }
+
+    /// Returns the operations that are charged to this caller's use of the named bucket.
+    pub(crate) fn charged_to(&self, caller: &Caller, bucket: &str) -> Self {
+        let (runtime, token) = (self.runtime(), caller.token().map(|token| &token.hash));
+        let exists = || runtime.view().is_some_and(|it| it.config.bucket(bucket).is_some());
+        self.with_tenant(runtime.tenants().get(bucket, token, exists))
+    }
+
+    fn with_tenant(&self, tenant: Arc<Tenant>) -> Self {
+        Self(Arc::clone(&self.0), tenant)
+    }
+
+    fn tenant(&self) -> &Tenant {
+        &self.1
+    }
+
+    /// Sends a request to the core, past the cache.
+    fn dispatch(&self, request: ClientRequest) -> impl Future<Output = ClientReply> {
+        self.runtime().dispatch(self.tenant(), request)
     }
 
     pub(super) fn runtime(&self) -> &RuntimeHandle {
@@ -166,7 +188,7 @@ impl Keys {
     /// Returns the memory budget for requests and responses (`limits.bodies`). Only for callers that go on without a
     /// reservation; the others use [`Self::reserve`].
     pub(crate) fn memory(&self) -> &MemoryBudget {
-        self.runtime().values().budget()
+        &self.tenant().memory
     }
 
     /// Reserves `bytes` of the memory budget, or counts a refusal.

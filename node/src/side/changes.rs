@@ -102,7 +102,8 @@ async fn resolve(handle: &RuntimeHandle, change: Change) -> Result<Change, Clien
         bucket,
         op: MultiStepOp::ResolveChange(change.clone()).into(),
     };
-    match handle.dispatch(request).await {
+    let tenant = handle.tenant_of(Some(request.bucket));
+    match handle.dispatch(&tenant, request).await {
         ClientReply::Resolved(resolved) => Ok(*resolved),
         ClientReply::Failed(ClientError::NoBucket) => Ok(change),
         ClientReply::Failed(error) => Err(error),

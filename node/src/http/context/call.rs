@@ -50,7 +50,7 @@ impl Guard {
     pub(crate) fn new(handle: Handle, conn: Arc<Conn>, caller: Caller) -> Self {
         let number = conn.request_begins();
         Self {
-            slot: Slot::new(handle.keys()),
+            slot: Slot::new(handle.keys().clone()),
             handle,
             conn,
             caller,
@@ -62,7 +62,12 @@ impl Guard {
     }
 
     pub(crate) fn keys(&self) -> &Keys {
-        self.handle.keys()
+        self.slot.keys()
+    }
+
+    /// Charges the request to its caller's use of the named bucket. Call it before the request is admitted.
+    pub(crate) fn charge_to(&mut self, bucket: &str) {
+        self.slot = Slot::new(self.keys().charged_to(&self.caller, bucket));
     }
 
     /// Checks that the token is still valid, during a slow upload or a streamed response.

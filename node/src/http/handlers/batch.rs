@@ -172,7 +172,8 @@ fn run(
             if running.working.is_empty() {
                 running.busy.clear();
             }
-            while running.working.len() < IN_FLIGHT {
+            let concurrency = worker.stream.keys.concurrency(IN_FLIGHT);
+            while running.working.len() < concurrency {
                 let is_read_ahead_full =
                     running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
                 let waits = |planned: &Planned| {

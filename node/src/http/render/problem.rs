@@ -102,6 +102,11 @@ impl Problem {
             .filter(|_| !self.is_unknown() || self.earlier == EarlierAttempt::Possible)
     }
 
+    /// Returns whether the request was refused because there are too many.
+    pub(crate) fn is_overload(&self) -> bool {
+        self.status == StatusCode::TOO_MANY_REQUESTS || self.kind == "overloaded"
+    }
+
     fn is_unknown(&self) -> bool {
         let mut members = self.members.iter();
         members.any(|(name, value)| *name == "outcome" && value == "unknown")

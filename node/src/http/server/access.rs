@@ -77,7 +77,7 @@ pub(super) fn authorize(call: &Call<'_>, caller: &Caller, route: &Route) -> Resu
 }
 
 /// Returns the first value of a query parameter. Handlers refuse a repeated one.
-fn parameter<'a>(call: &Call<'a>, name: &str) -> Option<&'a str> {
+pub(super) fn parameter<'a>(call: &Call<'a>, name: &str) -> Option<&'a str> {
     call.parts
         .uri
         .query()?

@@ -1,5 +1,6 @@
 //! Routes requests, and adds what all responses share: request id, metrics and log line.
 
+use std::borrow::Cow;
 use std::cell::LazyCell;
 use std::ops::ControlFlow;
 use std::sync::atomic::Ordering;
@@ -11,11 +12,14 @@ use http::header::{CONTENT_LENGTH, HeaderValue};
 use http::{HeaderName, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
+use torc_ring::config::DEFAULT_BUCKET;
 
 use super::request_id::RequestIds;
 use super::{access, cors};
+use crate::config::parse_duration;
 use crate::http::audit;
 use crate::http::context::{Call, Guard, KnownHeaders, Side};
+use crate::http::extract::path::parse_bucket;
 use crate::http::extract::secrets::Secrets;
 use crate::http::extract::{body, headers, legacy};
 use crate::http::render::body::Body;
@@ -89,6 +93,10 @@ pub(super) async fn serve(
         // After a timeout, `authorize` refuses the request.
         guard.caller = Box::pin(guard.caller.caught_up(guard.keys())).await;
     }
+    let touches_keys = resource.is_some_and(|found| found.routes[0].touches_keys());
+    if touches_keys && let Some(bucket) = bucket_name(path) {
+        guard.charge_to(&bucket);
+    }
     let heads = KnownHeaders::scan(&parts.headers);
     let trace = router.ids.of(&heads);
     let call = Call {
@@ -110,8 +118,10 @@ pub(super) async fn serve(
         let secrets = LazyCell::new(|| Secrets::of(&call));
         problem.redact(|text| secrets.redact(text));
         audit::denial(&call, problem);
+        if touches_keys && problem.is_overload() {
+            Box::pin(pace_refusal(&call, started)).await;
+        }
     }
-    let touches_keys = resource.is_some_and(|found| found.routes[0].touches_keys());
     let mut response = match done.and_then(|response| budgeted(&guard, response)) {
         Ok(response) => response,
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
@@ -157,6 +167,24 @@ pub(super) async fn serve(
     }
     log(&router, &call, status, took, watching);
     response.map(|body| body.guarded(guard))
+}
+
+/// Returns the bucket that a key request names. The legacy API uses the default one.
+fn bucket_name(path: &str) -> Option<Cow<'_, str>> {
+    match path.strip_prefix("/kv")?.split('/').nth(1) {
+        Some(name) => parse_bucket(name.as_bytes()).ok(),
+        None => Some(DEFAULT_BUCKET.into()),
+    }
+}
+
+async fn pace_refusal(call: &Call<'_>, started: Instant) {
+    call.guard.slot.release();
+    let deadline = access::parameter(call, "deadline").and_then(parse_duration);
+    let left = headers::timeout(call, deadline).unwrap_or_default();
+    let length = call.parts.headers.get(CONTENT_LENGTH);
+    let bytes = length.and_then(|it| it.to_str().ok()?.parse().ok());
+    let left = left.saturating_sub(started.elapsed());
+    call.keys().pace_refusal(bytes.unwrap_or(0), left).await;
 }
 
 /// Returns whether a write has an idempotency key, in a bucket that may have recorded it.

@@ -194,7 +194,9 @@ async fn token_is_checked_for_every_key() {
 #[tokio::test]
 async fn full_memory_fails_a_snapshot_but_not_a_commit() {
     let facade = start().await;
-    let memory = facade.backend.handle.keys().memory();
+    let keys = facade.backend.handle.keys();
+    let caller = keys.identify(None, ([127, 0, 0, 1], 0).into());
+    let memory = keys.charged_to(&caller, "default").memory().clone();
     let spare = memory.take(64 << 10);
     let _rest: Vec<_> = std::iter::from_fn(|| memory.take(64 << 10)).collect();
     drop(spare);

@@ -1,40 +1,58 @@
 //! Rate limits and the limit on requests in flight, shared by all front ends.
 
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use governor::DefaultDirectRateLimiter;
 
 use super::{Access, KeyError, Keys};
-use crate::config::Settings;
+use crate::fair_pool::Account;
 use crate::metrics::Shed;
-use crate::runtime::tokens::limiter;
 use crate::service::auth::Caller;
 use crate::status::NotReady;
 
-#[derive(Debug)]
-pub(super) struct Admission {
-    requests: AtomicUsize,
-    watches: AtomicUsize,
-    /// Enforces `limits.rate`.
-    limiter: Option<DefaultDirectRateLimiter>,
-}
-
-impl Admission {
-    pub(super) fn new(settings: &Settings) -> Self {
-        Self {
-            requests: AtomicUsize::new(0),
-            watches: AtomicUsize::new(0),
-            limiter: limiter(settings.security.rate),
-        }
-    }
-}
+/// The operations that all wide requests together keep in flight, if `limits.requests` is lower.
+const OPERATIONS_MIN: usize = 1_024;
 
 impl Keys {
-    /// Returns how many slots a client may take to run its requests concurrently. A quarter of `limits.requests` is
-    /// left for clients that need only one.
-    pub(crate) fn spare_slots(&self) -> usize {
-        let taken = self.0.admission.requests.load(Ordering::Relaxed);
-        (self.settings().limits.requests * 3 / 4).saturating_sub(taken)
+    /// Returns how many operations one request may run concurrently, from 1 to `wanted`. It is fewer in a crowd.
+    pub(crate) fn concurrency(&self, wanted: usize) -> usize {
+        let requests = &self.tenant().requests;
+        let share = requests.capacity().max(OPERATIONS_MIN) / requests.active_accounts();
+        (share / requests.used().max(1)).clamp(1, wanted)
+    }
+
+    /// Delays the refusal of a request of `bytes`, if its tenant is refused all the time. Clients that retry at once
+    /// would otherwise take the CPU from those that are served. `left` is the request's remaining time.
+    pub(crate) async fn pace_refusal(&self, bytes: usize, left: Duration) {
+        struct Delayed<'a>(&'a Account);
+        impl Drop for Delayed<'_> {
+            fn drop(&mut self) {
+                self.0.give_back(1);
+            }
+        }
+        let (tenant, weight) = (self.tenant(), 1 + (bytes >> 10).min(100) as u32);
+        let delay = tenant.refusal_delay(weight, left.min(self.settings().deadline) / 4);
+        if !delay.is_zero() && tenant.delayed_refusals.take(1) {
+            let _delayed = Delayed(&tenant.delayed_refusals);
+            tokio::time::sleep(delay).await;
+        }
+    }
+
+    /// Returns the rate limiters of a caller with their names. The token's comes first, so that its excess does not use
+    /// up the node's.
+    fn limiters<'a>(
+        &'a self,
+        caller: &'a Caller,
+    ) -> impl Iterator<Item = (&'a DefaultDirectRateLimiter, &'static str)> {
+        let of_token = caller.grant.as_ref().and_then(|it| it.limiter.as_ref());
+        let all = [(of_token, "token_rate"), (self.0.limiter.as_ref(), "rate")];
+        all.into_iter().filter_map(|(it, name)| Some((it?, name)))
+    }
+
+    fn rate_limited(&self, name: &'static str) -> KeyError {
+        self.runtime().metrics().on_shed_count(name, 1);
+        KeyError::RateLimited(name)
     }
 }
 
@@ -47,9 +65,9 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    pub(crate) fn new(keys: &Keys) -> Self {
+    pub(crate) fn new(keys: Keys) -> Self {
         Self {
-            keys: keys.clone(),
+            keys,
             is_request: AtomicBool::new(false),
             is_watch: AtomicBool::new(false),
         }
@@ -62,21 +80,18 @@ impl Slot {
         }
         caller.require_current_tokens(access)?;
         caller.authenticate()?;
-        // The token's limit comes first, so that its excess does not use up the node's.
-        let of_token = caller.grant.as_ref().and_then(|it| it.limiter.as_ref());
-        let of_node = self.admission().limiter.as_ref();
-        for (limiter, name) in [(of_token, "token_rate"), (of_node, "rate")] {
-            if limiter.is_some_and(|limiter| limiter.check().is_err()) {
-                self.keys.runtime().metrics().on_shed_count(name, 1);
-                return Err(KeyError::RateLimited(name));
-            }
+        for (limiter, name) in self.keys.limiters(caller) {
+            limiter.check().map_err(|_| self.keys.rate_limited(name))?;
         }
         self.acquire()
     }
 
-    /// Acquires the slot again after [`Self::release`].
+    /// Acquires the slot, unless it is held.
     pub(crate) fn acquire(&self) -> Result<(), KeyError> {
-        self.increment(&self.admission().requests, Shed::Requests)?;
+        if self.is_request.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        self.take(&self.keys.tenant().requests, Shed::Requests)?;
         self.is_request.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -85,7 +100,7 @@ impl Slot {
     pub(crate) fn release(&self) -> bool {
         let was_held = self.is_request.swap(false, Ordering::Relaxed);
         if was_held {
-            self.admission().requests.fetch_sub(1, Ordering::Relaxed);
+            self.keys.tenant().requests.give_back(1);
         }
         was_held
     }
@@ -93,7 +108,7 @@ impl Slot {
     /// Exchanges the slot for a watch slot. A watch is long-lived and cheap, so it must not block other requests.
     pub(super) fn start_watch(&self) -> Result<(), KeyError> {
         if !self.is_watch() {
-            self.increment(&self.admission().watches, Shed::Watches)?;
+            self.take(&self.keys.tenant().watches, Shed::Watches)?;
             self.is_watch.store(true, Ordering::Relaxed);
         }
         self.release();
@@ -108,18 +123,18 @@ impl Slot {
         self.is_request.load(Ordering::Relaxed) || self.is_watch()
     }
 
-    fn admission(&self) -> &Admission {
-        &self.keys.0.admission
+    /// Returns the operations that are charged to the slot's tenant.
+    pub(crate) fn keys(&self) -> &Keys {
+        &self.keys
     }
 
-    fn increment(&self, count: &AtomicUsize, shed: Shed) -> Result<(), KeyError> {
-        let limit = self.keys.settings().limits.requests;
-        if count.fetch_add(1, Ordering::Relaxed) >= limit {
-            count.fetch_sub(1, Ordering::Relaxed);
-            self.keys.runtime().metrics().on_shed(shed);
-            return Err(KeyError::TooManyRequests(limit));
+    fn take(&self, account: &Account, shed: Shed) -> Result<(), KeyError> {
+        if account.take(1) {
+            return Ok(());
         }
-        Ok(())
+        self.keys.runtime().metrics().on_shed(shed);
+        self.keys.tenant().on_overload();
+        Err(KeyError::TooManyRequests(account.capacity()))
     }
 }
 
@@ -127,7 +142,7 @@ impl Drop for Slot {
     fn drop(&mut self) {
         self.release();
         if self.is_watch() {
-            self.admission().watches.fetch_sub(1, Ordering::Relaxed);
+            self.keys.tenant().watches.give_back(1);
         }
     }
 }

@@ -24,7 +24,7 @@ impl Keys {
             request.op = for_mode(request.op, runtime.conflict_mode(request.bucket));
         }
         match &self.side().cache {
-            None => (runtime.dispatch(request).await, false),
+            None => (self.dispatch(request).await, false),
             // Boxed, so that this future's size does not affect requests without a cache.
             Some(cache) => Box::pin(self.submit_cached(cache, request, prefers_cache)).await,
         }
@@ -33,15 +33,15 @@ impl Keys {
     /// Returns the function with which shards execute the steps of multi-step operations.
     pub(crate) fn step_runner(&self) -> StepRunner {
         let keys = self.clone();
-        Arc::new(move |request| {
-            let keys = keys.clone();
+        Arc::new(move |request: ClientRequest| {
+            let keys = keys.with_tenant(keys.runtime().tenant_of(Some(request.bucket)));
             Box::pin(async move {
                 // A step's write invalidates the cache, but its read never uses it.
                 match &keys.side().cache {
                     Some(cache) if !matches!(request.op, ClientOp::Get { .. }) => {
                         keys.submit_cached(cache, request, false).await.0
                     }
-                    _ => keys.runtime().dispatch(request).await,
+                    _ => keys.dispatch(request).await,
                 }
             })
         })
@@ -55,12 +55,12 @@ impl Keys {
     ) -> (ClientReply, bool) {
         let runtime = self.runtime();
         let Some(view) = runtime.view() else {
-            return (runtime.dispatch(request).await, false);
+            return (self.dispatch(request).await, false);
         };
         let (bucket, begun) = (request.bucket, runtime.now().wall.0);
         if let Some(written) = Written::of(&request) {
             let write_guard = cache.write_guard(&view, &written);
-            let reply = runtime.dispatch(request).await;
+            let reply = self.dispatch(request).await;
             cache.on_write(&view, (&written, begun), &reply).await;
             write_guard.disarm();
             return (reply, false);
@@ -75,7 +75,7 @@ impl Keys {
             _ => None,
         };
         let Some((key, below_default)) = key else {
-            return (runtime.dispatch(request).await, false);
+            return (self.dispatch(request).await, false);
         };
         if let Some(record) = cache
             .find((&view, bucket), &key, (begun, below_default))
@@ -87,7 +87,7 @@ impl Keys {
             };
             return (found, true);
         }
-        let reply = runtime.dispatch(request).await;
+        let reply = self.dispatch(request).await;
         if let ClientReply::Found {
             record: Some(record),
             ..

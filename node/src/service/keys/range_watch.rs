@@ -14,10 +14,8 @@ use torc_ring::{BucketId, ConflictMode};
 
 use super::scan::{EtagKind, Page, Scan, ScanQuery};
 use super::{Access, KeyError, Keys, OpenBucket, Request, Slot};
+use crate::runtime::tenants::WATCHED_PAGES_MAX;
 use crate::status::NotReady;
-
-/// The maximum number of distinct pages that are watched through one node.
-const PAGES_MAX: usize = 1_024;
 
 /// The last scan and its number.
 type Latest = (u64, Result<Arc<Page>, ClientError>);
@@ -92,12 +90,12 @@ impl Keys {
             shared.arrival.notify_one();
             return Ok(joined);
         }
-        if pages.len() >= PAGES_MAX {
+        if !self.tenant().watched_pages.take(1) {
             self.runtime().metrics().on_shed_count("range_watches", 1);
             return Err(ClientError::Overloaded);
         }
         let (latest, receiver) = watch::channel((0, Err(ClientError::NotReady)));
-        let mut is_used = [false; PAGES_MAX];
+        let mut is_used = [false; 2 * WATCHED_PAGES_MAX];
         for shared in pages.values() {
             is_used[shared.id as usize] = true;
         }
@@ -125,6 +123,7 @@ impl Keys {
                     || runtime.ready() == Err(NotReady::Stopping)
                 {
                     pages.remove(&page_key(&query));
+                    self.tenant().watched_pages.give_back(1);
                     return;
                 }
             }

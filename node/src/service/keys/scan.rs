@@ -120,7 +120,7 @@ impl Keys {
                     bucket: query.bucket,
                     op: ClientOp::Scan(Box::new(op)),
                 };
-                runtime.dispatch(request).await
+                self.dispatch(request).await
             } else {
                 ClientReply::Failed(ClientError::Overloaded)
             };

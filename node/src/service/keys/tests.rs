@@ -45,7 +45,7 @@ async fn every_operation_checks_the_token_scope() {
         trace: &Bytes::new(),
         timeout: Duration::from_secs(20),
     };
-    let (bucket, slot) = (&keys.bucket("default").unwrap(), &Slot::new(keys));
+    let (bucket, slot) = (&keys.bucket("default").unwrap(), &Slot::new(keys.clone()));
     let key = || Bytes::from_static(b"other");
     let delete = |key| {
         bucket
@@ -103,7 +103,7 @@ async fn dropped_slot_admits_the_next_request() {
     let backend = start();
     let keys = backend.handle.keys();
     let caller = keys.identify(None, ([127, 0, 0, 1], 0).into());
-    let (first, second) = (Slot::new(keys), Slot::new(keys));
+    let (first, second) = (Slot::new(keys.clone()), Slot::new(keys.clone()));
     first.admit(&caller, Access::Read).unwrap();
     let refused = second.admit(&caller, Access::Read);
     assert!(matches!(refused, Err(KeyError::TooManyRequests(1))));

@@ -4,8 +4,6 @@
 //! turned into an error afterwards. A transaction is one request for [`super::Slot::admit`], and so for the rate limits.
 //! It invalidates nothing, because the read cache holds only `lww` buckets.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::register::{Condition, Outcome};
@@ -14,6 +12,7 @@ use torc_protocol::transaction::{Transaction, TxnAction, TxnOp, TxnOutcome, TxnR
 use super::write::Plan;
 use super::{Access, KeyError, Keys, OpenBucket, Request, Write};
 use crate::memory_budget::{SMALL, Share};
+use crate::runtime::tenants::Overdrafts;
 
 /// The memory that is reserved for a transaction's gets before it runs, at most.
 const RESERVED_BYTES_MAX: usize = 1 << 20;
@@ -44,17 +43,6 @@ pub(crate) struct Committed {
     pub(crate) results: Vec<TxnResult>,
     _share: Option<Share>,
     _overdraft: Option<Overdrafts>,
-}
-
-/// Counts, by its clones, the commits whose values did not fit in the memory budget. Their results cannot be withheld,
-/// so further transactions that both read and write are refused until those are delivered.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Overdrafts(Arc<()>);
-
-impl Overdrafts {
-    fn exist(&self) -> bool {
-        Arc::strong_count(&self.0) > 1
-    }
 }
 
 impl TxnOperation {
@@ -159,7 +147,7 @@ impl Keys {
     ) -> Result<Option<Share>, KeyError> {
         let is_get = |op: &&TxnOp| matches!(op.action, TxnAction::Get(_));
         let gets = transaction.ops.iter().filter(is_get).count();
-        if gets > 0 && access == Access::Write && self.0.overdrafts.exist() {
+        if gets > 0 && access == Access::Write && self.tenant().overdrafts.exist() {
             return Err(self.out_of_memory());
         }
         let mut share = None;
@@ -183,7 +171,7 @@ impl Keys {
         Ok(Committed {
             results,
             _share: share,
-            _overdraft: (!fits).then(|| self.0.overdrafts.clone()),
+            _overdraft: (!fits).then(|| self.tenant().overdrafts.clone()),
         })
     }
 }

@@ -3,16 +3,19 @@
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio::time::{Instant, Sleep, sleep};
+use torc_protocol::transaction::TXN_READ_BYTES_MAX;
 
+use super::commands::{Command, Kind};
 use super::error::Error;
 use super::execute::Reads;
 use super::reply::Reply;
 use super::request::ParseError;
-use super::session::Session;
+use super::session::{ARGS_INLINE_MAX, Session};
 use super::socket::{Socket, SocketError};
 use crate::memory_budget::SMALL;
-use crate::service::keys::KeyError;
+use crate::service::keys::{Access, KeyError};
 
 /// Maximum reads of one pipeline in flight.
 const READS_MAX: usize = 16;
@@ -20,6 +23,12 @@ const READS_MAX: usize = 16;
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How often a waiting connection checks its token and its deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A command whose client has closed the connection is stopped once it has run this long.
+const ABANDON_AFTER: Duration = Duration::from_secs(1);
+/// A command with more arguments takes several steps.
+const SHORT_ARGS_MAX: usize = 32;
+/// A connection yields its thread after this many bytes.
+const TURN_BYTES: usize = 64 << 10;
 
 /// The reason that a connection ends.
 enum End {
@@ -48,6 +57,10 @@ struct Connection {
     authenticated_at: Instant,
     /// Whether the last command was refused with `TRYAGAIN`.
     is_refused: bool,
+    /// Bytes received since the end of the last pipeline.
+    pipeline_bytes: usize,
+    /// Bytes received and sent since it last yielded its thread.
+    turn_bytes: usize,
 }
 
 /// Serves a connection until it ends, or until it is idle after `stop` has resolved.
@@ -61,6 +74,8 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         active_at: now,
         authenticated_at: now,
         is_refused: false,
+        pipeline_bytes: 0,
+        turn_bytes: 0,
     };
     let (mut stop, mut check) = (pin!(stop), pin!(sleep(CHECK_INTERVAL)));
     let end = loop {
@@ -72,6 +87,13 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         }
     };
     Box::pin(connection.close(end)).await;
+}
+
+/// Returns the access of a command that may run for longer than one `deadline`.
+fn long_running(args: &[Bytes]) -> Option<Access> {
+    let command = Command::find(&args[0])?;
+    let is_long = args.len() > SHORT_ARGS_MAX || matches!(command.kind, Kind::Keyspace(_));
+    is_long.then(|| command.access().unwrap_or(Access::Read))
 }
 
 fn invites_retry(reply: &Reply) -> bool {
@@ -112,16 +134,23 @@ impl Connection {
                 Some(_) if is_read => {}
                 Some(args) => {
                     self.session.refresh().map_err(End::Refused)?;
-                    let reply = self.session.execute(&args).await;
+                    let reply = match long_running(&args) {
+                        Some(access) => Box::pin(self.execute_long(args, access)).await?,
+                        None => self.session.execute(&args).await,
+                    };
                     self.is_refused = invites_retry(&reply);
-                    self.socket.output.push(reply, self.session.protocol);
+                    match reply {
+                        Reply::Array(items) => Box::pin(self.send_array(items)).await?,
+                        reply => self.socket.output.push(reply, self.session.protocol),
+                    }
                     self.active_at = Instant::now();
                 }
                 None if self.socket.output.len() == 0 => return Ok(()),
                 // More input may arrive during the flush.
                 None => {
+                    let bytes = std::mem::take(&mut self.pipeline_bytes);
                     if std::mem::take(&mut self.is_refused) {
-                        Box::pin(self.pace_refusal()).await;
+                        Box::pin(self.pace_refusal(bytes)).await;
                     }
                     self.flush().await?;
                     continue;
@@ -139,10 +168,77 @@ impl Connection {
         }
     }
 
+    /// Runs a command that may take long, unless its client leaves.
+    async fn execute_long(&mut self, args: Vec<Bytes>, access: Access) -> Result<Reply, End> {
+        let bytes_max = self.command_bytes_max();
+        let abandoned = async {
+            // A client may close its side and still wait for the reply, or not care for the reply of a write.
+            sleep(ABANDON_AFTER).await;
+            while !self.socket.has_ended(bytes_max)? {
+                sleep(ABANDON_AFTER / 4).await;
+            }
+            Err(End::Refused(Error::abandoned(access)))
+        };
+        let result = tokio::select! {
+            biased;
+            reply = self.session.execute(&args) => Ok(reply),
+            end = abandoned => end,
+        };
+        if args.len() > ARGS_INLINE_MAX {
+            tokio::task::spawn_blocking(move || drop(args));
+        }
+        result
+    }
+
+    /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
+    async fn send_array(&mut self, items: Vec<Reply>) -> Result<(), End> {
+        let bytes = |item: &Reply| match item {
+            Reply::Bulk(bytes) if bytes.len() <= SMALL => bytes.len(),
+            _ => 0,
+        };
+        // Values that repeat share their memory, and a command reads only so much.
+        let values = items
+            .iter()
+            .map(bytes)
+            .sum::<usize>()
+            .min(TXN_READ_BYTES_MAX);
+        self.socket.pending_bytes = size_of_val(&items[..]) + values;
+        self.socket.output.begin_array(items.len());
+        let mut arrays = vec![items.into_iter()];
+        while let Some(array) = arrays.last_mut() {
+            match array.next() {
+                None => drop(arrays.pop()),
+                Some(Reply::Array(items)) => {
+                    self.socket.output.begin_array(items.len());
+                    arrays.push(items.into_iter());
+                }
+                Some(item) => self.socket.output.push(item, self.session.protocol),
+            }
+            if self.socket.output.len() >= TURN_BYTES {
+                self.flush().await?;
+            }
+        }
+        self.socket.pending_bytes = 0;
+        Ok(())
+    }
+
+    /// Counts bytes received or sent. A connection whose socket is always ready would otherwise keep its thread.
+    async fn take_turns(&mut self, bytes: usize) {
+        self.turn_bytes += bytes;
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Delays the end of a pipeline that was refused.
-    async fn pace_refusal(&mut self) {
-        let left = self.session.request().timeout.saturating_sub(self.flushed_at.elapsed());
-        self.session.keys().pace_refusal(0, left).await;
+    async fn pace_refusal(&mut self, bytes: usize) {
+        let left = self
+            .session
+            .request()
+            .timeout
+            .saturating_sub(self.flushed_at.elapsed());
+        self.session.keys().pace_refusal(bytes, left).await;
     }
 
     /// Charges the socket's buffers to the current token and database.
@@ -152,11 +248,11 @@ impl Connection {
 
     async fn flush(&mut self) -> Result<(), SocketError> {
         self.charge_buffers();
+        let bytes = self.socket.output.len();
         self.socket.flush(self.command_bytes_max()).await?;
         self.flushed_at = Instant::now();
         self.active_at = self.flushed_at;
-        // Commands that need no I/O would otherwise keep the thread for as long as the client keeps sending.
-        tokio::task::consume_budget().await;
+        self.take_turns(bytes).await;
         Ok(())
     }
 
@@ -189,7 +285,7 @@ impl Connection {
             self.session.refresh().map_err(End::Refused)?;
             self.charge_buffers();
         }
-        loop {
+        let bytes = loop {
             tokio::select! {
                 biased;
                 () = &mut stop => return Err(End::Orderly),
@@ -199,7 +295,9 @@ impl Connection {
                 }
                 received = self.socket.receive() => break received?,
             }
-        }
+        };
+        self.pipeline_bytes += bytes;
+        self.take_turns(bytes).await;
         self.flushed_at = Instant::now();
         if !was_in_command {
             self.active_at = self.flushed_at;
@@ -241,7 +339,7 @@ impl Connection {
                 return session.warn("closed: it does not read its replies");
             }
             End::Lost(SocketError::OutOfMemory) => {
-                if socket.output.len() > 0 {
+                if socket.output.len() > 0 || socket.pending_bytes > 0 {
                     return session.warn("closed: its unread replies exceed limits.bodies");
                 }
                 let error = Error::from(KeyError::OutOfMemory);

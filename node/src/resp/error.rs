@@ -13,7 +13,7 @@ use torc_protocol::transaction::TXN_READ_BYTES_MAX;
 
 use crate::config::format_duration;
 use crate::service::auth::Denial;
-use crate::service::keys::{BulkError, KeyError};
+use crate::service::keys::{Access, BulkError, KeyError};
 use crate::status::NotReady;
 
 /// Maximum bytes of a client's argument that an error repeats.
@@ -83,6 +83,15 @@ impl Error {
         }
     }
 
+    /// Ends a command whose client has closed its side of the connection.
+    pub(super) fn abandoned(access: Access) -> Self {
+        let reason = "the command was stopped, because the client has closed the connection";
+        match access {
+            Access::Read => Self::invalid(reason),
+            Access::Write => Self::unknown(reason),
+        }
+    }
+
     /// Returns whether the command was refused, and a client may repeat it at once.
     pub(super) fn invites_retry(&self) -> bool {
         self.text.starts_with("TRYAGAIN")
@@ -149,6 +158,7 @@ impl From<KeyError> for Error {
             KeyError::OutOfMemory => {
                 Self::try_again(503, "the memory for requests is in use (limits.bodies)")
             }
+            KeyError::Busy => Self::try_again(503, "the command needs more CPU time than is free"),
             KeyError::NoBucket(name) => Self::new(
                 404,
                 "ERR",
@@ -214,7 +224,7 @@ impl From<BulkError> for Error {
                 503,
                 "ERR",
                 format!(
-                    "the bucket is too large to go through in {} (deadline_max); use SCAN",
+                    "there are too many keys to go through in {} (deadline_max); use SCAN, or name fewer keys",
                     format_duration(time)
                 ),
             ),
@@ -225,7 +235,6 @@ impl From<BulkError> for Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::service::keys::Access;
 
     #[test]
     fn only_unwritten_commands_invite_a_retry() {

@@ -12,7 +12,8 @@ use super::op::{ExpireIf, Guard, Op, Query, Returns, Set};
 use super::reply::Reply;
 use super::session::Session;
 use crate::service::keys::{
-    Access, Change, KeyError, KeySet, OpenBucket, Slot, WriteOptions, Written, check_key,
+    Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, Request, Slot, WriteOptions,
+    Written, check_key,
 };
 
 /// Consecutive reads of single keys in a pipeline, which run concurrently.
@@ -32,7 +33,8 @@ impl Reads {
         let Some(command) = Command::find(&args[0]) else {
             return false;
         };
-        let Kind::Key(Access::Read, parse) = command.kind else {
+        // No read of one key has more arguments, and a long list is slow to parse.
+        let (Kind::Key(Access::Read, parse), ..=4) = (command.kind, args.len()) else {
             return false;
         };
         let args = &args[1..];
@@ -136,17 +138,50 @@ impl Session {
 
     async fn evaluate(&self, bucket: &OpenBucket, op: Op) -> Result<Reply, Error> {
         let (keys, request) = (self.keys(), self.request());
-        if let Op::Delete(deleted) = &op {
-            return Ok(Reply::count(
-                keys.delete_many(request, bucket, deleted).await?,
-            ));
+        let bulk = keys.bulk(request, bucket);
+        match (&op, bucket.supports_conditions()) {
+            (Op::Delete(names), true) if names.len() == 1 => {
+                return Ok(Reply::count(
+                    keys.delete_existing(request, bucket, &names[0]).await?,
+                ));
+            }
+            (Op::Delete(names), false) => {
+                return Ok(Reply::count(bulk.count_and_delete(names).await?));
+            }
+            (Op::Exists(names), false) => {
+                let found = bulk.read(names, Access::Read, Need::Metadata).await?;
+                return Ok(Reply::count(found.iter().flatten().count()));
+            }
+            (Op::GetMany(names), false) => {
+                let found = bulk.read(names, Access::Read, Need::Value).await?;
+                let value = |it: Option<&Bytes>| it.cloned().map_or(Reply::Null, Reply::Bulk);
+                let reply = || Reply::Array(found.iter().map(value).collect());
+                return Ok(keys
+                    .compute(names.len() * ITEM_WORK / 8, request.timeout, reply)
+                    .await?);
+            }
+            _ => {}
         }
-        let mut set = KeySet::default();
-        op.add_keys(&mut set);
-        Ok(match set.access() {
-            Access::Read => op.apply(&mut keys.get_many(request, bucket, &set).await?)?,
-            Access::Write => keys.modify(request, bucket, set, |it| op.apply(it)).await?,
-        })
+        let (set, request) = self.key_set(op.key_count(), |set| op.add_keys(set)).await?;
+        if set.access() == Access::Write {
+            return Ok(keys.modify(request, bucket, set, |it| op.apply(it)).await?);
+        }
+        let mut draft = keys.get_many(request, bucket, &set).await?;
+        let reply = keys.compute(set.work(&draft), request.timeout, || op.apply(&mut draft));
+        Ok(reply.await??)
+    }
+
+    /// Collects the keys of a command with `count` of them, and counts them against the rate limits.
+    pub(super) async fn key_set(
+        &self,
+        count: usize,
+        add: impl FnOnce(&mut KeySet),
+    ) -> Result<(KeySet, Request<'_>), KeyError> {
+        let (keys, request, mut set) = (self.keys(), self.request(), KeySet::default());
+        keys.compute(count * ITEM_WORK / 4, request.timeout, || add(&mut set))
+            .await?;
+        let request = keys.pace(request, set.len().saturating_sub(1)).await?;
+        Ok((set, request))
     }
 }
 

@@ -57,9 +57,18 @@ impl Session {
         } else {
             (Vec::new(), 0)
         };
-        let keys = keys.into_iter().filter(|key| glob.matches(key));
+        let keys = self.filter(&glob, keys).await?.into_iter();
         let keys = Reply::Array(keys.map(Reply::Bulk).collect());
         Ok(Reply::Array(vec![Reply::bulk(next.to_string()), keys]))
+    }
+
+    async fn filter(&self, glob: &Glob, mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
+        let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
+        let filter = || keys.retain(|key| glob.matches(key));
+        self.keys()
+            .compute(work, self.request().timeout, filter)
+            .await?;
+        Ok(keys)
     }
 
     async fn matching_keys(&self, glob: &Glob) -> Result<Reply, Error> {
@@ -68,7 +77,7 @@ impl Session {
         let mut walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
         let (mut found, mut bytes, mut share) = (Vec::new(), 0, None);
         while let Some(keys) = walk.next().await? {
-            for key in keys.iter().filter(|key| glob.matches(key)) {
+            for key in &self.filter(glob, keys).await? {
                 bytes += key.len() + ARG_BYTES;
                 // A copy, because the key may share the buffer of its page.
                 found.push(Reply::Bulk(Bytes::copy_from_slice(key)));
@@ -101,13 +110,31 @@ impl Session {
         }
         let _slot = self.admit(Access::Write)?;
         let bucket = self.bucket().await?;
+        let mut audit = FlushAudit {
+            session: self,
+            status: 503,
+        };
         let cleared = self.keys().clear(self.request(), &bucket).await;
         let cleared = cleared.map_err(Error::from);
-        let status = cleared.as_ref().map_or_else(|error| error.status, |()| 200);
-        // Denials are logged like those of all commands.
-        if !matches!(status, 401 | 403) {
-            self.audit_entry("flushdb", status).log_action();
-        }
+        audit.status = cleared.as_ref().map_or_else(|error| error.status, |()| 200);
+        drop(audit);
         cleared.map(|()| Reply::OK)
+    }
+}
+
+/// Logs a `FLUSHDB` when it is dropped, and so also if the command is abandoned.
+struct FlushAudit<'a> {
+    session: &'a Session,
+    status: u16,
+}
+
+impl Drop for FlushAudit<'_> {
+    fn drop(&mut self) {
+        // Denials are logged like those of all commands.
+        if !matches!(self.status, 401 | 403) {
+            self.session
+                .audit_entry("flushdb", self.status)
+                .log_action();
+        }
     }
 }

@@ -101,6 +101,15 @@ pub(super) struct ExpireIf {
 }
 
 impl Op {
+    /// Returns the length of the command's list of keys, or 1 if it has none.
+    pub(super) fn key_count(&self) -> usize {
+        match self {
+            Self::GetMany(keys) | Self::Exists(keys) | Self::Delete(keys) => keys.len(),
+            Self::SetMany { pairs, .. } => pairs.len(),
+            _ => 1,
+        }
+    }
+
     /// Adds the command's keys to `set`.
     pub(super) fn add_keys(&self, set: &mut KeySet) {
         let (read, write) = (Access::Read, Access::Write);

@@ -94,6 +94,11 @@ impl Output {
         }
     }
 
+    /// Starts an array whose items follow singly.
+    pub(super) fn begin_array(&mut self, len: usize) {
+        self.number(b'*', len);
+    }
+
     fn items(&mut self, kind: u8, items: Vec<Reply>, protocol: Protocol) {
         self.number(kind, items.len());
         for item in items {

@@ -27,6 +27,9 @@ use crate::service::Handle;
 const REFUSALS_MAX: usize = 64;
 /// Connections have no idle timeout, so TCP keepalive detects dead clients.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
+/// The kernel reports room only once a third of its buffer is free, which would hide the progress of a slow reader.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 const WARNINGS_PER_SECOND: u64 = 10;
 
 /// The bound listener. Connections wait in the backlog until [`Self::serve`] runs.
@@ -143,6 +146,8 @@ async fn accept(
     let _ = stream.set_nodelay(true);
     let _ =
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
+    #[cfg(target_os = "linux")]
+    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     let time_max = session.keys().settings().limits.header_timeout;
     let opened = tokio::select! {
         () = stopped(stop.clone()) => return,

@@ -15,7 +15,10 @@ use super::transaction::Transaction;
 use crate::service::Keys;
 use crate::service::audit::AuditEntry;
 use crate::service::auth::Caller;
-use crate::service::keys::{Access, OpenBucket, Request, Slot};
+use crate::service::keys::{Access, ITEM_WORK, OpenBucket, Request, Slot};
+
+/// A command with more arguments is slow to parse and to free.
+pub(super) const ARGS_INLINE_MAX: usize = 4_096;
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
@@ -155,11 +158,30 @@ impl Session {
                 self.transaction = Transaction::default();
                 Ok(Reply::OK)
             }
+            Kind::Key(access, parse) if args.len() > ARGS_INLINE_MAX => {
+                let op = Box::pin(self.parse(args, parse)).await??;
+                self.run(access, op).await
+            }
             Kind::Key(access, parse) => self.run(access, parse(args)?).await,
             Kind::Pure(reply) => reply(args),
-            Kind::Local(run) => run(self, args),
+            Kind::Local(run) => {
+                // Each byte of a pattern in `CONFIG GET` fills a column of its table.
+                let work = args.iter().map(|arg| arg.len() * ITEM_WORK / 4).sum();
+                let (keys, timeout) = (self.keys.clone(), self.request().timeout);
+                Box::pin(keys.compute(work, timeout, || run(self, args))).await?
+            }
             Kind::Keyspace(which) => Box::pin(self.keyspace(which, args)).await,
         }
+    }
+
+    /// Parses a command that may have very many arguments.
+    pub(super) async fn parse<T>(
+        &self,
+        args: &[Bytes],
+        parse: fn(&[Bytes]) -> T,
+    ) -> Result<T, Error> {
+        let (work, timeout) = (args.len() * ITEM_WORK / 8, self.request().timeout);
+        Ok(self.keys().compute(work, timeout, || parse(args)).await?)
     }
 
     /// Counts a command, and logs a denial or a failure. `began` is `None` if it was only queued.

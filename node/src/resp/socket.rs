@@ -88,6 +88,8 @@ pub(super) struct Socket {
     is_at_end: bool,
     parser: Parser,
     pub(super) output: Output,
+    /// The memory of the part of a reply that is not in `output` yet.
+    pub(super) pending_bytes: usize,
     share: Option<Share>,
 }
 
@@ -102,6 +104,7 @@ impl Socket {
             is_at_end: false,
             parser: Parser::default(),
             output: Output::default(),
+            pending_bytes: 0,
             share: None,
         }
     }
@@ -129,8 +132,9 @@ impl Socket {
         self.parser.is_in_command() || self.consumed < self.input.len()
     }
 
-    /// Waits for more input. Call it after [`Self::flush`], when no command is complete. It is cancel safe.
-    pub(super) async fn receive(&mut self) -> Result<(), SocketError> {
+    /// Waits for more input, and returns its length. Call it after [`Self::flush`], when no command is complete. It is
+    /// cancel safe.
+    pub(super) async fn receive(&mut self) -> Result<usize, SocketError> {
         self.input.drain(..std::mem::take(&mut self.consumed));
         if self.input.len() < READ_BYTES / 2 {
             self.input.shrink_to(READ_BYTES);
@@ -140,10 +144,10 @@ impl Socket {
         }
         (self.backlog, self.share) = (Backlog::default(), None);
         self.reserve()?;
-        if self.stream.read_buf(&mut self.input).await? == 0 {
-            return Err(SocketError::Closed);
+        match self.stream.read_buf(&mut self.input).await? {
+            0 => Err(SocketError::Closed),
+            len => Ok(len),
         }
-        Ok(())
     }
 
     /// Sends all replies. Meanwhile it buffers up to `input_bytes_max` of input.
@@ -160,9 +164,8 @@ impl Socket {
     }
 
     async fn flush_slowly(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
-        let limits = &self.keys.settings().limits;
-        let (stall_max, began) = (limits.header_timeout, Instant::now());
-        let (end, mut progressed) = (began + limits.body_timeout.max(stall_max), began);
+        let stall_max = self.keys.settings().limits.header_timeout;
+        let mut progressed = Instant::now();
         loop {
             self.reserve()?;
             let unsent = self.output.len();
@@ -176,7 +179,7 @@ impl Socket {
                 }
                 Poll::Pending
             });
-            let step = timeout_at(end.min(progressed + stall_max), step).await;
+            let step = timeout_at(progressed + stall_max, step).await;
             if step.map_err(|_| SocketError::Unread)?? {
                 return Ok(());
             }
@@ -184,6 +187,18 @@ impl Socket {
                 progressed = Instant::now();
             }
         }
+    }
+
+    /// Returns whether the client has closed its side. It looks through up to `input_bytes_max` of input for that.
+    pub(super) fn has_ended(&mut self, input_bytes_max: usize) -> Result<bool, SocketError> {
+        while !self.is_at_end
+            && self.backlog.len() < input_bytes_max
+            && self.reserve().is_ok()
+            && let Some(read) = poll_fn(|cx| self.poll_backlog(cx)).now_or_never()
+        {
+            read?;
+        }
+        Ok(self.is_at_end)
     }
 
     /// Sends the last replies and closes. Unread input would reset the connection and could discard them.
@@ -204,7 +219,7 @@ impl Socket {
         let is_counted = |chunk: &Bytes| chunk.len() > SMALL && self.keys.is_budgeted(chunk);
         let output = self.output.held_bytes(is_counted);
         let input = self.input.capacity() + self.backlog.held_bytes();
-        let held = input + self.parser.held_bytes() + output;
+        let held = input + self.parser.held_bytes() + output + self.pending_bytes;
         let excess = held.saturating_sub(ALLOWANCE_BYTES);
         let widened = self.keys.widen(&mut self.share, excess);
         widened.map_err(|_| SocketError::OutOfMemory)

@@ -4,6 +4,7 @@
 //! a bucket or a quorum, a refused command makes `EXEC` fail, and a refused `WATCH` counts as a changed key.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use bytes::Bytes;
 use torc_protocol::transaction::{InvalidTransaction, TXN_KEYS_MAX};
@@ -16,7 +17,7 @@ use super::reply::Reply;
 use super::request::ARG_BYTES;
 use super::session::Session;
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{Access, Draft, KeySet, Observed};
+use crate::service::keys::{Access, Draft, ITEM_WORK, KeyError, KeySet, Observed};
 
 const COMMANDS_MAX: usize = 10_000;
 /// The memory that a queued command takes besides its arguments, in bytes.
@@ -148,7 +149,7 @@ impl Session {
     /// Checks what Redis checks when it queues a command. Other errors are replies inside that of `EXEC`.
     async fn prepare(&self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
         let op = match command.kind {
-            Kind::Key(_, parse) => match parse(args) {
+            Kind::Key(_, parse) => match self.parse(args, parse).await? {
                 // Redis would run the command, so the others must not run without it.
                 Err(error) | Ok(Op::GetEx(_, Err(error))) if error.is_over_limit => {
                     return Err(error);
@@ -164,7 +165,10 @@ impl Session {
             _ => return Err(Error::fixed("ERR Command not allowed inside a transaction")),
         };
         let (bucket, mut keys) = (self.bucket().await?, KeySet::default());
-        op.add_keys(&mut keys);
+        let (work, timeout) = (op.key_count() * ITEM_WORK / 4, self.request().timeout);
+        self.keys()
+            .compute(work, timeout, || op.add_keys(&mut keys))
+            .await?;
         keys.authorize(self.request(), &bucket)?;
         bucket.require_transactions()?;
         Ok(Queued::Op(op))
@@ -183,7 +187,16 @@ impl Session {
         let _slot = self.admit(Access::Read)?;
         let bucket = self.bucket().await?;
         self.transaction.check_bucket(bucket.id())?;
-        let mut new: BTreeSet<_> = args.iter().cloned().collect();
+        let distinct = |args: &[Bytes]| {
+            let mut keys = BTreeSet::new();
+            for key in args {
+                if keys.len() <= TXN_KEYS_MAX && !keys.contains(key) {
+                    keys.insert(key.clone());
+                }
+            }
+            keys
+        };
+        let mut new = self.parse(args, distinct).await?;
         for earlier in &self.transaction.watched {
             new.remove(&earlier.key);
         }
@@ -213,16 +226,19 @@ impl Session {
         if transaction.has_failed_watch {
             return Ok(Reply::NullArray);
         }
-        let (mut keys, mut replies) = (KeySet::default(), Vec::new());
+        let (mut ops, mut replies) = (Vec::new(), Vec::new());
         for queued in queue {
             match queued {
-                Queued::Op(op) => op.add_keys(&mut keys),
+                Queued::Op(op) => ops.push(op),
                 Queued::Reply(reply) => replies.push(reply.clone()),
             }
         }
         if replies.len() == queue.len() && transaction.watched.is_empty() {
             return Ok(Reply::Array(replies));
         }
+        let count = ops.iter().map(|op| op.key_count()).sum();
+        let add = |keys: &mut KeySet| ops.iter().for_each(|op| op.add_keys(keys));
+        let (keys, request) = self.key_set(count, add).await?;
         let _slot = self.admit(keys.access())?;
         let bucket = self.bucket().await?;
         let was_recreated = |(database, id)| database == self.database && id != bucket.id();
@@ -230,14 +246,16 @@ impl Session {
             return Ok(Reply::NullArray);
         }
         transaction.check_bucket(bucket.id())?;
+        let deadline = Instant::now() + request.timeout;
         let evaluate = |draft: &mut Draft| {
             let reply_to = |queued: &Queued| match queued {
+                _ if Instant::now() > deadline => Err(KeyError::Busy),
                 Queued::Op(op) => op.apply(draft),
                 Queued::Reply(reply) => Ok(reply.clone()),
             };
             queue.iter().map(reply_to).collect()
         };
-        let (request, watched) = (self.request(), &transaction.watched);
+        let watched = &transaction.watched;
         let replies = self
             .keys()
             .modify_unless_changed(request, &bucket, keys, watched, evaluate);

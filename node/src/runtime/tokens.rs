@@ -5,7 +5,9 @@
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::time::Duration;
 
+use governor::clock::Clock as _;
 use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use torc_protocol::cluster::Freshness;
 use torc_ring::auth::ApiToken;
@@ -15,7 +17,7 @@ use torc_ring::{Config, ConfigVersion};
 #[derive(Debug)]
 pub(crate) struct Grant {
     pub(crate) token: ApiToken,
-    pub(crate) limiter: Option<DefaultDirectRateLimiter>,
+    pub(crate) limiter: Option<Limiter>,
 }
 
 #[derive(Debug, Default)]
@@ -43,7 +45,7 @@ impl TokenIndex {
             let new = || {
                 Arc::new(Grant {
                     token: token.clone(),
-                    limiter: limiter(rate),
+                    limiter: rate.map(Limiter::new),
                 })
             };
             (hash, kept.unwrap_or_else(new))
@@ -57,7 +59,22 @@ impl TokenIndex {
     }
 }
 
-/// Creates a limiter for `rate` requests per second, with bursts of as many.
-pub(crate) fn limiter(rate: Option<NonZeroU32>) -> Option<DefaultDirectRateLimiter> {
-    rate.map(|rate| RateLimiter::direct(Quota::per_second(rate)))
+/// Allows `rate` requests per second, with bursts of as many.
+#[derive(Debug)]
+pub(crate) struct Limiter {
+    pub(crate) rate: NonZeroU32,
+    state: DefaultDirectRateLimiter,
+}
+
+impl Limiter {
+    pub(crate) fn new(rate: NonZeroU32) -> Self {
+        let state = RateLimiter::direct(Quota::per_second(rate));
+        Self { rate, state }
+    }
+
+    /// Counts one request, or returns the time until one is allowed.
+    pub(crate) fn check(&self) -> Result<(), Duration> {
+        let checked = self.state.check();
+        checked.map_err(|until| until.wait_time_from(self.state.clock().now()))
+    }
 }

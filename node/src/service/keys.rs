@@ -6,8 +6,10 @@
 
 mod admission;
 mod bucket;
+mod bulk;
 mod cache;
 mod changes;
+mod compute;
 mod draft;
 mod error;
 mod fetch;
@@ -27,7 +29,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use governor::DefaultDirectRateLimiter;
 use parking_lot::Mutex;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
@@ -45,7 +46,8 @@ pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::changes::ChangesQuery;
 pub(crate) use self::draft::{Draft, Entry, Need};
 pub(crate) use self::error::{Access, KeyError, ModeError};
-pub(crate) use self::many::BulkError;
+pub(crate) use self::bulk::BulkError;
+pub(crate) use self::compute::ITEM_WORK;
 use self::modify::RetryQueues;
 pub(crate) use self::modify::{KeySet, Observed};
 pub(crate) use self::queued::QueuedState;
@@ -60,7 +62,7 @@ use crate::memory_budget::{MemoryBudget, Share};
 use crate::metrics::{RouteCounts, Shed};
 use crate::runtime::RuntimeHandle;
 use crate::runtime::tenants::Tenant;
-use crate::runtime::tokens::limiter;
+use crate::runtime::tokens::Limiter;
 use crate::side::Side;
 pub(crate) use crate::side::queue::PublishError;
 pub(crate) use crate::side::worker::MEDIA_TYPE as QUEUED_MEDIA_TYPE;
@@ -76,7 +78,7 @@ struct Inner {
     /// A node passes it to the constructor. Only the public `Handle::set_side` fills it later.
     side: OnceLock<Side>,
     /// Enforces `limits.rate`.
-    limiter: Option<DefaultDirectRateLimiter>,
+    limiter: Option<Limiter>,
     denials: DenialLog,
     retries: RetryQueues,
     cursors: Mutex<RecentCursors>,
@@ -94,6 +96,14 @@ pub(crate) struct Request<'a> {
     pub(crate) trace: &'a Bytes,
     /// Counted from the start of the operation.
     pub(crate) timeout: Duration,
+}
+
+impl Request<'_> {
+    /// Returns the request of a step that must end by `deadline`.
+    fn until(self, deadline: tokio::time::Instant) -> Self {
+        let timeout = self.timeout.min(deadline - tokio::time::Instant::now());
+        Self { timeout, ..self }
+    }
 }
 
 /// The source of a read.
@@ -130,7 +140,7 @@ impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         let tenant = Arc::clone(&runtime.tenants().common);
         let inner = Inner {
-            limiter: limiter(runtime.settings().security.rate),
+            limiter: runtime.settings().security.rate.map(Limiter::new),
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),

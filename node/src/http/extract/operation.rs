@@ -18,8 +18,9 @@ use torc_ring::Quorum;
 use super::syntax::{Encoding, Line, Op, Text, parse_line};
 use super::{conditions, query};
 use crate::http::render::problem::{Problem, Refused};
+use crate::memory_budget::{SMALL, Share};
 use crate::service::keys::{
-    Access, Change, OpenBucket, Precondition, Write, WriteOptions, check_key,
+    Access, Change, KeyError, Keys, OpenBucket, Precondition, Write, WriteOptions, check_key,
 };
 
 const LINES_MAX: usize = 1_000;
@@ -49,6 +50,14 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
+    /// Returns the value of a put; otherwise nothing.
+    pub(crate) fn value(&self) -> &[u8] {
+        match self {
+            Self::Read { .. } => &[],
+            Self::Write(write) => write.value(),
+        }
+    }
+
     pub(crate) fn key(&self) -> &Bytes {
         match self {
             Self::Read { key, .. } => key,
@@ -335,6 +344,23 @@ pub(crate) fn lines(mut text: &[u8]) -> Result<Vec<&[u8]>, Refused> {
         0 => Ok(lines),
         excess => Err(Problem::too_many_lines(LINES_MAX + excess, LINES_MAX)),
     }
+}
+
+/// Reserves the memory of `count` parsed operations, and of those `values` that are not part of `text`.
+pub(crate) fn reserve<'a>(
+    keys: &Keys,
+    text: &[u8],
+    count: usize,
+    values: impl Iterator<Item = &'a [u8]>,
+) -> Result<Option<Share>, KeyError> {
+    const OPERATION_BYTES: usize = 512;
+    let decoded = values.filter(|value| !text.as_ptr_range().contains(&value.as_ptr()));
+    // Not their sum, so that an idle node has room for the largest body.
+    let bytes = decoded
+        .map(<[u8]>::len)
+        .sum::<usize>()
+        .max(count * OPERATION_BYTES);
+    (bytes > SMALL).then(|| keys.reserve(bytes)).transpose()
 }
 
 #[cfg(test)]

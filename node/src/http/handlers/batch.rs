@@ -15,6 +15,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Response};
 use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
+use tokio::sync::Mutex;
 use torc_protocol::record::Record;
 use torc_protocol::register::Outcome;
 use torc_ring::auth::Role;
@@ -30,7 +31,7 @@ use crate::http::render::body::Body;
 use crate::http::render::lines::{failed, tagged, value_line, with_key, with_texts};
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::siblings;
-use crate::memory_budget;
+use crate::memory_budget::{self, Share};
 use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
 
 mod common;
@@ -108,14 +109,23 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             .map_err(|problem| with_outcome(problem, operation.has_idempotency_key()))?;
         Ok(operation)
     };
-    let planned = operation::lines(&text)?
-        .into_iter()
-        .map(authorized)
-        .collect();
+    let parse = || -> Result<Vec<Planned>, Refused> {
+        Ok(operation::lines(&text)?
+            .into_iter()
+            .map(authorized)
+            .collect())
+    };
+    let planned = call.keys().compute(text.len(), timeout, parse).await??;
+    let values = planned.iter().flatten().map(Operation::value);
+    let share = operation::reserve(call.keys(), &text, planned.len(), values)?;
     let worker = Worker {
         // The deadline starts now, because the upload has its own timeout.
         stream: Streamed::new(call, bucket, timeout, is_total),
-        _text: text.clone(),
+        paid: call
+            .keys()
+            .limits_rate(&call.guard.caller)
+            .then(|| Mutex::new(true)),
+        _memory: (text.clone(), share),
     };
     let chunks = common::chunks(run(Arc::new(worker), planned));
     let mut response = Response::new(Body::stream(chunks));
@@ -134,8 +144,20 @@ type Planned = Result<Operation, Refused>;
 /// State shared by all operations of a batch.
 struct Worker {
     stream: Streamed,
-    /// The request body, which counts against the memory budget until the last line has its response.
-    _text: Bytes,
+    /// Only with a rate limit: lines take turns at it. The flag says whether admission has counted the next line.
+    paid: Option<Mutex<bool>>,
+    /// The body and its parsed lines count against the memory budget until the last line has its response.
+    _memory: (Bytes, Option<Share>),
+}
+
+impl Worker {
+    /// Waits until the rate limits allow another line.
+    async fn pace(&self, paid: &Mutex<bool>) -> Result<(), KeyError> {
+        let mut paid = paid.lock().await;
+        let count = usize::from(!std::mem::take(&mut *paid));
+        let paced = self.stream.keys.pace(self.stream.request(), count);
+        paced.await.map(drop)
+    }
 }
 
 /// The result of a line. A value in it counts against the memory budget from the moment it is read.
@@ -208,8 +230,13 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
         Err(refused) => return Completed::Invalid(refused),
     };
     let (stream, key) = (&worker.stream, operation.key().clone());
-    let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
     let is_keyed = operation.has_idempotency_key();
+    if let Some(paid) = &worker.paid
+        && let Err(error) = Box::pin(worker.pace(paid)).await
+    {
+        return Completed::Failed(key, with_outcome(error.into(), is_keyed));
+    }
+    let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
     if stream.until.is_some() && request.timeout.is_zero() {
         return Completed::Failed(
             key,

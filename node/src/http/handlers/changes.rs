@@ -23,7 +23,7 @@ use crate::http::render::body::Body;
 use crate::http::render::listing::scan_key;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::Reply;
-use crate::service::keys::{ChangesQuery, OpenBucket};
+use crate::service::keys::{ChangesQuery, ITEM_WORK, OpenBucket};
 use crate::service::views;
 
 const LIMIT_DEFAULT: usize = 1_000;
@@ -65,7 +65,9 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .await?;
     let (request, slot) = (call.request(timeout), &call.guard.slot);
     let changes = call.keys().changes(request, slot, &bucket, query).await?;
-    let document = serde_json::to_vec(&render(&bucket, &changes.page));
+    let work = changes.page.items.iter().map(|item| ITEM_WORK + item.weight()).sum();
+    let encode = || serde_json::to_vec(&render(&bucket, &changes.page));
+    let document = call.keys().compute(work, timeout, encode).await?;
     let document = document.expect("strings and numbers serialize");
     Response::builder()
         .header(CONTENT_TYPE, "application/json")

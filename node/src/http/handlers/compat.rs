@@ -94,11 +94,16 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         .saturating_mul(6)
         .saturating_add(ENVELOPE_BYTES);
     let text = body::gather(call.guard, body, limit).await?;
-    let (key, value) = if legacy::applies(call) {
-        legacy::pair(&text, limits.value_bytes)?
+    let parse = if legacy::applies(call) {
+        legacy::pair
     } else {
-        pair(&text, limits.value_bytes)?
+        pair
     };
+    let timeout = call.keys().settings().deadline;
+    let parsed = call
+        .keys()
+        .compute(text.len(), timeout, || parse(&text, limits.value_bytes));
+    let (key, value) = parsed.await??;
     let value = Value {
         bytes: Bytes::from(value),
         content_type: Bytes::from_static(b"text/plain; charset=utf-8"),

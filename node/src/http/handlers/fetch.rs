@@ -43,9 +43,15 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let mut timeout = headers::timeout(call, deadline)?;
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     let text = body::gather(call.guard, body, BODY_BYTES_MAX).await?;
-    let lines = operation::lines(&text)?.into_iter();
-    let versions: Result<Vec<_>, Refused> = lines.map(|line| parse(&text, line)).collect();
-    let (request, versions) = (call.request(timeout), versions?);
+    let parse_all = || -> Result<Vec<_>, Refused> {
+        let lines = operation::lines(&text)?.into_iter();
+        lines.map(|line| parse(&text, line)).collect()
+    };
+    let versions = call
+        .keys()
+        .compute(text.len(), timeout, parse_all)
+        .await??;
+    let request = call.request(timeout);
     let values = call.keys().fetch(request, &bucket, versions).await?;
     Response::builder()
         .header(CONTENT_TYPE, "application/octet-stream")

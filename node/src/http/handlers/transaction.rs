@@ -13,7 +13,7 @@ use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
 
 use crate::http::context::Call;
-use crate::http::extract::operation::{Container, Operation, Parser};
+use crate::http::extract::operation::{self, Container, Operation, Parser};
 use crate::http::extract::query::KeyQuery;
 use crate::http::extract::resource::bucket_before;
 use crate::http::extract::syntax::{Op, split_transaction};
@@ -59,40 +59,18 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
 
     // The body counts against the memory budget until the transaction ends.
     let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
-    let ops = split_transaction(&text, TXN_OPS_MAX)
-        .map_err(Problem::bad_json)?
-        .ok_or(KeyError::InvalidTransaction(InvalidTransaction::TooManyOps))?;
-    let parser = Parser {
-        container: Container::Transaction,
-        bucket: &bucket,
-        value_bytes: call.keys().settings().limits.value_bytes,
-    };
-    let (mut operations, mut labels) = (Vec::new(), Vec::new());
-    for (index, op) in ops.into_iter().enumerate() {
-        let authorized = || -> Result<_, Refused> {
-            let (kind, operation) = parser.parse(&text.slice_ref(op))?;
-            let operation = match operation {
-                Operation::Read { key, condition, .. } if kind == Op::Check => {
-                    TxnOperation::Check(key, condition)
-                }
-                Operation::Read { key, condition, .. } => TxnOperation::Get(key, condition),
-                Operation::Write(write) => TxnOperation::Write(write),
-            };
-            bucket.authorize(caller, operation.access(), operation.key())?;
-            Ok((kind, operation))
-        };
-        let (kind, operation) = authorized().map_err(|problem| problem.of_operation(index))?;
-        labels.push((kind, operation.key().clone()));
-        operations.push(operation);
-    }
+    let keys = call.keys();
+    let parsed = keys.compute(text.len(), timeout, || parse(call, &bucket, &text));
+    let (operations, labels) = parsed.await??;
+    let values = operations.iter().map(TxnOperation::value);
+    let _share = operation::reserve(keys, &text, operations.len(), values)?;
 
     let is_snapshot = labels
         .iter()
         .all(|(kind, _)| matches!(kind, Op::Get | Op::Check));
-    let request = call.request(timeout);
-    let running = call
-        .keys()
-        .transact(request, &bucket, operations, idempotency_key);
+    let further = operations.len().saturating_sub(1);
+    let request = keys.pace(call.request(timeout), further).await?;
+    let running = keys.transact(request, &bucket, operations, idempotency_key);
     match running.await {
         Ok(Transacted::Committed(committed)) => {
             Ok(respond(bucket, labels, committed, r#"{"results":["#))
@@ -122,6 +100,40 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     }
 }
 
+/// The kind and the key of an operation, for its result.
+type Label = (Op, Bytes);
+
+/// Parses and authorizes the operations.
+fn parse(call: &Call<'_>, bucket: &OpenBucket, text: &Bytes) -> Result<(Vec<TxnOperation>, Vec<Label>), Refused> {
+    let ops = split_transaction(text, TXN_OPS_MAX)
+        .map_err(Problem::bad_json)?
+        .ok_or(KeyError::InvalidTransaction(InvalidTransaction::TooManyOps))?;
+    let parser = Parser {
+        container: Container::Transaction,
+        bucket,
+        value_bytes: call.keys().settings().limits.value_bytes,
+    };
+    let (mut operations, mut labels) = (Vec::new(), Vec::new());
+    for (index, op) in ops.into_iter().enumerate() {
+        let authorized = || -> Result<_, Refused> {
+            let (kind, operation) = parser.parse(&text.slice_ref(op))?;
+            let operation = match operation {
+                Operation::Read { key, condition, .. } if kind == Op::Check => {
+                    TxnOperation::Check(key, condition)
+                }
+                Operation::Read { key, condition, .. } => TxnOperation::Get(key, condition),
+                Operation::Write(write) => TxnOperation::Write(write),
+            };
+            bucket.authorize(&call.guard.caller, operation.access(), operation.key())?;
+            Ok((kind, operation))
+        };
+        let (kind, operation) = authorized().map_err(|problem| problem.of_operation(index))?;
+        labels.push((kind, operation.key().clone()));
+        operations.push(operation);
+    }
+    Ok((operations, labels))
+}
+
 /// Returns whether a get found a value that its replay has not kept.
 fn lacks_value(kind: Op, result: &TxnResult) -> bool {
     kind == Op::Get && result.existed && result.value.is_none()
@@ -142,7 +154,7 @@ fn idempotency_key(call: &Call<'_>) -> Result<Option<u64>, Refused> {
 /// Renders the results. A large response is streamed, so that only one rendered value is in memory at a time.
 fn respond(
     bucket: OpenBucket,
-    labels: Vec<(Op, Bytes)>,
+    labels: Vec<Label>,
     committed: Committed,
     opening: &str,
 ) -> Response<Body> {

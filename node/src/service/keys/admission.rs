@@ -3,16 +3,19 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use governor::DefaultDirectRateLimiter;
+use tokio::time::Instant;
 
-use super::{Access, KeyError, Keys};
+use super::{Access, KeyError, Keys, Request};
 use crate::fair_pool::Account;
 use crate::metrics::Shed;
+use crate::runtime::tokens::Limiter;
 use crate::service::auth::Caller;
 use crate::status::NotReady;
 
 /// The operations that all wide requests together keep in flight, if `limits.requests` is lower.
 const OPERATIONS_MIN: usize = 1_024;
+/// Parsing a transaction up to this size costs little more than refusing it.
+const CHEAP_BYTES_MAX: usize = 2 << 10;
 
 impl Keys {
     /// Returns how many operations one request may run concurrently, from 1 to `wanted`. It is fewer in a crowd.
@@ -20,6 +23,18 @@ impl Keys {
         let requests = &self.tenant().requests;
         let share = requests.capacity().max(OPERATIONS_MIN) / requests.active_accounts();
         (share / requests.used().max(1)).clamp(1, wanted)
+    }
+
+    /// Refuses a transaction of `bytes` before it is parsed, if that is costly and too many wait already.
+    pub(crate) fn check_backlog(&self, bytes: usize, timeout: Duration) -> Result<(), KeyError> {
+        if bytes <= CHEAP_BYTES_MAX || !self.tenant().refuses_large_transactions(timeout) {
+            return Ok(());
+        }
+        self.runtime()
+            .metrics()
+            .on_shed_count("transaction_backlog", 1);
+        self.tenant().on_overload();
+        Err(KeyError::Busy)
     }
 
     /// Delays the refusal of a request of `bytes`, if its tenant is refused all the time. Clients that retry at once
@@ -39,15 +54,40 @@ impl Keys {
         }
     }
 
+    /// Counts `keys` further keys of an admitted request against the rate limits, but at most one second's allowance.
+    /// Waits for that, and returns the request with its remaining time.
+    pub(crate) async fn pace<'a>(
+        &self,
+        request: Request<'a>,
+        keys: usize,
+    ) -> Result<Request<'a>, KeyError> {
+        let (limiters, began) = (self.limiters(request.caller), Instant::now());
+        for (limiter, name) in limiters.into_iter().flatten() {
+            for _ in 0..keys.min(limiter.rate.get() as usize) {
+                while let Err(wait) = limiter.check() {
+                    if began.elapsed() + wait > request.timeout * 3 / 4 {
+                        return Err(self.rate_limited(name));
+                    }
+                    Box::pin(tokio::time::sleep(wait)).await;
+                }
+            }
+        }
+        Ok(request.until(began + request.timeout))
+    }
+
+    /// Returns whether a rate limit applies to the caller.
+    pub(crate) fn limits_rate(&self, caller: &Caller) -> bool {
+        self.limiters(caller).iter().any(Option::is_some)
+    }
+
     /// Returns the rate limiters of a caller with their names. The token's comes first, so that its excess does not use
     /// up the node's.
-    fn limiters<'a>(
-        &'a self,
-        caller: &'a Caller,
-    ) -> impl Iterator<Item = (&'a DefaultDirectRateLimiter, &'static str)> {
+    fn limiters<'a>(&'a self, caller: &'a Caller) -> [Option<(&'a Limiter, &'static str)>; 2] {
         let of_token = caller.grant.as_ref().and_then(|it| it.limiter.as_ref());
-        let all = [(of_token, "token_rate"), (self.0.limiter.as_ref(), "rate")];
-        all.into_iter().filter_map(|(it, name)| Some((it?, name)))
+        [
+            of_token.zip(Some("token_rate")),
+            self.0.limiter.as_ref().zip(Some("rate")),
+        ]
     }
 
     fn rate_limited(&self, name: &'static str) -> KeyError {
@@ -80,7 +120,7 @@ impl Slot {
         }
         caller.require_current_tokens(access)?;
         caller.authenticate()?;
-        for (limiter, name) in self.keys.limiters(caller) {
+        for (limiter, name) in self.keys.limiters(caller).into_iter().flatten() {
             limiter.check().map_err(|_| self.keys.rate_limited(name))?;
         }
         self.acquire()

@@ -127,6 +127,11 @@ impl Draft {
         self.now_ms
     }
 
+    pub(super) fn longest_value(&self) -> usize {
+        let entries = self.keys.values().filter_map(|state| state.entry.as_ref());
+        entries.map(|entry| entry.value.len()).max().unwrap_or(0)
+    }
+
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Entry> {
         self.keys.get(key)?.entry.as_ref()
     }

@@ -49,6 +49,8 @@ pub(crate) enum KeyError {
     TooManyRequests(usize),
     /// The memory budget is exhausted.
     OutOfMemory,
+    /// A long computation did not get a thread, or did not end, in time.
+    Busy,
     NoBucket(String),
     /// The bucket of this name has no ordered index.
     NotOrdered(String),

@@ -12,9 +12,10 @@ use tokio::time::{Instant, sleep, timeout_at};
 use torc_protocol::client::ClientError;
 use torc_protocol::record::Record;
 use torc_protocol::register::{Condition, Outcome, Tags};
-use torc_protocol::transaction::FailureCause;
+use torc_protocol::transaction::{FailureCause, InvalidTransaction, TXN_KEYS_MAX};
 use torc_protocol::version::Digest;
 
+use super::compute::ITEM_WORK;
 use super::draft::{Draft, DraftKey, Entry, Need};
 use super::{
     Access, Change, KeyError, Keys, OpenBucket, Precondition, ReadFrom, Request, Transacted,
@@ -37,11 +38,20 @@ impl Default for RetryQueues {
 
 /// The keys of an operation, and how it uses each.
 #[derive(Debug, Default)]
-pub(crate) struct KeySet(pub(super) BTreeMap<Bytes, (Access, Need)>);
+pub(crate) struct KeySet {
+    /// It stops growing once it exceeds the limit of a transaction.
+    pub(super) keys: BTreeMap<Bytes, (Access, Need)>,
+    /// How often a key was added.
+    uses: usize,
+}
 
 impl KeySet {
     pub(crate) fn add(&mut self, key: &Bytes, access: Access, need: Need) {
-        let known = self.0.entry(key.clone()).or_insert((access, need));
+        self.uses += 1;
+        if self.keys.len() > TXN_KEYS_MAX {
+            return;
+        }
+        let known = self.keys.entry(key.clone()).or_insert((access, need));
         known.1 = known.1.max(need);
         if access == Access::Write {
             known.0 = access;
@@ -49,11 +59,29 @@ impl KeySet {
     }
 
     pub(crate) fn access(&self) -> Access {
-        if self.0.values().any(|(access, _)| *access == Access::Write) {
+        if self.keys.values().any(|(access, _)| *access == Access::Write) {
             Access::Write
         } else {
             Access::Read
         }
+    }
+
+    /// Returns the number of distinct keys.
+    pub(crate) fn len(&self) -> usize {
+        self.keys.len()
+    }
+
+    pub(super) fn check_len(&self) -> Result<(), KeyError> {
+        if self.len() > TXN_KEYS_MAX {
+            return Err(KeyError::InvalidTransaction(InvalidTransaction::TooManyKeys));
+        }
+        Ok(())
+    }
+
+    /// Estimates the work of evaluating commands on these keys, for [`Keys::compute`].
+    pub(crate) fn work(&self, draft: &Draft) -> usize {
+        // Each command may hash or copy a value, which is faster than parsing it.
+        self.uses * (ITEM_WORK + draft.longest_value() / 8)
     }
 
     /// Checks the length of each key, and the caller's permission for it.
@@ -62,7 +90,7 @@ impl KeySet {
         request: Request<'_>,
         bucket: &OpenBucket,
     ) -> Result<(), KeyError> {
-        let mut keys = self.0.iter();
+        let mut keys = self.keys.iter();
         keys.try_for_each(|(key, (access, _))| bucket.authorize_key(request.caller, *access, key))
     }
 }
@@ -127,13 +155,16 @@ impl Keys {
         }
         keys.authorize(request, bucket)?;
         bucket.require_transactions()?;
+        keys.check_len()?;
         let deadline = Instant::now() + request.timeout;
+        // A commit that starts later would probably time out, with an unknown outcome.
+        let last_start = deadline - request.timeout / 4;
         let (mut turn, mut backoff) = (None, Duration::from_millis(1));
-        while Instant::now() < deadline {
-            if self.has_new_tombstone(request, bucket, observed).await? {
+        while Instant::now() < last_start {
+            if self.has_new_tombstone(request.until(deadline), bucket, observed).await? {
                 return Ok(None);
             }
-            let mut draft = self.snapshot(request, bucket, &keys).await?;
+            let mut draft = self.snapshot(request.until(deadline), bucket, &keys).await?;
             let has_changed = |earlier: &Observed| {
                 let digest = draft.keys.get(&earlier.key).and_then(|now| now.digest);
                 digest != earlier.digest.filter(|_| earlier.is_live)
@@ -141,8 +172,9 @@ impl Keys {
             if observed.iter().any(has_changed) {
                 return Ok(None);
             }
-            let result = change(&mut draft)?;
-            let Some(conflict) = self.commit(request, bucket, draft).await? else {
+            let (work, left) = (keys.work(&draft), request.until(deadline).timeout);
+            let result = self.compute(work, left, || change(&mut draft)).await??;
+            let Some(conflict) = self.commit(request.until(deadline), bucket, draft).await? else {
                 return Ok(Some(result));
             };
             if turn.is_some() {
@@ -151,7 +183,7 @@ impl Keys {
                 backoff = BACKOFF_MAX.min(backoff * 2);
             } else if observed.iter().all(|earlier| earlier.key != conflict) {
                 let queue = &self.0.retries.0[bucket.token(&conflict).0 as usize % QUEUES];
-                turn = timeout_at(deadline, queue.lock()).await.ok();
+                turn = timeout_at(last_start, queue.lock()).await.ok();
             } else {
                 return Ok(None);
             }
@@ -186,7 +218,7 @@ impl Keys {
         bucket: &OpenBucket,
         keys: &KeySet,
     ) -> Result<Draft, KeyError> {
-        let needs = keys.0.iter().map(|(key, (_, need))| (key.clone(), *need));
+        let needs = keys.keys.iter().map(|(key, (_, need))| (key.clone(), *need));
         let needs: Vec<_> = needs.filter(|(_, need)| *need != Need::Nothing).collect();
         match &needs[..] {
             [] => return Ok(Draft::new(self, bucket)),

@@ -49,6 +49,13 @@ pub(crate) struct Page {
     _share: Share,
 }
 
+impl Page {
+    /// Returns the memory of its items in bytes.
+    pub(crate) fn memory(&self) -> usize {
+        self.items.iter().map(memory_of).sum()
+    }
+}
+
 impl Deref for Page {
     type Target = scan::Page;
 

@@ -53,6 +53,14 @@ impl TxnOperation {
         }
     }
 
+    /// Returns the value of a put; otherwise nothing.
+    pub(crate) fn value(&self) -> &[u8] {
+        match self {
+            Self::Get(..) | Self::Check(..) => &[],
+            Self::Write(write) => write.value(),
+        }
+    }
+
     pub(crate) fn access(&self) -> Access {
         match self {
             Self::Get(..) | Self::Check(..) => Access::Read,

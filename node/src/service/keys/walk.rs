@@ -7,6 +7,7 @@ use torc_ring::auth::Role;
 
 use super::scan::ScanQuery;
 use super::{Access, BulkError, KeyError, Keys, OpenBucket, Request, TokenScan};
+use crate::memory_budget::SMALL;
 
 /// An authorized iteration. It ends with an error when its token is revoked.
 pub(crate) struct Walk<'a> {
@@ -57,10 +58,10 @@ impl Keys {
             .require(Role::Admin)
             .map_err(KeyError::from)?;
         let mut walk = self.walk(request, bucket, b"")?;
-        let mut has_written = false;
+        let (bulk, mut has_written) = (self.bulk(request, bucket), false);
         let cleared = async {
             while let Some(keys) = walk.next().await? {
-                self.delete_each(request, bucket, &keys).await?;
+                bulk.delete(&keys).await?;
                 has_written |= !keys.is_empty();
             }
             Ok::<_, BulkError>(())
@@ -87,8 +88,17 @@ impl Walk<'_> {
     ) -> Result<(Vec<Bytes>, u64), BulkError> {
         let recent = &self.keys.0.cursors;
         let mut page = self.state.start_page(cursor, count, &recent.lock());
+        let (mut share, mut bytes) = (None, 0);
         loop {
             let keys = self.step().await?;
+            bytes += keys
+                .iter()
+                .flatten()
+                .map(|key| key.len() + size_of::<Bytes>())
+                .sum::<usize>();
+            if bytes > SMALL {
+                self.keys.widen(&mut share, bytes)?;
+            }
             let remember = |bucket, next, key: &[u8]| recent.lock().insert(bucket, next, key);
             if let Some(page) = page.on_step(&self.state, keys, remember, self.now()) {
                 return Ok(page);

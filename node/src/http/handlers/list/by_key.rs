@@ -17,8 +17,8 @@ use crate::http::render::body::Body;
 use crate::http::render::listing::{encode, scan_key};
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, reserve};
-use crate::service::keys::OpenBucket;
 use crate::service::keys::scan::{Page, ScanQuery};
+use crate::service::keys::{KeyError, OpenBucket};
 use crate::service::views;
 
 pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
@@ -46,13 +46,19 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
         Body::empty()
     } else if listing.options.wait.is_none() {
         response = response.header(CONTENT_TYPE, MEDIA[0]);
-        Body::full(renderer.page(&scan, &page))
+        let render = || renderer.page(&scan, &page);
+        Body::full(keys.compute(page.memory(), listing.timeout, render).await?)
     } else {
         let bytes = if let Some(bytes) = page.rendered.get() {
             bytes.clone()
         } else {
-            let bytes = reserve(call, renderer.page(&scan, &page))?;
-            page.rendered.get_or_init(|| bytes).clone()
+            let render_once = || match page.rendered.get() {
+                Some(bytes) => Ok(bytes.clone()),
+                None => reserve(call, renderer.page(&scan, &page))
+                    .map(|bytes| page.rendered.get_or_init(|| bytes).clone()),
+            };
+            keys.compute(page.memory(), listing.timeout, render_once)
+                .await??
         };
         response = response
             .header(CONTENT_TYPE, MEDIA[0])
@@ -79,8 +85,16 @@ async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Re
     let mut step = async move || {
         let bucket = &stream.bucket;
         scan.op.limit = left.min(LIMIT_DEFAULT);
-        let page = stream.keys.scan(stream.request(), bucket, &scan).await;
-        let page = page.map_err(|error| {
+        let rendered = async {
+            let page = stream.keys.scan(stream.request(), bucket, &scan).await?;
+            let render = || Renderer(bucket).lines(&page);
+            let lines = stream
+                .keys
+                .compute(page.memory(), stream.request().timeout, render)
+                .await?;
+            Ok::<_, KeyError>((page, lines))
+        };
+        let (page, mut lines) = rendered.await.map_err(|error| {
             let position = scan.op.range.position();
             (
                 Refused::from(error),
@@ -88,7 +102,6 @@ async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Re
             )
         })?;
         left -= page.items.len();
-        let mut lines = Renderer(bucket).lines(&page);
         if let Some(position) = &page.next {
             scan.op.range.advance(position);
             if left == 0 {

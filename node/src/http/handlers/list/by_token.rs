@@ -21,7 +21,7 @@ use crate::http::render::body::Body;
 use crate::http::render::listing::listed_key;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::json_text;
-use crate::service::keys::TokenScan;
+use crate::service::keys::{ITEM_WORK, TokenScan};
 
 /// Keys of one chunk of a stream.
 const CHUNK: usize = 256;
@@ -90,11 +90,15 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
         return Ok(response);
     }
     let (listed, cursor) = scan.page(timeout).await?;
-    let page = Page {
-        cursor: cursor.map(|at| cursor_text(id, &at)),
-        keys: listed.iter().map(|key| listed_key(key).into()).collect(),
+    let render = || {
+        serde_json::to_string(&Page {
+            cursor: cursor.map(|at| cursor_text(id, &at)),
+            keys: listed.iter().map(|key| listed_key(key).into()).collect(),
+        })
     };
-    let text = serde_json::to_string(&page).map_err(|_| Problem::internal())?;
+    let work = listed.iter().map(|it| ITEM_WORK + it.key.len()).sum();
+    let text = call.keys().compute(work, timeout, render).await?;
+    let text = text.map_err(|_| Problem::internal())?;
     Ok(json_text(StatusCode::OK, text))
 }
 

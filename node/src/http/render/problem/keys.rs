@@ -1,6 +1,7 @@
 //! Renders the errors of key operations.
 
 use http::StatusCode;
+use torc_protocol::client::ClientError;
 use torc_protocol::siblings::{SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
 use torc_ring::Quorum;
 
@@ -28,6 +29,7 @@ impl From<KeyError> for Refused {
             KeyError::RateLimited(name) => Problem::rate_limited(name),
             KeyError::TooManyRequests(limit) => Problem::too_many_requests(limit),
             KeyError::OutOfMemory => Problem::buffers_full(),
+            KeyError::Busy => Problem::client(ClientError::Overloaded, Access::Write, Ok(())),
             KeyError::NoBucket(name) => Problem::no_bucket(&name),
             KeyError::NotOrdered(name) => Problem::not_ordered(&name),
             KeyError::NoChangeLog(name) => Problem::no_change_log(&name).boxed(),

@@ -8,7 +8,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::error::Error;
@@ -22,6 +22,7 @@ use crate::error::HttpError;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::metrics::Shed;
 use crate::service::Handle;
+use crate::status::NotReady;
 
 /// Maximum refused connections lingering at a time; further ones are dropped without a reply.
 const REFUSALS_MAX: usize = 64;
@@ -30,6 +31,9 @@ const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
 /// The kernel reports room only once a third of its buffer is free, which would hide the progress of a slow reader.
 #[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
+const READY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A shorter time without readiness keeps the connections, because reconnecting would take as long.
+const NOT_READY_GRACE: Duration = Duration::from_secs(2);
 const WARNINGS_PER_SECOND: u64 = 10;
 
 /// The bound listener. Connections wait in the backlog until [`Self::serve`] runs.
@@ -68,7 +72,8 @@ impl Listener {
     }
 
     /// Serves until `stop` is true or its sender is dropped. Then the commands already received get `limits.shutdown`
-    /// to finish.
+    /// to finish. While the node is not ready, it closes its connections and does not listen: Redis clients have no
+    /// readiness probe, and a TCP load balancer tries another node only if a connection is refused.
     pub(crate) async fn serve(self, handle: Handle, stop: watch::Receiver<bool>) {
         let limits = &handle.settings().limits;
         tracing::info!(resp = %self.address, "serving the Redis protocol");
@@ -83,12 +88,25 @@ impl Listener {
         let open = Arc::new(Semaphore::new(limits.connections));
         let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
         let (mut tasks, mut id) = (JoinSet::new(), 0);
+        let (closing, _) = watch::channel(false);
+        let mut port = Port {
+            address: self.socket.local_addr().unwrap_or(self.address),
+            socket: Some(self.socket),
+            ready_at: Instant::now(),
+        };
+        let mut checks = interval(READY_CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
                 biased;
                 () = stopped(stop.clone()) => break,
                 Some(_) = tasks.join_next() => continue,
-                accepted = self.socket.accept() => accepted,
+                _ = checks.tick() => {
+                    let is_closed = !port.follow(handle.ready()).await;
+                    closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed);
+                    continue;
+                }
+                accepted = port.accept() => accepted,
             };
             let (stream, peer) = match accepted {
                 Ok(accepted) => accepted,
@@ -98,7 +116,7 @@ impl Listener {
                     continue;
                 }
             };
-            let (shared, tls, stop) = (Arc::clone(&shared), self.tls.clone(), stop.clone());
+            let (shared, tls, stop) = (Arc::clone(&shared), self.tls.clone(), closing.subscribe());
             if let Ok(permit) = Arc::clone(&open).try_acquire_owned() {
                 id += 1;
                 tasks.spawn(async move {
@@ -126,9 +144,50 @@ impl Listener {
                 });
             }
         }
-        drop(self.socket);
+        drop((port, closing));
         let finished = async { while tasks.join_next().await.is_some() {} };
         let _ = timeout(limits.shutdown, finished).await;
+    }
+}
+
+/// The listening socket, which is open only while the node is ready.
+struct Port {
+    address: SocketAddr,
+    socket: Option<TcpListener>,
+    /// When the node was last ready, or started.
+    ready_at: Instant,
+}
+
+impl Port {
+    async fn accept(&self) -> std::io::Result<(TcpStream, SocketAddr)> {
+        match &self.socket {
+            Some(socket) => socket.accept().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Opens or closes the socket by the node's readiness, and returns whether it is open.
+    async fn follow(&mut self, readiness: Result<(), NotReady>) -> bool {
+        if readiness.is_ok() {
+            self.ready_at = Instant::now();
+        }
+        match (readiness, &self.socket) {
+            (Err(reason), Some(_)) if self.ready_at.elapsed() >= NOT_READY_GRACE => {
+                tracing::warn!(%reason, "refusing Redis connections until this node is ready");
+                self.socket = None;
+            }
+            (Ok(()), None) => match TcpListener::bind(self.address).await {
+                Ok(socket) => {
+                    tracing::info!("accepting Redis connections again");
+                    self.socket = Some(socket);
+                }
+                Err(error) => {
+                    tracing::error!(%error, resp = %self.address, "cannot listen for Redis connections; retrying")
+                }
+            },
+            _ => {}
+        }
+        self.socket.is_some()
     }
 }
 

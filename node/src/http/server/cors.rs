@@ -45,6 +45,11 @@ pub(super) fn check(call: &Call<'_>) -> Result<(), Refused> {
     if call.side == Side::Admin && call.handle().settings().admin.ip().is_loopback() && !is_local {
         return Err(Problem::foreign_page());
     }
+    // Proxies and containers hide whether the data listener is private, so without tokens no other name is trusted.
+    let is_name = !is_local && host.parse::<IpAddr>().is_err();
+    if call.side == Side::Data && !call.guard.caller.enforced && is_name {
+        return Err(Problem::cross_origin());
+    }
     // `Sec-Fetch-Site` survives proxies that rewrite `Host`, but is sent only over HTTPS and to loopback.
     let headers = &call.parts.headers;
     let is_same = if let Some(site) = headers.get("sec-fetch-site") {

@@ -306,7 +306,7 @@ async fn cross_origin_writes_are_refused() {
         assert_eq!(put.problem(), "origin");
         assert_eq!(put.header("access-control-allow-origin"), None);
     }
-    let own = [("origin", "http://t")];
+    let own = [("origin", "http://localhost"), ("host", "localhost")];
     assert_eq!(
         facade.ask("PUT", "/kv/default/k", &own, b"v").await.status,
         204

@@ -236,7 +236,10 @@ pub(super) fn request(
     headers: &[(&str, &str)],
     body: &[u8],
 ) -> Vec<u8> {
-    let mut bytes = format!("{method} {target} HTTP/1.1\r\nhost: t\r\n").into_bytes();
+    let mut bytes = format!("{method} {target} HTTP/1.1\r\n").into_bytes();
+    if !headers.contains(&("host", "localhost")) {
+        bytes.extend_from_slice(b"host: t\r\n");
+    }
     for (name, value) in headers {
         bytes.extend_from_slice(format!("{name}: {value}\r\n").as_bytes());
     }

@@ -307,6 +307,23 @@ async fn dns_rebinding_cannot_change_the_cluster() {
 }
 
 #[tokio::test]
+async fn dns_rebinding_cannot_write_keys() {
+    let facade = Facade::start().await;
+    let mut data = facade.client().await;
+    for (host, status) in [
+        ("evil.example:8081", 403),
+        ("127.0.0.1.evil.example", 403),
+        ("localhost:8081", 204),
+        ("10.0.0.1:8081", 204),
+    ] {
+        let origin = format!("http://{host}");
+        let headers = [("origin", &*origin), ("sec-fetch-site", "same-origin")];
+        let written = data.ask("PUT", "/kv/default/k", &headers, b"v").await;
+        assert_eq!(written.status, status, "{origin}");
+    }
+}
+
+#[tokio::test]
 async fn admin_changes_require_valid_json() {
     let facade = Facade::start().await;
     let mut admin = facade.admin().await;

@@ -12,6 +12,8 @@ use torc_ring::{Member, NodeId};
 /// Every kind of finding. Each has a `torc_finding` series, also while it is absent.
 pub(crate) const FINDING_KINDS: &[&str] = &[
     "address-not-recorded",
+    "admin-token-expired",
+    "admin-token-expiring",
     "certificate-expired",
     "certificate-expiring",
     "certificate-invalid",

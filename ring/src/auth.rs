@@ -329,6 +329,14 @@ impl Auth {
         Ok(())
     }
 
+    /// Returns when the last admin token expires, in milliseconds since 1970, if tokens are required and all do.
+    #[must_use]
+    pub fn lockout_ms(&self) -> Option<u64> {
+        let mut ends = self.admins().map(|token| token.expires_ms);
+        let last = ends.try_fold(0, |last, end| Some(end?.max(last)));
+        last.filter(|_| self.enabled)
+    }
+
     fn admins(&self) -> impl Iterator<Item = &ApiToken> {
         self.tokens.iter().filter(|token| token.role == Role::Admin)
     }

@@ -8,6 +8,7 @@ use serde_json::json;
 use crate::support::args::AdminArgs;
 use crate::support::confirm::confirm;
 use crate::support::connect;
+use crate::support::tokens::warn_of_lockout;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
@@ -54,7 +55,15 @@ pub(crate) async fn run(command: AuthCommand) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
     };
-    connect::cluster(&admin)?.set_auth(enabled).await?;
+    let connection = connect::cluster(&admin)?;
+    // Listed first, because the caller may have no token.
+    let listed = if enabled {
+        Some(connection.tokens().await?)
+    } else {
+        None
+    };
+    connection.set_auth(enabled).await?;
+    warn_of_lockout(listed.iter().flat_map(|list| &list.tokens));
     admin
         .output
         .print(&json!({"enabled": enabled}), state(enabled))?;

@@ -12,7 +12,7 @@ use torc_node::config::format_duration;
 
 use crate::support::args::{AdminArgs, time};
 use crate::support::confirm::confirm;
-use crate::support::tokens::expiry;
+use crate::support::tokens::{expiry, warn_of_lockout};
 use crate::support::{connect, output};
 
 #[derive(Debug, Subcommand)]
@@ -80,6 +80,7 @@ pub(crate) async fn run(command: TokenCommand) -> anyhow::Result<ExitCode> {
         }
         TokenCommand::List(admin) => {
             let list = connect::cluster(&admin)?.tokens().await?;
+            warn_of_lockout(&list.tokens);
             admin.output.print(&list, table(&list.tokens))?;
         }
         TokenCommand::Revoke { name, yes, admin } => {
@@ -88,7 +89,12 @@ pub(crate) async fn run(command: TokenCommand) -> anyhow::Result<ExitCode> {
                 "this locks out every client that uses the token",
                 "Revoke it?",
             )?;
-            connect::cluster(&admin)?.revoke_token(&name).await?;
+            let connection = connect::cluster(&admin)?;
+            // Listed first, because the caller may revoke its own token. A failure must not prevent the revocation.
+            let list = connection.tokens().await;
+            connection.revoke_token(&name).await?;
+            let tokens = list.iter().flat_map(|list| &list.tokens);
+            warn_of_lockout(tokens.filter(|token| token.name != name));
             admin
                 .output
                 .print(&json!({"revoked": name}), format!("revoked {name}"))?;

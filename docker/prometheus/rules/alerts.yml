@@ -224,6 +224,15 @@ groups:
           description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
           runbook: "docs/runbook.md#torcmemoryexhausted"
 
+      - alert: TorcAdminTokenExpires
+        expr: max by (job) (torc_finding{kind=~"admin-token-expiring|admin-token-expired"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the last admin token expires within 30 days, or has expired"
+          description: "Run `torc token create NAME --role admin`. If it has expired, restart one node with a new secret in `--admin-token-file FILE`."
+          runbook: "docs/runbook.md#torcadmintokenexpires"
+
       - alert: TorcIntentsStuck
         expr: torc_finding{kind="intents-stuck"} == 1
         for: 1m

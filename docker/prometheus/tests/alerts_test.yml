@@ -342,6 +342,20 @@ tests:
               summary: "node-1:9081 refuses large values for lack of memory"
               description: "Restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."
               runbook: "docs/runbook.md#torcmemoryexhausted"
+  - name: the last admin token expires
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="admin-token-expiring"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcAdminTokenExpires, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcAdminTokenExpires
+        exp_alerts:
+          - exp_labels: {job: torc, severity: ticket}
+            exp_annotations:
+              summary: "the last admin token expires within 30 days, or has expired"
+              description: "Run `torc token create NAME --role admin`. If it has expired, restart one node with a new secret in `--admin-token-file FILE`."
+              runbook: "docs/runbook.md#torcadmintokenexpires"
   - name: a node reports intents-stuck
     interval: 1m
     input_series:

@@ -4,7 +4,7 @@
 //! in `status::FINDING_KINDS`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use torc_client::api::Finding;
 use torc_protocol::shard_io::ClockFault;
@@ -24,7 +24,8 @@ const NOT_READY_GRACE: Duration = Duration::from_secs(3);
 const CONFLICT_SHOWN: Duration = Duration::from_secs(60);
 /// How long refused requests are reported.
 const REFUSED_SHOWN: Duration = Duration::from_secs(10);
-const CERTIFICATE_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
+/// How long before its expiry a certificate or the last admin token is reported.
+const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Refusals that one node reports, which bounds its gossip.
 const REFUSALS_MAX: usize = 8;
 /// Unreachable members that one node names, likewise.
@@ -38,7 +39,9 @@ const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
 const LOG_DROPS_SHOWN: Duration = Duration::from_secs(60);
 /// Kinds that are logged when they appear. The others are logged where they are detected.
-const LOGGED_KINDS: [&str; 4] = [
+const LOGGED_KINDS: [&str; 6] = [
+    "admin-token-expired",
+    "admin-token-expiring",
     Finding::DISK_STALLED,
     Finding::PEER_UNREACHABLE,
     Finding::REGION_UNREACHABLE,
@@ -173,7 +176,12 @@ fn local<'a>(
     {
         found.notice("address-not-recorded", format!("The ring still lists the old addresses of {node}: recording new ones needs a majority and a finalized upgrade (`torc upgrade status`)."));
     }
-    if handle.tenants().common.memory.was_full_within(REFUSED_SHOWN) {
+    if handle
+        .tenants()
+        .common
+        .memory
+        .was_full_within(REFUSED_SHOWN)
+    {
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
     overload(&mut found, &handle.tenants().overloaded_buckets());
@@ -181,6 +189,7 @@ fn local<'a>(
     writes(&mut found, &state, config);
     intents(&mut found, &handle.intents(), config);
     certificates(&mut found, &state, transport);
+    admin_tokens(&mut found, config);
     identities(&mut found, transport);
     log_output(&mut found);
     found
@@ -353,9 +362,23 @@ fn expiry(found: &mut Findings<'_>, purpose: &str, end: SystemTime, remedy: &str
     };
     match end.duration_since(SystemTime::now()) {
         Err(_) => found.problem("certificate-expired", message("expired")),
-        Ok(left) if left < CERTIFICATE_NOTICE => {
+        Ok(left) if left < EXPIRY_NOTICE => {
             found.notice("certificate-expiring", message("expires"));
         }
+        Ok(_) => {}
+    }
+}
+
+/// These messages name no node, so that `torc status` shows each once.
+fn admin_tokens(found: &mut Findings<'_>, config: &Config) {
+    let Some(end_ms) = config.extensions.auth.lockout_ms() else {
+        return;
+    };
+    let end = UNIX_EPOCH + Duration::from_millis(end_ms);
+    let date = humantime::format_rfc3339_seconds(end);
+    match end.duration_since(SystemTime::now()) {
+        Err(_) => found.problem("admin-token-expired", format!("The last admin token expired at {date}: restart one node with a new secret in `--admin-token-file FILE`.")),
+        Ok(left) if left < EXPIRY_NOTICE => found.notice("admin-token-expiring", format!("The last admin token expires at {date}, which locks all operators out: run `torc token create NAME --role admin`.")),
         Ok(_) => {}
     }
 }

@@ -193,10 +193,11 @@ class TestGuide:
         assert cluster.http("POST", "9081/repair", token).json()["permission"] == "admin"
         shown = cluster.run(f"torc token revoke {token} --yes", 1)
         lines = [json.loads(line) for line in cluster.read("node-1.log").splitlines()]
-        audit = [line for line in lines if line["target"] == "audit"][-3:]
+        audit = [line for line in lines if line["target"] == "audit"][-4:]
         assert [(line["token"], line["action"], line["outcome"]) for line in audit] == [
             ("admin", "POST /tokens", "ok"),
             ("watcher", "POST /repair", "denied"),
+            ("admin", "GET /tokens", "ok"),
             ("admin", "DELETE /tokens/", "failed"),
         ]
         assert audit[0]["source"].startswith("127.0.0.1:")

@@ -82,6 +82,7 @@ features! {
     ChosenQuorums => "recording which quorums are defaults",
     LogHistory => "cursors that depend only on the replicas that they read",
     TransactionReplay => "results of replayed transactions, and keys that expire together",
+    SealedCursors => "encrypted change stream cursors for limited tokens",
 }
 
 impl Feature {

@@ -18,6 +18,7 @@ mod modify;
 mod queued;
 mod range_watch;
 pub(crate) mod scan;
+mod sealed_cursor;
 #[cfg(test)]
 mod tests;
 mod token_scan;

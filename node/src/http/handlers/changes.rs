@@ -10,7 +10,7 @@ use http::header::CONTENT_TYPE;
 use hyper::body::Incoming;
 use serde_json::Value as Json;
 use torc_client::api;
-use torc_protocol::io::stream::{CHANGES_LIMIT_MAX, CURSOR_TEXT_MAX, ChangeCursor, ChangePage};
+use torc_protocol::io::stream::{CHANGES_LIMIT_MAX, CURSOR_TEXT_MAX, ChangePage};
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_ring::auth::Role;
 
@@ -23,6 +23,7 @@ use crate::http::render::body::Body;
 use crate::http::render::listing::scan_key;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::Reply;
+use crate::service::auth::Caller;
 use crate::service::keys::{ChangesQuery, ITEM_WORK, OpenBucket};
 use crate::service::views;
 
@@ -52,7 +53,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let deadline = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?.deadline;
     let mut timeout = headers::timeout(call, deadline)?;
     let text = body::gather(call.guard, body, BODY_BYTES_MAX).await?;
-    let query = parse(match text.trim_ascii() {
+    let (cursor, mut query) = parse(match text.trim_ascii() {
         [] => api::ChangesRequest::default(),
         // A copy, because the body may share the connection's whole read buffer, which a wait would keep.
         object @ [b'{', ..] => json::parse(call.guard, Bytes::copy_from_slice(object))?,
@@ -63,10 +64,17 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .keys()
         .await_bucket_with(&name, &mut timeout, OpenBucket::has_change_log)
         .await?;
+    let cursor = cursor.map(|text| bucket.decode_cursor(&text)).transpose();
+    query.cursor = cursor.map_err(Problem::damaged_cursor)?;
     let (request, slot) = (call.request(timeout), &call.guard.slot);
     let changes = call.keys().changes(request, slot, &bucket, query).await?;
-    let work = changes.page.items.iter().map(|item| ITEM_WORK + item.weight()).sum();
-    let encode = || serde_json::to_vec(&render(&bucket, &changes.page));
+    let work = changes
+        .page
+        .items
+        .iter()
+        .map(|item| ITEM_WORK + item.weight())
+        .sum();
+    let encode = || serde_json::to_vec(&render(request.caller, &bucket, &changes.page));
     let document = call.keys().compute(work, timeout, encode).await?;
     let document = document.expect("strings and numbers serialize");
     Response::builder()
@@ -76,8 +84,8 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .map_err(|_| Problem::internal())
 }
 
-fn parse(request: api::ChangesRequest) -> Result<ChangesQuery, Refused> {
-    let cursor = request.cursor.as_deref().map(ChangeCursor::decode);
+/// Returns the cursor's text, which only the bucket can decode, and the rest of the query.
+fn parse(request: api::ChangesRequest) -> Result<(Option<String>, ChangesQuery), Refused> {
     let prefix = request.prefix.unwrap_or_default();
     let prefix = match request.encoding.as_deref() {
         None => prefix.into_bytes(),
@@ -94,13 +102,14 @@ fn parse(request: api::ChangesRequest) -> Result<ChangesQuery, Refused> {
         let given = limit.to_string();
         return Err(Problem::bad_parameter("limit", &given, "1 to 10000"));
     }
-    Ok(ChangesQuery {
-        cursor: cursor.transpose().map_err(Problem::damaged_cursor)?,
+    let query = ChangesQuery {
+        cursor: None,
         prefix: prefix.into(),
         limit,
         values: request.values.unwrap_or(true),
         wait: request.wait.map_or(Ok(Duration::ZERO), parse_wait)?,
-    })
+    };
+    Ok((request.cursor, query))
 }
 
 fn parse_wait(wait: Json) -> Result<Duration, Refused> {
@@ -115,7 +124,7 @@ fn parse_wait(wait: Json) -> Result<Duration, Refused> {
     }
 }
 
-fn render(bucket: &OpenBucket, page: &ChangePage) -> api::ChangesPage {
+fn render(caller: &Caller, bucket: &OpenBucket, page: &ChangePage) -> api::ChangesPage {
     let changes = page.items.iter().map(|item| {
         let Some(summary) = item.live else {
             let (key, encoding) = views::text(&item.key);
@@ -127,7 +136,7 @@ fn render(bucket: &OpenBucket, page: &ChangePage) -> api::ChangesPage {
     });
     api::ChangesPage {
         changes: changes.collect(),
-        cursor: page.cursor.encode(),
+        cursor: bucket.encode_cursor(caller, &page.cursor),
         more: page.more,
         r: bucket.reads_locally().then(|| "local".to_owned()),
     }
@@ -150,9 +159,8 @@ mod tests {
         ) {
             let fields: Vec<_> = fields.iter().map(|(name, it)| format!(r#""{name}":{it}"#)).collect();
             match serde_json::from_str(&format!("{{{}}}", fields.join(","))).map(parse) {
-                Ok(Ok(query)) => prop_assert!(
-                    query.cursor.is_none()
-                        && query.prefix.len() <= KEY_LEN_MAX
+                Ok(Ok((_, query))) => prop_assert!(
+                    query.prefix.len() <= KEY_LEN_MAX
                         && (1..=CHANGES_LIMIT_MAX).contains(&query.limit)
                         && query.wait <= Duration::from_secs(300)
                 ),

@@ -359,6 +359,20 @@ impl Admin {
         self.update_bucket(name, &update).await.map(drop)
     }
 
+    /// Sets the storage quota of an existing bucket, such as `10GiB`. `None` removes it.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`].
+    pub async fn set_quota(&self, name: &str, size: Option<&str>) -> Result<(), Error> {
+        // The update would create a bucket that does not exist.
+        self.bucket(name).await?;
+        let update = BucketUpdate {
+            quota: Some(size.map(str::to_owned)),
+            ..BucketUpdate::default()
+        };
+        self.update_bucket(name, &update).await.map(drop)
+    }
+
     /// Returns all buckets with every setting, including those that this version does not know.
     ///
     /// # Errors

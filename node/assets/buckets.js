@@ -30,6 +30,7 @@ const SETTINGS = {
   w: { label: "Write quorum", placeholder: "default", help: "one, quorum, all, local, each or a number" },
   ttl: { label: "Default TTL", placeholder: "none", help: "Such as 90s or 7d", parse: orNull },
   changes: { label: "Change log", placeholder: "off", help: "Its size on each node, such as 256MiB", parse: orNull },
+  quota: { label: "Quota", placeholder: "off", help: "Writes are refused beyond this size, such as 10GiB", parse: orNull },
   read_repair: { label: "Read repair", options: [["", "default"], "blocking", "async", "off"] },
   colocate: { label: "Colocated segments", placeholder: "0", help: "Leading key segments that choose the partition", parse: integer, fixed: true },
   revision_floor: { label: "Revision floor", help: "New revisions exceed it; it is never lowered", parse: integer, only: "linearizable" },
@@ -147,13 +148,21 @@ function tags(bucket) {
   return set.length ? set.map((text) => [span(text === "read-only" ? "tag warn" : "tag", text), " "]) : NONE;
 }
 
+/** Shows a bucket's size, and the part of its quota that it uses. Nodes write a quota in bytes or a binary unit. */
+function sizeAndQuota({ quota }, used) {
+  if (!quota) return size(used?.bytes);
+  const bytes = parseInt(quota, 10) * 1024 ** ("KMGT".indexOf(quota.at(-3)) + 1);
+  const part = used ? `${Math.floor(100 * used.bytes / bytes)} % of ` : "";
+  return [size(used?.bytes), " ", span(used?.bytes >= 0.9 * bytes ? "tag warn" : "tag", `${part}quota ${quota}`)];
+}
+
 function row(bucket) {
   const { name } = bucket;
   const used = usage.buckets.find((other) => other.name === name);
   const placement = session.status.placement?.find((other) => other.bucket === name);
   const action = (label, onclick, className) => Object.assign(button(label, onclick, `small ${className}`), { ariaLabel: `${label} ${name}` });
   return [can("read") ? link(name, address({ bucket: name })) : name, bucket.conflict, code(replicasText(bucket)), `${bucket.r} / ${bucket.w}`, tags(bucket),
-    ...session.status.regions ? [placement ? survival(placement) : NONE] : [], number(used?.keys), size(used?.bytes), lastBackup(bucket),
+    ...session.status.regions ? [placement ? survival(placement) : NONE] : [], number(used?.keys), sizeAndQuota(bucket, used), lastBackup(bucket),
     can("admin") && span("buttons", action("Edit", () => edit(bucket), "edit"), action("Delete", () => remove(bucket, used), "danger"))];
 }
 

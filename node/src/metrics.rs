@@ -8,6 +8,7 @@ mod backups;
 mod change_logs;
 mod export;
 mod process;
+mod quotas;
 mod regions;
 mod scrape;
 mod series;

@@ -40,7 +40,7 @@ use crate::runtime::shard_task::{
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
 use crate::runtime::{Mailboxes, Parts, RuntimeHandle};
-use crate::service::{Handle, monitor, tokens};
+use crate::service::{Handle, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
 
@@ -204,6 +204,7 @@ pub async fn run(
     let certificate_watcher =
         tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     let recorder = tokio::spawn(monitor::record(handle.runtime(), transport.queries()));
+    let quotas = tokio::spawn(quotas::track(handle.clone()));
     follow_cuts(&transport, cuts);
     if let Some(hash) = admin_token {
         tokio::spawn(tokens::register_admin(handle.clone(), hash));
@@ -231,6 +232,7 @@ pub async fn run(
     watcher.abort();
     certificate_watcher.abort();
     recorder.abort();
+    quotas.abort();
     let _ = stop_http.send(true);
     let parts = Stopping {
         handle,
@@ -305,7 +307,9 @@ fn start_transport(
     let metrics = Arc::clone(&switchboard.metrics);
     let of_node = TransportSettings {
         advertise,
-        queue_bytes: defaults.queue_bytes.min(MemoryShares::of(settings.memory).peer_queue as usize),
+        queue_bytes: defaults
+            .queue_bytes
+            .min(MemoryShares::of(settings.memory).peer_queue as usize),
         ..defaults
     };
     let transport = Transport::start(of_node, metrics, Arc::new(switchboard))?;

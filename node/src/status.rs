@@ -62,6 +62,9 @@ pub struct Report {
     /// By region, the age in seconds of the oldest write that it knows a replica there to lack, unless that is 0.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub region_lag: BTreeMap<String, u64>,
+    /// By bucket id, its estimates in bytes of the buckets that have reached their quota.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub over_quota: BTreeMap<u32, u64>,
 }
 
 /// Anti-entropy status: how recently this node's replicas were verified against the other replicas.
@@ -132,6 +135,10 @@ pub struct State {
     pub peer_findings: Vec<Finding>,
     /// The highest lag per region that a live member reports.
     pub region_lag: BTreeMap<String, u64>,
+    /// By bucket id, this node's estimates in bytes of the buckets that have reached their quota.
+    pub over_quota: BTreeMap<u32, u64>,
+    /// The highest such estimates of the other live members.
+    pub peer_over_quota: BTreeMap<u32, u64>,
 }
 
 impl State {

@@ -133,6 +133,7 @@ sections! {
     change_logs: crate::change_log::ChangeLogs,
     chosen_quorums: crate::chosen_quorums::ChosenQuorums,
     log_history: crate::log_history::LogHistory,
+    quotas: crate::quota::Quotas,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

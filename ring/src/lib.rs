@@ -19,6 +19,7 @@ mod next_tables;
 pub mod owner_table;
 pub mod placement;
 pub mod plan;
+pub mod quota;
 pub mod read_only;
 mod rebalance;
 pub mod recovery;

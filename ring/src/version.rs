@@ -83,6 +83,7 @@ features! {
     LogHistory => "cursors that depend only on the replicas that they read",
     TransactionReplay => "results of replayed transactions, and keys that expire together",
     SealedCursors => "encrypted change stream cursors for limited tokens",
+    Quotas => "the bucket setting `quota`",
 }
 
 impl Feature {

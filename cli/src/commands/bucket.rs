@@ -13,6 +13,7 @@ use torc_client::api::{
     QuorumSetting, Replication, RingEdit,
 };
 use torc_client::{Admin, Change, Quorum, Replicas};
+use torc_node::config::parse_size;
 
 use crate::support::args::{AdminArgs, ChangeArgs};
 use crate::support::confirm::confirm;
@@ -103,6 +104,9 @@ pub(crate) struct BucketSettings {
     /// Size of the change stream's log on each node, such as 256MiB; `off` deletes it [default for a new bucket: off]
     #[arg(long, value_name = "SIZE")]
     changes: Option<String>,
+    /// Size of one replica beyond which writes that add data are refused, such as 10GiB; `off` removes it [default for a new bucket: off]
+    #[arg(long, value_name = "SIZE")]
+    quota: Option<String>,
 }
 
 pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
@@ -298,6 +302,7 @@ async fn put(admin: &Admin, name: &str, settings: BucketSettings) -> anyhow::Res
     let mut update = BucketUpdate::from(request);
     update.read_only = settings.read_only;
     update.changes = settings.changes.map(Some);
+    update.quota = settings.quota.map(Some);
     update.replicas = settings.replicas;
     Ok(admin.update_bucket(name, &update).await?)
 }
@@ -333,6 +338,20 @@ fn date(ms: u64) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
 }
 
+/// Formats a quota with the part of it that is used.
+fn quota(bucket: &BucketDetails, usage: Option<&BucketUsage>) -> String {
+    let Some(quota) = &bucket.quota else {
+        return "-".to_owned();
+    };
+    match usage.zip(parse_size(quota)) {
+        Some((usage, bytes)) => format!(
+            "{quota} ({})",
+            output::percent(usage.bytes as f64 / bytes as f64)
+        ),
+        None => quota.clone(),
+    }
+}
+
 fn table(buckets: &[BucketDetails], usage: &[BucketUsage]) -> String {
     let rows = buckets.iter().map(|all| {
         let details = &all.bucket;
@@ -358,6 +377,7 @@ fn table(buckets: &[BucketDetails], usage: &[BucketUsage]) -> String {
             usage.map_or_else(|| "-".to_owned(), |usage| format!("~{}", usage.keys)),
             usage.map_or_else(|| "-".to_owned(), |usage| output::size(usage.bytes)),
             all.last_backup_ms.map_or_else(|| "-".to_owned(), date),
+            quota(all, usage),
         ]
     });
     output::table_without_empty(
@@ -379,6 +399,7 @@ fn table(buckets: &[BucketDetails], usage: &[BucketUsage]) -> String {
             "KEYS",
             "SIZE",
             "LAST BACKUP",
+            "QUOTA",
         ],
         rows,
     )

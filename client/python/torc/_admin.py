@@ -52,6 +52,10 @@ class Admin:
         """Sets the size of the bucket's change log on each node, such as "256MiB". None deletes the log."""
         self._client.bucket(bucket)._run(update(self._client._nodes, bucket, changes=size))
 
+    def set_quota(self, bucket: str, size: str | None) -> None:
+        """Sets the bucket's storage quota, such as "10GiB". None removes it."""
+        self._client.bucket(bucket)._run(update(self._client._nodes, bucket, quota=size))
+
     def close(self) -> None:
         self._client.close()
 
@@ -86,6 +90,10 @@ class AsyncAdmin:
     async def set_changes(self, bucket: str, size: str | None) -> None:
         """See `Admin.set_changes`."""
         await self._client.bucket(bucket)._run(update(self._client._nodes, bucket, changes=size))
+
+    async def set_quota(self, bucket: str, size: str | None) -> None:
+        """See `Admin.set_quota`."""
+        await self._client.bucket(bucket)._run(update(self._client._nodes, bucket, quota=size))
 
     async def aclose(self) -> None:
         await self._client.aclose()

@@ -57,6 +57,9 @@ pub struct BucketDetails {
     pub read_only: bool,
     /// The size of the change log on each node, such as `256MiB`; null if the bucket has none.
     pub changes: Option<String>,
+    /// The size beyond which writes that add data are refused, such as `10GiB`; omitted if there is no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub quota: Option<String>,
     /// When its last backup completed, in milliseconds since 1970; omitted if it has none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup_ms: Option<u64>,
@@ -75,6 +78,7 @@ impl From<Bucket> for BucketDetails {
             bucket,
             read_only: false,
             changes: None,
+            quota: None,
             last_backup_ms: None,
             replicas: None,
             warnings: Vec::new(),
@@ -175,6 +179,11 @@ pub struct BucketUpdate {
     #[serde(default, deserialize_with = "nullable")]
     #[schema(value_type = Option<String>)]
     pub changes: Option<Option<String>>,
+    /// The size of one replica beyond which writes that add data get 507, such as `10GiB`; `null` or `off` removes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, deserialize_with = "nullable")]
+    #[schema(value_type = Option<String>)]
+    pub quota: Option<Option<String>>,
     /// Ignored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_backup_ms: Option<u64>,

@@ -233,6 +233,15 @@ groups:
           description: "Run `torc token create NAME --role admin`. If it has expired, restart one node with a new secret in `--admin-token-file FILE`."
           runbook: "docs/runbook.md#torcadmintokenexpires"
 
+      - alert: TorcQuotaNearlyFull
+        expr: max by (job, bucket) (torc_bucket_used_bytes / torc_bucket_quota_bytes) > 0.9
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "bucket {{ $labels.bucket }} uses {{ $value | humanizePercentage }} of its quota"
+          description: "At 100 % it refuses writes that add data. Delete keys, or run `torc bucket update NAME --quota SIZE`."
+          runbook: "docs/runbook.md#torcquotanearlyfull"
+
       - alert: TorcIntentsStuck
         expr: torc_finding{kind="intents-stuck"} == 1
         for: 1m

@@ -356,6 +356,21 @@ tests:
               summary: "the last admin token expires within 30 days, or has expired"
               description: "Run `torc token create NAME --role admin`. If it has expired, restart one node with a new secret in `--admin-token-file FILE`."
               runbook: "docs/runbook.md#torcadmintokenexpires"
+  - name: a bucket nears its quota
+    interval: 1m
+    input_series:
+      - {series: 'torc_bucket_used_bytes{job="torc", instance="node-1:9081", bucket="b"}', values: '80 95x15'}
+      - {series: 'torc_bucket_quota_bytes{job="torc", instance="node-1:9081", bucket="b"}', values: '100x16'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcQuotaNearlyFull, exp_alerts: []}
+      - eval_time: 2m
+        alertname: TorcQuotaNearlyFull
+        exp_alerts:
+          - exp_labels: {bucket: b, job: torc, severity: ticket}
+            exp_annotations:
+              summary: "bucket b uses 95% of its quota"
+              description: "At 100 % it refuses writes that add data. Delete keys, or run `torc bucket update NAME --quota SIZE`."
+              runbook: "docs/runbook.md#torcquotanearlyfull"
   - name: a node reports intents-stuck
     interval: 1m
     input_series:

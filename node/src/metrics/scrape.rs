@@ -36,6 +36,7 @@ pub struct Scrape {
     pub(crate) intents: IntentStatus,
     pub(crate) backups: BTreeMap<u32, u64>,
     pub(crate) change_logs: Vec<LogSize>,
+    pub(crate) bucket_sizes: BTreeMap<torc_ring::BucketId, u64>,
     pub(crate) ready: bool,
     pub(crate) node: NodeId,
     /// Measured round trip of each peer that is connected.
@@ -395,6 +396,7 @@ impl Collector for Scrape {
         self.floors(&mut out)?;
         self.backups(&mut out)?;
         self.change_logs(&mut out)?;
+        self.quotas(&mut out)?;
         self.membership(&mut out)?;
         self.regions(&mut out)?;
         self.store(&mut out)?;

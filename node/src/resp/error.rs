@@ -159,6 +159,7 @@ impl From<KeyError> for Error {
                 Self::try_again(503, "the memory for requests is in use (limits.bodies)")
             }
             KeyError::Busy => Self::try_again(503, "the command needs more CPU time than is free"),
+            KeyError::QuotaExceeded(full) => Self::new(507, "OOM", full),
             KeyError::NoBucket(name) => Self::new(
                 404,
                 "ERR",

@@ -489,6 +489,7 @@ impl ClusterTask {
                 .detector
                 .check(handle, &self.tools.transport, &view.config, &reports),
             region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
+            over_quota: handle.state().over_quota,
         };
         gossip.set_report(&own);
         handle.update_state(|state| {
@@ -497,6 +498,11 @@ impl ClusterTask {
             for (region, &seconds) in reports.values().flat_map(|report| &report.region_lag) {
                 let highest = state.region_lag.entry(region.clone()).or_default();
                 *highest = seconds.max(*highest);
+            }
+            state.peer_over_quota.clear();
+            for (&bucket, &bytes) in reports.values().flat_map(|report| &report.over_quota) {
+                let highest = state.peer_over_quota.entry(bucket).or_default();
+                *highest = bytes.max(*highest);
             }
             state.peer_findings = reports
                 .into_values()

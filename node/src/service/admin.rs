@@ -19,7 +19,7 @@ use torc_ring::{
 };
 
 use super::{
-    Handle, Requester, config_update, plans, quorums, read_only, regions, registers, views,
+    Handle, Requester, config_update, plans, quorums, quotas, read_only, regions, registers, views,
 };
 use crate::config::{format_size, parse_size};
 
@@ -257,6 +257,8 @@ pub(crate) async fn put_bucket(
     let ttl = ttl.transpose()?;
     let changes = update.changes.map(|size| change_log_bytes(size.as_deref()));
     let changes = changes.transpose()?;
+    let quota = update.quota.map(|size| quotas::parse(size.as_deref()));
+    let quota = quota.transpose()?;
     let build = || async {
         // Use the newest config, even if not yet applied here, so that omitted settings keep their latest values.
         let config = status(handle).await?.config;
@@ -271,6 +273,9 @@ pub(crate) async fn put_bucket(
         bucket.read_repair = written.read_repair.unwrap_or(bucket.read_repair);
         bucket.sloppy = written.sloppy.unwrap_or(bucket.sloppy);
         registers::check_settings(&config, &bucket, written.revision_floor)?;
+        if quota.flatten().is_some() {
+            config.require(Feature::Quotas).map_err(AdminError::from)?;
+        }
         let change = BucketChange::Put {
             name: name.clone(),
             settings: BucketSettings {
@@ -315,6 +320,14 @@ pub(crate) async fn put_bucket(
     }
     if let Some(bytes) = changes {
         details.changes = (bytes > 0).then(|| format_size(bytes));
+    }
+    if let Some(bytes) = quota.filter(|bytes| bytes.map(format_size) != details.quota) {
+        let stored = quotas::set(handle, client, &name, bytes).await;
+        stored.map_err(|error| Failure::Incomplete {
+            done: "the bucket's other settings were stored, but setting `quota` failed",
+            error,
+        })?;
+        details.quota = bytes.map(format_size);
     }
     if let Some(wanted) = update.read_only {
         // An unchanged `true` waits too, since an earlier request may have given up.

@@ -137,6 +137,7 @@ impl Scrape {
             intents: handle.keys().runtime().intents(),
             backups: handle.backups().snapshot(),
             change_logs: parts.map_or_else(Vec::new, |parts| parts.store.change_logs()),
+            bucket_sizes: handle.keys().sizes().all(),
             ready: handle.ready().is_ok(),
             node: handle.node(),
             rtt: peers

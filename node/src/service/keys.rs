@@ -16,6 +16,7 @@ mod fetch;
 mod many;
 mod modify;
 mod queued;
+mod quota;
 mod range_watch;
 pub(crate) mod scan;
 mod sealed_cursor;
@@ -44,14 +45,16 @@ use torc_ring::{BucketId, PartitionId, Quorum};
 
 pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
+pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
+pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::draft::{Draft, Entry, Need};
 pub(crate) use self::error::{Access, KeyError, ModeError};
-pub(crate) use self::bulk::BulkError;
-pub(crate) use self::compute::ITEM_WORK;
 use self::modify::RetryQueues;
 pub(crate) use self::modify::{KeySet, Observed};
 pub(crate) use self::queued::QueuedState;
+pub(crate) use self::quota::QuotaExceeded;
+use self::quota::Sizes;
 use self::range_watch::RangeWatches;
 pub(crate) use self::token_scan::TokenScan;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
@@ -84,6 +87,7 @@ struct Inner {
     retries: RetryQueues,
     cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
+    sizes: Sizes,
     /// Signing keys, derived on first use from the cluster secret, which never changes.
     context_key: OnceLock<ContextKey>,
     queue_key: OnceLock<QueueKey>,
@@ -148,6 +152,7 @@ impl Keys {
             retries: RetryQueues::default(),
             cursors: Mutex::default(),
             range_watches: RangeWatches::default(),
+            sizes: Sizes::default(),
             context_key: OnceLock::new(),
             queue_key: OnceLock::new(),
         };
@@ -157,7 +162,11 @@ impl Keys {
     /// Returns the operations that are charged to this caller's use of the named bucket.
     pub(crate) fn charged_to(&self, caller: &Caller, bucket: &str) -> Self {
         let (runtime, token) = (self.runtime(), caller.token().map(|token| &token.hash));
-        let exists = || runtime.view().is_some_and(|it| it.config.bucket(bucket).is_some());
+        let exists = || {
+            runtime
+                .view()
+                .is_some_and(|it| it.config.bucket(bucket).is_some())
+        };
         self.with_tenant(runtime.tenants().get(bucket, token, exists))
     }
 

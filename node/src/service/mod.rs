@@ -13,6 +13,7 @@ pub(crate) mod monitor;
 mod outbox;
 pub(crate) mod plans;
 mod quorums;
+pub(crate) mod quotas;
 mod read_only;
 pub(crate) mod recovery;
 mod regions;

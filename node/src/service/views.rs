@@ -216,6 +216,7 @@ pub(crate) fn bucket(handle: &Handle, config: &Config, bucket: &Bucket) -> api::
     });
     details.replicas = crate::regions::are_named(config).then(|| config.placement(bucket));
     details.read_only = config.is_read_only(bucket.id);
+    details.quota = config.extensions.quotas.of(bucket.id).map(format_size);
     details.last_backup_ms = handle.backups().last_ms(config, bucket.id);
     details.changes = config
         .change_log(bucket.id)

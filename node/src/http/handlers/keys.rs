@@ -296,7 +296,7 @@ fn content_type(record: &Record) -> HeaderValue {
         (status = 413, description = "The value exceeds `limit` bytes"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 423, description = "The bucket is read-only"),
-        (status = 507, description = "A disk is full"),
+        (status = 507, description = "A disk is full, or the bucket has reached its quota"),
     ),
 )]
 pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
@@ -350,7 +350,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
         (status = 422, description = "The idempotency key was used for a different request"),
         (status = 503, description = "No quorum before the deadline; `outcome` tells whether the write may still take effect"),
         (status = 423, description = "The bucket is read-only"),
-        (status = 507, description = "A disk is full"),
+        (status = 507, description = "A disk is full, or the bucket has reached its quota"),
     ),
 )]
 pub(crate) async fn post(call: &Call<'_>) -> Reply {

@@ -44,7 +44,7 @@ use crate::service::keys::{Committed, KeyError, ModeError, OpenBucket, Transacte
         (status = 422, description = "The idempotency key was used for a different request"),
         (status = 503, description = "No quorum, or a key stayed locked; `outcome` tells whether it may still commit"),
         (status = 423, description = "The bucket is read-only"),
-        (status = 507, description = "A disk is full"),
+        (status = 507, description = "A disk is full, or the bucket has reached its quota"),
     ),
 )]
 pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
@@ -60,6 +60,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     // The body counts against the memory budget until the transaction ends.
     let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
     let keys = call.keys();
+    keys.check_backlog(text.len(), timeout)?;
     let parsed = keys.compute(text.len(), timeout, || parse(call, &bucket, &text));
     let (operations, labels) = parsed.await??;
     let values = operations.iter().map(TxnOperation::value);
@@ -104,7 +105,11 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
 type Label = (Op, Bytes);
 
 /// Parses and authorizes the operations.
-fn parse(call: &Call<'_>, bucket: &OpenBucket, text: &Bytes) -> Result<(Vec<TxnOperation>, Vec<Label>), Refused> {
+fn parse(
+    call: &Call<'_>,
+    bucket: &OpenBucket,
+    text: &Bytes,
+) -> Result<(Vec<TxnOperation>, Vec<Label>), Refused> {
     let ops = split_transaction(text, TXN_OPS_MAX)
         .map_err(Problem::bad_json)?
         .ok_or(KeyError::InvalidTransaction(InvalidTransaction::TooManyOps))?;

@@ -64,6 +64,10 @@ impl OpenBucket {
         self.id
     }
 
+    pub(super) fn name(&self) -> &str {
+        name(&self.view, self.id)
+    }
+
     pub(crate) fn token(&self, key: &[u8]) -> Token {
         self.view.ring.token(self.id, key)
     }

@@ -67,6 +67,7 @@ pub(crate) struct Draft {
     value_bytes_max: usize,
     /// The total length of all values that were put, including those replaced since: results may refer to them.
     put_bytes: usize,
+    has_new_values: bool,
     read_bytes: usize,
     service: Keys,
     share: Option<Share>,
@@ -89,6 +90,7 @@ impl Draft {
             default_ttl_ms: bucket.view.bucket(bucket.id()).and_then(|it| it.ttl_ms),
             value_bytes_max: keys.settings().limits.value_bytes,
             put_bytes: 0,
+            has_new_values: false,
             read_bytes: 0,
             service: keys.clone(),
             share: None,
@@ -125,6 +127,11 @@ impl Draft {
     /// Returns the time of the evaluation, in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
         self.now_ms
+    }
+
+    /// Returns whether any value was put.
+    pub(super) fn has_new_values(&self) -> bool {
+        self.has_new_values
     }
 
     pub(super) fn longest_value(&self) -> usize {
@@ -164,6 +171,7 @@ impl Draft {
             return Err(KeyError::ValueTooLarge(self.value_bytes_max));
         }
         self.put_bytes += value.len();
+        self.has_new_values = true;
         if self.put_bytes > TXN_READ_BYTES_MAX.max(self.value_bytes_max) {
             let error = InvalidTransaction::ValuesTooLarge;
             return Err(KeyError::InvalidTransaction(error));

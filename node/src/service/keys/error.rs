@@ -8,6 +8,7 @@ use torc_protocol::transaction::{InvalidTransaction, TxnFailure};
 use torc_ring::Quorum;
 use torc_ring::auth::Role;
 
+use super::QuotaExceeded;
 use crate::service::auth::Denial;
 use crate::side::queue::PublishError;
 use crate::status::NotReady;
@@ -49,8 +50,9 @@ pub(crate) enum KeyError {
     TooManyRequests(usize),
     /// The memory budget is exhausted.
     OutOfMemory,
-    /// A long computation did not get a thread, or did not end, in time.
+    /// Too much work waits, or a long computation did not end in time.
     Busy,
+    QuotaExceeded(Box<QuotaExceeded>),
     NoBucket(String),
     /// The bucket of this name has no ordered index.
     NotOrdered(String),

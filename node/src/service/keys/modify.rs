@@ -59,7 +59,11 @@ impl KeySet {
     }
 
     pub(crate) fn access(&self) -> Access {
-        if self.keys.values().any(|(access, _)| *access == Access::Write) {
+        if self
+            .keys
+            .values()
+            .any(|(access, _)| *access == Access::Write)
+        {
             Access::Write
         } else {
             Access::Read
@@ -73,7 +77,9 @@ impl KeySet {
 
     pub(super) fn check_len(&self) -> Result<(), KeyError> {
         if self.len() > TXN_KEYS_MAX {
-            return Err(KeyError::InvalidTransaction(InvalidTransaction::TooManyKeys));
+            return Err(KeyError::InvalidTransaction(
+                InvalidTransaction::TooManyKeys,
+            ));
         }
         Ok(())
     }
@@ -161,10 +167,15 @@ impl Keys {
         let last_start = deadline - request.timeout / 4;
         let (mut turn, mut backoff) = (None, Duration::from_millis(1));
         while Instant::now() < last_start {
-            if self.has_new_tombstone(request.until(deadline), bucket, observed).await? {
+            if self
+                .has_new_tombstone(request.until(deadline), bucket, observed)
+                .await?
+            {
                 return Ok(None);
             }
-            let mut draft = self.snapshot(request.until(deadline), bucket, &keys).await?;
+            let mut draft = self
+                .snapshot(request.until(deadline), bucket, &keys)
+                .await?;
             let has_changed = |earlier: &Observed| {
                 let digest = draft.keys.get(&earlier.key).and_then(|now| now.digest);
                 digest != earlier.digest.filter(|_| earlier.is_live)
@@ -218,7 +229,10 @@ impl Keys {
         bucket: &OpenBucket,
         keys: &KeySet,
     ) -> Result<Draft, KeyError> {
-        let needs = keys.keys.iter().map(|(key, (_, need))| (key.clone(), *need));
+        let needs = keys
+            .keys
+            .iter()
+            .map(|(key, (_, need))| (key.clone(), *need));
         let needs: Vec<_> = needs.filter(|(_, need)| *need != Need::Nothing).collect();
         match &needs[..] {
             [] => return Ok(Draft::new(self, bucket)),
@@ -267,7 +281,10 @@ impl Keys {
             };
             let put = |it: Entry| Change::put(it.value, it.content_type, it.expiry);
             let change = state.entry.clone().map_or(Change::Delete, put);
-            bucket.prepare(key.clone(), change, options)
+            let mut write = bucket.prepare(key.clone(), change, options)?;
+            // A new expiry or name rewrites a value too.
+            write.adds_data &= draft.has_new_values();
+            Ok::<_, KeyError>(write)
         };
         match written[..] {
             // The snapshot is the instant at which the operation took effect.

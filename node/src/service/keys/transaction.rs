@@ -75,7 +75,7 @@ impl TxnOperation {
             Self::Write(write) if write.value().len() > value_bytes_max => {
                 return Err(KeyError::ValueTooLarge(value_bytes_max));
             }
-            Self::Write(Write { key, plan }) => match plan {
+            Self::Write(Write { key, plan, .. }) => match plan {
                 Plan::Consensus(update) => (key, TxnAction::Write(*update)),
                 Plan::Blind(..) => return Err(super::ModeError::LinearizableQueued.into()),
             },
@@ -110,6 +110,11 @@ impl Keys {
             bucket.authorize_key(request.caller, operation.access(), operation.key())?;
         }
         bucket.require_transactions()?;
+        for operation in &operations {
+            if let TxnOperation::Write(write) = operation {
+                self.check_quota(bucket, write.adds_data)?;
+            }
+        }
         let value_bytes_max = self.settings().limits.value_bytes;
         let ops = operations.into_iter().map(|it| it.into_op(value_bytes_max));
         let transaction = Transaction {

@@ -79,6 +79,8 @@ pub(crate) struct WriteOptions {
 pub(crate) struct Write {
     pub(super) key: Bytes,
     pub(super) plan: Plan,
+    /// Whether a quota applies to it.
+    pub(super) adds_data: bool,
 }
 
 #[derive(Debug)]
@@ -178,8 +180,13 @@ impl OpenBucket {
             return self.prepare_update(key, update_of(value), options);
         }
         self.check_options(&options)?;
+        let adds_data = value.is_some();
         let plan = Plan::Blind(value, options);
-        Ok(Write { key, plan })
+        Ok(Write {
+            key,
+            plan,
+            adds_data,
+        })
     }
 
     fn prepare_update(
@@ -194,8 +201,13 @@ impl OpenBucket {
         }
         update.condition = options.precondition.condition;
         update.idempotency_key = options.precondition.idempotency_key;
+        let adds_data = !matches!(update.action, Action::Delete | Action::Expire);
         let plan = Plan::Consensus(Box::new(update));
-        Ok(Write { key, plan })
+        Ok(Write {
+            key,
+            plan,
+            adds_data,
+        })
     }
 }
 
@@ -212,7 +224,8 @@ impl Keys {
         if write.value().len() > limit {
             return Err(KeyError::ValueTooLarge(limit));
         }
-        let Write { key, plan } = write;
+        self.check_quota(bucket, write.adds_data)?;
+        let Write { key, plan, .. } = write;
         let each = match &plan {
             Plan::Blind(_, options) => bucket.partition_if_each(Access::Write, options.w, &key),
             Plan::Consensus(_) => None,

@@ -30,6 +30,14 @@ impl From<KeyError> for Refused {
             KeyError::TooManyRequests(limit) => Problem::too_many_requests(limit),
             KeyError::OutOfMemory => Problem::buffers_full(),
             KeyError::Busy => Problem::client(ClientError::Overloaded, Access::Write, Ok(())),
+            KeyError::QuotaExceeded(full) => {
+                let status = StatusCode::INSUFFICIENT_STORAGE;
+                Problem::new(status, "quota-exceeded", "Quota exceeded", full.to_string())
+                    .with("limit", full.quota)
+                    .with("used", full.used)
+                    .with("outcome", "not-written")
+                    .boxed()
+            }
             KeyError::NoBucket(name) => Problem::no_bucket(&name),
             KeyError::NotOrdered(name) => Problem::not_ordered(&name),
             KeyError::NoChangeLog(name) => Problem::no_change_log(&name).boxed(),

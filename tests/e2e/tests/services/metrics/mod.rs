@@ -163,6 +163,7 @@ fn every_query_returns_data_from_a_live_cluster() {
         },
     );
     add_region(&mut cluster);
+    cluster.nodes[0].assert_command("bucket update default --quota 1GiB", 0, "");
     let admins: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
     let [worker, autoscaler] = [ports::free(), ports::free()];
     let prometheus = Prometheus::start(&Scraped {

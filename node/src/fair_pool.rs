@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 #[derive(Debug)]
 struct Pool {
-    capacity: usize,
+    capacity: AtomicUsize,
     reserve: usize,
     used: AtomicUsize,
     /// The number of accounts that hold anything.
@@ -29,7 +29,7 @@ impl Account {
     /// Creates a pool, and returns its first account.
     pub(crate) fn in_new_pool(capacity: usize, reserve: usize) -> Self {
         let pool = Pool {
-            capacity,
+            capacity: AtomicUsize::new(capacity),
             reserve,
             used: AtomicUsize::new(0),
             active: AtomicUsize::new(0),
@@ -49,7 +49,16 @@ impl Account {
     }
 
     pub(crate) fn capacity(&self) -> usize {
-        self.pool.capacity
+        self.pool.capacity.load(Relaxed)
+    }
+
+    /// Changes the pool's capacity. Its accounts keep what they hold.
+    pub(crate) fn set_capacity(&self, capacity: usize) {
+        self.pool.capacity.store(capacity, Relaxed);
+    }
+
+    pub(crate) fn used_by_all(&self) -> usize {
+        self.pool.used.load(Relaxed)
     }
 
     pub(crate) fn used(&self) -> usize {
@@ -66,7 +75,7 @@ impl Account {
         let pool = &self.pool;
         let add = |used: usize| {
             let total = used.checked_add(amount)?;
-            (total <= pool.capacity || self.may_use_reserve(used, amount)).then_some(total)
+            (total <= self.capacity() || self.may_use_reserve(used, amount)).then_some(total)
         };
         let is_taken = pool.used.fetch_update(Relaxed, Relaxed, add).is_ok();
         if is_taken && amount > 0 && self.used.fetch_add(amount, Relaxed) == 0 {
@@ -78,8 +87,8 @@ impl Account {
     fn may_use_reserve(&self, pool_used: usize, amount: usize) -> bool {
         let (pool, own) = (&self.pool, self.used());
         let accounts = pool.active.load(Relaxed) + usize::from(own == 0);
-        let free = (pool.capacity + pool.reserve).saturating_sub(pool_used);
-        let share = pool.capacity.div_ceil(accounts.max(1));
+        let free = (self.capacity() + pool.reserve).saturating_sub(pool_used);
+        let share = self.capacity().div_ceil(accounts.max(1));
         amount <= free && own + amount <= share.min(2 * free)
     }
 

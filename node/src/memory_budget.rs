@@ -56,6 +56,15 @@ impl MemoryBudget {
         self.units.capacity() * UNIT
     }
 
+    pub(crate) fn set_capacity(&self, bytes: usize) {
+        self.units.set_capacity(bytes / UNIT);
+    }
+
+    /// Returns the bytes that all accounts have reserved.
+    pub(crate) fn used_by_all(&self) -> usize {
+        self.units.used_by_all() * UNIT
+    }
+
     /// Returns whether this account has no reservation.
     pub(crate) fn is_unused(&self) -> bool {
         self.units.used() == 0

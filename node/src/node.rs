@@ -39,7 +39,7 @@ use crate::runtime::shard_task::{
     self, Mail, PEER_BATCHES_MAX, SUBMISSIONS_MAX, ShardDependencies, ShardReceivers, ShardSenders,
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
-use crate::runtime::{Mailboxes, Parts, RuntimeHandle};
+use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit};
 use crate::service::{Handle, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
@@ -205,6 +205,7 @@ pub async fn run(
         tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     let recorder = tokio::spawn(monitor::record(handle.runtime(), transport.queries()));
     let quotas = tokio::spawn(quotas::track(handle.clone()));
+    let memory_limit = tokio::spawn(memory_limit::enforce(handle.runtime()));
     follow_cuts(&transport, cuts);
     if let Some(hash) = admin_token {
         tokio::spawn(tokens::register_admin(handle.clone(), hash));
@@ -233,6 +234,7 @@ pub async fn run(
     certificate_watcher.abort();
     recorder.abort();
     quotas.abort();
+    memory_limit.abort();
     let _ = stop_http.send(true);
     let parts = Stopping {
         handle,

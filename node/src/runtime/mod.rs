@@ -11,6 +11,7 @@ pub(crate) mod join;
 mod lag;
 mod links;
 mod load;
+pub(crate) mod memory_limit;
 pub(crate) mod outbox;
 mod published;
 mod shard_tally;

@@ -71,6 +71,8 @@ pub(crate) struct Tenants {
     /// Limits the long computations of all tenants.
     pub(crate) threads: Semaphore,
     shards: usize,
+    /// The smallest and the largest size of the memory budget.
+    memory_range: (usize, usize),
     known: RwLock<Known>,
 }
 
@@ -102,11 +104,18 @@ impl Tenants {
             common: Arc::new(common),
             threads: Semaphore::new(2 * shards),
             shards,
+            memory_range: (least, limits.bodies.max(least)),
             known: RwLock::new(Known {
                 by_hash: HashMap::new(),
                 prune_at: PRUNE_MIN,
             }),
         }
+    }
+
+    /// Resizes the memory budget, as far as its range allows.
+    pub(super) fn limit_memory(&self, bytes: usize) {
+        let (least, most) = self.memory_range;
+        self.common.memory.set_capacity(bytes.clamp(least, most));
     }
 
     /// Returns the tenant of a bucket and a token, or the common one unless the bucket `exists`.

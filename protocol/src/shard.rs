@@ -344,7 +344,8 @@ impl Shard {
             Some(Owner::Indexer) => self.indexer.on_read(local!(self), result),
             Some(Owner::Sweeper) => self.sweeper.on_read(local!(self), id, result),
             Some(Owner::ChangeLog) => self.replica.logs.on_read(local!(self), id, result),
-            Some(Owner::Clock | Owner::Coordinator | Owner::Proposer) | None => {}
+            Some(Owner::Proposer) => self.proposer.on_read(op!(self), id, &result),
+            Some(Owner::Clock | Owner::Coordinator) | None => {}
         }
     }
 

@@ -75,6 +75,12 @@ pub struct ShardSettings {
     pub inline_receipts_max: usize,
     /// A transaction reads this many values at a time at first; at least 1.
     pub call_window_min: usize,
+    /// A consensus round above this size in bytes is large, and takes turns with the other large rounds of its bucket.
+    pub large_round_bytes: usize,
+    /// No large round starts while those of its bucket have this many bytes.
+    pub large_rounds_bytes_max: usize,
+    /// While this many registers have requests, the proposer reads the size of another before its first round.
+    pub unsized_rounds_max: usize,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<Mutant>,
@@ -116,6 +122,9 @@ impl ShardSettings {
             always_fsyncs: true,
             inline_receipts_max: 128,
             call_window_min: 16,
+            large_round_bytes: 16 << 10,
+            large_rounds_bytes_max: 4 << 20,
+            unsized_rounds_max: 8,
             #[cfg(feature = "mutants")]
             mutant: None,
         }

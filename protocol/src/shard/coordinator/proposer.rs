@@ -8,10 +8,13 @@ use std::collections::BTreeMap;
 use torc_ring::{BucketId, ConflictMode, NodeId};
 
 use self::cache::BallotCache;
-use self::proposal::{Proposal, Waiter};
+use self::proposal::{Hold, Proposal, Waiter};
 use self::stragglers::Stragglers;
+use self::turns::Turns;
+use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
+use crate::shard::effects::Owner;
 use crate::shard::settings::ShardSettings;
 use crate::types::time::Mono;
 use crate::types::version::Version;
@@ -23,6 +26,7 @@ mod mutants;
 mod proposal;
 mod replies;
 mod stragglers;
+mod turns;
 
 /// The proposer of all registers in a shard.
 #[derive(Debug)]
@@ -33,6 +37,9 @@ pub(crate) struct Proposer {
     queued_bytes: usize,
     cache: BallotCache,
     stragglers: Stragglers,
+    turns: Turns,
+    /// The proposals that wait for the size of their register.
+    sizing: BTreeMap<ReadId, OpId>,
 }
 
 impl Proposer {
@@ -43,6 +50,8 @@ impl Proposer {
             queued_bytes: 0,
             cache: BallotCache::new(settings.ballot_cache_bytes),
             stragglers: Stragglers::default(),
+            turns: Turns::default(),
+            sizing: BTreeMap::new(),
         }
     }
 
@@ -84,10 +93,17 @@ impl Proposer {
             let waiter = Waiter::new(node, op, cx.now.mono.plus(remaining_us.into()), request);
             let running = current.and_then(|id| self.take(id));
             let mut proposal = running.unwrap_or_else(|| {
-                Box::new(Proposal::new(cx, &key, trace.0, self.cache.take(&key)))
+                let must_size = self.proposals.len() >= cx.topo.settings.unsized_rounds_max;
+                Box::new(Proposal::new(
+                    cx,
+                    &key,
+                    trace.0,
+                    self.cache.take(&key),
+                    must_size,
+                ))
             });
             proposal.enqueue(cx, waiter);
-            return self.put_back(proposal);
+            return self.put_back(cx, proposal);
         };
         cx.fx.answer(node, op, ring, reply);
     }
@@ -107,7 +123,7 @@ impl Proposer {
             if let Some(round) = proposal.on_reply(cx, from, reply) {
                 self.stragglers.add(cx, round);
             }
-            return self.put_back(proposal);
+            return self.put_back(cx, proposal);
         }
         // An acceptor that has promised a higher ballot rejects every update until the next prepare.
         if let ReplyKind::Register(RegisterReply::Rejected(rival)) = reply.kind
@@ -117,6 +133,23 @@ impl Proposer {
         }
         let is_accepted = reply.kind == ReplyKind::Register(RegisterReply::Accepted);
         self.stragglers.on_reply(cx, op, from, is_accepted);
+    }
+
+    /// Handles this replica's copy of a register, which only serves as an estimate of its size.
+    pub(crate) fn on_read(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: ReadId,
+        result: &Result<Found, StoreError>,
+    ) {
+        if let Some(mut proposal) = self.sizing.remove(&id).and_then(|op| self.take(op)) {
+            let bytes = match result {
+                Ok(Found::Record(Some(record))) => record.len(),
+                _ => 0,
+            };
+            proposal.on_size(cx, bytes);
+            self.put_back(cx, proposal);
+        }
     }
 
     pub(crate) fn housekeeping(&mut self, cx: &mut OpCx<'_>) {
@@ -148,7 +181,7 @@ impl Proposer {
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, op: OpId) {
         if let Some(mut proposal) = self.take(op) {
             proposal.on_timer(cx);
-            self.put_back(proposal);
+            self.put_back(cx, proposal);
         }
     }
 
@@ -159,6 +192,8 @@ impl Proposer {
             proposal.abort(cx, &refusal);
         }
         self.by_key.clear();
+        self.sizing.clear();
+        self.turns = Turns::default();
         self.queued_bytes = 0;
         if !cx.topo.has(Mutant::BallotSurvivesConfig) {
             self.cache.clear();
@@ -171,9 +206,35 @@ impl Proposer {
         Some(proposal)
     }
 
-    fn put_back(&mut self, mut proposal: Box<Proposal>) {
+    /// Stores a proposal, and starts the large rounds whose turn has come.
+    fn put_back(&mut self, cx: &mut OpCx<'_>, proposal: Box<Proposal>) {
+        let (bucket, bytes_max) = (
+            proposal.key().bucket,
+            cx.topo.settings.large_rounds_bytes_max,
+        );
+        self.store(cx, proposal);
+        while let Some(op) = self.turns.next(bucket, bytes_max) {
+            if let Some(mut next) = self.take(op) {
+                self.turns.begin(bucket, next.on_turn(cx));
+                self.store(cx, next);
+            }
+        }
+    }
+
+    fn store(&mut self, cx: &mut OpCx<'_>, mut proposal: Box<Proposal>) {
         let key = proposal.key().clone();
+        if let Some(bytes) = proposal.take_ended_turn() {
+            self.turns.end(key.bucket, bytes);
+        }
         if let Some(op) = proposal.current_op() {
+            match proposal.take_hold() {
+                Some(Hold::Size) => {
+                    let read = cx.fx.read(Owner::Proposer, Query::Record(key.clone()));
+                    self.sizing.insert(read, op);
+                }
+                Some(Hold::Turn) => self.turns.wait(key.bucket, op),
+                None => {}
+            }
             self.queued_bytes += proposal.queued_bytes();
             self.by_key.insert(key, op);
             self.proposals.insert(op, proposal);

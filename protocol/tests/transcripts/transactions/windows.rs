@@ -1,8 +1,9 @@
-//! A wide transaction reads a window of its values at a time.
+//! A wide transaction moves only a window of its values at a time.
 
 use std::collections::BTreeSet;
 
-use torc_protocol::register::{Condition, Tags};
+use torc_protocol::message::{PeerBody, PeerMessage, RequestKind};
+use torc_protocol::register::{AcceptorRequest, Condition, Tags};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{TxnAction, TxnOp};
 
@@ -57,4 +58,38 @@ fn failed_transaction_leaves_later_keys_untouched() {
     assert!(reply.is_some() && !is_committed(reply.as_ref()));
     assert_eq!(bed.cluster.stored(bed.replicas[0], b"k255"), None);
     assert_eq!(bed.unsettled(), 0);
+}
+
+fn is_prepare(message: &PeerMessage) -> bool {
+    matches!(&message.body, PeerBody::Request(request) if matches!(
+        request.kind,
+        RequestKind::Acceptor { request: AcceptorRequest::Prepare { .. }, .. }
+    ))
+}
+
+#[test]
+fn rounds_of_large_registers_take_turns() {
+    let mut bed = Bed::with(|_, settings| {
+        (settings.large_round_bytes, settings.large_rounds_bytes_max) = (1_000, 4_000);
+        settings.ballot_cache_bytes = 0;
+    });
+    let large: &str = "v".repeat(2_000).leak();
+    let keys: Vec<_> = (0..40).map(|number| format!("k{number}")).collect();
+    bed.commit(&keys.iter().map(|key| put(key, large)).collect::<Vec<_>>());
+    bed.cluster.advance(SECOND);
+
+    let proposer = bed.replicas[0];
+    bed.cluster.lose = Some((proposer, is_prepare));
+    let mut ops: Vec<_> = keys.iter().map(|key| put(key, "small")).collect();
+    ops.push(put("absent", "small"));
+    let request = bed.start(&ops);
+    let lost = bed.cluster.lost_requests(proposer);
+    let prepared: BTreeSet<_> = lost.iter().filter_map(|(_, it)| it.kind.key()).collect();
+    // Eight of unknown size, two with a turn, and the small one.
+    assert_eq!(prepared.len(), 11);
+
+    bed.cluster.lose = None;
+    bed.cluster.advance(SECOND);
+    let reply = bed.cluster.reply(request);
+    assert!(is_committed(reply.as_ref()), "{reply:?}");
 }

@@ -392,6 +392,10 @@ impl World {
             settings.inline_receipts_max = 1 + (plan.seed / 4 % 3) as usize;
         }
         settings.call_window_min = [16, 16, 16, 16, 16, 2, 1][(plan.seed % 7) as usize];
+        if plan.seed % 11 == 10 {
+            (settings.large_round_bytes, settings.unsized_rounds_max) = (64, 1);
+            settings.large_rounds_bytes_max = 512;
+        }
         // Opening a store syncs what it replays.
         this.disk.sync();
         settings.seed = seed.wrapping_add(u64::from(index) << 32);

@@ -26,6 +26,8 @@ use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 
 /// Silent acceptors get the request again after this many microseconds.
 const RESEND: u64 = 250 * MS;
+/// The pause grows by [`RESEND`] for every so many bytes of the register.
+const RESEND_BYTES: usize = 256 << 10;
 /// Timeout of a request to an acceptor, in microseconds. One round serves clients with different deadlines.
 const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
 /// Maximum number of times that the backoff after a conflict doubles, starting from one millisecond.
@@ -48,8 +50,18 @@ pub(super) struct Waiter {
 enum Phase {
     Idle,
     Backoff,
+    /// Waits for the size of the register, or for its turn. The proposer has yet to see to that while `is_new`.
+    Held {
+        is_new: bool,
+    },
     /// Waits for a majority to grant this request.
     Asking(AcceptorRequest),
+}
+
+/// The reason that a round has not started.
+pub(super) enum Hold {
+    Size,
+    Turn,
 }
 
 #[derive(Debug)]
@@ -63,6 +75,12 @@ pub(super) struct Proposal {
     /// A ballot that an acceptor has promised, learned after its round had a majority.
     outbid: Option<Version>,
     conflicts: u32,
+    /// The last known size of the register; `None` if it must be read before the first round.
+    register_bytes: Option<usize>,
+    /// Whether the current round may run although it is large.
+    has_turn: bool,
+    /// The bytes that it holds in the proposer's turns.
+    turn_bytes: usize,
     phase: Phase,
     /// Has a new operation id in each phase.
     header: RequestHeader,
@@ -108,8 +126,13 @@ impl Proposal {
         key: &RecordKey,
         trace: Bytes,
         chosen: Option<Chosen>,
+        must_size: bool,
     ) -> Self {
+        let known_bytes = chosen.as_ref().map(|chosen| chosen.record.len());
         Self {
+            register_bytes: known_bytes.or((!must_size).then_some(0)),
+            has_turn: false,
+            turn_bytes: 0,
             key: key.detached(),
             waiters: Vec::new(),
             queued_bytes: 0,
@@ -171,6 +194,42 @@ impl Proposal {
         }
     }
 
+    /// Returns the bytes that a round sends to an acceptor, as far as they are known.
+    fn round_bytes(&self) -> usize {
+        let payload = self.queued_bytes - self.waiters.len() * WAITER_BYTES;
+        self.register_bytes.unwrap_or(0) + payload
+    }
+
+    /// Returns, once, what a proposal that was held back waits for.
+    pub(super) fn take_hold(&mut self) -> Option<Hold> {
+        let Phase::Held {
+            is_new: is_new @ true,
+        } = &mut self.phase
+        else {
+            return None;
+        };
+        *is_new = false;
+        Some(self.register_bytes.map_or(Hold::Size, |_| Hold::Turn))
+    }
+
+    pub(super) fn on_size(&mut self, cx: &mut OpCx<'_>, bytes: usize) {
+        self.register_bytes = Some(bytes);
+        self.start_round(cx);
+    }
+
+    /// Starts a large round, and returns its size.
+    pub(super) fn on_turn(&mut self, cx: &mut OpCx<'_>) -> usize {
+        (self.has_turn, self.turn_bytes) = (true, self.round_bytes());
+        self.start_round(cx);
+        self.turn_bytes
+    }
+
+    /// Returns, once, the size of a large round that has ended.
+    pub(super) fn take_ended_turn(&mut self) -> Option<usize> {
+        let has_ended = !self.has_turn || matches!(self.phase, Phase::Idle);
+        (has_ended && self.turn_bytes > 0).then(|| std::mem::take(&mut self.turn_bytes))
+    }
+
     /// Drops the requests whose deadline has passed. Returns whether any are left, and goes idle if not.
     fn has_waiters(&mut self, cx: &mut OpCx<'_>) -> bool {
         self.waiters.retain(|waiter| waiter.deadline > cx.now.mono);
@@ -184,6 +243,12 @@ impl Proposal {
 
     fn start_round(&mut self, cx: &mut OpCx<'_>) {
         if !self.has_waiters(cx) {
+            return;
+        }
+        let is_large = self.round_bytes() > cx.topo.settings.large_round_bytes;
+        if self.register_bytes.is_none() || (is_large && !self.has_turn) {
+            self.set_timer(cx, None);
+            (self.header.op, self.phase) = (cx.fx.new_op(), Phase::Held { is_new: true });
             return;
         }
         if let Some(chosen) = self.take_chosen()
@@ -338,7 +403,10 @@ impl Proposal {
         if !remote.is_empty() {
             self.relays = cx.relay(remote, &self.header, &kind(), request.weight());
         }
-        let pause = RESEND + cx.latency.crossing(self.tally.silent(), request.weight());
+        // A repeated message would only add to the backlog of a large register.
+        let bytes = request.weight().max(self.register_bytes.unwrap_or(0));
+        let pause = RESEND * (1 + (bytes / RESEND_BYTES).min(3) as u64)
+            + cx.latency.crossing(self.tally.silent(), request.weight());
         self.set_timer(cx, Some(cx.now.mono.plus(pause)));
     }
 
@@ -361,6 +429,7 @@ impl Proposal {
             matches!(request, AcceptorRequest::Prepare { .. }),
         ) {
             (ReplyKind::Register(RegisterReply::Promised(record)), true) => {
+                self.register_bytes = self.register_bytes.max(record.as_ref().map(Record::len));
                 self.promises.push((reply.floor, record));
                 self.tally.ack(from);
             }
@@ -423,6 +492,7 @@ impl Proposal {
                 if let Some(tombstone) = record.client_digest().filter(|_| record.is_deletion()) {
                     cx.announce_deletion(&self.key, tombstone);
                 }
+                self.register_bytes = Some(record.len());
                 self.chosen = Some(Chosen {
                     record,
                     acceptors: self.acceptors.clone(),
@@ -430,7 +500,7 @@ impl Proposal {
             }
             _ => {}
         }
-        self.conflicts = 0;
+        (self.conflicts, self.has_turn) = (0, false);
         self.waiters.retain_mut(|waiter| {
             let Some(reply) = waiter.reply.take() else {
                 return true;

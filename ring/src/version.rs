@@ -84,6 +84,7 @@ features! {
     TransactionReplay => "results of replayed transactions, and keys that expire together",
     SealedCursors => "encrypted change stream cursors for limited tokens",
     Quotas => "the bucket setting `quota`",
+    ProposerTurns => "waiting for a proposer that is busy with large values",
 }
 
 impl Feature {

@@ -31,6 +31,8 @@ const GRACE_MAX: u64 = 5 * SECOND;
 const STUCK_AFTER: u64 = 5 * SECOND;
 /// Maximum number of reads in flight, and so of registers checked in one round of housekeeping.
 const READS_MAX: usize = 256;
+/// No read starts while registers of this many bytes are being read.
+const READ_BYTES_MAX: usize = 16 << 20;
 /// No read starts while this many keys are being read or recovered.
 const KEYS_MAX: usize = 2 * READS_MAX;
 /// Maximum number of commit records settled in one check of a register.
@@ -87,7 +89,12 @@ impl Sweeper {
         due.sort_unstable();
         let reads_max = READS_MAX.min(KEYS_MAX.saturating_sub(recovering));
         due.truncate(reads_max.saturating_sub(self.reads.len()));
+        let bytes_of = |place| markers.get(place).map_or(0, |marker| marker.bytes);
+        let mut bytes: usize = self.reads.values().map(|(place, _)| bytes_of(place)).sum();
         for (_, place, commit) in due {
+            if bytes >= READ_BYTES_MAX {
+                break;
+            }
             let query = Query::Page {
                 bucket: place.0,
                 first: place.1,
@@ -100,6 +107,7 @@ impl Sweeper {
             self.reads.insert(id, (place, is_stable.then_some(commit)));
             if let Some(marker) = cx.unsettled.markers.get_mut(&place) {
                 marker.check_at = now.plus(INTERVAL);
+                bytes += marker.bytes;
             }
         }
     }
@@ -117,6 +125,9 @@ impl Sweeper {
         };
         if self.is_stopped || cx.topo.closing {
             return;
+        }
+        if let Some(marker) = cx.unsettled.markers.get_mut(&place) {
+            marker.bytes = entries.iter().map(|(_, record)| record.len()).sum();
         }
         let mut before = self.seen.remove(&place).unwrap_or_default();
         let is_first_check = before.is_empty();

@@ -151,6 +151,9 @@ pub enum RegisterReply {
     Archived(Vec<KeyedReceipt>),
     /// Answers [`ProposerRequest::Transaction`], or a read or update that has met an intent.
     Transaction(Box<TxnReply>),
+    /// Answers [`ProposerRequest::Probe`] if the request waits behind large rounds that succeed, so that another
+    /// proposer would not help. Needs [`torc_ring::Feature::ProposerTurns`].
+    Waiting,
 }
 
 impl AcceptorRequest {

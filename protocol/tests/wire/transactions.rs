@@ -144,5 +144,9 @@ pub(crate) fn replay_samples() -> Vec<(&'static str, PeerBody)> {
             "archived results",
             reply(ReplyKind::Register(RegisterReply::Archived(vec![receipt]))),
         ),
+        (
+            "register waiting",
+            reply(ReplyKind::Register(RegisterReply::Waiting)),
+        ),
     ]
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::{BucketId, ConflictMode, NodeId};
+use torc_ring::{BucketId, ConflictMode, Feature, NodeId};
 
 use self::cache::BallotCache;
 use self::proposal::{Hold, Proposal, Waiter};
@@ -74,11 +74,17 @@ impl Proposer {
             .and_then(|view| view.bucket(key.bucket));
         let is_known = bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable);
         let current = self.by_key.get(&key).copied();
-        let in_progress = current
+        let serving = current
             .and_then(|id| self.proposals.get(&id))
-            .is_some_and(|proposal| proposal.serves(node, op));
+            .filter(|proposal| proposal.serves(node, op));
+        let in_progress = serving.is_some();
         let reply = if ring != cx.topo.ring_version() || !cx.topo.serving || !is_known {
             ReplyKind::Refused(outdated(cx))
+        } else if serving.is_some_and(|proposal| proposal.is_held())
+            && self.turns.is_moving(key.bucket, cx.now.mono)
+            && cx.topo.supports(Feature::ProposerTurns)
+        {
+            ReplyKind::Register(RegisterReply::Waiting)
         } else if in_progress || request == ProposerRequest::Probe {
             ReplyKind::Register(RegisterReply::InProgress(in_progress))
         } else if !cx.topo.clock_fit {
@@ -223,8 +229,9 @@ impl Proposer {
 
     fn store(&mut self, cx: &mut OpCx<'_>, mut proposal: Box<Proposal>) {
         let key = proposal.key().clone();
-        if let Some(bytes) = proposal.take_ended_turn() {
-            self.turns.end(key.bucket, bytes);
+        if let Some((bytes, has_succeeded)) = proposal.take_ended_turn() {
+            self.turns
+                .end(key.bucket, bytes, has_succeeded.then_some(cx.now.mono));
         }
         if let Some(op) = proposal.current_op() {
             match proposal.take_hold() {
@@ -232,7 +239,7 @@ impl Proposer {
                     let read = cx.fx.read(Owner::Proposer, Query::Record(key.clone()));
                     self.sizing.insert(read, op);
                 }
-                Some(Hold::Turn) => self.turns.wait(key.bucket, op),
+                Some(Hold::Turn) => self.turns.wait(key.bucket, op, cx.now.mono),
                 None => {}
             }
             self.queued_bytes += proposal.queued_bytes();

@@ -332,7 +332,11 @@ impl RegisterOp {
                     votes.on_reply(cx, &self.header.request, &self.acceptors, from, floor, kind);
                 self.on_count(cx, count)
             }
-            (kind, Phase::Forwarded { to, probed, .. }) if *to == from => match kind {
+            (kind, Phase::Forwarded { to, since, probed }) if *to == from => match kind {
+                ReplyKind::Register(RegisterReply::Waiting) => {
+                    (*since, *probed) = (cx.now.mono, None);
+                    WAIT
+                }
                 ReplyKind::Register(RegisterReply::InProgress(in_progress)) => {
                     if probed.take().is_some() && !in_progress {
                         self.send(cx, from, self.request.clone());

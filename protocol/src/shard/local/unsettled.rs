@@ -25,6 +25,8 @@ pub(crate) struct Marker {
     /// The last commit that wrote or removed the marker.
     pub(crate) commit: Option<CommitId>,
     pub(crate) check_at: Mono,
+    /// The size of the register when it was last written or read; 0 if it is not known.
+    pub(crate) bytes: usize,
 }
 
 #[derive(Debug, Default)]
@@ -43,6 +45,7 @@ impl Unsettled {
             ballot: None,
             commit: None,
             check_at: now,
+            bytes: 0,
         };
         self.markers.insert(place, marker);
     }
@@ -59,7 +62,9 @@ impl Unsettled {
                     ballot: Some(ballot),
                     commit: None,
                     check_at: now.plus(FIRST_CHECK),
+                    bytes: 0,
                 });
+                marker.bytes = record.len();
                 marker.ballot = marker.ballot.map(|highest| highest.max(ballot));
                 marker.commit = Some(id);
                 self.commits.entry(id).or_default();

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use torc_protocol::message::{PeerBody, PeerMessage, RequestKind};
 use torc_protocol::register::{AcceptorRequest, Condition, Tags};
+use torc_protocol::shard_io::Event;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{TxnAction, TxnOp};
 
@@ -92,4 +93,23 @@ fn rounds_of_large_registers_take_turns() {
     bed.cluster.advance(SECOND);
     let reply = bed.cluster.reply(request);
     assert!(is_committed(reply.as_ref()), "{reply:?}");
+}
+
+#[test]
+fn coordinator_stays_with_a_proposer_whose_turns_advance() {
+    let mut bed = Bed::with(|_, settings| {
+        (settings.large_round_bytes, settings.large_rounds_bytes_max) = (1_000, 2_000);
+    });
+    let large: &str = "v".repeat(2_000).leak();
+    (bed.cluster.delay, bed.cluster.timeout) = (10 * MS, 10 * SECOND);
+    // One round at a time takes 1.6 s.
+    let ops: Vec<_> = (0..40)
+        .map(|number| put(&format!("k{number}"), large))
+        .collect();
+    let request = bed.start(&ops);
+    bed.cluster.advance(2 * SECOND);
+    let reply = bed.cluster.reply(request);
+    assert!(is_committed(reply.as_ref()), "{reply:?}");
+    let failover = Event::Consensus { step: "failover" };
+    assert!(!bed.cluster.events(bed.coordinator).contains(&failover));
 }

@@ -200,6 +200,10 @@ impl Proposal {
         self.register_bytes.unwrap_or(0) + payload
     }
 
+    pub(super) fn is_held(&self) -> bool {
+        matches!(self.phase, Phase::Held { .. })
+    }
+
     /// Returns, once, what a proposal that was held back waits for.
     pub(super) fn take_hold(&mut self) -> Option<Hold> {
         let Phase::Held {
@@ -224,10 +228,11 @@ impl Proposal {
         self.turn_bytes
     }
 
-    /// Returns, once, the size of a large round that has ended.
-    pub(super) fn take_ended_turn(&mut self) -> Option<usize> {
+    /// Returns, once, the size of a large round that has ended, and whether it succeeded.
+    pub(super) fn take_ended_turn(&mut self) -> Option<(usize, bool)> {
         let has_ended = !self.has_turn || matches!(self.phase, Phase::Idle);
-        (has_ended && self.turn_bytes > 0).then(|| std::mem::take(&mut self.turn_bytes))
+        (has_ended && self.turn_bytes > 0)
+            .then(|| (std::mem::take(&mut self.turn_bytes), !self.has_turn))
     }
 
     /// Drops the requests whose deadline has passed. Returns whether any are left, and goes idle if not.

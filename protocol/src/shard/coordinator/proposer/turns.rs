@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use torc_ring::BucketId;
 
+use crate::types::time::{Mono, SECOND};
 use crate::wire::message::OpId;
 
 /// The rounds of each bucket that has large ones.
@@ -19,15 +20,28 @@ struct Line {
     bytes: usize,
     /// Their requests count as queued, which bounds their number.
     waiting: VecDeque<OpId>,
+    /// When a round last succeeded, or the line formed.
+    moved_at: Mono,
 }
 
 impl Turns {
-    pub(super) fn wait(&mut self, bucket: BucketId, proposal: OpId) {
+    pub(super) fn wait(&mut self, bucket: BucketId, proposal: OpId, now: Mono) {
+        let new = || Line {
+            moved_at: now,
+            ..Line::default()
+        };
         self.0
             .entry(bucket)
-            .or_default()
+            .or_insert_with(new)
             .waiting
             .push_back(proposal);
+    }
+
+    /// Returns whether the bucket's rounds succeed. If they do not, another proposer may.
+    pub(super) fn is_moving(&self, bucket: BucketId, now: Mono) -> bool {
+        self.0
+            .get(&bucket)
+            .is_some_and(|line| now.since(line.moved_at) < SECOND)
     }
 
     /// Returns the next proposal, if the bucket's rounds are smaller than `bytes_max` together.
@@ -44,7 +58,9 @@ impl Turns {
         self.0.entry(bucket).or_default().bytes += bytes;
     }
 
-    pub(super) fn end(&mut self, bucket: BucketId, bytes: usize) {
-        self.0.entry(bucket).or_default().bytes -= bytes;
+    pub(super) fn end(&mut self, bucket: BucketId, bytes: usize, succeeded_at: Option<Mono>) {
+        let line = self.0.entry(bucket).or_default();
+        line.bytes -= bytes;
+        line.moved_at = succeeded_at.unwrap_or(line.moved_at);
     }
 }

@@ -23,4 +23,5 @@ mod regions;
 mod scans;
 mod security;
 mod siblings;
+mod tenants;
 mod transactions;

@@ -9,7 +9,7 @@ use torc_e2e::{lacks, process};
 
 use super::Nodes;
 
-fn admin(node: &Node, method: &str, target: &str, token: &str, body: &Value) -> Value {
+pub(super) fn admin(node: &Node, method: &str, target: &str, token: &str, body: &Value) -> Value {
     let mut request = Request::new(method, target)
         .header("authorization", &format!("Bearer {token}"))
         .header("content-type", "application/json");
@@ -21,7 +21,7 @@ fn admin(node: &Node, method: &str, target: &str, token: &str, body: &Value) -> 
     response.json()
 }
 
-fn create_token(node: &Node, secret: &str, settings: &Value) -> String {
+pub(super) fn create_token(node: &Node, secret: &str, settings: &Value) -> String {
     let created = admin(node, "POST", "/tokens", secret, settings);
     created["token"].as_str().expect("a secret").to_owned()
 }

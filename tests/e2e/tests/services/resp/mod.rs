@@ -5,10 +5,13 @@ mod buckets;
 mod client;
 mod clients;
 mod differential;
+mod endings;
 mod faults;
 mod generate;
 mod limits;
 mod nginx;
+mod overload;
+mod quotas;
 mod released;
 
 use std::net::SocketAddr;

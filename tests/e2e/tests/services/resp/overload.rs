@@ -1,0 +1,242 @@
+//! Crowds of legal requests, over HTTP and the Redis protocol. Nodes must stay within their memory, answer every
+//! request, and keep serving other buckets.
+
+mod requests;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use torc_e2e::cluster::{Node, READY_MAX};
+use torc_e2e::http::{Connection, Request};
+use torc_e2e::{wait, workload};
+
+use self::requests::{Load, Protocol};
+use super::Nodes;
+use super::client::{Client, Reply};
+
+const MEMORY: u64 = 512 << 20;
+/// Commands that go through a whole bucket end after `deadline_max`.
+const CONFIG: &str = "memory = \"512MiB\"\ndeadline_max = \"5s\"";
+/// The requests of one crowd are at most this large together.
+const CROWD_BYTES: usize = 512 << 20;
+
+/// Counts of the statuses or Redis error codes that a crowd got, and its slowest response.
+#[derive(Debug, Default)]
+struct Tally {
+    outcomes: BTreeMap<String, usize>,
+    slowest: Duration,
+}
+
+/// Sends a request, and returns its outcome. A node may close the connection while a refused upload goes on.
+fn send(nodes: &Nodes, node: usize, load: &Load, bytes: &[u8]) -> String {
+    let (sent, received) = match load.protocol {
+        Protocol::Http => {
+            let address = nodes.cluster.nodes[node].http;
+            let mut connection = Connection::open(address, READY_MAX).expect("a connection");
+            let sent = connection.send(bytes).is_ok();
+            let response = connection.receive(false, READY_MAX);
+            let status = response.map(|it| it.status.to_string());
+            (sent, status.map_err(|error| error.to_string()))
+        }
+        Protocol::Redis { replies } => {
+            let mut client = Client::connect(nodes.resp[node]);
+            let sent = client.send(bytes).is_ok();
+            let mut outcome = Ok("ok".to_owned());
+            for _ in 0..replies {
+                match client.receive() {
+                    Ok(Reply::Line(line)) if line.starts_with('-') => {
+                        outcome = Ok(line.split(' ').next().expect("a word").to_owned());
+                    }
+                    Ok(_) => {}
+                    Err(_) if outcome.as_deref() == Ok("-TRYAGAIN") => break,
+                    Err(error) => {
+                        outcome = Err(error.to_string());
+                        break;
+                    }
+                }
+            }
+            (sent, outcome)
+        }
+    };
+    received.unwrap_or_else(|error| {
+        assert!(!sent, "{}: no response: {error}", load.name);
+        "closed".to_owned()
+    })
+}
+
+/// Lets `clients` repeat a load's requests through one node until `is_over`.
+fn crowd(nodes: &Nodes, node: usize, load: &Load, clients: usize, is_over: &AtomicBool) -> Tally {
+    let client = |number: usize| {
+        let (bytes, mut results) = (&load.requests[number % load.requests.len()], Vec::new());
+        while results.is_empty() || !is_over.load(Ordering::Relaxed) {
+            let began = Instant::now();
+            results.push((send(nodes, node, load, bytes), began.elapsed()));
+        }
+        results
+    };
+    let mut tally = Tally::default();
+    thread::scope(|scope| {
+        let clients: Vec<_> = (0..clients)
+            .map(|it| scope.spawn(move || client(it)))
+            .collect();
+        for (outcome, took) in clients
+            .into_iter()
+            .flat_map(|it| it.join().expect("a client"))
+        {
+            *tally.outcomes.entry(outcome).or_default() += 1;
+            tally.slowest = tally.slowest.max(took);
+        }
+    });
+    tally
+}
+
+/// Ends the crowds, also when the test fails.
+struct EndOnDrop<'a>(&'a AtomicBool);
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Reads and writes the bucket `third` for a while, and returns the statuses.
+fn quiet_requests(nodes: &[Node], time: Duration) -> Vec<u16> {
+    let (began, mut statuses) = (Instant::now(), Vec::new());
+    for node in nodes.iter().cycle().take_while(|_| began.elapsed() < time) {
+        for request in [
+            Request::put("/kv/third/k", "v"),
+            Request::get("/kv/third/k"),
+        ] {
+            statuses.push(node.ask(&request).map_or(0, |response| response.status));
+        }
+        thread::sleep(Duration::from_millis(5));
+    }
+    statuses
+}
+
+mod heavy {
+    use super::*;
+
+    #[test]
+    fn random_crowds_stay_within_memory_and_spare_other_buckets() {
+        let (mut rng, is_long) = (StdRng::seed_from_u64(workload::seed()), workload::is_long());
+        let nodes = Nodes::start(3, CONFIG);
+        let loads = requests::prepare(&nodes.cluster, if is_long { 256 } else { 32 });
+        let mut order: Vec<_> = loads
+            .iter()
+            .cycle()
+            .take(loads.len() * if is_long { 4 } else { 1 })
+            .collect();
+        order.shuffle(&mut rng);
+        let mut quiet = Vec::new();
+        while !order.is_empty() {
+            let count = if is_long { rng.random_range(1..=3) } else { 4 };
+            let (round, is_over) = (
+                order.split_off(order.len().saturating_sub(count)),
+                AtomicBool::new(false),
+            );
+            thread::scope(|scope| {
+                let _end = EndOnDrop(&is_over);
+                for load in round {
+                    let most =
+                        (CROWD_BYTES / load.requests[0].len()).min(if is_long { 400 } else { 48 });
+                    let (node, clients) =
+                        (rng.random_range(0..3), rng.random_range(most / 2..=most));
+                    let (nodes, is_over) = (&nodes, &is_over);
+                    scope.spawn(move || {
+                        let tally = crowd(nodes, node, load, clients, is_over);
+                        eprintln!("{clients} × {}: {tally:?}", load.name);
+                        let is_expected = |it: &String| {
+                            load.outcomes.contains(&it.as_str())
+                                || requests::OVERLOAD.contains(&it.as_str())
+                        };
+                        assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
+                    });
+                }
+                quiet.extend(quiet_requests(
+                    &nodes.cluster.nodes,
+                    Duration::from_secs(if is_long { 4 } else { 2 }),
+                ));
+            });
+            let peaks: Vec<_> = nodes
+                .cluster
+                .nodes
+                .iter()
+                .map(|it| it.usage().peak >> 20)
+                .collect();
+            let failed = quiet
+                .iter()
+                .filter(|status| !matches!(status, 200 | 204))
+                .count();
+            eprintln!(
+                "peaks in MiB: {peaks:?}; {failed} of {} quiet requests failed",
+                quiet.len()
+            );
+            assert!(peaks.iter().all(|peak| peak << 20 <= MEMORY / 4 * 5));
+        }
+        let refused = quiet.iter().filter(|&&status| status == 429).count();
+        assert_eq!(refused, 0);
+        // Beside other tests, requests time out whatever the node does.
+        if is_long {
+            assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());
+        }
+        nodes.cluster.nodes[0].wait_command("status", "healthy");
+    }
+
+    #[test]
+    fn wide_transactions_commit_in_a_crowd_and_status_names_the_overload() {
+        let nodes = Nodes::start(3, CONFIG);
+        let (node, is_over) = (&nodes.cluster.nodes[0], AtomicBool::new(false));
+        let load = requests::wide_transactions(100);
+        thread::scope(|scope| {
+            let _end = EndOnDrop(&is_over);
+            scope.spawn(|| crowd(&nodes, 0, &load, 100, &is_over));
+            node.wait_command(
+                "status",
+                "overloaded and refuses some requests to bucket atomic",
+            );
+            let committed = || node.metric("torc_transactions_total", &[("result", "committed")]);
+            let before = committed().expect("metrics").unwrap_or(0.0);
+            node.wait_metric(
+                "torc_transactions_total",
+                &[("result", "committed")],
+                |it| it >= before + 5.0,
+            );
+        });
+        for node in &nodes.cluster.nodes {
+            node.wait_metric("torc_transaction_keys_unsettled", &[], |it| it == 0.0);
+        }
+        assert!(node.get("/kv/atomic?limit=1000").is_some());
+        node.wait_metric("torc_finding", &[("kind", "overloaded")], |it| it == 0.0);
+    }
+}
+
+#[test]
+fn waiting_consumers_of_one_bucket_leave_watches_for_another() {
+    const WATCHES: usize = 16;
+    let nodes = Nodes::start(1, &format!("limits.requests = {WATCHES}"));
+    let node = &nodes.cluster.nodes[0];
+    node.assert_command("bucket update atomic --changes 1MiB", 0, "");
+    let changes = |body: String| Request::new("POST", "/kv/atomic/_changes").body(body);
+    let cursor = node.ask(&changes("{}".into())).expect("a page").json()["cursor"].clone();
+    let wait = |time: &str| changes(format!(r#"{{"cursor":{cursor},"wait":"{time}"}}"#));
+    let mut waiting = Vec::new();
+    wait::until("a refusal", READY_MAX, || {
+        let mut connection = Connection::open(node.http, READY_MAX).expect("a connection");
+        connection.send(&wait("5m").encode()).expect("send");
+        waiting.push(connection);
+        let status = node.ask(&wait("1ms"))?.status;
+        (status == 429 && waiting.len() > WATCHES)
+            .then_some(())
+            .ok_or(status.to_string())
+    });
+    let stored = node.put("/kv/default/k", "v");
+    let watch = Request::get("/kv/default/k?wait=10ms")
+        .header("if-none-match", stored.header("etag").expect("an ETag"));
+    assert_eq!(node.ask(&watch).expect("a response").status, 304);
+}

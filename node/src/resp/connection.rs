@@ -339,8 +339,12 @@ impl Connection {
                 return session.warn("closed: it does not read its replies");
             }
             End::Lost(SocketError::OutOfMemory) => {
-                if socket.output.len() > 0 || socket.pending_bytes > 0 {
-                    return session.warn("closed: its unread replies exceed limits.bodies");
+                if socket.output.len() > 0 {
+                    session.warn("closed: its unread replies exceed limits.bodies");
+                }
+                // An error must not become an item of an unfinished array.
+                if socket.pending_bytes > 0 {
+                    return;
                 }
                 let error = Error::from(KeyError::OutOfMemory);
                 socket.output.push(error.into(), session.protocol);

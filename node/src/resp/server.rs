@@ -182,7 +182,7 @@ impl Port {
                     self.socket = Some(socket);
                 }
                 Err(error) => {
-                    tracing::error!(%error, resp = %self.address, "cannot listen for Redis connections; retrying")
+                    tracing::error!(%error, resp = %self.address, "cannot listen for Redis connections; retrying");
                 }
             },
             _ => {}

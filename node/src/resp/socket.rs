@@ -90,6 +90,8 @@ pub(super) struct Socket {
     pub(super) output: Output,
     /// The memory of the part of a reply that is not in `output` yet.
     pub(super) pending_bytes: usize,
+    /// Since when its buffers have not fit into the memory budget.
+    short_since: Option<Instant>,
     share: Option<Share>,
 }
 
@@ -105,6 +107,7 @@ impl Socket {
             parser: Parser::default(),
             output: Output::default(),
             pending_bytes: 0,
+            short_since: None,
             share: None,
         }
     }
@@ -163,24 +166,30 @@ impl Socket {
         Ok(())
     }
 
+    /// Without room in the memory budget it buffers no input, and the client has one `deadline` to read. Closing at
+    /// once would lose the replies of commands that have run.
     async fn flush_slowly(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
-        let stall_max = self.keys.settings().limits.header_timeout;
+        let settings = self.keys.settings();
+        let (stall_max, grace) = (settings.limits.header_timeout, settings.deadline);
         let mut progressed = Instant::now();
         loop {
-            self.reserve()?;
+            let fits = self.reserve().is_ok();
+            let (end, error) = match self.short_since {
+                Some(since) => (since + grace.min(stall_max), SocketError::OutOfMemory),
+                None => (progressed + stall_max, SocketError::Unread),
+            };
             let unsent = self.output.len();
             let step = poll_fn(|cx| {
                 if self.poll_write(cx)?.is_ready() {
                     return Poll::Ready(Ok(true));
                 }
-                let has_room = !self.is_at_end && self.backlog.len() < input_bytes_max;
+                let has_room = fits && !self.is_at_end && self.backlog.len() < input_bytes_max;
                 if self.output.len() < unsent || (has_room && self.poll_backlog(cx)?.is_ready()) {
                     return Poll::Ready(io::Result::Ok(false));
                 }
                 Poll::Pending
             });
-            let step = timeout_at(progressed + stall_max, step).await;
-            if step.map_err(|_| SocketError::Unread)?? {
+            if timeout_at(end, step).await.map_err(|_| error)?? {
                 return Ok(());
             }
             if self.output.len() < unsent {
@@ -205,14 +214,34 @@ impl Socket {
     pub(super) async fn close(mut self) {
         (self.input, self.parser) = (Vec::new(), Parser::default());
         self.backlog = Backlog::default();
-        let close = async {
-            poll_fn(|cx| self.poll_write(cx)).await?;
-            self.share = None;
+        let mut allowed = LINGER_BYTES;
+        // A client that is still sending reads nothing.
+        let write = poll_fn(|cx| {
+            while self.poll_write(cx)?.is_pending() {
+                if self.is_at_end || allowed == 0 {
+                    return Poll::Pending;
+                }
+                ready!(self.poll_backlog(cx))?;
+                let discarded = std::mem::take(&mut self.backlog).len();
+                allowed = allowed.saturating_sub(discarded as u64);
+            }
+            Poll::Ready(io::Result::Ok(()))
+        });
+        let Ok(Ok(())) = timeout(LINGER, write).await else {
+            return;
+        };
+        (self.output, self.share) = (Output::default(), None);
+        // A client that was refused for lack of memory has done nothing wrong, and may be slow to finish its command.
+        let linger = match self.short_since {
+            Some(_) => self.keys.settings().limits.header_timeout.max(LINGER),
+            None => LINGER,
+        };
+        let discard = async {
             self.stream.shutdown().await?;
-            let mut rest = (&mut self.stream).take(LINGER_BYTES);
+            let mut rest = (&mut self.stream).take(allowed);
             tokio::io::copy(&mut rest, &mut tokio::io::sink()).await
         };
-        let _ = timeout(LINGER, close).await;
+        let _ = timeout(linger, discard).await;
     }
 
     fn reserve(&mut self) -> Result<(), SocketError> {
@@ -222,6 +251,10 @@ impl Socket {
         let held = input + self.parser.held_bytes() + output + self.pending_bytes;
         let excess = held.saturating_sub(ALLOWANCE_BYTES);
         let widened = self.keys.widen(&mut self.share, excess);
+        let short_since = self.short_since;
+        self.short_since = widened
+            .is_err()
+            .then(|| short_since.unwrap_or_else(Instant::now));
         widened.map_err(|_| SocketError::OutOfMemory)
     }
 

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::Args;
+use serde_json::json;
 use torc_client::{BatchReply, Client, Outcome, plural};
 
 use self::input::{Group, Input};
@@ -138,7 +139,7 @@ impl Batch {
     async fn send(&mut self, bucket: &str, group: &Group) -> Result<(), Stop> {
         let mut is_interrupted = false;
         let result = {
-            let mut request = std::pin::pin!(self.client.batch_lines(bucket, &group.operations));
+            let mut request = std::pin::pin!(send_paced(&self.client, bucket, &group.operations));
             loop {
                 tokio::select! {
                     result = &mut request => break result.map_err(|error| (error.outcome(), error.into())),
@@ -183,6 +184,42 @@ impl Batch {
             biased;
             () = self.signals.wait() => bail!(INTERRUPTED),
             result = receiver => Ok(result?),
+        }
+    }
+}
+
+/// Sends a batch, and then the lines that a rate limit has refused, for as long as some get through.
+async fn send_paced(
+    client: &Client,
+    bucket: &str,
+    lines: &[String],
+) -> Result<Vec<BatchReply>, torc_client::Error> {
+    let mut replies = client.batch_lines(bucket, lines).await?;
+    let mut previous = lines.len();
+    loop {
+        let refused = (0..replies.len()).filter(|&at| replies[at].status == 429);
+        let refused: Vec<_> = refused.collect();
+        if refused.is_empty() || refused.len() >= previous {
+            return Ok(replies);
+        }
+        previous = refused.len();
+        let again: Vec<_> = refused.iter().map(|&at| lines[at].clone()).collect();
+        let new = match client.batch_lines(bucket, &again).await {
+            Ok(new) => new,
+            Err(error) if error.outcome() == Outcome::Unknown => {
+                let problem = json!({"outcome": "unknown", "detail": error.to_string()});
+                let unknown = BatchReply {
+                    status: 503,
+                    value: None,
+                    encoding: None,
+                    more: [("error".to_owned(), problem)].into_iter().collect(),
+                };
+                vec![unknown; refused.len()]
+            }
+            Err(_) => return Ok(replies),
+        };
+        for (at, reply) in refused.into_iter().zip(new) {
+            replies[at] = reply;
         }
     }
 }

@@ -118,6 +118,13 @@ impl Backpressure {
         })
     }
 
+    /// Returns whether a page with `left` until its deadline would wait for a quarter of what it may.
+    pub(super) fn refuses_listings(&self, left: Duration) -> bool {
+        let wait_max = self.shared.wait_max(Kind::Page, left) / 4;
+        let mut lanes = self.lanes.iter().filter_map(OnceLock::get);
+        lanes.any(|lane| lane.kind == Kind::Page && lane.window.lock().expected_wait() > wait_max)
+    }
+
     /// Waits until `op`, which has `left` until its deadline, may start. `tenants` is the number of active ones.
     ///
     /// # Errors

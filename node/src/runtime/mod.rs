@@ -14,6 +14,7 @@ mod load;
 pub(crate) mod memory_limit;
 pub(crate) mod outbox;
 mod published;
+pub(crate) mod rate_limiter;
 mod shard_tally;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;

@@ -177,6 +177,11 @@ impl Tenant {
         self.backpressure.refuses_large_transactions(left)
     }
 
+    /// Returns whether so many pages wait that no further listing should start.
+    pub(crate) fn refuses_listings(&self, left: Duration) -> bool {
+        self.backpressure.refuses_listings(left)
+    }
+
     /// Records that a request was refused for overload.
     pub(crate) fn on_overload(&self) {
         let (now, overload) = (Instant::now(), &mut self.refusals.lock().overload);

@@ -5,13 +5,12 @@
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::time::Duration;
 
-use governor::clock::Clock as _;
-use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use torc_protocol::cluster::Freshness;
 use torc_ring::auth::ApiToken;
 use torc_ring::{Config, ConfigVersion};
+
+use super::rate_limiter::Limiter;
 
 /// A token and its rate limiter on this node.
 #[derive(Debug)]
@@ -56,25 +55,5 @@ impl TokenIndex {
             enabled: auth.is_enabled(),
             grants: grants.collect(),
         };
-    }
-}
-
-/// Allows `rate` requests per second, with bursts of as many.
-#[derive(Debug)]
-pub(crate) struct Limiter {
-    pub(crate) rate: NonZeroU32,
-    state: DefaultDirectRateLimiter,
-}
-
-impl Limiter {
-    pub(crate) fn new(rate: NonZeroU32) -> Self {
-        let state = RateLimiter::direct(Quota::per_second(rate));
-        Self { rate, state }
-    }
-
-    /// Counts one request, or returns the time until one is allowed.
-    pub(crate) fn check(&self) -> Result<(), Duration> {
-        let checked = self.state.check();
-        checked.map_err(|until| until.wait_time_from(self.state.clock().now()))
     }
 }

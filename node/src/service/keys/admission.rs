@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{Access, KeyError, Keys, Request};
 use crate::fair_pool::Account;
 use crate::metrics::Shed;
-use crate::runtime::tokens::Limiter;
+use crate::runtime::rate_limiter::Limiter;
 use crate::service::auth::Caller;
 use crate::status::NotReady;
 
@@ -30,11 +30,21 @@ impl Keys {
         if bytes <= CHEAP_BYTES_MAX || !self.tenant().refuses_large_transactions(timeout) {
             return Ok(());
         }
-        self.runtime()
-            .metrics()
-            .on_shed_count("transaction_backlog", 1);
+        Err(self.busy("transaction_backlog"))
+    }
+
+    /// Refuses a new listing earlier than the pages of running ones, which a refusal would waste.
+    pub(super) fn check_page_backlog(&self, timeout: Duration) -> Result<(), KeyError> {
+        if self.tenant().refuses_listings(timeout) {
+            return Err(self.busy("read_backpressure"));
+        }
+        Ok(())
+    }
+
+    pub(super) fn busy(&self, reason: &'static str) -> KeyError {
+        self.runtime().metrics().on_shed_count(reason, 1);
         self.tenant().on_overload();
-        Err(KeyError::Busy)
+        KeyError::Busy
     }
 
     /// Delays the refusal of a request of `bytes`, if its tenant is refused all the time. Clients that retry at once
@@ -64,7 +74,7 @@ impl Keys {
         let (limiters, began) = (self.limiters(request.caller), Instant::now());
         for (limiter, name) in limiters.into_iter().flatten() {
             for _ in 0..keys.min(limiter.rate.get() as usize) {
-                while let Err(wait) = limiter.check() {
+                while let Err(wait) = self.count(limiter) {
                     if began.elapsed() + wait > request.timeout * 3 / 4 {
                         return Err(self.rate_limited(name));
                     }
@@ -88,6 +98,12 @@ impl Keys {
             of_token.zip(Some("token_rate")),
             self.0.limiter.as_ref().zip(Some("rate")),
         ]
+    }
+
+    /// Counts a request of this tenant, or returns the time until one is allowed.
+    fn count(&self, limiter: &Limiter) -> Result<(), Duration> {
+        let tenant = std::ptr::from_ref(&self.tenant().requests).addr();
+        limiter.check(tenant, Instant::now().into_std())
     }
 
     fn rate_limited(&self, name: &'static str) -> KeyError {
@@ -121,7 +137,9 @@ impl Slot {
         caller.require_current_tokens(access)?;
         caller.authenticate()?;
         for (limiter, name) in self.keys.limiters(caller).into_iter().flatten() {
-            limiter.check().map_err(|_| self.keys.rate_limited(name))?;
+            self.keys
+                .count(limiter)
+                .map_err(|_| self.keys.rate_limited(name))?;
         }
         self.acquire()
     }

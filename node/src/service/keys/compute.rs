@@ -29,9 +29,7 @@ impl Keys {
         let (own, all) = (&self.tenant().threads, &self.runtime().tenants().threads);
         let thread = async { (own.acquire().await, all.acquire().await) };
         let Ok(_thread) = Box::pin(tokio::time::timeout(timeout / 2, thread)).await else {
-            self.runtime().metrics().on_shed_count("computations", 1);
-            self.tenant().on_overload();
-            return Err(KeyError::Busy);
+            return Err(self.busy("computations"));
         };
         Ok(match Handle::current().runtime_flavor() {
             RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

@@ -3,6 +3,7 @@
 use serde_json::json;
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
+use torc_e2e::process::torc;
 use torc_protocol::io::stream::ChangeCursor;
 
 use super::cas::expect;
@@ -74,6 +75,21 @@ fn each_line_of_a_batch_counts_against_the_rate() {
             served => Err(served),
         }
     });
+    // More than one deadline allows.
+    let directory = tempfile::tempdir().expect("a directory");
+    let (file, node) = (directory.path().join("puts"), &cluster.nodes[0]);
+    let put = |it: usize| format!(r#"{{"op":"put","key":"k{}","value":"{it}"}}"#, it % 10) + "\n";
+    std::fs::write(&file, (0..100).map(put).collect::<String>()).expect("write");
+    let output = torc(directory.path())
+        .args(["batch", "--node", &format!("http://{}", node.http)])
+        .arg(&file)
+        .output()
+        .expect("run torc");
+    assert!(output.status.success(), "{output:?}");
+    torc_e2e::wait::slowly_until("the last value", READY_MAX, || {
+        let value = node.ask(&Request::get("/kv/default/k9"))?.text();
+        (value == "99").then_some(()).ok_or(value)
+    });
 }
 
 #[test]
@@ -86,7 +102,7 @@ fn expiry_of_the_last_admin_token_is_announced() {
         let status = node
             .ask_admin(&Request::get("/status").header("authorization", &admin))?
             .text();
-        let is_shown = status.contains("admin-token-expiring")
+        let is_shown = status.contains("The last admin token expires at")
             && node.log().contains("locks all operators out");
         is_shown.then_some(()).ok_or(status)
     });

@@ -13,7 +13,8 @@ from pathlib import Path
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
     "node/src": (
-        "log_rate_limiter fair_pool memory_budget regions zones logs config pki status metrics monitor transport error"
+        "log_rate_limiter fair_pool memory_budget owned_task "
+        "regions zones logs config pki status metrics monitor transport error"
         " runtime side service http resp node self"
     ),
     "node/src/http": "context openapi render extract audit handlers routes server self",

@@ -14,6 +14,7 @@ mod memory_budget;
 pub mod metrics;
 mod monitor;
 pub mod node;
+mod owned_task;
 pub mod pki;
 mod regions;
 mod resp;

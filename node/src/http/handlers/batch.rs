@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
@@ -32,6 +33,7 @@ use crate::http::render::lines::{failed, tagged, value_line, with_key, with_text
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::siblings;
 use crate::memory_budget::{self, Share};
+use crate::owned_task::OwnedTask;
 use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
 
 mod common;
@@ -121,10 +123,15 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     let worker = Worker {
         // The deadline starts now, because the upload has its own timeout.
         stream: Streamed::new(call, bucket, timeout, is_total),
-        paid: call
+        pacing: call
             .keys()
             .limits_rate(&call.guard.caller)
-            .then(|| Mutex::new(true)),
+            .then(|| Mutex::new(Pacing::Paid)),
+        reserve: if is_total {
+            timeout / 4
+        } else {
+            Duration::ZERO
+        },
         _memory: (text.clone(), share),
     };
     let chunks = common::chunks(run(Arc::new(worker), planned));
@@ -144,19 +151,41 @@ type Planned = Result<Operation, Refused>;
 /// State shared by all operations of a batch.
 struct Worker {
     stream: Streamed,
-    /// Only with a rate limit: lines take turns at it. The flag says whether admission has counted the next line.
-    paid: Option<Mutex<bool>>,
+    /// Only with a rate limit: lines take turns at it.
+    pacing: Option<Mutex<Pacing>>,
+    /// The end of the deadline, which is kept for the lines that have passed the rate limits.
+    reserve: Duration,
     /// The body and its parsed lines count against the memory budget until the last line has its response.
     _memory: (Bytes, Option<Share>),
 }
 
+/// Where a batch stands with the rate limits.
+#[derive(Clone, Copy)]
+enum Pacing {
+    /// Admission has counted the next line.
+    Paid,
+    Open,
+    /// This limit has refused a line. All later ones are refused too, so that a client can send them again in order.
+    Refused(&'static str),
+}
+
 impl Worker {
     /// Waits until the rate limits allow another line.
-    async fn pace(&self, paid: &Mutex<bool>) -> Result<(), KeyError> {
-        let mut paid = paid.lock().await;
-        let count = usize::from(!std::mem::take(&mut *paid));
-        let paced = self.stream.keys.pace(self.stream.request(), count);
-        paced.await.map(drop)
+    async fn pace(&self, pacing: &Mutex<Pacing>) -> Result<(), KeyError> {
+        let mut pacing = pacing.lock().await;
+        let count = match *pacing {
+            Pacing::Paid => 0,
+            Pacing::Open => 1,
+            Pacing::Refused(limit) => return Err(KeyError::RateLimited(limit)),
+        };
+        let mut request = self.stream.request();
+        request.timeout = request.timeout.saturating_sub(self.reserve);
+        let paced = self.stream.keys.pace(request, count).await;
+        *pacing = match paced {
+            Err(KeyError::RateLimited(limit)) => Pacing::Refused(limit),
+            _ => Pacing::Open,
+        };
+        paced.map(drop)
     }
 }
 
@@ -174,9 +203,9 @@ fn run(
     worker: Arc<Worker>,
     planned: Vec<Planned>,
 ) -> impl futures_util::Stream<Item = Bytes> + Send + 'static {
-    struct Running<F: Future> {
+    struct Running {
         ahead: std::iter::Peekable<std::vec::IntoIter<Planned>>,
-        working: FuturesOrdered<F>,
+        working: FuturesOrdered<OwnedTask<Completed>>,
         /// Keys of the operations in flight. A line on one of these keys waits until all of those operations finish.
         busy: BTreeSet<Bytes>,
         /// The expected size of a read value: the limit at first, then a decaying maximum of those seen.
@@ -212,7 +241,7 @@ fn run(
                 }
                 running
                     .working
-                    .push_back(execute(Arc::clone(&worker), planned));
+                    .push_back(OwnedTask::spawn(execute(Arc::clone(&worker), planned)));
             }
             let completed = running.working.next().await?;
             if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
@@ -231,8 +260,8 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
     };
     let (stream, key) = (&worker.stream, operation.key().clone());
     let is_keyed = operation.has_idempotency_key();
-    if let Some(paid) = &worker.paid
-        && let Err(error) = Box::pin(worker.pace(paid)).await
+    if let Some(pacing) = &worker.pacing
+        && let Err(error) = Box::pin(worker.pace(pacing)).await
     {
         return Completed::Failed(key, with_outcome(error.into(), is_keyed));
     }

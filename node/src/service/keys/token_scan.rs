@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, ListedKey};
 use torc_protocol::message::Cursor;
@@ -12,6 +11,7 @@ use torc_ring::{BucketId, Quorum};
 
 use super::{Access, KeyError, Keys, OpenBucket, Request};
 use crate::memory_budget::Share;
+use crate::owned_task::OwnedTask;
 
 /// Estimated size of a key and its metadata in bytes.
 const ENTRY_BYTES: usize = 256;
@@ -24,7 +24,7 @@ pub(crate) struct TokenScan {
     bucket: BucketId,
     trace: Bytes,
     pub(super) listing: TokenListing,
-    in_flight: FuturesOrdered<BoxFuture<'static, Listed>>,
+    in_flight: FuturesOrdered<OwnedTask<Listed>>,
     /// Covers the pages in flight.
     _share: Share,
 }
@@ -42,6 +42,7 @@ impl Keys {
     ) -> Result<TokenScan, KeyError> {
         bucket.authorize(request.caller, Access::Read, &prefix)?;
         bucket.check_quorum(Access::Read, r)?;
+        self.check_page_backlog(request.timeout)?;
         let query = ListQuery {
             prefix,
             r,
@@ -96,7 +97,7 @@ impl TokenScan {
             Some(ListStep::Partitions(ops)) => {
                 for op in ops {
                     let read = self.read(op, timeout);
-                    self.in_flight.push_back(Box::pin(read));
+                    self.in_flight.push_back(OwnedTask::spawn(read));
                 }
                 self.in_flight.next().await.ok_or(KeyError::Internal)??
             }
@@ -108,7 +109,6 @@ impl TokenScan {
     fn read(&self, op: ClientOp, timeout: Duration) -> impl Future<Output = Listed> + use<> {
         let (keys, trace, bucket) = (self.keys.clone(), self.trace.clone(), self.bucket);
         async move {
-            // The timeout starts at the first poll, which a slow reader of a stream delays.
             let request = ClientRequest {
                 deadline: keys.deadline(timeout),
                 trace,

@@ -72,6 +72,9 @@ fn send(nodes: &Nodes, node: usize, load: &Load, bytes: &[u8]) -> String {
 /// Lets `clients` repeat a load's requests through one node until `is_over`.
 fn crowd(nodes: &Nodes, node: usize, load: &Load, clients: usize, is_over: &AtomicBool) -> Tally {
     let client = |number: usize| {
+        // Hundreds of client threads would otherwise take the cores from the nodes.
+        #[cfg(target_os = "linux")]
+        rustix::process::nice(19).expect("a lower priority");
         let (bytes, mut results) = (&load.requests[number % load.requests.len()], Vec::new());
         while results.is_empty() || !is_over.load(Ordering::Relaxed) {
             let began = Instant::now();
@@ -169,12 +172,12 @@ mod heavy {
                 .iter()
                 .map(|it| it.usage().peak >> 20)
                 .collect();
-            let failed = quiet
+            let failed: Vec<_> = quiet
                 .iter()
                 .filter(|status| !matches!(status, 200 | 204))
-                .count();
+                .collect();
             eprintln!(
-                "peaks in MiB: {peaks:?}; {failed} of {} quiet requests failed",
+                "peaks in MiB: {peaks:?}; of {} quiet requests, these failed: {failed:?}",
                 quiet.len()
             );
             assert!(peaks.iter().all(|peak| peak << 20 <= MEMORY / 4 * 5));
@@ -239,4 +242,31 @@ fn waiting_consumers_of_one_bucket_leave_watches_for_another() {
     let watch = Request::get("/kv/default/k?wait=10ms")
         .header("if-none-match", stored.header("etag").expect("an ETag"));
     assert_eq!(node.ask(&watch).expect("a response").status, 304);
+}
+
+#[test]
+fn stalled_reader_of_a_batch_delays_no_other_read() {
+    let nodes = Nodes::start(1, "limits.header_timeout = \"10m\"");
+    let node = &nodes.cluster.nodes[0];
+    let get = |number| format!(r#"{{"op":"get","key":"{number}"}}"#) + "\n";
+    for number in 0..24 {
+        node.put(
+            &format!("/kv/default/{number}?deadline=20s"),
+            vec![b'v'; 1 << 20],
+        );
+    }
+    let batch = Request::new("POST", "/kv/default/_batch")
+        .header("content-type", "application/x-ndjson")
+        .body((0..24).map(get).collect::<String>());
+    let stalled: Vec<_> = (0..2)
+        .map(|_| {
+            let mut connection = Connection::open(node.http, READY_MAX).expect("a connection");
+            connection.send(&batch.encode()).expect("send");
+            connection
+        })
+        .collect();
+    for _ in 0..20 {
+        assert!(node.get("/kv/default/0?deadline=20s").is_some());
+    }
+    drop(stalled);
 }

@@ -79,7 +79,7 @@ fn transaction(ops: impl Iterator<Item = Value>) -> Request {
         .body(json!({ "ops": ops.collect::<Vec<_>>() }).to_string())
 }
 
-fn put(key: String, value: &str) -> Value {
+fn put(key: impl serde::Serialize, value: &str) -> Value {
     json!({ "op": "put", "key": key, "value": value })
 }
 
@@ -122,7 +122,7 @@ pub(super) fn prepare(cluster: &Cluster, large_keys: usize) -> Vec<Load> {
 
     let mut loads = vec![wide_transactions(64)];
     let mut add = |name: &str, outcomes, requests: Vec<Request>| {
-        loads.push(http_load(name, outcomes, requests))
+        loads.push(http_load(name, outcomes, requests));
     };
     let each = |make: &dyn Fn(usize) -> Request| (0..large_keys).map(make).collect();
     let get = |key: String| json!({ "op": "get", "key": key });
@@ -281,7 +281,7 @@ fn redis_loads(value: &str, large: &[String]) -> Vec<Load> {
     let mut loads = Vec::new();
     for bucket in ["atomic", "default"] {
         let mut add = |name, outcomes, commands: &[Vec<String>]| {
-            loads.push(redis_load(name, bucket, outcomes, commands))
+            loads.push(redis_load(name, bucket, outcomes, commands));
         };
         add(
             "MGET of large values",

@@ -29,6 +29,7 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "overloaded",
     "peer-refused",
     Finding::PEER_UNREACHABLE,
+    "quota-reached",
     "region-majority",
     "region-replicas",
     Finding::REGION_UNREACHABLE,
@@ -62,9 +63,36 @@ pub struct Report {
     /// By region, the age in seconds of the oldest write that it knows a replica there to lack, unless that is 0.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub region_lag: BTreeMap<String, u64>,
-    /// By bucket id, its estimates in bytes of the buckets that have reached their quota.
+    /// By bucket id, its parts of the buckets that have a quota.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub over_quota: BTreeMap<u32, u64>,
+    pub bucket_parts: BTreeMap<u32, BucketPart>,
+}
+
+/// What one node stores of a bucket. The names are short, because a report may have a thousand of these.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BucketPart {
+    /// Live keys.
+    #[serde(rename = "k")]
+    pub keys: u64,
+    /// Their uncompressed size.
+    #[serde(rename = "b")]
+    pub bytes: u64,
+    /// The partitions that hold them; 0 until they are counted.
+    #[serde(rename = "p")]
+    pub partitions: u64,
+    /// Whether the bucket was recently written through the node.
+    #[serde(rename = "w", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_written: bool,
+}
+
+impl BucketPart {
+    /// Adds the part of another node.
+    pub(crate) fn add(&mut self, other: Self) {
+        self.keys = self.keys.saturating_add(other.keys);
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.partitions = self.partitions.saturating_add(other.partitions);
+        self.is_written |= other.is_written;
+    }
 }
 
 /// Anti-entropy status: how recently this node's replicas were verified against the other replicas.
@@ -135,10 +163,12 @@ pub struct State {
     pub peer_findings: Vec<Finding>,
     /// The highest lag per region that a live member reports.
     pub region_lag: BTreeMap<String, u64>,
-    /// By bucket id, this node's estimates in bytes of the buckets that have reached their quota.
-    pub over_quota: BTreeMap<u32, u64>,
-    /// The highest such estimates of the other live members.
-    pub peer_over_quota: BTreeMap<u32, u64>,
+    /// By bucket id, this node's parts of the buckets that have a quota.
+    pub bucket_parts: BTreeMap<u32, BucketPart>,
+    /// The sums of the parts of the other live members.
+    pub peer_bucket_parts: BTreeMap<u32, BucketPart>,
+    /// The names of the buckets that have reached their quota.
+    pub full_buckets: Vec<String>,
 }
 
 impl State {

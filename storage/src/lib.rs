@@ -63,4 +63,4 @@ pub use reclaim::Compaction;
 pub use rocks::{ChangeTotal, Opened, Store};
 pub use schema::States;
 pub use tune::write_buffer_max;
-pub use usage::Usage;
+pub use usage::{Count, Usage};

@@ -379,6 +379,20 @@ impl Store {
         self.inner.usage(bucket, now_micros, budget, share_up_to)
     }
 
+    /// Continues a count of this store's part of a bucket, by reading about `budget` bytes. May block.
+    ///
+    /// # Errors
+    /// If the records cannot be read.
+    pub fn count(
+        &self,
+        bucket: BucketId,
+        now_micros: u64,
+        budget: usize,
+        count: crate::Count,
+    ) -> Result<crate::Count, StorageError> {
+        self.inner.count(bucket, now_micros, budget, count)
+    }
+
     /// Returns statistics for metrics; cheap enough to call once a second.
     pub fn properties(&self) -> Properties {
         Properties::of(&self.inner)

@@ -1,4 +1,4 @@
-//! Estimates a bucket's size from a sample. Records are ordered by hash, so the first ones are a random sample.
+//! Counts a bucket's size, or estimates it from a sample. Records are ordered by hash, so the first ones are a random sample.
 
 use rocksdb::ReadOptions;
 use torc_protocol::record;
@@ -25,45 +25,79 @@ pub struct Usage {
     pub disk_bytes: u64,
 }
 
+/// A count of a bucket's live records, made in steps.
+#[derive(Debug, Default)]
+pub struct Count {
+    /// Keys so far.
+    pub keys: u64,
+    /// Uncompressed bytes of those keys and their records.
+    pub bytes: u64,
+    large_bytes: u64,
+    /// The stored key at which it goes on.
+    next: Option<Vec<u8>>,
+}
+
+impl Count {
+    /// Returns whether the last step reached the end of the bucket.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.next.is_none()
+    }
+}
+
 impl Inner {
-    pub(crate) fn usage(
+    pub(crate) fn count(
         &self,
         bucket: BucketId,
         now_micros: u64,
         mut budget: usize,
-        share_up_to: impl Fn(Token) -> f64,
-    ) -> Result<Usage, StorageError> {
+        mut count: Count,
+    ) -> Result<Count, StorageError> {
         let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
-        let mut usage = Usage {
-            disk_bytes: self.sst_bytes(RECORDS, &first, &last),
-            ..Usage::default()
-        };
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         options.set_iterate_upper_bound(last);
         let mut records = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
-        records.seek(&first);
-        let mut large_bytes = 0;
+        records.seek(count.next.as_deref().unwrap_or(&first));
         while budget > 0
             && let Some((key, value)) = records.item()
         {
             budget = budget.saturating_sub(value.len().max(RECORD_COST_MIN));
             if value.len() >= BLOB_BYTES_MIN {
-                large_bytes += value.len() as u64;
+                count.large_bytes += value.len() as u64;
             }
             let outline = record::check_outline(value);
             if outline.is_ok_and(|it| {
                 record::holds_value(value) && it.expiry.is_none_or(|at| at > now_micros)
             }) {
-                usage.keys += 1;
-                usage.bytes += (key.len() + value.len()) as u64;
+                count.keys += 1;
+                count.bytes += (key.len() + value.len()) as u64;
             }
             records.next();
         }
         records
             .status()
             .map_err(StorageError::rocks("sample a bucket", &self.options.path))?;
-        if let Some(next) = records.key() {
+        count.next = records.key().map(<[u8]>::to_vec);
+        Ok(count)
+    }
+
+    pub(crate) fn usage(
+        &self,
+        bucket: BucketId,
+        now_micros: u64,
+        budget: usize,
+        share_up_to: impl Fn(Token) -> f64,
+    ) -> Result<Usage, StorageError> {
+        let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
+        let count = self.count(bucket, now_micros, budget, Count::default())?;
+        let mut usage = Usage {
+            keys: count.keys,
+            bytes: count.bytes,
+            disk_bytes: self.sst_bytes(RECORDS, &first, &last),
+        };
+        let mut large_bytes = count.large_bytes;
+        if let Some(next) = &count.next {
             // File sizes stay accurate for unevenly filled partitions; tokens also work for data in memtables.
             let share = match self.sst_bytes(RECORDS, &first, next) {
                 sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
@@ -114,6 +148,12 @@ mod tests {
             assert_eq!(usage(key().bucket, usize::MAX).keys, 20_000, "{place}");
             let estimate = usage(key().bucket, 32 << 20).keys;
             assert!(estimate.abs_diff(20_000) < 2_000, "{place}: {estimate}");
+            let step = |count| store.count(key().bucket, 0, 1 << 20, count).unwrap();
+            let mut count = step(Count::default());
+            while !count.is_complete() {
+                count = step(count);
+            }
+            assert_eq!(count.keys, 20_000, "{place}");
             assert_eq!(usage(BucketId(0), 1 << 20), Usage::default());
             store.inner().flush_all().unwrap();
         }

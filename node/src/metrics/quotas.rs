@@ -11,7 +11,7 @@ impl Scrape {
     pub(super) fn quotas(&self, out: &mut Out<'_>) -> fmt::Result {
         let help = "The bucket's setting `quota`";
         self.by_quota(out, "torc_bucket_quota_bytes", help, |_, quota| Some(quota))?;
-        let help = "Estimated size of one replica of a bucket that has a quota";
+        let help = "Size of one replica of a bucket that has a quota";
         self.by_quota(out, "torc_bucket_used_bytes", help, |bucket, _| {
             self.bucket_sizes.get(&bucket).copied()
         })

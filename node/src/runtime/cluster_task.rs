@@ -489,7 +489,7 @@ impl ClusterTask {
                 .detector
                 .check(handle, &self.tools.transport, &view.config, &reports),
             region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
-            over_quota: handle.state().over_quota,
+            bucket_parts: handle.state().bucket_parts,
         };
         gossip.set_report(&own);
         handle.update_state(|state| {
@@ -499,10 +499,9 @@ impl ClusterTask {
                 let highest = state.region_lag.entry(region.clone()).or_default();
                 *highest = seconds.max(*highest);
             }
-            state.peer_over_quota.clear();
-            for (&bucket, &bytes) in reports.values().flat_map(|report| &report.over_quota) {
-                let highest = state.peer_over_quota.entry(bucket).or_default();
-                *highest = bytes.max(*highest);
+            state.peer_bucket_parts.clear();
+            for (&bucket, &part) in reports.values().flat_map(|report| &report.bucket_parts) {
+                state.peer_bucket_parts.entry(bucket).or_default().add(part);
             }
             state.peer_findings = reports
                 .into_values()

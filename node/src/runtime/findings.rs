@@ -30,7 +30,7 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 const REFUSALS_MAX: usize = 8;
 /// Unreachable members that one node names, likewise.
 const UNREACHABLE_MAX: usize = 8;
-/// Overloaded buckets that one node names, likewise.
+/// Overloaded or full buckets that one node names, likewise.
 const OVERLOADED_MAX: usize = 5;
 /// Stuck intents that one node names, likewise.
 const INTENTS_MAX: usize = 3;
@@ -185,6 +185,7 @@ fn local<'a>(
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
     overload(&mut found, &handle.tenants().overloaded_buckets());
+    quotas(&mut found, &state.full_buckets);
     region_findings(&mut found, &state, config, handle.node());
     writes(&mut found, &state, config);
     intents(&mut found, &handle.intents(), config);
@@ -193,6 +194,12 @@ fn local<'a>(
     identities(&mut found, transport);
     log_output(&mut found);
     found
+}
+
+fn quotas(found: &mut Findings<'_>, full_buckets: &[String]) {
+    for name in full_buckets.iter().take(OVERLOADED_MAX) {
+        found.notice("quota-reached", format!("Bucket {name} has reached its quota and refuses new data: delete keys, or run `torc bucket update {name} --quota SIZE`."));
+    }
 }
 
 fn overload(found: &mut Findings<'_>, buckets: &[String]) {

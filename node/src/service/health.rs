@@ -137,7 +137,13 @@ impl Scrape {
             intents: handle.keys().runtime().intents(),
             backups: handle.backups().snapshot(),
             change_logs: parts.map_or_else(Vec::new, |parts| parts.store.change_logs()),
-            bucket_sizes: handle.keys().sizes().all(),
+            bucket_sizes: handle
+                .keys()
+                .sizes()
+                .all()
+                .into_iter()
+                .map(|(id, it)| (id, it.bytes))
+                .collect(),
             ready: handle.ready().is_ok(),
             node: handle.node(),
             rtt: peers

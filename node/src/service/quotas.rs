@@ -1,28 +1,37 @@
-//! Sets the quotas of buckets, and keeps estimates of their sizes.
+//! Sets the quotas of buckets, and tracks their sizes.
 //!
-//! Each node samples its own records, and gossips the buckets that it finds over their quota. The highest estimate
-//! counts, so all nodes refuse the same writes, also those that store no part of the bucket.
+//! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
+//! values among many small ones, and the large groups of a colocated bucket.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
+use torc_client::api;
 use torc_protocol::cluster_admin::AdminError;
 use torc_protocol::shard_io::View;
-use torc_ring::BucketId;
+use torc_ring::{BucketId, PartitionId};
+use torc_storage::Count;
 
 use super::admin::Failure;
 use super::config_update::update_extensions_by;
+use super::keys::Total;
 use super::{Handle, Requester, storage};
 use crate::config::parse_size;
+use crate::status::BucketPart;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval of samples for a bucket that is written through this node, or over its quota.
-const BUSY_INTERVAL: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The least time from one count to the next, for a bucket that is being written, and otherwise.
+const BUSY_INTERVAL: Duration = Duration::from_millis(750);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
-/// A sample is followed by a pause of this many times its duration, which limits sampling to 5 % of a core.
-const PAUSE_FACTOR: u32 = 19;
+/// A bucket that is not written is counted for at most this part of the time.
+const IDLE_FACTOR: u32 = 50;
+/// A write is reported for this long, so that gossip carries it.
+const WRITTEN_SHOWN: Duration = Duration::from_secs(3);
+/// Counting takes this part of the time on average, and may be this far ahead.
+const TIME_FACTOR: u32 = 10;
+const TIME_CREDIT: Duration = Duration::from_secs(2);
+const STEP_BYTES: usize = 16 << 20;
 
 /// Parses the setting `quota`; `None` removes it.
 pub(super) fn parse(size: Option<&str>) -> Result<Option<u64>, Failure> {
@@ -30,7 +39,7 @@ pub(super) fn parse(size: Option<&str>) -> Result<Option<u64>, Failure> {
         return Ok(None);
     };
     let invalid = || {
-        Failure::Invalid("`quota` must be a size of at least 1KiB, such as 10GiB, or `off`".into())
+        Failure::Invalid("`quota` must be a size of at least 1KiB in whole KiB, MiB, GiB or TiB, such as 10GiB, or `off`".into())
     };
     parse_size(size)
         .filter(|bytes| *bytes >= 1 << 10)
@@ -54,86 +63,143 @@ pub(super) async fn set(
     .await
 }
 
-/// This node's last estimate of a bucket.
-struct Sample {
-    bytes: u64,
-    taken: Instant,
-    /// Whether the bucket was written through this node since.
+/// The counting of one bucket on this node.
+#[derive(Default)]
+struct Tracker {
+    /// The result of the last complete count.
+    part: BucketPart,
+    /// When that count began, and how long it took.
+    counted: Option<(Instant, Duration)>,
+    running: Option<(Instant, Count)>,
+    stepped_at: Option<Instant>,
+    written_at: Option<Instant>,
+    /// Whether any node has reported a write since the last count began.
     is_outdated: bool,
+    /// How many times its size fits into its quota, up to 4. Counts are spaced by that.
+    headroom: u32,
 }
 
-/// Keeps the estimates current. Runs until it is aborted.
-pub(crate) async fn track(handle: Handle) {
-    let (mut samples, mut paused_until) = (BTreeMap::<BucketId, Sample>::new(), Instant::now());
-    loop {
-        sleep(CHECK_INTERVAL).await;
-        let Some(view) = handle.view() else { continue };
-        let (quotas, sizes) = (&view.config.extensions.quotas, handle.keys().sizes());
-        samples.retain(|bucket, _| quotas.of(*bucket).is_some());
-        for (bucket, sample) in &mut samples {
-            sample.is_outdated |= sizes.take_written(*bucket);
-        }
-        let due_at = |(bucket, quota): (BucketId, u64)| {
-            let due = samples.get(&bucket).map(|it| {
-                let is_busy = it.is_outdated || it.bytes >= quota;
-                it.taken
-                    + if is_busy {
-                        BUSY_INTERVAL
+impl Tracker {
+    fn is_due(&self) -> bool {
+        self.running.is_some()
+            || self.counted.is_none_or(|(began, took)| {
+                began.elapsed()
+                    >= if self.is_outdated {
+                        BUSY_INTERVAL.max(took * self.headroom)
                     } else {
-                        IDLE_INTERVAL
+                        IDLE_INTERVAL.max(took * IDLE_FACTOR)
                     }
-            });
-            (due, bucket)
-        };
-        let mut due: Vec<_> = quotas.iter().map(due_at).collect();
-        due.sort_unstable();
-        let began = Instant::now();
-        paused_until = paused_until.max(began - CHECK_INTERVAL);
-        for (at, bucket) in due {
-            let taken = Instant::now();
-            if at > Some(began) || paused_until > began {
-                break;
-            }
-            let bytes = estimate(&handle, &view, bucket).await;
-            paused_until += taken.elapsed() * (1 + PAUSE_FACTOR);
-            let bytes = bytes.or(samples.get(&bucket).map(|it| it.bytes));
-            let sample = Sample {
-                bytes: bytes.unwrap_or(0),
-                taken: began - CHECK_INTERVAL / 2,
-                is_outdated: false,
-            };
-            samples.insert(bucket, sample);
+            })
+    }
+
+    /// Counts the next records. After an error, which the store logs, it starts again.
+    async fn step(&mut self, handle: &Handle, view: &View, bucket: BucketId) -> Option<()> {
+        self.stepped_at = Some(Instant::now());
+        self.is_outdated &= self.running.is_some();
+        let running = self.running.take();
+        let (began, count) = running.unwrap_or_else(|| (Instant::now(), Count::default()));
+        let (store, now) = (storage::store(handle)?, handle.now().wall.0);
+        let read = move || store.count(bucket, now, STEP_BYTES, count);
+        let count = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
+        if count.is_complete() {
+            let all = (0..partitions(view)).map(|number| PartitionId(number as u16));
+            let kept = all.filter(|it| view.keeps(handle.node(), bucket, *it));
+            self.part.partitions = kept.count() as u64;
+            // Records of other partitions are being removed.
+            let has_part = u64::from(self.part.partitions > 0);
+            (self.part.keys, self.part.bytes) = (has_part * count.keys, has_part * count.bytes);
+            self.counted = Some((began, began.elapsed()));
+        } else {
+            self.running = Some((began, count));
         }
-        publish(&handle, &view, &samples);
+        Some(())
     }
 }
 
-/// Returns `None` if the store cannot be read. It logs its errors.
-async fn estimate(handle: &Handle, view: &Arc<View>, bucket: BucketId) -> Option<u64> {
-    let (store, view) = (storage::store(handle)?, Arc::clone(view));
-    let (node, now) = (handle.node(), handle.now().wall.0);
-    let read = move || {
-        let bucket = view.bucket(bucket)?;
-        let usage = storage::estimate(&store, &view, node, bucket, now, storage::SAMPLE_BYTES);
-        Some(usage.ok()?.map_or(0, |usage| usage.bytes))
-    };
-    tokio::task::spawn_blocking(read).await.ok()?
+fn partitions(view: &View) -> u64 {
+    1 << view.config.partition_bits
 }
 
-fn publish(handle: &Handle, view: &View, samples: &BTreeMap<BucketId, Sample>) {
-    let quotas = &view.config.extensions.quotas;
-    let mut sizes: BTreeMap<_, _> = samples.iter().map(|(id, it)| (*id, it.bytes)).collect();
-    handle.update_state(|state| {
-        let over = sizes
-            .iter()
-            .filter(|(id, bytes)| quotas.of(**id) <= Some(**bytes));
-        state.over_quota = over.map(|(id, bytes)| (id.0, *bytes)).collect();
-        for (id, size) in &mut sizes {
-            *size = state
-                .peer_over_quota
-                .get(&id.0)
-                .map_or(*size, |it| *it.max(size));
+/// Keeps the sizes current. Runs until it is aborted.
+pub(crate) async fn track(handle: Handle) {
+    let (mut trackers, mut paid_at) = (BTreeMap::<BucketId, Tracker>::new(), Instant::now());
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let Some(view) = handle.view() else { continue };
+        let quotas = &view.config.extensions.quotas;
+        if trackers.is_empty() && quotas.iter().next().is_none() {
+            continue;
         }
-    });
-    handle.keys().sizes().replace(sizes);
+        trackers.retain(|bucket, _| quotas.of(*bucket).is_some());
+        for (bucket, _) in quotas.iter() {
+            trackers.entry(bucket).or_default();
+        }
+        let began = Instant::now();
+        paid_at = paid_at.max(began);
+        while paid_at < began + TIME_CREDIT {
+            let due = trackers.iter_mut().filter(|(_, it)| it.is_due());
+            let Some((bucket, tracker)) = due.min_by_key(|(_, it)| it.stepped_at) else {
+                break;
+            };
+            let step_began = Instant::now();
+            let stepped = tracker.step(&handle, &view, *bucket).await;
+            paid_at += step_began.elapsed() * TIME_FACTOR;
+            if stepped.is_none() {
+                break;
+            }
+        }
+        publish(&handle, &view, &mut trackers);
+    }
+}
+
+/// Reports this node's parts, and scales all known parts to the sizes of the buckets.
+fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Tracker>) {
+    let (sizes, peer_parts) = (handle.keys().sizes(), handle.state().peer_bucket_parts);
+    let (mut totals, mut full_buckets) = (BTreeMap::new(), Vec::new());
+    for (&bucket, tracker) in trackers.iter_mut() {
+        if sizes.take_written(bucket) {
+            tracker.written_at = Some(Instant::now());
+        }
+        let written_at = tracker.written_at;
+        tracker.part.is_written = written_at.is_some_and(|at| at.elapsed() < WRITTEN_SHOWN);
+        let mut known = tracker.part;
+        known.add(peer_parts.get(&bucket.0).copied().unwrap_or_default());
+        tracker.is_outdated |= known.is_written;
+        if tracker.part.partitions == partitions(view) {
+            known = tracker.part;
+        }
+        let scale = |it: u64| {
+            it.saturating_mul(partitions(view))
+                .checked_div(known.partitions)
+        };
+        let total = scale(known.keys).zip(scale(known.bytes));
+        totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
+        if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {
+            tracker.headroom = (quota / bytes.max(1)).min(4) as u32;
+            let full = view.bucket(bucket).filter(|_| bytes >= quota);
+            full_buckets.extend(full.map(|it| it.name.clone()));
+        }
+    }
+    sizes.replace(totals);
+    let parts = trackers.iter().map(|(id, it)| (id.0, it.part)).collect();
+    handle.update_state(|state| (state.bucket_parts, state.full_buckets) = (parts, full_buckets));
+}
+
+/// Replaces the estimates of the buckets that are counted for a quota.
+pub(crate) fn correct_usage(handle: &Handle, view: &View, usage: &mut api::Usage) {
+    for (bucket, total) in handle.keys().sizes().all() {
+        let Some(bucket) = view.bucket(bucket) else {
+            continue;
+        };
+        let buckets = &mut usage.buckets;
+        let at = buckets.iter().position(|it| it.name == bucket.name);
+        let old = at.map(|at| buckets.remove(at));
+        let counted = api::BucketUsage {
+            name: bucket.name.clone(),
+            keys: total.keys,
+            bytes: total.bytes,
+            node_disk_bytes: old.map_or(0, |it| it.node_disk_bytes),
+        };
+        buckets.insert(at.unwrap_or(buckets.len()), counted);
+    }
 }

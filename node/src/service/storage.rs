@@ -2,13 +2,13 @@
 
 use torc_client::api::{self, CompactionState};
 use torc_protocol::shard_io::View;
-use torc_ring::{Bucket, NodeId, PartitionId, Token};
+use torc_ring::{NodeId, PartitionId, Token};
 use torc_storage::{Compaction, StorageError, Store};
 
 use super::Handle;
 
 /// Bytes that one request reads of a bucket, and of all buckets together.
-pub(super) const SAMPLE_BYTES: usize = 32 << 20;
+const SAMPLE_BYTES: usize = 32 << 20;
 const TOTAL_SAMPLE_BYTES: usize = 256 << 20;
 
 pub(crate) fn store(handle: &Handle) -> Option<Store> {
@@ -22,43 +22,31 @@ pub(crate) fn usage(
     node: NodeId,
     now_micros: u64,
 ) -> Result<api::Usage, StorageError> {
-    let budget = SAMPLE_BYTES.min(TOTAL_SAMPLE_BYTES / view.config.buckets.len().max(1));
-    let estimate = |bucket| estimate(store, view, node, bucket, now_micros, budget).transpose();
-    let buckets = view.config.buckets.iter().filter_map(estimate);
-    Ok(api::Usage {
-        buckets: buckets.collect::<Result<_, _>>()?,
-    })
-}
-
-/// Estimates one bucket's size from a sample of `budget` bytes; `None` if `node` stores no part of it. Blocks.
-pub(super) fn estimate(
-    store: &Store,
-    view: &View,
-    node: NodeId,
-    bucket: &Bucket,
-    now_micros: u64,
-    budget: usize,
-) -> Result<Option<api::BucketUsage>, StorageError> {
     let bits = view.config.partition_bits;
     let partitions = 1_u32 << bits;
-    let all = (0..partitions).map(|number| PartitionId(number as u16));
-    let owned: Vec<_> = all.filter(|it| view.keeps(node, bucket.id, *it)).collect();
-    if owned.is_empty() {
-        return Ok(None);
+    let budget = SAMPLE_BYTES.min(TOTAL_SAMPLE_BYTES / view.config.buckets.len().max(1));
+    let mut buckets = Vec::new();
+    for bucket in &view.config.buckets {
+        let all = (0..partitions).map(|number| PartitionId(number as u16));
+        let owned: Vec<_> = all.filter(|it| view.keeps(node, bucket.id, *it)).collect();
+        if owned.is_empty() {
+            continue;
+        }
+        let share_up_to = |token: Token| {
+            let whole = owned.partition_point(|it| *it < token.partition(bits));
+            let part = (token.0 << bits) as f64 / u64::MAX as f64;
+            (whole as f64 + part) / owned.len() as f64
+        };
+        let local = store.usage(bucket.id, now_micros, budget, share_up_to)?;
+        let scale = |count: u64| count.saturating_mul(partitions.into()) / owned.len() as u64;
+        buckets.push(api::BucketUsage {
+            name: bucket.name.clone(),
+            keys: scale(local.keys),
+            bytes: scale(local.bytes),
+            node_disk_bytes: local.disk_bytes,
+        });
     }
-    let share_up_to = |token: Token| {
-        let whole = owned.partition_point(|it| *it < token.partition(bits));
-        let part = (token.0 << bits) as f64 / u64::MAX as f64;
-        (whole as f64 + part) / owned.len() as f64
-    };
-    let local = store.usage(bucket.id, now_micros, budget, share_up_to)?;
-    let scale = |count: u64| count.saturating_mul(partitions.into()) / owned.len() as u64;
-    Ok(Some(api::BucketUsage {
-        name: bucket.name.clone(),
-        keys: scale(local.keys),
-        bytes: scale(local.bytes),
-        node_disk_bytes: local.disk_bytes,
-    }))
+    Ok(api::Usage { buckets })
 }
 
 pub(crate) fn compaction(store: &Store, node: &str) -> api::Compaction {

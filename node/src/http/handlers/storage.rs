@@ -11,7 +11,7 @@ use crate::http::context::Call;
 use crate::http::extract::query::{self, no_parameters};
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, json_status};
-use crate::service::storage;
+use crate::service::{quotas, storage};
 use crate::status::NotReady;
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,7 +39,10 @@ pub(crate) async fn usage(call: &Call<'_>) -> Reply {
         .await
     };
     match tokio::time::timeout(USAGE_TIMEOUT, sample).await {
-        Ok(Ok(Ok(usage))) => Ok(json_response(&usage)),
+        Ok(Ok(Ok(mut usage))) => {
+            quotas::correct_usage(call.handle(), &*call.view()?, &mut usage);
+            Ok(json_response(&usage))
+        }
         Ok(Ok(Err(error))) => Err(Problem::usage_unavailable(&error.to_string())),
         Ok(Err(_)) => Err(Problem::internal()),
         Err(_) => Err(Problem::usage_unavailable("reading the disk timed out")),

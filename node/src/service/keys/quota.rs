@@ -4,18 +4,28 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
+use tokio::time::Instant;
 use torc_ring::BucketId;
 
-use super::{KeyError, Keys, OpenBucket};
+use super::bulk::IN_FLIGHT;
+use super::{KeyError, Keys, OpenBucket, Request, Write};
 
-/// The estimated sizes of the buckets that have a quota.
+/// The sizes of the buckets that have a quota.
 #[derive(Debug, Default)]
 pub(crate) struct Sizes(RwLock<BTreeMap<BucketId, Size>>);
 
 #[derive(Debug, Default)]
 struct Size {
-    bytes: u64,
+    /// `None` until a node has counted its part.
+    total: Option<Total>,
     is_written: AtomicBool,
+}
+
+/// The live data of one replica of a bucket.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Total {
+    pub(crate) keys: u64,
+    pub(crate) bytes: u64,
 }
 
 /// A bucket that has reached its quota. Sizes are in bytes.
@@ -37,19 +47,19 @@ impl std::fmt::Display for QuotaExceeded {
 }
 
 impl Sizes {
-    pub(crate) fn replace(&self, new: BTreeMap<BucketId, u64>) {
+    pub(crate) fn replace(&self, new: BTreeMap<BucketId, Option<Total>>) {
         let mut sizes = self.0.write();
         sizes.retain(|bucket, _| new.contains_key(bucket));
-        for (bucket, bytes) in new {
-            sizes.entry(bucket).or_default().bytes = bytes;
+        for (bucket, total) in new {
+            sizes.entry(bucket).or_default().total = total;
         }
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<BucketId, u64> {
+    pub(crate) fn all(&self) -> BTreeMap<BucketId, Total> {
         self.0
             .read()
             .iter()
-            .map(|(id, it)| (*id, it.bytes))
+            .filter_map(|(id, it)| Some((*id, it.total?)))
             .collect()
     }
 
@@ -66,7 +76,7 @@ impl Sizes {
         let sizes = self.0.read();
         let size = sizes.get(&bucket)?;
         size.is_written.store(true, Ordering::Relaxed);
-        Some(size.bytes)
+        Some(size.total?.bytes)
     }
 }
 
@@ -75,21 +85,58 @@ impl Keys {
         &self.0.sizes
     }
 
-    /// Checks a write against its bucket's quota.
-    pub(super) fn check_quota(&self, bucket: &OpenBucket, adds_data: bool) -> Result<(), KeyError> {
-        let Some(quota) = bucket.view.config.extensions.quotas.of(bucket.id()) else {
-            return Ok(());
+    /// Checks writes against their bucket's quota, and returns the request with its remaining time.
+    pub(super) async fn check_quota<'a>(
+        &self,
+        request: Request<'a>,
+        bucket: &OpenBucket,
+        writes: &[&Write],
+    ) -> Result<Request<'a>, KeyError> {
+        let quota = bucket.view.config.extensions.quotas.of(bucket.id());
+        let Some((quota, used)) =
+            quota.and_then(|it| Some((it, self.sizes().on_write(bucket.id())?)))
+        else {
+            return Ok(request);
         };
-        match self.sizes().on_write(bucket.id()) {
-            Some(used) if adds_data && used >= quota => {
-                let bucket = bucket.name().to_owned();
-                Err(KeyError::QuotaExceeded(Box::new(QuotaExceeded {
-                    bucket,
-                    quota,
-                    used,
-                })))
-            }
-            _ => Ok(()),
+        if used < quota {
+            return Ok(request);
         }
+        let deadline = Instant::now() + request.timeout;
+        if Box::pin(self.would_grow(request, bucket, writes, deadline)).await? {
+            let bucket = bucket.name().to_owned();
+            let exceeded = QuotaExceeded {
+                bucket,
+                quota,
+                used,
+            };
+            return Err(KeyError::QuotaExceeded(Box::new(exceeded)));
+        }
+        Ok(request.until(deadline))
+    }
+
+    /// Returns whether a write creates a key or a sibling, or makes a value longer. So locks can be renewed, and
+    /// counters keep counting, in a full bucket.
+    async fn would_grow(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        writes: &[&Write],
+        deadline: Instant,
+    ) -> Result<bool, KeyError> {
+        let writes: Vec<_> = writes.iter().filter(|write| write.adds_data).collect();
+        if bucket.keeps_siblings() {
+            return Ok(!writes.is_empty());
+        }
+        for window in writes.chunks(self.concurrency(IN_FLIGHT)) {
+            let keys: Vec<_> = window.iter().map(|write| write.key.clone()).collect();
+            let found = self.get_all(request.until(deadline), bucket, &keys).await;
+            for (write, found) in window.iter().zip(found) {
+                let old_len = found?.live().map(|record| record.value_bytes().len());
+                if old_len < Some(write.value().len()) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
     }
 }

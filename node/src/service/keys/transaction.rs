@@ -110,11 +110,12 @@ impl Keys {
             bucket.authorize_key(request.caller, operation.access(), operation.key())?;
         }
         bucket.require_transactions()?;
-        for operation in &operations {
-            if let TxnOperation::Write(write) = operation {
-                self.check_quota(bucket, write.adds_data)?;
-            }
-        }
+        let writes = operations.iter().filter_map(|operation| match operation {
+            TxnOperation::Write(write) => Some(write),
+            TxnOperation::Get(..) | TxnOperation::Check(..) => None,
+        });
+        let writes: Vec<_> = writes.collect();
+        let request = self.check_quota(request, bucket, &writes).await?;
         let value_bytes_max = self.settings().limits.value_bytes;
         let ops = operations.into_iter().map(|it| it.into_op(value_bytes_max));
         let transaction = Transaction {

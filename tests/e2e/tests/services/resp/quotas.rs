@@ -30,9 +30,14 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
     for number in 0..12 {
         node.put(&format!("/kv/atomic/k{number}"), vec![b'v'; 100_000]);
     }
+    node.put("/kv/atomic/hits", "9");
     node.assert_command("bucket update atomic --quota 1MiB", 0, "1MiB");
     let put = Request::put("/kv/atomic/probe", "");
     for node in all {
+        // The probe is a new key only if it was not written before the quota applied.
+        node.wait_metric("torc_bucket_used_bytes", &[("bucket", "atomic")], |it| {
+            it > 0.0
+        });
         let problem = wait_for(node, &put, 507).json();
         assert_eq!(
             (&problem["limit"], &problem["outcome"]),
@@ -46,6 +51,7 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
         );
     }
     node.wait_command("bucket list", "1MiB (114.");
+    node.wait_command("status", "Bucket atomic has reached its quota");
     let bucket = [("bucket", "atomic")];
     node.wait_metric("torc_bucket_used_bytes", &bucket, |it| {
         (1.2e6..1.21e6).contains(&it)
@@ -79,6 +85,10 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
         INCR new => -OOM...
         MSET new 1 newer 2 => -OOM...
         APPEND k0 v => -OOM...
+        INCR hits => :10
+        SET hits 11 => +OK
+        MSET hits 1 => +OK
+        SET hits 100 => -OOM...
         STRLEN k0 => :100000
         EXPIRE k0 1000 => :1
         PERSIST k0 => :1
@@ -90,6 +100,10 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
         wait_for(node, &put, 204);
     }
     node.assert_command("bucket update atomic --quota 1KiB", 0, "");
+    node.wait_metric("torc_bucket_quota_bytes", &bucket, |it| {
+        it as u64 == 1 << 10
+    });
+    let put = Request::put("/kv/atomic/second-probe", "");
     wait_for(node, &put, 507);
     node.assert_command("bucket update atomic --quota off", 0, "");
     wait_for(node, &put, 204);
@@ -99,9 +113,17 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
 fn node_without_a_replica_enforces_the_quota() {
     let nodes = Nodes::start(2, "deadline = \"10s\"");
     let node = &nodes.cluster.nodes[0];
-    node.assert_command("bucket create second -n 1 --quota 10KiB", 0, "");
-    wait_for(node, &Request::put("/kv/second/only", vec![0; 20_000]), 204);
+    node.assert_command(
+        "bucket create second -n 1 --colocate 1 --quota 10KiB",
+        0,
+        "",
+    );
+    wait_for(node, &Request::put("/kv/second/a/1", vec![0; 20_000]), 204);
     for node in &nodes.cluster.nodes {
-        wait_for(node, &Request::put("/kv/second/only", vec![0; 20_000]), 507);
+        let size = 20_000.0..20_200.0;
+        node.wait_metric("torc_bucket_used_bytes", &[("bucket", "second")], |it| {
+            size.contains(&it)
+        });
+        wait_for(node, &Request::put("/kv/second/a/2", "v"), 507);
     }
 }

@@ -125,7 +125,7 @@ keys! {
     /// Number of shards that divide a node's partitions, a power of two up to 32. `auto` is one per two cores, rounded
     /// up, which leaves the other cores for networking.
     SHARDS: Key<usize> = ("shards", AutoOrPower(32), "\"auto\"");
-    /// Memory budget for caches, memtables and buffers. Default: half of the cgroup limit or of the machine's RAM.
+    /// Memory limit, which also sizes caches and buffers. Default: half of the cgroup limit or of the machine's RAM.
     MEMORY: OptionalKey<u64> = ("memory", Size(memory::MIN..=memory::MAX), "\"4GiB\"");
     /// Default request deadline.
     DEADLINE: Key<Duration> = ("deadline", Time(1..=600 * SECOND), "\"2s\"");
@@ -140,7 +140,8 @@ keys! {
     LIMITS_VALUE_BYTES: Key<usize> = ("limits.value_bytes", Size(1..=64 * MIB), "\"1MiB\"");
     /// Maximum open connections per listener.
     LIMITS_CONNECTIONS: Key<usize> = ("limits.connections", Number(1..=1_000_000), "4096");
-    /// Maximum requests in flight; more are refused with 429.
+    /// Maximum requests in flight; more are refused with 429. As many again are reserved for the buckets and tokens that
+    /// have less than an equal share.
     LIMITS_REQUESTS: Key<usize> = ("limits.requests", Number(1..=1_000_000), "1024");
     /// Maximum key requests per second on this node; more are refused with 429. 0 disables the limit.
     LIMITS_RATE: Key<u32> = ("limits.rate", Number(0..=100_000_000), "0");

@@ -23,6 +23,7 @@ pub(super) const OPERATOR_GUIDES: &[&str] = &[
     "docs/monitoring.md",
     "docs/backup.md",
     "docs/disk-and-memory.md",
+    "docs/overload.md",
     "docs/upgrading.md",
     "docs/ring.md",
     "docs/disaster-recovery.md",

@@ -336,13 +336,11 @@ impl Admin {
     /// Like [`Admin::commit`]. After the problem `read-only-pending`, the setting is stored but some members have
     /// not confirmed it: call this again.
     pub async fn set_read_only(&self, name: &str, read_only: bool) -> Result<(), Error> {
-        // The update would create a bucket that does not exist.
-        self.bucket(name).await?;
         let update = BucketUpdate {
             read_only: Some(read_only),
             ..BucketUpdate::default()
         };
-        self.update_bucket(name, &update).await.map(drop)
+        self.update_existing_bucket(name, &update).await
     }
 
     /// Sets the size of an existing bucket's change log on each node, such as `256MiB`. `None` deletes the log.
@@ -350,13 +348,11 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::commit`].
     pub async fn set_changes(&self, name: &str, size: Option<&str>) -> Result<(), Error> {
-        // The update would create a bucket that does not exist.
-        self.bucket(name).await?;
         let update = BucketUpdate {
             changes: Some(size.map(str::to_owned)),
             ..BucketUpdate::default()
         };
-        self.update_bucket(name, &update).await.map(drop)
+        self.update_existing_bucket(name, &update).await
     }
 
     /// Sets the storage quota of an existing bucket, such as `10GiB`. `None` removes it.
@@ -364,13 +360,17 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::commit`].
     pub async fn set_quota(&self, name: &str, size: Option<&str>) -> Result<(), Error> {
-        // The update would create a bucket that does not exist.
-        self.bucket(name).await?;
         let update = BucketUpdate {
             quota: Some(size.map(str::to_owned)),
             ..BucketUpdate::default()
         };
-        self.update_bucket(name, &update).await.map(drop)
+        self.update_existing_bucket(name, &update).await
+    }
+
+    async fn update_existing_bucket(&self, name: &str, update: &BucketUpdate) -> Result<(), Error> {
+        // The update would create a bucket that does not exist.
+        self.bucket(name).await?;
+        self.update_bucket(name, update).await.map(drop)
     }
 
     /// Returns all buckets with every setting, including those that this version does not know.

@@ -24,7 +24,7 @@ struct State {
     empty_at: Instant,
     second_began: Instant,
     /// The allowed requests of each tenant that has asked in this second.
-    allowed: HashMap<usize, u32>,
+    allowed: HashMap<u64, u32>,
     previous_tenants: usize,
 }
 
@@ -41,7 +41,7 @@ impl Limiter {
     }
 
     /// Counts one request of a tenant, or returns the time until one is allowed.
-    pub(crate) fn check(&self, tenant: usize, now: Instant) -> Result<(), Duration> {
+    pub(crate) fn check(&self, tenant: u64, now: Instant) -> Result<(), Duration> {
         let state = &mut *self.state.lock();
         if now - state.second_began >= SECOND {
             let is_adjacent = now - state.second_began < 2 * SECOND;

@@ -31,6 +31,8 @@ const OVERLOAD_SHOWN: Duration = Duration::from_secs(3);
 /// One tenant's accounts.
 #[derive(Debug)]
 pub(crate) struct Tenant {
+    /// The hash of its bucket and token.
+    pub(crate) id: u64,
     /// Empty for work that belongs to no bucket.
     bucket: Box<str>,
     pub(crate) requests: Account,
@@ -89,6 +91,7 @@ impl Tenants {
         // An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
         let least = (2 * BATCH_BYTES_MAX).max(limits.value_bytes.saturating_mul(8));
         let common = Tenant {
+            id: 0,
             bucket: Box::default(),
             requests: pool(limits.requests),
             watches: pool(limits.requests),
@@ -141,12 +144,13 @@ impl Tenants {
             known.prune_at = PRUNE_MIN.max(2 * known.by_hash.len());
         }
         let entry = known.by_hash.entry(hash);
-        Arc::clone(entry.or_insert_with(|| Arc::new(self.create(bucket))))
+        Arc::clone(entry.or_insert_with(|| Arc::new(self.create(hash, bucket))))
     }
 
-    fn create(&self, bucket: &str) -> Tenant {
+    fn create(&self, id: u64, bucket: &str) -> Tenant {
         let common = &self.common;
         Tenant {
+            id,
             bucket: bucket.into(),
             requests: common.requests.sibling(),
             watches: common.watches.sibling(),

@@ -41,7 +41,7 @@ impl std::fmt::Display for QuotaExceeded {
         let (bucket, quota) = (&self.bucket, crate::config::format_size(self.quota));
         write!(
             f,
-            "bucket `{bucket}` has reached its quota of {quota}, and nothing was written; delete keys, or raise it with `torc bucket update {bucket} --quota SIZE`"
+            "bucket `{bucket}` has reached its quota of {quota}; delete keys, or raise it with `torc bucket update {bucket} --quota SIZE`"
         )
     }
 }
@@ -86,11 +86,11 @@ impl Keys {
     }
 
     /// Checks writes against their bucket's quota, and returns the request with its remaining time.
-    pub(super) async fn check_quota<'a>(
+    pub(super) async fn check_quota<'a, 'w>(
         &self,
         request: Request<'a>,
         bucket: &OpenBucket,
-        writes: &[&Write],
+        writes: impl IntoIterator<Item = &'w Write>,
     ) -> Result<Request<'a>, KeyError> {
         let quota = bucket.view.config.extensions.quotas.of(bucket.id());
         let Some((quota, used)) =
@@ -102,7 +102,8 @@ impl Keys {
             return Ok(request);
         }
         let deadline = Instant::now() + request.timeout;
-        if Box::pin(self.would_grow(request, bucket, writes, deadline)).await? {
+        let writes: Vec<_> = writes.into_iter().filter(|it| it.adds_data).collect();
+        if Box::pin(self.would_grow(request, bucket, &writes, deadline)).await? {
             let bucket = bucket.name().to_owned();
             let exceeded = QuotaExceeded {
                 bucket,
@@ -123,7 +124,6 @@ impl Keys {
         writes: &[&Write],
         deadline: Instant,
     ) -> Result<bool, KeyError> {
-        let writes: Vec<_> = writes.iter().filter(|write| write.adds_data).collect();
         if bucket.keeps_siblings() {
             return Ok(!writes.is_empty());
         }

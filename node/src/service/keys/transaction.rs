@@ -1,8 +1,8 @@
 //! Transactions: operations on several keys of one `linearizable` bucket that take effect together, or not at all.
 //!
 //! Invariant: every key is authorized and every limit checked before the core locks anything, and a commit is never
-//! turned into an error afterwards. A transaction is one request for [`super::Slot::admit`], and so for the rate limits.
-//! It invalidates nothing, because the read cache holds only `lww` buckets.
+//! turned into an error afterwards. The caller counts its keys against the rate limits, with [`Keys::pace`].
+//! A transaction invalidates nothing, because the read cache holds only `lww` buckets.
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply};
@@ -53,12 +53,16 @@ impl TxnOperation {
         }
     }
 
+    fn write(&self) -> Option<&Write> {
+        match self {
+            Self::Get(..) | Self::Check(..) => None,
+            Self::Write(write) => Some(write),
+        }
+    }
+
     /// Returns the value of a put; otherwise nothing.
     pub(crate) fn value(&self) -> &[u8] {
-        match self {
-            Self::Get(..) | Self::Check(..) => &[],
-            Self::Write(write) => write.value(),
-        }
+        self.write().map_or(&[], Write::value)
     }
 
     pub(crate) fn access(&self) -> Access {
@@ -110,12 +114,8 @@ impl Keys {
             bucket.authorize_key(request.caller, operation.access(), operation.key())?;
         }
         bucket.require_transactions()?;
-        let writes = operations.iter().filter_map(|operation| match operation {
-            TxnOperation::Write(write) => Some(write),
-            TxnOperation::Get(..) | TxnOperation::Check(..) => None,
-        });
-        let writes: Vec<_> = writes.collect();
-        let request = self.check_quota(request, bucket, &writes).await?;
+        let writes = operations.iter().filter_map(TxnOperation::write);
+        let request = self.check_quota(request, bucket, writes).await?;
         let value_bytes_max = self.settings().limits.value_bytes;
         let ops = operations.into_iter().map(|it| it.into_op(value_bytes_max));
         let transaction = Transaction {

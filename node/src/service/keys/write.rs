@@ -224,7 +224,7 @@ impl Keys {
         if write.value().len() > limit {
             return Err(KeyError::ValueTooLarge(limit));
         }
-        let request = self.check_quota(request, bucket, &[&write]).await?;
+        let request = self.check_quota(request, bucket, [&write]).await?;
         let Write { key, plan, .. } = write;
         let each = match &plan {
             Plan::Blind(_, options) => bucket.partition_if_each(Access::Write, options.w, &key),

@@ -122,6 +122,13 @@ pub(crate) enum ReadFrom {
     NoCache,
 }
 
+/// The end of a watch: when the key's state differs from `known`, or after `wait`.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct WatchUntil {
+    pub(crate) known: Option<Digest>,
+    pub(crate) wait: Duration,
+}
+
 /// The result of a read.
 #[derive(Debug)]
 pub(crate) struct Found {
@@ -325,7 +332,8 @@ impl Keys {
             .map_err(|error| self.name_regions(error, bucket, each))
     }
 
-    /// Reads a key once its state differs from `known`, or at the timeout. The request's slot becomes a watch slot.
+    /// Reads a key at the end of a wait. The request's slot becomes a watch slot. The first read may take the request's
+    /// timeout, even if the wait is shorter.
     pub(crate) async fn watch(
         &self,
         request: Request<'_>,
@@ -333,13 +341,24 @@ impl Keys {
         bucket: &OpenBucket,
         key: Bytes,
         r: Option<Quorum>,
-        known: Option<Digest>,
+        WatchUntil { known, wait }: WatchUntil,
     ) -> Result<Found, KeyError> {
         bucket.authorize_key(request.caller, Access::Read, &key)?;
         bucket.check_quorum(Access::Read, r)?;
         slot.start_watch()?;
-        let op = ClientOp::Watch { key, r, known };
-        self.found(self.run(request, bucket.id(), op).await, false)
+        let with_timeout = |timeout| Request { timeout, ..request };
+        let op = ClientOp::Watch {
+            key: key.clone(),
+            r,
+            known,
+        };
+        match self.run(with_timeout(wait), bucket.id(), op).await {
+            ClientReply::Failed(ClientError::Quorum { .. }) if wait < request.timeout => {
+                let request = with_timeout(request.timeout.saturating_sub(wait));
+                Box::pin(self.get(request, bucket, key, ReadFrom::Replicas(r))).await
+            }
+            reply => self.found(reply, false),
+        }
     }
 
     /// Returns the state of a key on each replica. Only for admins.

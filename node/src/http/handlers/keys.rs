@@ -9,7 +9,7 @@ use http::header::{
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
 use torc_client::api;
-use torc_protocol::client::{ClientError, Value};
+use torc_protocol::client::Value;
 use torc_protocol::context::Context;
 use torc_protocol::record::{CONTENT_TYPE_MAX, Record};
 use torc_protocol::register::Outcome;
@@ -31,7 +31,7 @@ use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, no_content, reserve};
 use crate::http::render::siblings;
 use crate::service::keys::{
-    Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WriteOptions, Written,
+    Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
 };
 
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
@@ -133,23 +133,10 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
         Known::NotOne => return Err(Problem::bad_wait()),
     };
     // Ignore the deadline header here: clients send it with every request, and it is not meant for waits.
-    let request = call.request(query.deadline.map_or(wait, |deadline| wait.min(deadline)));
-    let watch = keys.watch(request, &call.guard.slot, bucket, key, query.quorum, known);
-    let found = match (watch.await, target.timeout.checked_sub(request.timeout)) {
-        // A short wait may end before the first read does. That read has the usual deadline.
-        (
-            Err(KeyError::Failed {
-                error: ClientError::Quorum { .. },
-                ..
-            }),
-            Some(left),
-        ) if !left.is_zero() => {
-            let (key, from) = (target.key.clone(), ReadFrom::Replicas(query.quorum));
-            Box::pin(keys.get(call.request(left), bucket, key, from)).await?
-        }
-        (found, _) => found?,
-    };
-    render(call, &target, found, tags.as_ref(), known)
+    let wait = query.deadline.map_or(wait, |deadline| wait.min(deadline));
+    let (request, until) = (call.request(target.timeout), WatchUntil { known, wait });
+    let watch = keys.watch(request, &call.guard.slot, bucket, key, query.quorum, until);
+    render(call, &target, watch.await?, tags.as_ref(), known)
 }
 
 /// Delete a key

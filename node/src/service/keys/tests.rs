@@ -11,7 +11,9 @@ use torc_protocol::shard_io::View;
 use torc_ring::auth::{ApiToken, Role, SecretHash};
 
 use super::scan::{EtagKind, ScanQuery};
-use super::{Access, Change, KeyError, ReadFrom, Request, Slot, TxnOperation, WriteOptions};
+use super::{
+    Access, Change, KeyError, ReadFrom, Request, Slot, TxnOperation, WatchUntil, WriteOptions,
+};
 use crate::config::Layers;
 use crate::service::fake::Backend;
 
@@ -73,7 +75,7 @@ async fn every_operation_checks_the_token_scope() {
         keys.get(request, bucket, key(), ReadFrom::Cache)
             .await
             .err(),
-        keys.watch(request, slot, bucket, key(), None, None)
+        keys.watch(request, slot, bucket, key(), None, WatchUntil::default())
             .await
             .err(),
         keys.write(request, bucket, delete(key())).await.err(),

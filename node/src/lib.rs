@@ -22,6 +22,7 @@ mod runtime;
 mod service;
 pub mod side;
 mod status;
+mod tcp;
 pub mod transport;
 mod zones;
 

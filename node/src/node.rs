@@ -191,7 +191,7 @@ pub async fn run(
     };
     // Bind first, so that a node that cannot listen neither bootstraps nor joins a cluster.
     let listeners = crate::http::Listeners::bind(&settings).await?;
-    let resp = crate::resp::Listener::bind(&settings, listeners.shared_tls()).await?;
+    let resp = crate::resp::Listener::bind(&settings, listeners.shared_tls())?;
     begin(
         &settings,
         known.as_deref(),

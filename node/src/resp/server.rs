@@ -23,6 +23,7 @@ use crate::log_rate_limiter::LogRateLimiter;
 use crate::metrics::Shed;
 use crate::service::Handle;
 use crate::status::NotReady;
+use crate::tcp;
 
 /// Maximum refused connections lingering at a time; further ones are dropped without a reply.
 const REFUSALS_MAX: usize = 64;
@@ -45,7 +46,7 @@ pub(crate) struct Listener {
 
 impl Listener {
     /// Listens on the `resp` address, if there is one.
-    pub(crate) async fn bind(
+    pub(crate) fn bind(
         settings: &Settings,
         tls: Option<TlsAcceptor>,
     ) -> Result<Option<Self>, HttpError> {
@@ -57,8 +58,7 @@ impl Listener {
                 "TLS is disabled: Redis clients send tokens and values unencrypted; set --tls-cert and --tls-key"
             );
         }
-        let bound = TcpListener::bind(address).await;
-        let socket = bound.map_err(|source| HttpError::Bind {
+        let socket = tcp::listen(address).map_err(|source| HttpError::Bind {
             listener: "Redis protocol",
             flag: "resp",
             address,
@@ -102,7 +102,7 @@ impl Listener {
                 () = stopped(stop.clone()) => break,
                 Some(_) = tasks.join_next() => continue,
                 _ = checks.tick() => {
-                    let is_closed = !port.follow(handle.ready()).await;
+                    let is_closed = !port.follow(handle.ready());
                     closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed);
                     continue;
                 }
@@ -167,7 +167,7 @@ impl Port {
     }
 
     /// Opens or closes the socket by the node's readiness, and returns whether it is open.
-    async fn follow(&mut self, readiness: Result<(), NotReady>) -> bool {
+    fn follow(&mut self, readiness: Result<(), NotReady>) -> bool {
         if readiness.is_ok() {
             self.ready_at = Instant::now();
         }
@@ -176,7 +176,7 @@ impl Port {
                 tracing::warn!(%reason, "refusing Redis connections until this node is ready");
                 self.socket = None;
             }
-            (Ok(()), None) => match TcpListener::bind(self.address).await {
+            (Ok(()), None) => match tcp::listen(self.address) {
                 Ok(socket) => {
                     tracing::info!("accepting Redis connections again");
                     self.socket = Some(socket);

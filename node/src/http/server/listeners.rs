@@ -77,6 +77,7 @@ impl Listeners {
     ///
     /// # Errors
     /// When one cannot be listened on, or the TLS certificate cannot be used.
+    #[allow(clippy::unused_async, reason = "a released signature")]
     pub async fn bind(settings: &Settings) -> Result<Self, HttpError> {
         let tls = settings.security.tls.clone().map(Tls::load).transpose()?;
         if tls.is_none()
@@ -90,8 +91,8 @@ impl Listeners {
         }
         Ok(Self {
             tls,
-            data: bind("data", "http", settings.http).await?,
-            admin: bind("admin", "admin", settings.admin).await?,
+            data: bind("data", "http", settings.http)?,
+            admin: bind("admin", "admin", settings.admin)?,
         })
     }
 
@@ -132,7 +133,7 @@ impl Listeners {
     }
 }
 
-async fn bind(
+fn bind(
     listener: &'static str,
     flag: &'static str,
     address: SocketAddr,
@@ -143,7 +144,7 @@ async fn bind(
         address,
         source,
     };
-    let socket = TcpListener::bind(address).await.map_err(fail)?;
+    let socket = crate::tcp::listen(address).map_err(fail)?;
     let bound = socket.local_addr().map_err(fail)?;
     Ok((socket, bound))
 }

@@ -1,0 +1,37 @@
+//! Listening sockets for clients.
+
+use std::io;
+use std::net::SocketAddr;
+
+use tokio::net::{TcpListener, TcpSocket};
+
+/// The connections that may wait to be accepted. The kernel lowers it to `net.core.somaxconn`. With the default of 128,
+/// it drops the rest of a crowd, whose clients then wait for seconds before they try again.
+const BACKLOG: u32 = 65_535;
+
+pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::net::TcpStream;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn a_crowd_can_connect_before_any_is_accepted() {
+        let allowed = std::fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap();
+        let crowd = allowed.trim().parse::<usize>().unwrap().min(400);
+        let listener = super::listen(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = listener.local_addr().unwrap();
+        let connect = |_| TcpStream::connect_timeout(&address, Duration::from_secs(20));
+        let connected: Result<Vec<_>, _> = (0..crowd).map(connect).collect();
+        assert_eq!(connected.unwrap().len(), crowd);
+    }
+}

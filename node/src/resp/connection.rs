@@ -90,10 +90,19 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
 }
 
 /// Returns the access of a command that may run for longer than one `deadline`.
-fn long_running(args: &[Bytes]) -> Option<Access> {
-    let command = Command::find(&args[0])?;
+fn long_running(command: &Command, args: &[Bytes]) -> Option<Access> {
     let is_long = args.len() > SHORT_ARGS_MAX || matches!(command.kind, Kind::Keyspace(_));
     is_long.then(|| command.access().unwrap_or(Access::Read))
+}
+
+/// Returns the memory behind the items of an array, except large values, which are counted when they are read.
+fn held_by(items: &[Reply]) -> usize {
+    let bytes = |item: &Reply| match item {
+        Reply::Bulk(bytes) if bytes.len() <= SMALL => bytes.len(),
+        Reply::Array(items) => size_of_val(&items[..]) + held_by(items),
+        _ => 0,
+    };
+    items.iter().map(bytes).sum()
 }
 
 fn invites_retry(reply: &Reply) -> bool {
@@ -120,21 +129,13 @@ impl Connection {
             if is_read && self.reads.len() < READS_MAX {
                 continue;
             }
-            while self.reads.len() > 0 {
-                self.session.refresh().map_err(End::Refused)?;
-                let (output, protocol) = (&mut self.socket.output, self.session.protocol);
-                let send = |reply| {
-                    self.is_refused = invites_retry(&reply);
-                    output.push(reply, protocol);
-                };
-                self.session.read(&mut self.reads, send).await;
-                self.active_at = Instant::now();
-            }
+            self.run_reads().await?;
             match command.map_err(|error| self.refuse_input(error))? {
                 Some(_) if is_read => {}
                 Some(args) => {
-                    self.session.refresh().map_err(End::Refused)?;
-                    let reply = match long_running(&args) {
+                    self.session.begin_command().map_err(End::Refused)?;
+                    let command = Command::find(&args[0]);
+                    let reply = match command.and_then(|it| long_running(it, &args)) {
                         Some(access) => Box::pin(self.execute_long(args, access)).await?,
                         None => self.session.execute(&args).await,
                     };
@@ -160,12 +161,32 @@ impl Connection {
                 self.flush().await?;
                 return Err(End::Orderly);
             }
-            if self.socket.output.len() >= SMALL
-                || self.active_at > self.flushed_at + REPLY_DELAY_MAX
-            {
+            if self.is_flush_due() {
                 self.flush().await?;
             }
         }
+    }
+
+    /// Runs the collected reads. In a crowd that takes several rounds, and no reply waits for a later one.
+    async fn run_reads(&mut self) -> Result<(), End> {
+        while self.reads.len() > 0 {
+            self.session.begin_command().map_err(End::Refused)?;
+            let (output, protocol) = (&mut self.socket.output, self.session.protocol);
+            let send = |reply| {
+                self.is_refused = invites_retry(&reply);
+                output.push(reply, protocol);
+            };
+            self.session.read(&mut self.reads, send).await;
+            self.active_at = Instant::now();
+            if self.is_flush_due() {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    fn is_flush_due(&self) -> bool {
+        self.socket.output.len() >= SMALL || self.active_at > self.flushed_at + REPLY_DELAY_MAX
     }
 
     /// Runs a command that may take long, unless its client leaves.
@@ -233,11 +254,7 @@ impl Connection {
 
     /// Delays the end of a pipeline that was refused.
     async fn pace_refusal(&mut self, bytes: usize) {
-        let left = self
-            .session
-            .request()
-            .timeout
-            .saturating_sub(self.flushed_at.elapsed());
+        let left = self.session.request().timeout;
         self.session.keys().pace_refusal(bytes, left).await;
     }
 

@@ -1,9 +1,8 @@
 //! Runs key commands outside `MULTI`. A command that is one operation of [`crate::service::Keys`] runs as that;
 //! the others are evaluated on a draft.
 
-use std::time::Instant;
-
 use bytes::Bytes;
+use tokio::time::Instant;
 use torc_protocol::register::{Expiry, Outcome, Tags};
 
 use super::commands::{Command, Kind};
@@ -157,7 +156,7 @@ impl Session {
                 let value = |it: Option<&Bytes>| it.cloned().map_or(Reply::Null, Reply::Bulk);
                 let reply = || Reply::Array(found.iter().map(value).collect());
                 return Ok(keys
-                    .compute(names.len() * ITEM_WORK / 8, request.timeout, reply)
+                    .finish(names.len() * ITEM_WORK / 8, self.step_deadline(), reply)
                     .await?);
             }
             _ => {}
@@ -167,7 +166,7 @@ impl Session {
             return Ok(keys.modify(request, bucket, set, |it| op.apply(it)).await?);
         }
         let mut draft = keys.get_many(request, bucket, &set).await?;
-        let reply = keys.compute(set.work(&draft), request.timeout, || op.apply(&mut draft));
+        let reply = keys.finish(set.work(&draft), self.deadline, || op.apply(&mut draft));
         Ok(reply.await??)
     }
 
@@ -180,7 +179,9 @@ impl Session {
         let (keys, request, mut set) = (self.keys(), self.request(), KeySet::default());
         keys.compute(count * ITEM_WORK / 4, request.timeout, || add(&mut set))
             .await?;
-        let request = keys.pace(request, set.len().saturating_sub(1)).await?;
+        let request = keys
+            .pace(self.request(), set.len().saturating_sub(1))
+            .await?;
         Ok((set, request))
     }
 }

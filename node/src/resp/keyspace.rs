@@ -66,7 +66,7 @@ impl Session {
         let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
         let filter = || keys.retain(|key| glob.matches(key));
         self.keys()
-            .compute(work, self.request().timeout, filter)
+            .finish(work, self.step_deadline(), filter)
             .await?;
         Ok(keys)
     }

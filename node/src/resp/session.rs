@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::Shared;
 use super::client::ClientInfo;
@@ -37,6 +37,8 @@ pub(super) struct Session {
     pub(super) is_done: bool,
     /// The request id of all of its commands.
     trace: Bytes,
+    /// The deadline of the current command.
+    pub(super) deadline: Instant,
 }
 
 impl Session {
@@ -53,6 +55,7 @@ impl Session {
             transaction: Transaction::default(),
             is_done: false,
             trace: format!("resp-{id}").into(),
+            deadline: Instant::now(),
             shared,
         }
     }
@@ -61,12 +64,26 @@ impl Session {
         &self.keys
     }
 
+    /// Returns the request of the current command, with its remaining time.
     pub(super) fn request(&self) -> Request<'_> {
         Request {
             caller: &self.caller,
             trace: &self.trace,
-            timeout: self.keys().settings().deadline,
+            timeout: self.deadline - Instant::now(),
         }
+    }
+
+    /// Starts the deadline of a command, and calls [`Self::refresh`].
+    pub(super) fn begin_command(&mut self) -> Result<(), Error> {
+        self.deadline = Instant::now() + self.keys.settings().deadline;
+        self.refresh()
+    }
+
+    /// Returns the deadline for a step of a command that may run until `deadline_max`.
+    pub(super) fn step_deadline(&self) -> Instant {
+        let settings = self.keys.settings();
+        let end = self.deadline + settings.deadline_max.saturating_sub(settings.deadline);
+        end.min(Instant::now() + settings.deadline)
     }
 
     /// Looks the token up again. Fails if it was revoked or has expired, which ends the connection.

@@ -105,7 +105,7 @@ pub(crate) struct Request<'a> {
 
 impl Request<'_> {
     /// Returns the request of a step that must end by `deadline`.
-    fn until(self, deadline: tokio::time::Instant) -> Self {
+    pub(crate) fn until(self, deadline: tokio::time::Instant) -> Self {
         let timeout = self.timeout.min(deadline - tokio::time::Instant::now());
         Self { timeout, ..self }
     }

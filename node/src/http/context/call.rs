@@ -159,7 +159,7 @@ pub(crate) struct Streamed {
     pub(crate) bucket: OpenBucket,
     timeout: Duration,
     /// Deadline for all operations together, if the client set one.
-    pub(crate) until: Option<Instant>,
+    until: Option<Instant>,
 }
 
 impl Streamed {
@@ -177,6 +177,10 @@ impl Streamed {
             timeout,
             until: is_total.then(|| Instant::now() + timeout),
         }
+    }
+
+    pub(crate) fn is_past_deadline(&self) -> bool {
+        self.until.is_some_and(|until| until <= Instant::now())
     }
 
     /// Returns the request of the next operation. Its timeout is zero after the deadline.

@@ -96,6 +96,8 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             "the body is a JSON array; send one object per line",
         ));
     }
+    // The deadline starts now, because the upload has its own timeout.
+    let stream = Streamed::new(call, bucket.clone(), timeout, is_total);
     let parser = Parser {
         container: Container::Batch,
         bucket: &bucket,
@@ -121,8 +123,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     let values = planned.iter().flatten().map(Operation::value);
     let share = operation::reserve(call.keys(), &text, planned.len(), values)?;
     let worker = Worker {
-        // The deadline starts now, because the upload has its own timeout.
-        stream: Streamed::new(call, bucket, timeout, is_total),
+        stream,
         pacing: call
             .keys()
             .limits_rate(&call.guard.caller)
@@ -223,7 +224,12 @@ fn run(
             if running.working.is_empty() {
                 running.busy.clear();
             }
-            let concurrency = worker.stream.keys.concurrency(IN_FLIGHT);
+            // After the deadline lines fail at once. As tasks, each would first wait for its turn on a busy node.
+            let concurrency = if worker.stream.is_past_deadline() {
+                0
+            } else {
+                worker.stream.keys.concurrency(IN_FLIGHT)
+            };
             while running.working.len() < concurrency {
                 let is_read_ahead_full =
                     running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
@@ -243,7 +249,10 @@ fn run(
                     .working
                     .push_back(OwnedTask::spawn(execute(Arc::clone(&worker), planned)));
             }
-            let completed = running.working.next().await?;
+            let completed = match running.working.next().await {
+                Some(completed) => completed,
+                None => execute(Arc::clone(&worker), running.ahead.next()?).await,
+            };
             if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
                 let len = record.as_ref().map_or(0, Record::len);
                 running.value_bytes = len.max(running.value_bytes / 2);
@@ -266,7 +275,7 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
         return Completed::Failed(key, with_outcome(error.into(), is_keyed));
     }
     let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());
-    if stream.until.is_some() && request.timeout.is_zero() {
+    if stream.is_past_deadline() {
         return Completed::Failed(
             key,
             with_outcome(Problem::batch_deadline_passed(), is_keyed),

@@ -9,6 +9,7 @@ use http::Response;
 use http::header::CONTENT_TYPE;
 use hyper::body::Incoming;
 use serde_json::Value as Json;
+use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::io::stream::{CHANGES_LIMIT_MAX, CURSOR_TEXT_MAX, ChangePage};
 use torc_protocol::record::KEY_LEN_MAX;
@@ -67,6 +68,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let cursor = cursor.map(|text| bucket.decode_cursor(&text)).transpose();
     query.cursor = cursor.map_err(Problem::damaged_cursor)?;
     let (request, slot) = (call.request(timeout), &call.guard.slot);
+    let deadline = Instant::now() + timeout + query.wait;
     let changes = call.keys().changes(request, slot, &bucket, query).await?;
     let work = changes
         .page
@@ -75,7 +77,8 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .map(|item| ITEM_WORK + item.weight())
         .sum();
     let encode = || serde_json::to_vec(&render(request.caller, &bucket, &changes.page));
-    let document = call.keys().compute(work, timeout, encode).await?;
+    let deadline = deadline.min(Instant::now() + timeout);
+    let document = call.keys().finish(work, deadline, encode).await?;
     let document = document.expect("strings and numbers serialize");
     Response::builder()
         .header(CONTENT_TYPE, "application/json")

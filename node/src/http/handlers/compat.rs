@@ -5,6 +5,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
+use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::client::Value;
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
@@ -99,7 +100,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
     } else {
         pair
     };
-    let timeout = call.keys().settings().deadline;
+    let (timeout, began) = (call.keys().settings().deadline, Instant::now());
     let parsed = call
         .keys()
         .compute(text.len(), timeout, || parse(&text, limits.value_bytes));
@@ -110,7 +111,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Result<Response<Body
         expires_ms: None,
         ttl_ms: None,
     };
-    write(call, Bytes::from(key), Change::Put(value), "stored").await
+    write(call, Bytes::from(key), Change::Put(value), began, "stored").await
 }
 
 fn pair(text: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
@@ -165,12 +166,12 @@ pub(crate) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     ),
 )]
 pub(crate) async fn delete(call: &Call<'_>) -> Result<Response<Body>, Refused> {
-    let key = key(call)?;
+    let (key, began) = (key(call)?, Instant::now());
     if !legacy::applies(call) {
         // Bypass the cache, which may be stale: a key that was just written must be found.
         find(call, key.clone(), ReadFrom::NoCache).await?;
     }
-    write(call, key, Change::Delete, "deleted").await
+    write(call, key, Change::Delete, began, "deleted").await
 }
 
 fn key(call: &Call<'_>) -> Result<Bytes, Refused> {
@@ -218,6 +219,7 @@ async fn write(
     call: &Call<'_>,
     key: Bytes,
     change: Change,
+    began: Instant,
     done: &'static str,
 ) -> Result<Response<Body>, Refused> {
     let bucket = bucket(call, &key)?;
@@ -227,7 +229,7 @@ async fn write(
         ..WriteOptions::default()
     };
     let write = bucket.prepare(key, change, options)?;
-    let request = call.request(headers::timeout(call, None)?);
+    let request = call.request(headers::timeout(call, None)?.saturating_sub(began.elapsed()));
     let written = call.keys().write(request, &bucket, write).await?;
     let (status, detail) = if legacy::applies(call) || matches!(written, Written::Queued { .. }) {
         (StatusCode::ACCEPTED, "queued".into())

@@ -6,6 +6,7 @@ use bytes::{BufMut as _, Bytes};
 use http::Response;
 use http::header::CONTENT_TYPE;
 use hyper::body::Incoming;
+use tokio::time::Instant;
 use torc_protocol::context::parse_etag;
 use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
@@ -43,6 +44,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let mut timeout = headers::timeout(call, deadline)?;
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     let text = body::gather(call.guard, body, BODY_BYTES_MAX).await?;
+    let deadline = Instant::now() + timeout;
     let parse_all = || -> Result<Vec<_>, Refused> {
         let lines = operation::lines(&text)?.into_iter();
         lines.map(|line| parse(&text, line)).collect()
@@ -51,7 +53,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .keys()
         .compute(text.len(), timeout, parse_all)
         .await??;
-    let request = call.request(timeout);
+    let request = call.request(timeout).until(deadline);
     let values = call.keys().fetch(request, &bucket, versions).await?;
     Response::builder()
         .header(CONTENT_TYPE, "application/octet-stream")

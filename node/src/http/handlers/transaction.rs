@@ -8,6 +8,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
+use tokio::time::Instant;
 use torc_protocol::register::Condition;
 use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
@@ -59,7 +60,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
 
     // The body counts against the memory budget until the transaction ends.
     let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
-    let keys = call.keys();
+    let (keys, deadline) = (call.keys(), Instant::now() + timeout);
     keys.check_backlog(text.len(), timeout)?;
     let parsed = keys.compute(text.len(), timeout, || parse(call, &bucket, &text));
     let (operations, labels) = parsed.await??;
@@ -70,7 +71,9 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .iter()
         .all(|(kind, _)| matches!(kind, Op::Get | Op::Check));
     let further = operations.len().saturating_sub(1);
-    let request = keys.pace(call.request(timeout), further).await?;
+    let request = keys
+        .pace(call.request(timeout).until(deadline), further)
+        .await?;
     let running = keys.transact(request, &bucket, operations, idempotency_key);
     match running.await {
         Ok(Transacted::Committed(committed)) => {

@@ -71,12 +71,15 @@ impl ReadValues {
 }
 
 impl Keys {
+    /// Extends a request that began with the default `deadline`. That now applies to each step.
     pub(crate) fn bulk<'a>(&'a self, request: Request<'a>, bucket: &'a OpenBucket) -> Bulk<'a> {
+        let timeout = self.settings().deadline;
+        let spent = timeout.saturating_sub(request.timeout);
         Bulk {
             keys: self,
-            request,
+            request: Request { timeout, ..request },
             bucket,
-            deadline: Instant::now() + self.settings().deadline_max.max(request.timeout),
+            deadline: Instant::now() + self.settings().deadline_max.saturating_sub(spent),
         }
     }
 }

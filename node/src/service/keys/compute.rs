@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Instant;
 
 use super::{KeyError, Keys};
 
@@ -10,8 +11,22 @@ use super::{KeyError, Keys};
 const INLINE_BYTES_MAX: usize = 256 << 10;
 /// The work for one key or argument is like that for this many bytes of JSON.
 pub(crate) const ITEM_WORK: usize = 256;
+/// How long after its deadline a request may wait for a thread to render its result.
+const OVERTIME: Duration = Duration::from_millis(250);
 
 impl Keys {
+    /// Like [`Self::compute`], for the last step of a request. Its result may have taken until the deadline, as that of
+    /// a short page does, and a refusal would waste it.
+    pub(crate) async fn finish<T>(
+        &self,
+        bytes: usize,
+        deadline: Instant,
+        work: impl FnOnce() -> T,
+    ) -> Result<T, KeyError> {
+        let left = deadline - Instant::now();
+        self.compute(bytes, left + 2 * OVERTIME, work).await
+    }
+
     /// Runs `work`, which takes about as long as parsing `bytes` of JSON. If that is long, the runtime moves its other
     /// tasks to another thread meanwhile. A tenant gets at most half of the threads for such work.
     ///

@@ -62,12 +62,14 @@ impl Keys {
         wait: Duration,
     ) -> Result<Arc<Page>, ClientError> {
         let (mut latest, scans_begun) = self.subscribe(query)?;
-        let (mut watcher, end) = (Watcher::new(scans_begun), Instant::now() + wait);
+        let (mut watcher, began) = (Watcher::new(scans_begun), Instant::now());
+        let first_scan_end = began + wait.max(self.settings().deadline_max);
         loop {
             let changed = if watcher.may_time_out() {
-                timeout_at(end, latest.changed()).await.ok()
+                timeout_at(began + wait, latest.changed()).await.ok()
             } else {
-                Some(latest.changed().await)
+                let first = timeout_at(first_scan_end, latest.changed()).await;
+                Some(first.map_err(|_| ClientError::Overloaded)?)
             };
             if !matches!(changed, Some(Ok(()))) {
                 return watcher.finish();

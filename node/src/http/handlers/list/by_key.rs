@@ -7,6 +7,7 @@ use futures_util::stream;
 use http::header::{CONTENT_LENGTH, CONTENT_TYPE, ETAG, IF_NONE_MATCH};
 use http::{Response, StatusCode};
 use serde_json::json;
+use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::client::ScanItem;
 
@@ -26,7 +27,7 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
     if listing.is_streamed {
         return streamed(call, listing, scan).await;
     }
-    let renderer = Renderer(bucket);
+    let (renderer, began) = (Renderer(bucket), Instant::now());
     let is_known = |etag: &str| Tags(call.parts.headers.get_all(IF_NONE_MATCH)).contain(etag);
     let page = match listing.options.wait {
         Some(_) if call.heads.if_none_match.is_none() => return Err(Problem::bad_wait()),
@@ -47,7 +48,10 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
     } else if listing.options.wait.is_none() {
         response = response.header(CONTENT_TYPE, MEDIA[0]);
         let render = || renderer.page(&scan, &page);
-        Body::full(keys.compute(page.memory(), listing.timeout, render).await?)
+        Body::full(
+            keys.finish(page.memory(), began + listing.timeout, render)
+                .await?,
+        )
     } else {
         let bytes = if let Some(bytes) = page.rendered.get() {
             bytes.clone()
@@ -57,8 +61,13 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
                 None => reserve(call, renderer.page(&scan, &page))
                     .map(|bytes| page.rendered.get_or_init(|| bytes).clone()),
             };
-            keys.compute(page.memory(), listing.timeout, render_once)
-                .await??
+            let longest = listing
+                .options
+                .wait
+                .unwrap_or_default()
+                .max(keys.settings().deadline_max);
+            let deadline = (began + longest).min(Instant::now() + listing.timeout);
+            keys.finish(page.memory(), deadline, render_once).await??
         };
         response = response
             .header(CONTENT_TYPE, MEDIA[0])
@@ -86,12 +95,10 @@ async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Re
         let bucket = &stream.bucket;
         scan.op.limit = left.min(LIMIT_DEFAULT);
         let rendered = async {
+            let deadline = Instant::now() + stream.request().timeout;
             let page = stream.keys.scan(stream.request(), bucket, &scan).await?;
             let render = || Renderer(bucket).lines(&page);
-            let lines = stream
-                .keys
-                .compute(page.memory(), stream.request().timeout, render)
-                .await?;
+            let lines = stream.keys.finish(page.memory(), deadline, render).await?;
             Ok::<_, KeyError>((page, lines))
         };
         let (page, mut lines) = rendered.await.map_err(|error| {

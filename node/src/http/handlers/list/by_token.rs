@@ -9,6 +9,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
 use serde_json::json;
+use tokio::time::Instant;
 use torc_protocol::message::Cursor;
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::register::is_internal_name;
@@ -89,6 +90,7 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
             .insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA[1]));
         return Ok(response);
     }
+    let deadline = Instant::now() + timeout;
     let (listed, cursor) = scan.page(timeout).await?;
     let render = || {
         serde_json::to_string(&Page {
@@ -97,7 +99,7 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
         })
     };
     let work = listed.iter().map(|it| ITEM_WORK + it.key.len()).sum();
-    let text = call.keys().compute(work, timeout, render).await?;
+    let text = call.keys().finish(work, deadline, render).await?;
     let text = text.map_err(|_| Problem::internal())?;
     Ok(json_text(StatusCode::OK, text))
 }

@@ -29,6 +29,8 @@ const ABANDON_AFTER: Duration = Duration::from_secs(1);
 const SHORT_ARGS_MAX: usize = 32;
 /// A connection yields its thread after this many bytes.
 const TURN_BYTES: usize = 64 << 10;
+/// A command counts as this many more, because short ones take longer to run than to parse.
+const COMMAND_TURN_BYTES: usize = 256;
 
 /// The reason that a connection ends.
 enum End {
@@ -141,9 +143,13 @@ impl Connection {
                     };
                     self.is_refused = invites_retry(&reply);
                     match reply {
-                        Reply::Array(items) => Box::pin(self.send_array(items)).await?,
+                        Reply::Array(items) => {
+                            let access = command.and_then(Command::access);
+                            Box::pin(self.send_array(items, access)).await?;
+                        }
                         reply => self.socket.output.push(reply, self.session.protocol),
                     }
+                    self.take_turns(COMMAND_TURN_BYTES).await;
                     self.active_at = Instant::now();
                 }
                 None if self.socket.output.len() == 0 => return Ok(()),

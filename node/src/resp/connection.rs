@@ -218,18 +218,23 @@ impl Connection {
     }
 
     /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
-    async fn send_array(&mut self, items: Vec<Reply>) -> Result<(), End> {
-        let bytes = |item: &Reply| match item {
-            Reply::Bulk(bytes) if bytes.len() <= SMALL => bytes.len(),
-            _ => 0,
-        };
+    ///
+    /// The reply of a read is refused unless it fits into the memory budget, so that a slow client is not cut off in it.
+    async fn send_array(&mut self, items: Vec<Reply>, access: Option<Access>) -> Result<(), End> {
         // Values that repeat share their memory, and a command reads only so much.
-        let values = items
-            .iter()
-            .map(bytes)
-            .sum::<usize>()
-            .min(TXN_READ_BYTES_MAX);
-        self.socket.pending_bytes = size_of_val(&items[..]) + values;
+        self.socket.pending_bytes =
+            size_of_val(&items[..]) + held_by(&items).min(TXN_READ_BYTES_MAX);
+        if self.socket.pending_bytes > SMALL && access == Some(Access::Read) {
+            self.charge_buffers();
+            // The buffer for encoding doubles as it grows.
+            let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
+            if self.socket.reserve_ahead(buffer_bytes).is_err() {
+                let error = Error::from(KeyError::OutOfMemory);
+                self.socket.output.push(error.into(), self.session.protocol);
+                (self.socket.pending_bytes, self.is_refused) = (0, true);
+                return Ok(());
+            }
+        }
         self.socket.output.begin_array(items.len());
         let mut arrays = vec![items.into_iter()];
         while let Some(array) = arrays.last_mut() {

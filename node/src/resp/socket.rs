@@ -245,11 +245,16 @@ impl Socket {
     }
 
     fn reserve(&mut self) -> Result<(), SocketError> {
+        self.reserve_ahead(0)
+    }
+
+    /// Reserves memory for the buffers, and for `growth` more. It stays reserved until the next [`Self::receive`].
+    pub(super) fn reserve_ahead(&mut self, growth: usize) -> Result<(), SocketError> {
         let is_counted = |chunk: &Bytes| chunk.len() > SMALL && self.keys.is_budgeted(chunk);
         let output = self.output.held_bytes(is_counted);
         let input = self.input.capacity() + self.backlog.held_bytes();
         let held = input + self.parser.held_bytes() + output + self.pending_bytes;
-        let excess = held.saturating_sub(ALLOWANCE_BYTES);
+        let excess = (held + growth).saturating_sub(ALLOWANCE_BYTES);
         let widened = self.keys.widen(&mut self.share, excess);
         let short_since = self.short_since;
         self.short_since = widened

@@ -230,6 +230,11 @@ impl Connection {
         })
     }
 
+    /// Returns the socket.
+    pub fn stream(&self) -> &TcpStream {
+        &self.stream
+    }
+
     /// Sends bytes as they are.
     ///
     /// # Errors

@@ -65,7 +65,27 @@ impl Client {
         self.0.get_mut().write_all(bytes)
     }
 
+    /// Returns the socket, unless the start of the next reply has been read from it.
+    pub(super) fn drained_stream(&self) -> Option<&TcpStream> {
+        self.0.buffer().is_empty().then(|| self.0.get_ref())
+    }
+
     pub(super) fn receive(&mut self) -> io::Result<Reply> {
+        self.receive_with(|bytes| {
+            if bytes.iter().all(u8::is_ascii_graphic) {
+                String::from_utf8_lossy(bytes).into_owned()
+            } else {
+                bytes.escape_ascii().to_string()
+            }
+        })
+    }
+
+    /// Receives a reply with empty strings. Converting large ones takes far longer than reading them.
+    pub(super) fn skim(&mut self) -> io::Result<Reply> {
+        self.receive_with(|_| String::new())
+    }
+
+    fn receive_with(&mut self, text: fn(&[u8]) -> String) -> io::Result<Reply> {
         let mut line = String::new();
         self.0.read_line(&mut line)?;
         let line = line
@@ -77,14 +97,11 @@ impl Client {
                 let mut bytes = vec![0; len + 2];
                 self.0.read_exact(&mut bytes)?;
                 assert_eq!(bytes.split_off(len), b"\r\n");
-                let is_plain = bytes.iter().all(u8::is_ascii_graphic);
-                let plain = || String::from_utf8_lossy(&bytes).into_owned();
-                let escaped = || bytes.escape_ascii().to_string();
-                Reply::Blob(kind, if is_plain { plain() } else { escaped() })
+                Reply::Blob(kind, text(&bytes))
             }
             ('*' | '~' | '%', Ok(len)) => {
                 let len = if kind == '%' { 2 * len } else { len };
-                let items = (0..len).map(|_| self.receive());
+                let items = (0..len).map(|_| self.receive_with(text));
                 Reply::List(kind, items.collect::<io::Result<_>>()?)
             }
             _ => Reply::Line(line.to_owned()),

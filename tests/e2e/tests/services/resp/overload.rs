@@ -1,9 +1,10 @@
 //! Crowds of legal requests, over HTTP and the Redis protocol. Nodes must stay within their memory, answer every
 //! request, and keep serving other buckets.
 
+mod crowd;
 mod requests;
+mod uploads;
 
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,9 +16,11 @@ use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{Connection, Request};
 use torc_e2e::{wait, workload};
 
-use self::requests::{Load, Protocol};
+use self::crowd::Crowd;
+use self::requests::Load;
+use self::uploads::{Uploads, is_readable_within};
 use super::Nodes;
-use super::client::{Client, Reply};
+use super::client::{Reply, encode};
 
 const MEMORY: u64 = 512 << 20;
 /// Commands that go through a whole bucket end after `deadline_max`.
@@ -25,77 +28,16 @@ const CONFIG: &str = "memory = \"512MiB\"\ndeadline_max = \"5s\"";
 /// The requests of one crowd are at most this large together.
 const CROWD_BYTES: usize = 512 << 20;
 
-/// Counts of the statuses or Redis error codes that a crowd got, and its slowest response.
-#[derive(Debug, Default)]
-struct Tally {
-    outcomes: BTreeMap<String, usize>,
-    slowest: Duration,
-}
-
-/// Sends a request, and returns its outcome. A node may close the connection while a refused upload goes on.
-fn send(nodes: &Nodes, node: usize, load: &Load, bytes: &[u8]) -> String {
-    let (sent, received) = match load.protocol {
-        Protocol::Http => {
-            let address = nodes.cluster.nodes[node].http;
-            let mut connection = Connection::open(address, READY_MAX).expect("a connection");
-            let sent = connection.send(bytes).is_ok();
-            let response = connection.receive(false, READY_MAX);
-            let status = response.map(|it| it.status.to_string());
-            (sent, status.map_err(|error| error.to_string()))
-        }
-        Protocol::Redis { replies } => {
-            let mut client = Client::connect(nodes.resp[node]);
-            let sent = client.send(bytes).is_ok();
-            let mut outcome = Ok("ok".to_owned());
-            for _ in 0..replies {
-                match client.receive() {
-                    Ok(Reply::Line(line)) if line.starts_with('-') => {
-                        outcome = Ok(line.split(' ').next().expect("a word").to_owned());
-                    }
-                    Ok(_) => {}
-                    Err(_) if outcome.as_deref() == Ok("-TRYAGAIN") => break,
-                    Err(error) => {
-                        outcome = Err(error.to_string());
-                        break;
-                    }
-                }
-            }
-            (sent, outcome)
-        }
-    };
-    received.unwrap_or_else(|error| {
-        assert!(!sent, "{}: no response: {error}", load.name);
-        "closed".to_owned()
-    })
-}
-
-/// Lets `clients` repeat a load's requests through one node until `is_over`.
-fn crowd(nodes: &Nodes, node: usize, load: &Load, clients: usize, is_over: &AtomicBool) -> Tally {
-    let client = |number: usize| {
-        // Hundreds of client threads would otherwise take the cores from the nodes.
-        #[cfg(target_os = "linux")]
-        rustix::process::nice(19).expect("a lower priority");
-        let (bytes, mut results) = (&load.requests[number % load.requests.len()], Vec::new());
-        while results.is_empty() || !is_over.load(Ordering::Relaxed) {
-            let began = Instant::now();
-            results.push((send(nodes, node, load, bytes), began.elapsed()));
-        }
-        results
-    };
-    let mut tally = Tally::default();
-    thread::scope(|scope| {
-        let clients: Vec<_> = (0..clients)
-            .map(|it| scope.spawn(move || client(it)))
-            .collect();
-        for (outcome, took) in clients
-            .into_iter()
-            .flat_map(|it| it.join().expect("a client"))
-        {
-            *tally.outcomes.entry(outcome).or_default() += 1;
-            tally.slowest = tally.slowest.max(took);
-        }
-    });
-    tally
+/// Runs a crowd on the first node, for a test that looks at the node's metrics.
+fn crowd(nodes: &Nodes, load: &Load, clients: usize, is_over: &AtomicBool) {
+    let (node, uploads) = (0, &Uploads::default());
+    Crowd {
+        nodes,
+        node,
+        load,
+        uploads,
+    }
+    .run(clients, is_over);
 }
 
 /// Ends the crowds, also when the test fails.
@@ -136,7 +78,7 @@ mod heavy {
             .take(loads.len() * if is_long { 4 } else { 1 })
             .collect();
         order.shuffle(&mut rng);
-        let mut quiet = Vec::new();
+        let (mut quiet, uploads) = (Vec::new(), Uploads::of(&nodes));
         while !order.is_empty() {
             let count = if is_long { rng.random_range(1..=3) } else { 4 };
             let (round, is_over) = (
@@ -150,15 +92,23 @@ mod heavy {
                         (CROWD_BYTES / load.requests[0].len()).min(if is_long { 400 } else { 48 });
                     let (node, clients) =
                         (rng.random_range(0..3), rng.random_range(most / 2..=most));
-                    let (nodes, is_over) = (&nodes, &is_over);
+                    let (nodes, uploads, is_over) = (&nodes, &uploads, &is_over);
                     scope.spawn(move || {
-                        let tally = crowd(nodes, node, load, clients, is_over);
+                        let tally = Crowd {
+                            nodes,
+                            node,
+                            load,
+                            uploads,
+                        }
+                        .run(clients, is_over);
                         eprintln!("{clients} × {}: {tally:?}", load.name);
                         let is_expected = |it: &String| {
                             load.outcomes.contains(&it.as_str())
                                 || requests::OVERLOAD.contains(&it.as_str())
                         };
                         assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
+                        // Beside other tests, a node may not get the CPU in time.
+                        assert!(tally.late == 0 || !is_long, "{} is late", load.name);
                     });
                 }
                 quiet.extend(quiet_requests(
@@ -198,7 +148,7 @@ mod heavy {
         let load = requests::wide_transactions(100);
         thread::scope(|scope| {
             let _end = EndOnDrop(&is_over);
-            scope.spawn(|| crowd(&nodes, 0, &load, 100, &is_over));
+            scope.spawn(|| crowd(&nodes, &load, 100, &is_over));
             node.wait_command(
                 "status",
                 "overloaded and refuses some requests to bucket atomic",
@@ -217,6 +167,40 @@ mod heavy {
         assert!(node.get("/kv/atomic?limit=1000").is_some());
         node.wait_metric("torc_finding", &[("kind", "overloaded")], |it| it == 0.0);
     }
+
+    #[test]
+    fn listings_of_many_pages_finish_in_a_crowd() {
+        let nodes = Nodes::start(3, "deadline_max = \"10m\"");
+        let (node, is_over) = (&nodes.cluster.nodes[0], AtomicBool::new(false));
+        let load = requests::prepare_listing(node);
+        thread::scope(|scope| {
+            let _end = EndOnDrop(&is_over);
+            scope.spawn(|| crowd(&nodes, &load, 60, &is_over));
+            let listed = [("command", "keys"), ("outcome", "ok")];
+            node.wait_metric("torc_resp_commands_total", &listed, |it| it >= 5.0);
+        });
+    }
+}
+
+#[test]
+fn first_read_of_a_short_watch_has_the_usual_deadline() {
+    let nodes = Nodes::start(2, "deadline = \"20s\"");
+    let [node, other] = &nodes.cluster.nodes[..] else {
+        panic!("two nodes");
+    };
+    let stored = node.put("/kv/default/k", "v");
+    let watch = Request::get("/kv/default/k?wait=10ms&r=2")
+        .header("if-none-match", stored.header("etag").expect("an ETag"));
+    let mut connection = Connection::open(node.http, READY_MAX).expect("a connection");
+    other.pause();
+    connection.send(&watch.encode()).expect("send");
+    assert!(!is_readable_within(
+        connection.stream(),
+        Duration::from_millis(300)
+    ));
+    other.resume();
+    let response = connection.receive(false, READY_MAX).expect("a response");
+    assert_eq!(response.status, 304);
 }
 
 #[test]
@@ -269,4 +253,30 @@ fn stalled_reader_of_a_batch_delays_no_other_read() {
         assert!(node.get("/kv/default/0?deadline=20s").is_some());
     }
     drop(stalled);
+}
+
+#[test]
+fn slow_readers_get_a_whole_reply_or_a_refusal() {
+    const ITEMS: usize = 2_000;
+    let nodes = Nodes::start(1, "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"");
+    nodes.cluster.nodes[0].put("/kv/default/k?deadline=20s", vec![b'v'; 10_000]);
+    let command = encode(&[&["MGET"][..], &["k"; ITEMS]].concat());
+    let mut clients: Vec<_> = (0..6).map(|_| nodes.client()).collect();
+    for client in &mut clients {
+        client.expect("SELECT 1 => +OK");
+        client.send(&command).expect("send");
+        let stream = client.drained_stream().expect("no other reply");
+        assert!(is_readable_within(stream, READY_MAX));
+    }
+    // Longer than `deadline`, which is all that a reply outside the memory budget gets.
+    thread::sleep(Duration::from_millis(2_500));
+    let mut whole = 0;
+    for client in &mut clients {
+        match client.skim().expect("a reply") {
+            Reply::List(_, items) if items.len() == ITEMS => whole += 1,
+            other => assert!(other.text().starts_with("-TRYAGAIN"), "{other:?}"),
+        }
+        client.expect("PING => +PONG");
+    }
+    assert!((1..clients.len()).contains(&whole), "{whole}");
 }

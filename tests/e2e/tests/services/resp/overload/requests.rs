@@ -1,8 +1,10 @@
 //! The largest legal requests of each route and kind of command.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
-use torc_e2e::cluster::{Cluster, READY_MAX};
-use torc_e2e::http::{self, Request};
+use torc_e2e::cluster::{Cluster, Node, READY_MAX};
+use torc_e2e::http::{self, Request, Response};
 use torc_e2e::wait;
 
 use crate::resp::client::encode;
@@ -12,6 +14,9 @@ const MIB: usize = 1 << 20;
 const LONG_KEYS: usize = 10_000;
 /// The arguments of 8 bytes that fit into one command.
 const ARGS_MAX: usize = 16 * MIB / (48 + 8) - 2;
+/// The default of `deadline`, and the test's `deadline_max`.
+const DEADLINE: Duration = Duration::from_secs(2);
+const DEADLINE_MAX: Duration = Duration::from_secs(5);
 /// The outcomes that any request may have under overload.
 pub(super) const OVERLOAD: [&str; 5] = ["429", "503", "closed", "-TRYAGAIN", "-UNKNOWN"];
 
@@ -28,6 +33,8 @@ pub(super) struct Load {
     pub(super) requests: Vec<Vec<u8>>,
     /// The outcomes on an idle node.
     pub(super) outcomes: &'static [&'static str],
+    /// Of a request, or of each command.
+    pub(super) deadline: Duration,
 }
 
 fn http_load(
@@ -35,11 +42,15 @@ fn http_load(
     outcomes: &'static [&'static str],
     requests: impl IntoIterator<Item = Request>,
 ) -> Load {
+    let requests: Vec<_> = requests.into_iter().map(|it| it.encode()).collect();
+    let has_max =
+        name == "range watch" || String::from_utf8_lossy(&requests[0]).contains("deadline=5s");
     Load {
         name: name.to_owned(),
         protocol: Protocol::Http,
-        requests: requests.into_iter().map(|it| it.encode()).collect(),
+        requests,
         outcomes,
+        deadline: if has_max { DEADLINE_MAX } else { DEADLINE },
     }
 }
 
@@ -52,7 +63,12 @@ fn redis_load(
 ) -> Load {
     let select = encode(&["SELECT", if bucket == "atomic" { "0" } else { "1" }]);
     let encoded: Vec<_> = commands.iter().map(|command| encode(command)).collect();
+    let is_bulk = match commands[0][0].as_str() {
+        "MGET" | "DEL" | "EXISTS" => bucket != "atomic",
+        name => matches!(name, "SCAN" | "KEYS" | "DBSIZE"),
+    };
     Load {
+        deadline: if is_bulk { DEADLINE_MAX } else { DEADLINE },
         name: format!("{name} in {bucket}"),
         protocol: Protocol::Redis {
             replies: 1 + commands.len(),
@@ -89,6 +105,24 @@ pub(super) fn wide_transactions(count: usize) -> Load {
     http_load("wide transactions", &["200"], (0..count).map(wide))
 }
 
+/// Repeats a write until all of it is stored.
+fn store(node: &Node, request: &Request) -> Response {
+    wait::until("a write", 2 * READY_MAX, || {
+        let response = http::send(node.http, request, READY_MAX).map_err(|it| it.to_string())?;
+        let is_stored = response.status < 300 && !response.text().contains("\"error\"");
+        is_stored.then_some(response.clone()).ok_or(response.text())
+    })
+}
+
+/// Stores several pages of keys, and returns the command that lists them.
+pub(super) fn prepare_listing(node: &Node) -> Load {
+    for first in (0..10_000).step_by(1_000) {
+        let puts = (first..first + 1_000).map(|number: usize| put(number.to_string(), "v"));
+        store(node, &batch("default", "_batch", puts));
+    }
+    redis_load("KEYS", "default", &["ok"], &[command("KEYS *", [])])
+}
+
 /// Creates the buckets and `large_keys` values of the maximum size in each, and returns all kinds of load.
 pub(super) fn prepare(cluster: &Cluster, large_keys: usize) -> Vec<Load> {
     let node = &cluster.nodes[0];
@@ -97,14 +131,7 @@ pub(super) fn prepare(cluster: &Cluster, large_keys: usize) -> Vec<Load> {
     node.assert_command("bucket update default --changes 64MiB", 0, "");
     let changes = |body: Value| Request::new("POST", "/kv/default/_changes").body(body.to_string());
     let cursor = node.ask(&changes(json!({}))).expect("a page").json()["cursor"].clone();
-    let store = |request: Request| {
-        wait::until("a write", 2 * READY_MAX, || {
-            let response =
-                http::send(node.http, &request, READY_MAX).map_err(|it| it.to_string())?;
-            let is_stored = response.status < 300 && !response.text().contains("\"error\"");
-            is_stored.then_some(response.clone()).ok_or(response.text())
-        })
-    };
+    let store = |request: Request| store(node, &request);
     let (value, large) = ("v".repeat(MIB), |number: usize| {
         format!("large/{:03}", number % large_keys)
     });

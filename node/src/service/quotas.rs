@@ -132,7 +132,11 @@ pub(crate) async fn track(handle: Handle) {
         }
         trackers.retain(|bucket, _| quotas.of(*bucket).is_some());
         for (bucket, _) in quotas.iter() {
-            trackers.entry(bucket).or_default();
+            // Writes before its first report went unnoticed, and may end after the first count.
+            trackers.entry(bucket).or_insert_with(|| Tracker {
+                written_at: Some(Instant::now()),
+                ..Tracker::default()
+            });
         }
         let began = Instant::now();
         paid_at = paid_at.max(began);

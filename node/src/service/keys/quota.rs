@@ -10,6 +10,9 @@ use torc_ring::BucketId;
 use super::bulk::IN_FLIGHT;
 use super::{KeyError, Keys, OpenBucket, Request, Write};
 
+/// A value may always grow to this length, because Redis commands write some counters as puts.
+const NUMBER_BYTES_MAX: usize = 32;
+
 /// The sizes of the buckets that have a quota.
 #[derive(Debug, Default)]
 pub(crate) struct Sizes(RwLock<BTreeMap<BucketId, Size>>);
@@ -132,7 +135,11 @@ impl Keys {
             let found = self.get_all(request.until(deadline), bucket, &keys).await;
             for (write, found) in window.iter().zip(found) {
                 let old_len = found?.live().map(|record| record.value_bytes().len());
-                if old_len < Some(write.value().len()) {
+                let grows = match old_len {
+                    Some(len) => write.value().len() > len.max(NUMBER_BYTES_MAX),
+                    None => !write.requires_value(),
+                };
+                if grows {
                     return Ok(true);
                 }
             }

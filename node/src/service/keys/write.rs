@@ -122,6 +122,11 @@ impl Write {
         }
     }
 
+    /// Returns whether its condition fails for an absent key.
+    pub(super) fn requires_value(&self) -> bool {
+        matches!(&self.plan, Plan::Consensus(update) if !update.condition.holds(None))
+    }
+
     pub(crate) fn has_idempotency_key(&self) -> bool {
         matches!(&self.plan, Plan::Consensus(update) if update.idempotency_key.is_some())
     }

@@ -88,7 +88,9 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
         INCR hits => :10
         SET hits 11 => +OK
         MSET hits 1 => +OK
-        SET hits 100 => -OOM...
+        INCRBYFLOAT hits 99.5 => 100.5
+        SET hits 123456789012345678901234567890123 => -OOM...
+        SET new v XX => $-1
         STRLEN k0 => :100000
         EXPIRE k0 1000 => :1
         PERSIST k0 => :1

@@ -24,7 +24,7 @@ use crate::runtime::identity;
 use crate::runtime::load::Meter;
 use crate::runtime::shard_tally::{Gather, Shares};
 use crate::runtime::shard_task::{Mail, ShardNotice, ShardSenders};
-use crate::status::{NotReady, Report};
+use crate::status::{BucketPart, NotReady, Report};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
 
@@ -480,6 +480,20 @@ impl ClusterTask {
             return;
         };
         let handle = &self.tools.handle;
+        // The last parts of a dead member still count. Scaling the others would misjudge a colocated bucket.
+        let mut peer_parts = BTreeMap::<_, BucketPart>::new();
+        for (node, report) in reports
+            .iter()
+            .filter(|it| view.config.member(*it.0).is_some())
+        {
+            for (&bucket, &part) in &report.bucket_parts {
+                let is_written = part.is_written && !self.dead.contains(node);
+                peer_parts
+                    .entry(bucket)
+                    .or_default()
+                    .add(BucketPart { is_written, ..part });
+            }
+        }
         reports.retain(|node, _| !self.dead.contains(node));
         let lag = handle.region_lag().into_iter();
         let lag = lag.map(|(region, age)| (region, age.as_secs()));
@@ -499,10 +513,7 @@ impl ClusterTask {
                 let highest = state.region_lag.entry(region.clone()).or_default();
                 *highest = seconds.max(*highest);
             }
-            state.peer_bucket_parts.clear();
-            for (&bucket, &part) in reports.values().flat_map(|report| &report.bucket_parts) {
-                state.peer_bucket_parts.entry(bucket).or_default().add(part);
-            }
+            state.peer_bucket_parts = peer_parts;
             state.peer_findings = reports
                 .into_values()
                 .flat_map(|report| report.findings)

@@ -112,8 +112,8 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
 }
 
 #[test]
-fn node_without_a_replica_enforces_the_quota() {
-    let nodes = Nodes::start(2, "deadline = \"10s\"");
+fn every_node_knows_the_size_also_while_another_is_down() {
+    let mut nodes = Nodes::start(2, "deadline = \"10s\"");
     let node = &nodes.cluster.nodes[0];
     node.assert_command(
         "bucket create second -n 1 --colocate 1 --quota 10KiB",
@@ -128,4 +128,11 @@ fn node_without_a_replica_enforces_the_quota() {
         });
         wait_for(node, &Request::put("/kv/second/a/2", "v"), 507);
     }
+    nodes.cluster.nodes[1].kill();
+    let node = &nodes.cluster.nodes[0];
+    node.wait_command("status", "1 of 2 nodes alive");
+    // Sizes are published four times a second.
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    let size = node.metric("torc_bucket_used_bytes", &[("bucket", "second")]);
+    assert!((20_000.0..20_200.0).contains(&size.expect("metrics").expect("a size")));
 }

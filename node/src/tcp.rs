@@ -1,13 +1,16 @@
-//! Listening sockets for clients.
+//! The sockets of clients.
 
 use std::io;
 use std::net::SocketAddr;
 
-use tokio::net::{TcpListener, TcpSocket};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 /// The connections that may wait to be accepted. The kernel lowers it to `net.core.somaxconn`. With the default of 128,
 /// it drops the rest of a crowd, whose clients then wait for seconds before they try again.
 const BACKLOG: u32 = 65_535;
+/// The kernel reports room only once a third of its buffer is free, which would hide the progress of a slow reader.
+#[cfg(target_os = "linux")]
+const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = match address {
@@ -17,6 +20,13 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(BACKLOG)
+}
+
+/// Sets the options of an accepted connection. It also works without them, so errors are ignored.
+pub(crate) fn configure(stream: &TcpStream) {
+    let _ = stream.set_nodelay(true);
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -29,9 +29,6 @@ use crate::tcp;
 const REFUSALS_MAX: usize = 64;
 /// Connections have no idle timeout, so TCP keepalive detects dead clients.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
-/// The kernel reports room only once a third of its buffer is free, which would hide the progress of a slow reader.
-#[cfg(target_os = "linux")]
-const UNSENT_BYTES_MAX: u32 = 128 << 10;
 const READY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A shorter time without readiness keeps the connections, because reconnecting would take as long.
 const NOT_READY_GRACE: Duration = Duration::from_secs(2);
@@ -201,12 +198,10 @@ async fn accept(
     session: Session,
     stop: watch::Receiver<bool>,
 ) {
-    // Without these options, a connection is only slower, or is noticed later when it dies.
-    let _ = stream.set_nodelay(true);
+    tcp::configure(&stream);
+    // Without it, a dead connection is only noticed later.
     let _ =
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_TIME));
-    #[cfg(target_os = "linux")]
-    let _ = SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     let time_max = session.keys().settings().limits.header_timeout;
     let opened = tokio::select! {
         () = stopped(stop.clone()) => return,

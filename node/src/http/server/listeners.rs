@@ -195,8 +195,7 @@ async fn listen(
                 continue;
             }
         };
-        // If Nagle's algorithm cannot be disabled, responses are merely slower.
-        let _ = stream.set_nodelay(true);
+        crate::tcp::configure(&stream);
         let accepted = Accepted {
             stream,
             conn: Arc::new(Conn::new(peer)),

@@ -228,7 +228,7 @@ impl Connection {
             self.charge_buffers();
             // The buffer for encoding doubles as it grows.
             let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
-            if self.socket.reserve_ahead(buffer_bytes).is_err() {
+            if !self.socket.reserve_ahead(buffer_bytes) {
                 let error = Error::from(KeyError::OutOfMemory);
                 self.socket.output.push(error.into(), self.session.protocol);
                 (self.socket.pending_bytes, self.is_refused) = (0, true);

@@ -86,6 +86,8 @@ pub(super) struct Socket {
     /// Follows `input`.
     backlog: Backlog,
     is_at_end: bool,
+    /// The input that was dropped for lack of memory. No command after it may run.
+    dropped_bytes: u64,
     parser: Parser,
     pub(super) output: Output,
     /// The memory of the part of a reply that is not in `output` yet.
@@ -104,6 +106,7 @@ impl Socket {
             consumed: 0,
             backlog: Backlog::default(),
             is_at_end: false,
+            dropped_bytes: 0,
             parser: Parser::default(),
             output: Output::default(),
             pending_bytes: 0,
@@ -138,6 +141,9 @@ impl Socket {
     /// Waits for more input, and returns its length. Call it after [`Self::flush`], when no command is complete. It is
     /// cancel safe.
     pub(super) async fn receive(&mut self) -> Result<usize, SocketError> {
+        if self.has_lost_input() {
+            return Err(SocketError::OutOfMemory);
+        }
         self.input.drain(..std::mem::take(&mut self.consumed));
         if self.input.len() < READ_BYTES / 2 {
             self.input.shrink_to(READ_BYTES);
@@ -166,31 +172,47 @@ impl Socket {
         Ok(())
     }
 
-    /// Without room in the memory budget it buffers no input, and the client has one `deadline` to read. Closing at
-    /// once would lose the replies of commands that have run.
+    /// Replies that do not fit into the memory budget must be read within one `deadline`. Closing at once would lose
+    /// the replies of commands that have run.
+    ///
+    /// If only further input does not fit, and the client reads nothing for that long, it may be stuck in sending. The
+    /// rest of its input is then dropped, so that it gets to read the replies.
     async fn flush_slowly(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
         let settings = self.keys.settings();
-        let (stall_max, grace) = (settings.limits.header_timeout, settings.deadline);
-        let mut progressed = Instant::now();
+        let stall_max = settings.limits.header_timeout;
+        let (grace, mut progressed) = (settings.deadline.min(stall_max / 2), Instant::now());
         loop {
             let fits = self.reserve().is_ok();
+            let wants_input = fits && !self.is_at_end && self.backlog.len() < input_bytes_max;
+            let has_room = wants_input && !self.has_lost_input() && self.reserve_block();
+            let is_short = wants_input && !has_room;
+            let drops = is_short && (self.has_lost_input() || progressed.elapsed() >= grace);
             let (end, error) = match self.short_since {
-                Some(since) => (since + grace.min(stall_max), SocketError::OutOfMemory),
-                None => (progressed + stall_max, SocketError::Unread),
+                Some(since) => (since + grace, Some(SocketError::OutOfMemory)),
+                None if is_short && !drops => (progressed + grace, None),
+                None => (progressed + stall_max, Some(SocketError::Unread)),
             };
-            let unsent = self.output.len();
+            let (unsent, received) = (self.output.len(), self.backlog.len());
             let step = poll_fn(|cx| {
                 if self.poll_write(cx)?.is_ready() {
                     return Poll::Ready(Ok(true));
                 }
-                let has_room = fits && !self.is_at_end && self.backlog.len() < input_bytes_max;
-                if self.output.len() < unsent || (has_room && self.poll_backlog(cx)?.is_ready()) {
+                let reads = has_room || drops;
+                if self.output.len() < unsent || (reads && self.poll_backlog(cx)?.is_ready()) {
                     return Poll::Ready(io::Result::Ok(false));
                 }
                 Poll::Pending
             });
-            if timeout_at(end, step).await.map_err(|_| error)?? {
-                return Ok(());
+            match (timeout_at(end, step).await.ok().transpose()?, error) {
+                (None, Some(error)) => return Err(error),
+                (is_sent, _) => {
+                    if drops {
+                        self.drop_backlog_beyond(received)?;
+                    }
+                    if is_sent == Some(true) {
+                        return Ok(());
+                    }
+                }
             }
             if self.output.len() < unsent {
                 progressed = Instant::now();
@@ -198,11 +220,28 @@ impl Socket {
         }
     }
 
+    /// Drops the whole backlog if it has grown beyond the length that is reserved.
+    fn drop_backlog_beyond(&mut self, reserved_len: usize) -> Result<(), SocketError> {
+        if self.backlog.len() > reserved_len {
+            self.dropped_bytes += std::mem::take(&mut self.backlog).len() as u64;
+        }
+        self.backlog.0.pop_back_if(|last| last.is_empty());
+        if self.dropped_bytes > LINGER_BYTES {
+            return Err(SocketError::Unread);
+        }
+        Ok(())
+    }
+
+    fn has_lost_input(&self) -> bool {
+        self.dropped_bytes > 0
+    }
+
     /// Returns whether the client has closed its side. It looks through up to `input_bytes_max` of input for that.
     pub(super) fn has_ended(&mut self, input_bytes_max: usize) -> Result<bool, SocketError> {
         while !self.is_at_end
             && self.backlog.len() < input_bytes_max
-            && self.reserve().is_ok()
+            && !self.has_lost_input()
+            && self.reserve_block()
             && let Some(read) = poll_fn(|cx| self.poll_backlog(cx)).now_or_never()
         {
             read?;
@@ -214,7 +253,7 @@ impl Socket {
     pub(super) async fn close(mut self) {
         (self.input, self.parser) = (Vec::new(), Parser::default());
         self.backlog = Backlog::default();
-        let mut allowed = LINGER_BYTES;
+        let mut allowed = LINGER_BYTES.saturating_sub(self.dropped_bytes);
         // A client that is still sending reads nothing.
         let write = poll_fn(|cx| {
             while self.poll_write(cx)?.is_pending() {
@@ -232,9 +271,10 @@ impl Socket {
         };
         (self.output, self.share) = (Output::default(), None);
         // A client that was refused for lack of memory has done nothing wrong, and may be slow to finish its command.
-        let linger = match self.short_since {
-            Some(_) => self.keys.settings().limits.header_timeout.max(LINGER),
-            None => LINGER,
+        let linger = if self.short_since.is_some() || self.has_lost_input() {
+            self.keys.settings().limits.header_timeout.max(LINGER)
+        } else {
+            LINGER
         };
         let discard = async {
             self.stream.shutdown().await?;
@@ -245,22 +285,25 @@ impl Socket {
     }
 
     fn reserve(&mut self) -> Result<(), SocketError> {
-        self.reserve_ahead(0)
+        let fits = self.reserve_ahead(0);
+        let short_since = self.short_since;
+        self.short_since = (!fits).then(|| short_since.unwrap_or_else(Instant::now));
+        fits.then_some(()).ok_or(SocketError::OutOfMemory)
     }
 
-    /// Reserves memory for the buffers, and for `growth` more. It stays reserved until the next [`Self::receive`].
-    pub(super) fn reserve_ahead(&mut self, growth: usize) -> Result<(), SocketError> {
+    /// Returns whether there is room for more of the backlog.
+    fn reserve_block(&mut self) -> bool {
+        self.reserve_ahead(READ_BYTES)
+    }
+
+    /// Reserves memory for the buffers and for `growth` more, until the next [`Self::receive`]. Returns whether it fits.
+    pub(super) fn reserve_ahead(&mut self, growth: usize) -> bool {
         let is_counted = |chunk: &Bytes| chunk.len() > SMALL && self.keys.is_budgeted(chunk);
         let output = self.output.held_bytes(is_counted);
         let input = self.input.capacity() + self.backlog.held_bytes();
         let held = input + self.parser.held_bytes() + output + self.pending_bytes;
         let excess = (held + growth).saturating_sub(ALLOWANCE_BYTES);
-        let widened = self.keys.widen(&mut self.share, excess);
-        let short_since = self.short_since;
-        self.short_since = widened
-            .is_err()
-            .then(|| short_since.unwrap_or_else(Instant::now));
-        widened.map_err(|_| SocketError::OutOfMemory)
+        self.keys.widen(&mut self.share, excess).is_ok()
     }
 
     fn poll_backlog(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

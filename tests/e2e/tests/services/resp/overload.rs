@@ -193,14 +193,19 @@ fn first_read_of_a_short_watch_has_the_usual_deadline() {
         .header("if-none-match", stored.header("etag").expect("an ETag"));
     let mut connection = Connection::open(node.http, READY_MAX).expect("a connection");
     other.pause();
-    connection.send(&watch.encode()).expect("send");
-    assert!(!is_readable_within(
-        connection.stream(),
-        Duration::from_millis(300)
-    ));
-    other.resume();
-    let response = connection.receive(false, READY_MAX).expect("a response");
-    assert_eq!(response.status, 304);
+    // The other node may answer once more before all of its threads have stopped.
+    wait::until("a watch that waits for its read", READY_MAX, || {
+        connection.send(&watch.encode()).expect("send");
+        let is_waiting = !is_readable_within(connection.stream(), Duration::from_millis(300));
+        if is_waiting {
+            other.resume();
+        }
+        let response = connection.receive(false, READY_MAX).expect("a response");
+        assert_eq!(response.status, 304, "{}", response.text());
+        is_waiting
+            .then_some(())
+            .ok_or("an immediate response".to_owned())
+    });
 }
 
 #[test]
@@ -279,4 +284,21 @@ fn slow_readers_get_a_whole_reply_or_a_refusal() {
         client.expect("PING => +PONG");
     }
     assert!((1..clients.len()).contains(&whole), "{whole}");
+}
+
+#[test]
+fn pipeline_that_does_not_fit_gets_its_first_reply_and_a_refusal() {
+    const ITEMS: usize = 2_000;
+    let config = "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"";
+    let nodes = Nodes::start(1, config);
+    nodes.cluster.nodes[0].put("/kv/default/k?deadline=20s", vec![b'v'; 10_000]);
+    let read = encode(&[&["MGET"][..], &["k"; ITEMS]].concat());
+    let mut client = nodes.client();
+    client.expect("SELECT 1 => +OK");
+    // The reply holds just over half of the budget, so the 16 MiB that a pipeline may have do not fit.
+    let writes = encode(&["SET", "late", &"v".repeat(1 << 20)]).repeat(40);
+    client.send(&[read, writes].concat()).expect("send");
+    assert_eq!(client.skim().expect("a reply").items().len(), ITEMS);
+    assert!(client.rest().starts_with("-TRYAGAIN"));
+    assert!(nodes.cluster.nodes[0].get("/kv/default/late").is_none());
 }

@@ -225,7 +225,9 @@ impl Socket {
         if self.backlog.len() > reserved_len {
             self.dropped_bytes += std::mem::take(&mut self.backlog).len() as u64;
         }
-        self.backlog.0.pop_back_if(|last| last.is_empty());
+        if self.backlog.0.back().is_some_and(Vec::is_empty) {
+            self.backlog.0.pop_back();
+        }
         if self.dropped_bytes > LINGER_BYTES {
             return Err(SocketError::Unread);
         }

@@ -265,7 +265,7 @@ fn slow_readers_get_a_whole_reply_or_a_refusal() {
     const ITEMS: usize = 2_000;
     let nodes = Nodes::start(1, "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"");
     nodes.cluster.nodes[0].put("/kv/default/k?deadline=20s", vec![b'v'; 10_000]);
-    let command = encode(&[&["MGET"][..], &["k"; ITEMS]].concat());
+    let command = encode(&[vec!["MGET"], vec!["k"; ITEMS]].concat());
     let mut clients: Vec<_> = (0..6).map(|_| nodes.client()).collect();
     for client in &mut clients {
         client.expect("SELECT 1 => +OK");
@@ -292,7 +292,7 @@ fn pipeline_that_does_not_fit_gets_its_first_reply_and_a_refusal() {
     let config = "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"";
     let nodes = Nodes::start(1, config);
     nodes.cluster.nodes[0].put("/kv/default/k?deadline=20s", vec![b'v'; 10_000]);
-    let read = encode(&[&["MGET"][..], &["k"; ITEMS]].concat());
+    let read = encode(&[vec!["MGET"], vec!["k"; ITEMS]].concat());
     let mut client = nodes.client();
     client.expect("SELECT 1 => +OK");
     // The reply holds just over half of the budget, so the 16 MiB that a pipeline may have do not fit.

@@ -5,7 +5,7 @@ mod crowd;
 mod requests;
 mod uploads;
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -79,6 +79,7 @@ mod heavy {
             .collect();
         order.shuffle(&mut rng);
         let (mut quiet, uploads) = (Vec::new(), Uploads::of(&nodes));
+        let late = &AtomicUsize::new(0);
         while !order.is_empty() {
             let count = if is_long { rng.random_range(1..=3) } else { 4 };
             let (round, is_over) = (
@@ -107,8 +108,7 @@ mod heavy {
                                 || requests::OVERLOAD.contains(&it.as_str())
                         };
                         assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
-                        // Beside other tests, a node may not get the CPU in time.
-                        assert!(tally.late == 0 || !is_long, "{} is late", load.name);
+                        late.fetch_add(tally.late, Ordering::Relaxed);
                     });
                 }
                 quiet.extend(quiet_requests(
@@ -134,8 +134,9 @@ mod heavy {
         }
         let refused = quiet.iter().filter(|&&status| status == 429).count();
         assert_eq!(refused, 0);
-        // Beside other tests, requests time out whatever the node does.
+        // Beside other tests, requests are late and time out whatever the node does.
         if is_long {
+            assert_eq!(late.load(Ordering::Relaxed), 0);
             assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());
         }
         nodes.cluster.nodes[0].wait_command("status", "healthy");

@@ -9,12 +9,12 @@ use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Connection;
 
 use super::requests::{Load, Protocol};
-use super::uploads::{SAMPLE_INTERVAL, Uploads};
+use super::uploads::Uploads;
 use crate::resp::Nodes;
 use crate::resp::client::{Client, Reply};
 
-/// How long after its deadline a response may come: the error of sampling, and the wait for a busy machine's CPU.
-const SLACK: Duration = SAMPLE_INTERVAL.saturating_add(Duration::from_secs(1));
+/// How long after its deadline a response may come, because the node waits for a busy machine's CPU.
+const SLACK: Duration = Duration::from_secs(1);
 
 pub(super) struct Crowd<'a> {
     pub(super) nodes: &'a Nodes,

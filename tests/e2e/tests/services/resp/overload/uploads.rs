@@ -13,11 +13,18 @@ use torc_e2e::cluster::READY_MAX;
 
 use crate::resp::Nodes;
 
-pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// For each client port, when the kernel last held bytes that the node had not read.
 #[derive(Default)]
-pub(super) struct Uploads(Arc<Mutex<HashMap<u16, Instant>>>);
+pub(super) struct Uploads(Arc<Mutex<Samples>>);
+
+#[derive(Default)]
+struct Samples {
+    /// When each began and ended.
+    times: Vec<(Instant, Instant)>,
+    /// For each client port, the end of the last sample with bytes that the node had not read.
+    unread_at: HashMap<u16, Instant>,
+}
 
 impl Uploads {
     /// Samples the connections to these nodes until the result is dropped.
@@ -28,26 +35,38 @@ impl Uploads {
         let samples = Arc::downgrade(&uploads.0);
         thread::spawn(move || {
             while let Some(samples) = samples.upgrade() {
+                let began = Instant::now();
                 let table = fs::read_to_string("/proc/net/tcp").expect("the kernel's sockets");
+                let ended = Instant::now();
                 // The state 01 is "established".
                 let lines = table.lines().filter(|line| line.contains(" 01 "));
-                let (ports, now) = (
-                    lines.filter_map(|it| uploading_port(it, &servers)),
-                    Instant::now(),
-                );
-                let found: Vec<_> = ports.map(|port| (port, now)).collect();
-                samples.lock().expect("a lock").extend(found);
+                let ports = lines.filter_map(|it| uploading_port(it, &servers));
+                let found: Vec<_> = ports.map(|port| (port, ended)).collect();
+                let mut samples = samples.lock().expect("a lock");
+                samples.unread_at.extend(found);
+                samples.times.push((began, ended));
+                drop(samples);
                 thread::sleep(SAMPLE_INTERVAL);
             }
         });
         uploads
     }
 
-    /// Returns how long ago the node had read all of a request that was sent at `sent_at`.
+    /// Returns the time since a sample showed that the node had read a request that was sent at `sent_at`.
     pub(super) fn time_since_read(&self, stream: &TcpStream, sent_at: Instant) -> Duration {
         let port = stream.local_addr().expect("a socket").port();
-        let unread_at = self.0.lock().expect("a lock").get(&port).copied();
-        unread_at.map_or(sent_at, |it| it.max(sent_at)).elapsed()
+        let samples = self.0.lock().expect("a lock");
+        let unread_at = samples
+            .unread_at
+            .get(&port)
+            .map_or(sent_at, |it| sent_at.max(*it));
+        let first_without = samples
+            .times
+            .partition_point(|(began, _)| *began < unread_at);
+        samples
+            .times
+            .get(first_without)
+            .map_or(Duration::ZERO, |(_, ended)| ended.elapsed())
     }
 
     /// Waits for input, and returns whether it came within `limit` after the node had read the request.

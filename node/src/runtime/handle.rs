@@ -27,7 +27,7 @@ use crate::transport::Transport;
 /// Timeout for admin requests. The cluster state machine responds sooner, unless the node is stopping.
 const ADMIN_WAIT: Duration = Duration::from_secs(20);
 /// A shard responds by a request's deadline. This margin is for one that is late or has exited.
-const SHARD_MARGIN: Duration = Duration::from_secs(1);
+const SHARD_MARGIN: Duration = Duration::from_millis(500);
 
 /// A request on its way to a shard.
 #[derive(Debug)]
@@ -289,6 +289,7 @@ impl RuntimeHandle {
         let Some(queue) = self.0.mailboxes.requests.get(shard) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
+        let left = Duration::from_micros(request.deadline.since(self.mono()));
         let submission = Submission {
             request,
             reply,

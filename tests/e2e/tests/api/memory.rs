@@ -32,7 +32,10 @@ fn with_members(template: &str, bytes: usize) -> String {
 fn start(arguments: &[&str]) -> Cluster {
     let options = Options {
         arguments: arguments.iter().map(ToString::to_string).collect(),
-        config: Some("memory = \"512MiB\"\nlimits.body_timeout = \"5m\"".into()),
+        // A deadline includes parsing, which takes seconds in a debug build.
+        config: Some(
+            "memory = \"512MiB\"\ndeadline = \"60s\"\nlimits.body_timeout = \"5m\"".into(),
+        ),
         ..Options::default()
     };
     Cluster::start(1, options)

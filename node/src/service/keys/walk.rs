@@ -33,11 +33,9 @@ impl Keys {
         let scope = token.and_then(|it| it.prefix.as_deref().map(str::as_bytes));
         let prefix = scope.filter(|it| it.starts_with(prefix)).unwrap_or(prefix);
         bucket.authorize(request.caller, Access::Read, prefix)?;
-        let (step, max) = (self.settings().deadline, self.settings().deadline_max);
         let timeouts = WalkTimeouts {
-            token_page: step,
-            // The last step must have time to end.
-            max: max.saturating_sub(step).max(max / 2),
+            token_page: self.settings().deadline,
+            max: self.settings().deadline_max,
         };
         let (prefix, now) = (Bytes::copy_from_slice(prefix), self.runtime().now().mono);
         Ok(Walk {

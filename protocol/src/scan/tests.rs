@@ -302,6 +302,28 @@ fn overdue_page_ends_at_the_position_reached() {
     // A page must advance, however late it is.
     let result = paging.on_step(&second, Some(Vec::new()), record_in(&mut recent), DEADLINE);
     assert_eq!(result, None);
+    assert!(!paging.has_advanced(&second));
+}
+
+#[test]
+fn page_in_byte_order_may_drop_a_step_once_it_has_advanced() {
+    let (mut first, mut recent) = (walk(true), RecentCursors::default());
+    let mut paging = first.start_page(0, 5, &recent);
+    assert!(!paging.has_advanced(&first));
+    let keys = first.on_page(&page(&["a"], Some("b")));
+    assert_eq!(
+        paging.on_step(&first, Some(keys), record_in(&mut recent), NOW),
+        None
+    );
+    assert!(paging.has_advanced(&first));
+    let late = NOW.plus(2 * SECOND);
+    let result = paging.on_step(&first, Some(Vec::new()), record_in(&mut recent), late);
+    let (keys, next) = result.unwrap();
+    assert_eq!(keys, ["a"]);
+
+    let mut second = walk(true);
+    assert!(!second.start_page(next, 5, &recent).has_advanced(&second));
+    assert_eq!(scan_start(&second), "b");
 }
 
 #[test]

@@ -270,6 +270,13 @@ pub struct WalkPage {
 }
 
 impl WalkPage {
+    /// Returns whether the page could end here with a new cursor. If so, a step that runs out of time may be dropped,
+    /// and reported as having found no keys.
+    pub fn has_advanced(&self, walk: &Walk) -> bool {
+        let cursor = walk.overdue_cursor(Mono(u64::MAX));
+        cursor.is_some_and(|it| it != self.cursor)
+    }
+
     /// Takes the next keys of `walk`, or `None` at its end. Returns the page and the next cursor, which is 0 at the
     /// end, or `None` if another step follows. `remember` must pass its arguments to [`RecentCursors::insert`].
     pub fn on_step(

@@ -1,6 +1,7 @@
 //! Runs the steps of a [`scan::Walk`], and authorizes each.
 
 use bytes::Bytes;
+use tokio::time::{Instant, timeout_at};
 use torc_protocol::scan::{self, EtagKind, WalkStep, WalkTimeouts};
 use torc_protocol::time::Mono;
 use torc_ring::auth::Role;
@@ -15,6 +16,8 @@ pub(crate) struct Walk<'a> {
     request: Request<'a>,
     bucket: &'a OpenBucket,
     state: scan::Walk,
+    /// `deadline_max` after its start.
+    deadline: Instant,
     listing: Option<Box<TokenScan>>,
 }
 
@@ -43,6 +46,7 @@ impl Keys {
             request,
             bucket,
             state: scan::Walk::new(bucket.view.clone(), bucket.id(), prefix, timeouts, now),
+            deadline: Instant::now() + timeouts.max,
             listing: None,
         })
     }
@@ -74,10 +78,12 @@ impl Keys {
 impl Walk<'_> {
     /// Returns the next keys, possibly none; `None` at the end. Fails after `deadline_max`.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Bytes>>, BulkError> {
-        if self.state.has_timed_out(self.now()) {
-            return Err(BulkError::TimedOut(self.keys.settings().deadline_max));
+        if !self.state.has_timed_out(self.now())
+            && let Ok(keys) = timeout_at(self.deadline, self.step()).await
+        {
+            return Ok(keys?);
         }
-        Ok(self.step().await?)
+        Err(BulkError::TimedOut(self.keys.settings().deadline_max))
     }
 
     /// Returns about `count` keys from `cursor` on, possibly none, and the next cursor. 0 is the start and the end.
@@ -90,7 +96,12 @@ impl Walk<'_> {
         let mut page = self.state.start_page(cursor, count, &recent.lock());
         let (mut share, mut bytes) = (None, 0);
         loop {
-            let keys = self.step().await?;
+            let keys = if page.has_advanced(&self.state) {
+                let step = timeout_at(self.deadline, self.step()).await;
+                step.unwrap_or(Ok(Some(Vec::new())))?
+            } else {
+                self.step().await?
+            };
             bytes += keys
                 .iter()
                 .flatten()

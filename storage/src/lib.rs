@@ -22,6 +22,7 @@ mod commit;
 mod compact;
 mod erase;
 mod error;
+mod fold;
 mod format;
 mod garbage;
 mod hints;

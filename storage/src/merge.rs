@@ -31,7 +31,7 @@ pub(crate) fn full_merge(
     Some(merge_all(key, existing.into_iter().chain(operands.iter())))
 }
 
-fn merge_all<'a>(key: &[u8], operands: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
+pub(crate) fn merge_all<'a>(key: &[u8], operands: impl Iterator<Item = &'a [u8]>) -> Vec<u8> {
     let mut sum = Merged::default();
     for operand in operands {
         sum.add(key, operand);

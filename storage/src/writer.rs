@@ -10,6 +10,7 @@ use torc_protocol::store::{Batch, StoreError, Sync, Write};
 
 use crate::change_log::StagedLogs;
 use crate::commit::{Backend, Waiting};
+use crate::fold::is_large_operand;
 use crate::options::Durability;
 use crate::pending::Source;
 use crate::rocks::Inner;
@@ -62,8 +63,11 @@ impl Writer {
             }
         }
         let mut logs = StagedLogs::default();
-        for write in writes {
-            self.encode(write, &mut logs, &mut batch);
+        for (index, write) in writes.clone().enumerate() {
+            match self.inner.fold(write, writes.clone().take(index)) {
+                Some((at, value)) => batch.put_cf(self.inner.family(RECORDS), at, value),
+                None => self.encode(write, &mut logs, &mut batch),
+            }
         }
         logs.finish(&self.inner, &mut batch);
         (batch, logs)
@@ -249,7 +253,11 @@ impl Backend for Writer {
     ) -> bool {
         let inner = &self.inner;
         let _pending = inner.pending.begin(Source::Commit);
-        if inner.space.room() != WritesAllowed::All || inner.memtables_are_full() {
+        let mut writes = group.iter().flat_map(|waiting| &waiting.batch.writes);
+        if inner.space.room() != WritesAllowed::All
+            || inner.memtables_are_full()
+            || writes.any(is_large_operand)
+        {
             return false;
         }
         let (batch, logs) = self.batch(group, |_| true);

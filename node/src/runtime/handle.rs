@@ -28,6 +28,8 @@ use crate::transport::Transport;
 const ADMIN_WAIT: Duration = Duration::from_secs(20);
 /// A shard responds by a request's deadline. This margin is for one that is late or has exited.
 const SHARD_MARGIN: Duration = Duration::from_millis(500);
+/// How much longer an operation that a late shard still holds counts against its tenant's window.
+const LATE_MAX: Duration = Duration::from_secs(10);
 
 /// A request on its way to a shard.
 #[derive(Debug)]
@@ -376,7 +378,8 @@ impl RuntimeHandle {
     }
 }
 
-/// An operation that a shard runs. It keeps its permit until it ends, even if its client has left.
+/// An operation that a shard runs. It keeps its permit until it ends, even if its client has left or
+/// was told that it timed out.
 struct Running {
     answer: Option<oneshot::Receiver<ClientReply>>,
     permit: Option<Permit>,
@@ -385,22 +388,22 @@ struct Running {
 
 impl Running {
     async fn reply(&mut self) -> ClientReply {
-        let reply = match &mut self.answer {
-            Some(answer) => tokio::time::timeout(self.timeout, answer).await.ok(),
-            None => None,
-        };
-        let reply =
-            reply
-                .and_then(Result::ok)
-                .unwrap_or(ClientReply::Failed(ClientError::Quorum {
-                    required: 0,
-                    received: 0,
-                    maybe_applied: true,
-                }));
-        if let Some(permit) = self.permit.take() {
-            permit.finish(&reply);
+        if let Some(answer) = &mut self.answer
+            && let Ok(received) = tokio::time::timeout(self.timeout, answer).await
+        {
+            self.answer = None;
+            if let Ok(reply) = received {
+                if let Some(permit) = self.permit.take() {
+                    permit.finish(&reply);
+                }
+                return reply;
+            }
         }
-        reply
+        ClientReply::Failed(ClientError::Quorum {
+            required: 0,
+            received: 0,
+            maybe_applied: true,
+        })
     }
 }
 
@@ -410,7 +413,7 @@ impl Drop for Running {
             && let Some(answer) = self.answer.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            let reply = tokio::time::timeout(self.timeout, answer);
+            let reply = tokio::time::timeout(self.timeout + LATE_MAX, answer);
             runtime.spawn(async move {
                 if let Ok(Ok(reply)) = reply.await {
                     permit.finish(&reply);

@@ -36,10 +36,10 @@ use crate::pki;
 use crate::runtime::cluster_task::{self, ClusterDependencies, ClusterMail, ClusterReceivers};
 use crate::runtime::join;
 use crate::runtime::shard_task::{
-    self, Mail, PEER_BATCHES_MAX, SUBMISSIONS_MAX, ShardDependencies, ShardReceivers, ShardSenders,
+    self, Mail, SUBMISSIONS_MAX, ShardDependencies, ShardReceivers, ShardSenders,
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
-use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit};
+use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit, peer_queue};
 use crate::service::{Handle, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
@@ -78,7 +78,7 @@ pub async fn run(
 
     let count = settings.shards;
     let routing = Arc::new(Routing::new(count));
-    let (inlets, submissions, outlets) = channels(count);
+    let (inlets, submissions, outlets) = channels(count, settings.memory);
     let (cluster_peers, cluster_peers_rx) = mpsc::channel(cluster_task::PEERS_MAX);
     let (cluster_mail, mut cluster_mail_rx) = mpsc::unbounded_channel();
     let (news, news_rx) = mpsc::unbounded_channel();
@@ -256,11 +256,11 @@ type Channels = (
     Vec<ShardReceivers>,
 );
 
-fn channels(count: usize) -> Channels {
+fn channels(count: usize, memory: u64) -> Channels {
     let (mut inlets, mut submissions, mut outlets) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..count {
         let (submit, submit_rx) = mpsc::channel(SUBMISSIONS_MAX);
-        let (peers, peers_rx) = mpsc::channel(PEER_BATCHES_MAX);
+        let (peers, peers_rx) = peer_queue::channel(queued_bytes_max(memory, count));
         let (mail, mail_rx) = mpsc::unbounded_channel();
         inlets.push(ShardSenders { peers, mail });
         submissions.push(submit);
@@ -291,6 +291,11 @@ fn start_committer(
     });
     let observe: Observe = Arc::new(move |batches, took| metrics.on_commit(batches, took));
     Ok(store.committer_observed(deliver, Some(observe))?)
+}
+
+/// Returns the size of each queue in which one of `shards` holds its peers' requests.
+fn queued_bytes_max(memory: u64, shards: usize) -> usize {
+    (MemoryShares::of(memory).peer_queue as usize / shards).max(16 << 20)
 }
 
 fn start_transport(
@@ -532,7 +537,7 @@ fn shard_settings(
         floor_interval: settings.floor_interval.as_micros() as u64,
         floor_margin: settings.floor_margin().as_micros() as u64,
         tree_bytes_max: shares.merkle_trees as usize / count,
-        queued_bytes_max: (shares.peer_queue as usize / count).max(16 << 20),
+        queued_bytes_max: queued_bytes_max(settings.memory, count),
         ballot_cache_bytes: shares.ballot_cache as usize / count,
         ..ShardSettings::new(node, index as u8, count as u8)
     })

@@ -14,6 +14,8 @@ use rocksdb::{
 };
 use torc_protocol::changes::Lane;
 use torc_protocol::io::change_log::LogSize;
+use torc_protocol::message::RecordKey;
+use torc_protocol::record::Record;
 use torc_protocol::store::{Found, HintTotal, Leftover, Query, StateKey, StoreError};
 use torc_ring::{BucketId, PartitionId, Token};
 
@@ -30,7 +32,7 @@ use crate::pace::Pace;
 use crate::pending::PendingWrites;
 use crate::place::DataDir;
 use crate::properties::Properties;
-use crate::recent::RecordCache;
+use crate::recent::{Lookup, RecordCache};
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::recovery;
 use crate::schema::{FAMILIES, RECORDS, States};
@@ -309,6 +311,14 @@ impl Store {
             | Query::IndexKeys { .. }
             | Query::State(_)
             | Query::Hints { .. } => None,
+        }
+    }
+
+    /// Returns a record if the record cache has it, which holds no large ones. Copies nothing.
+    pub fn small_cached_record(&self, key: &RecordKey) -> Option<Record> {
+        match self.inner.recent.look(key) {
+            Lookup::Hit(record) => Some(record),
+            Lookup::Miss(_) => None,
         }
     }
 

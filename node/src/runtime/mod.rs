@@ -13,6 +13,7 @@ mod links;
 mod load;
 pub(crate) mod memory_limit;
 pub(crate) mod outbox;
+pub(crate) mod peer_queue;
 mod published;
 pub(crate) mod rate_limiter;
 mod shard_tally;

@@ -1,9 +1,10 @@
 //! The I/O shell of one shard: feeds it inputs and performs its outputs.
 //!
-//! Each turn handles all pending inputs with one reading of the clocks, and performs outputs in the order produced.
+//! Each turn handles the pending inputs with one reading of the clocks, and performs outputs in the order produced.
+//! Inputs with large values go last, a few in each turn, so that they hold up neither small ones nor the thread.
 //! Client requests and peer messages are bounded by their queues; read and commit results by the work requested.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 use std::task::Poll;
@@ -16,20 +17,21 @@ use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, R
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::refusals::Refusals;
-use torc_protocol::message::PeerMessage;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
-use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync};
+use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use torc_protocol::time::{Mono, Now};
 use torc_ring::{ConfigVersion, NodeId, RingVersion};
 use torc_storage::{Committer, Outcome, Store};
 use tracing::{debug, error, warn};
 
 use crate::log_rate_limiter::LogRateLimiter;
+use crate::memory_budget::SMALL;
 use crate::monitor::slow_log::Stopwatch;
 use crate::runtime::activity::ReplyContext;
+use crate::runtime::peer_queue::{PeerBatch, PeerSender};
 use crate::runtime::{RuntimeHandle, Submission};
-use crate::transport::Transport;
+use crate::transport::{Transport, payload_len};
 
 /// Maximum inputs per queue in one turn.
 const BATCH_MAX: usize = 256;
@@ -44,8 +46,10 @@ const POLL_INTERVAL: u64 = 250_000;
 const COMMITS_MAX: usize = 4;
 /// Capacity of a shard's queue of client requests.
 pub(crate) const SUBMISSIONS_MAX: usize = 16_384;
-/// Capacity of a shard's queue of peer message batches.
-pub(crate) const PEER_BATCHES_MAX: usize = 4_096;
+/// A turn takes no further large input after this many bytes of values, each of which is copied and hashed.
+const TURN_BYTES_MAX: usize = 4 << 20;
+/// After this many, it reads only small cached records inline.
+const INLINE_READ_BYTES_MAX: usize = 2 * TURN_BYTES_MAX;
 
 /// Inputs of a shard other than client requests and peer messages.
 #[derive(Debug)]
@@ -79,7 +83,7 @@ pub(crate) enum ShardNotice {
 /// The sending ends of a shard's channels.
 #[derive(Clone, Debug)]
 pub(crate) struct ShardSenders {
-    pub(crate) peers: mpsc::Sender<(NodeId, Vec<PeerMessage>)>,
+    pub(crate) peers: PeerSender,
     pub(crate) mail: mpsc::UnboundedSender<Mail>,
 }
 
@@ -87,7 +91,7 @@ pub(crate) struct ShardSenders {
 #[derive(Debug)]
 pub(crate) struct ShardReceivers {
     pub(crate) submissions: mpsc::Receiver<Submission>,
-    pub(crate) peers: mpsc::Receiver<(NodeId, Vec<PeerMessage>)>,
+    pub(crate) peers: mpsc::Receiver<PeerBatch>,
     pub(crate) mail: mpsc::UnboundedReceiver<Mail>,
 }
 
@@ -122,6 +126,8 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         blocking: Arc::new(Semaphore::new(BLOCKING_READS_MAX)),
         drains: Vec::new(),
         looked: Mono(0),
+        large_inputs: VecDeque::new(),
+        turn_bytes: 0,
         commits: Commits::default(),
         hint_warnings: LogRateLimiter::new(1),
         sibling_warnings: LogRateLimiter::new(1),
@@ -146,22 +152,23 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
             _ = outlets.peers.recv_many(&mut peers, BATCH_MAX), if !outlets.peers.is_closed() => {}
             _ = outlets.submissions.recv_many(&mut submissions, BATCH_MAX), if !outlets.submissions.is_closed() => {}
             () = &mut alarm => {}
+            () = std::future::ready(()), if !task.large_inputs.is_empty() => {}
         }
         yield_to_others().await;
         drain(&mut outlets, &mut mail, &mut peers, &mut submissions);
         let now = task.tools.handle.now();
         task.tools.handle.on_turn(task.tools.index, now);
+        task.turn_bytes = 0;
         for item in mail.drain(..) {
             task.on_mail(now, item);
         }
-        for (from, messages) in peers.drain(..) {
-            for message in messages {
-                task.handle(now, Input::Peer(from, message));
-            }
+        for batch in peers.drain(..) {
+            task.on_peer_batch(now, batch);
         }
         for submission in submissions.drain(..) {
             task.on_submission(now, submission);
         }
+        task.handle_large_inputs(now);
         if alarm.is_elapsed() {
             task.handle(now, Input::Tick);
         }
@@ -169,6 +176,10 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         // Must follow everything that can submit a batch, which would otherwise wait until the next turn.
         task.commit_all(now);
         task.finish_drains();
+        if task.turn_bytes >= TURN_BYTES_MAX {
+            // Lets the runtime poll its sockets and timers.
+            tokio::task::yield_now().await;
+        }
     }
 }
 
@@ -192,7 +203,7 @@ async fn yield_to_others() {
 fn drain(
     outlets: &mut ShardReceivers,
     mail: &mut Vec<Mail>,
-    peers: &mut Vec<(NodeId, Vec<PeerMessage>)>,
+    peers: &mut Vec<PeerBatch>,
     submissions: &mut Vec<Submission>,
 ) {
     while mail.len() < BATCH_MAX
@@ -209,6 +220,15 @@ fn drain(
         && let Ok(item) = outlets.submissions.try_recv()
     {
         submissions.push(item);
+    }
+}
+
+/// Returns the bytes of values that a read or a peer's message brings.
+fn value_len(input: &Input) -> usize {
+    match input {
+        Input::Read(_, Ok(Found::Record(Some(record)))) => record.len(),
+        Input::Peer(_, message) => payload_len(message),
+        _ => 0,
     }
 }
 
@@ -240,6 +260,10 @@ struct Task {
     blocking: Arc<Semaphore>,
     drains: Vec<oneshot::Sender<()>>,
     looked: Mono,
+    /// Inputs with a large value, each with the permit that bounds their number.
+    large_inputs: VecDeque<(Input, Option<OwnedSemaphorePermit>)>,
+    /// The bytes of values that this turn has read, received or committed.
+    turn_bytes: usize,
     commits: Commits,
     /// Limits warnings about dropped hints: with a full disk there is one for each write.
     hint_warnings: LogRateLimiter,
@@ -293,13 +317,39 @@ impl Task {
                     self.handle(now, Input::Committed(id, result));
                 }
             }
-            Mail::Read(id, result, _permit) => self.handle(now, Input::Read(id, result)),
+            Mail::Read(id, result, permit) => match Input::Read(id, result) {
+                input if value_len(&input) > SMALL => self.large_inputs.push_back((input, permit)),
+                input => self.handle(now, input),
+            },
             Mail::Control(input) => self.handle(now, input),
             Mail::Drain(done) => {
                 self.handle(now, Input::Stop);
                 self.drains.push(done);
             }
         }
+    }
+
+    fn on_peer_batch(&mut self, now: Now, mut batch: PeerBatch) {
+        for message in batch.messages {
+            // The transport reorders large and small messages too.
+            match Input::Peer(batch.from, message) {
+                input if batch.room.is_some() && value_len(&input) > SMALL => {
+                    self.large_inputs.push_back((input, batch.room.take()));
+                }
+                input => self.handle(now, input),
+            }
+        }
+    }
+
+    /// Handles the oldest large inputs, at least one.
+    fn handle_large_inputs(&mut self, now: Now) {
+        let before = std::mem::take(&mut self.turn_bytes);
+        while self.turn_bytes < TURN_BYTES_MAX
+            && let Some((input, _permit)) = self.large_inputs.pop_front()
+        {
+            self.handle(now, input);
+        }
+        self.turn_bytes += before;
     }
 
     fn on_submission(&mut self, now: Now, submission: Submission) {
@@ -327,6 +377,7 @@ impl Task {
 
     /// Hands an input to the shard, after counting a value that it brings against the memory budget.
     fn feed(&mut self, now: Now, mut input: Input) {
+        self.turn_bytes += value_len(&input);
         self.context.on_input(&input, self.tools.handle.node());
         if self.tools.handle.admit_value(&self.shard, &mut input) {
             self.shard.handle(now, input);
@@ -375,11 +426,7 @@ impl Task {
             Output::Send(to, message) => self.tools.transport.send(to, message),
             Output::ToShard(shard, message) => {
                 let (handle, inlet) = (&self.tools.handle, &self.tools.shards[usize::from(shard)]);
-                if inlet
-                    .peers
-                    .try_send((handle.node(), vec![message]))
-                    .is_err()
-                {
+                if !inlet.peers.try_send(handle.node(), vec![message]) {
                     handle.metrics().on_shed_count("shard_peers", 1);
                 }
             }
@@ -392,6 +439,11 @@ impl Task {
             }
             Output::Read(id, query) => self.read(now, id, query),
             Output::Commit(id, batch) => {
+                for write in &batch.writes {
+                    if let Write::Merge { record, .. } = write {
+                        self.turn_bytes += record.len();
+                    }
+                }
                 let apart = batch.sync == Sync::Fsync && self.tools.committer.syncs_apart();
                 if let Err((id, _)) = self.commit(id, batch) {
                     self.shard
@@ -589,9 +641,17 @@ impl Task {
         let _ = self.tools.news.send(news);
     }
 
-    /// Reads inline if that does not block, and otherwise on the blocking pool.
+    /// Reads inline if that does not block and the turn is short, and otherwise on the blocking pool.
     fn read(&mut self, now: Now, id: ReadId, query: Query) {
-        if let Some(result) = self.tools.store.query_here(&query) {
+        let has_large_values = self.turn_bytes >= INLINE_READ_BYTES_MAX;
+        let inline = match &query {
+            Query::Record(key) if has_large_values => {
+                let cached = self.tools.store.small_cached_record(key);
+                cached.map(|record| Ok(Found::Record(Some(record))))
+            }
+            _ => self.tools.store.query_here(&query),
+        };
+        if let Some(result) = inline {
             self.feed(now, Input::Read(id, result));
             return;
         }
@@ -608,6 +668,7 @@ impl Task {
             .value_bytes
             .div_ceil(1 << 20);
         let weight = match query {
+            Query::Record(_) if has_large_values => READ_WEIGHT_MAX as u32,
             Query::Record(_) => value_mib.min(READ_WEIGHT_MAX) as u32,
             _ => 1,
         };

@@ -109,7 +109,7 @@ impl Switchboard {
     /// Drops the batch if the queue is full; the senders' deadlines and hints cover the loss.
     fn deliver(&self, shard: usize, from: NodeId, batch: Vec<PeerMessage>) {
         let count = batch.len() as u64;
-        if self.shards[shard].peers.try_send((from, batch)).is_err() {
+        if !self.shards[shard].peers.try_send(from, batch) {
             self.metrics.on_shed_count("shard_peers", count);
         }
     }

@@ -47,6 +47,7 @@ pub use self::error::{Reason, TransportError};
 use self::hello::Hello;
 use self::peer::{Link, Peer, Role};
 pub(crate) use self::query::{Query, QueryError};
+pub(crate) use self::queue::payload_len;
 use self::queue::{Bounds, Rejected};
 pub(crate) use self::wan::Traffic;
 use crate::pki::Identity;

@@ -266,7 +266,7 @@ impl State {
 }
 
 /// Estimates a large message's encoded length in bytes from its payload, without encoding it.
-fn payload_len(message: &PeerMessage) -> usize {
+pub(crate) fn payload_len(message: &PeerMessage) -> usize {
     match &message.body {
         PeerBody::Request(request) => written_len(request),
         PeerBody::Relay(relay) => written_len(&relay.request),

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
 
@@ -52,24 +52,24 @@ async fn read_all(
     limit: usize,
     expected: usize,
 ) -> Result<Bytes, Refused> {
-    // Maximum bytes reserved up front on the basis of `Content-Length` alone.
-    const RESERVE_MAX: usize = 1 << 20;
     let keys = guard.keys();
     let uncounted = if guard.conn.is_http2() {
         0
     } else {
         memory_budget::SMALL
     };
-    let mut share = None;
-    let mut first = Bytes::new();
-    let mut rest = BytesMut::new();
+    let (mut share, mut capacity) = (None, 0);
+    let (mut first, mut rest) = (Bytes::new(), Vec::new());
     while let Some(frame) = next_frame(body).await {
         let frame = frame.map_err(|_| Problem::truncated_body())?;
         let Ok(data) = frame.into_data() else {
             continue;
         };
         let total = first.len() + rest.len() + data.len();
-        if total > limit || (total > uncounted && keys.widen(&mut share, total).is_err()) {
+        if total > capacity {
+            capacity = capacity_for(total, expected, limit);
+        }
+        if total > limit || (capacity > uncounted && keys.widen(&mut share, capacity).is_err()) {
             drop((first, rest, share, data));
             Box::pin(discard(guard, body)).await;
             return Err(if total > limit {
@@ -81,13 +81,8 @@ async fn read_all(
         if first.is_empty() && rest.is_empty() {
             first = data;
         } else {
-            if rest.is_empty() {
-                rest.reserve(expected.clamp(total, RESERVE_MAX.max(total)));
-                rest.extend_from_slice(&std::mem::take(&mut first));
-            } else if total > rest.capacity() && expected >= total {
-                // Growing step by step would leave copies behind, which the allocator frees only later.
-                rest.reserve(expected - rest.len());
-            }
+            rest.reserve_exact(capacity - rest.len());
+            rest.extend_from_slice(&std::mem::take(&mut first));
             rest.extend_from_slice(&data);
         }
         if body.is_end_stream() {
@@ -99,15 +94,29 @@ async fn read_all(
         return Err(Problem::truncated_body());
     }
     guard.body_read.store(true, Ordering::Relaxed);
-    let bytes = if rest.is_empty() {
-        first
-    } else {
-        rest.freeze()
-    };
+    let bytes = if rest.is_empty() { first } else { rest.into() };
     Ok(match share {
         Some(share) => share.hold(bytes),
         None => bytes,
     })
+}
+
+/// Returns the size of the buffer once `received` bytes have arrived. All of it counts against the budget, because the
+/// allocator may take it from resident pages.
+///
+/// It grows early to the `expected` length, so that in a crowd some uploads finish instead of all failing halfway. But
+/// announcing a length, or sending a little, reserves nothing.
+fn capacity_for(received: usize, expected: usize, limit: usize) -> usize {
+    let capacity = if received <= expected {
+        expected.min(received.saturating_mul(16))
+    } else {
+        limit.min(received.saturating_mul(2))
+    };
+    if received <= memory_budget::SMALL {
+        capacity.min(memory_budget::SMALL)
+    } else {
+        capacity
+    }
 }
 
 /// Looks for an idempotency key in a batch that is refused before its body is read, for up to a second.
@@ -167,7 +176,23 @@ async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::E
 
 #[cfg(test)]
 mod tests {
-    use super::KeySearch;
+    use super::{KeySearch, capacity_for};
+
+    #[test]
+    fn buffer_grows_with_the_bytes_received_up_to_the_announced_length() {
+        let (kib, mib) = (1 << 10, 1 << 20);
+        for (received, expected, capacity) in [
+            (10, mib, 160),
+            (8 * kib, mib, 16 * kib),
+            (64 * kib, mib, mib),
+            (64 * kib, 16 * mib, mib),
+            (mib, mib, mib),
+            (64 * kib, 0, 128 * kib),
+            (15 * mib, 0, 16 * mib),
+        ] {
+            assert_eq!(capacity_for(received, expected, 16 * mib), capacity);
+        }
+    }
 
     #[test]
     fn key_search_spans_chunks() {

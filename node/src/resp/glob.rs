@@ -73,6 +73,11 @@ impl Glob {
         self.loops.len()
     }
 
+    /// Returns the size of its table in bytes.
+    pub(crate) fn table_bytes(&self) -> usize {
+        size_of_val(&self.entered[..])
+    }
+
     pub(crate) fn matches(&self, text: &[u8]) -> bool {
         if text.len() < self.last {
             return false;

@@ -61,8 +61,6 @@ pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> 
     if !(2..=NAMES_MAX).contains(&args.len()) {
         return Err(Error::arity("config|get"));
     }
-    let patterns = args[1..].iter().map(|arg| glob(&arg.to_ascii_lowercase()));
-    let patterns = patterns.collect::<Result<Vec<_>, _>>()?;
     let settings = session.keys().settings();
     let fsync = match settings.durability {
         Durability::Fsync => "always",
@@ -82,15 +80,23 @@ pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> 
         ("save", Reply::bulk("")),
         ("timeout", number(0)),
     ];
-    let select = |(name, value): (&'static str, Reply)| {
-        let at = patterns.iter().position(|it| it.matches(name.as_bytes()))?;
+    // One pattern at a time, because each takes 32 times its length in memory.
+    let mut first_matches = parameters.each_ref().map(|_| None);
+    for arg in &args[1..] {
+        let pattern = glob(&arg.to_ascii_lowercase())?;
+        for ((name, _), first) in parameters.iter().zip(&mut first_matches) {
+            if first.is_none() && pattern.matches(name.as_bytes()) {
+                *first = Some(arg);
+            }
+        }
+    }
+    let select = |((name, value), first): ((&'static str, Reply), Option<&Bytes>)| {
         // Redis repeats a name as it was spelled.
-        let given = Some(&args[at + 1]).filter(|given| is(given, name));
+        let given = Some(first?).filter(|given| is(given, name));
         Some((given.map_or(name.into(), Bytes::clone), value))
     };
-    Ok(Reply::Map(
-        parameters.into_iter().filter_map(select).collect(),
-    ))
+    let matched = parameters.into_iter().zip(first_matches);
+    Ok(Reply::Map(matched.filter_map(select).collect()))
 }
 
 pub(super) fn command(args: &[Bytes]) -> Result<Reply, Error> {

@@ -9,7 +9,7 @@ use super::parse::{integer, is};
 use super::reply::Reply;
 use super::request::ARG_BYTES;
 use super::session::Session;
-use crate::memory_budget::BATCH_BYTES_MAX;
+use crate::memory_budget::{BATCH_BYTES_MAX, SMALL, Share};
 use crate::service::keys::Access;
 
 /// Ten times Redis's, because each page asks most nodes.
@@ -26,7 +26,7 @@ impl Session {
     pub(super) async fn keyspace(&self, which: Keyspace, args: &[Bytes]) -> Result<Reply, Error> {
         match which {
             Keyspace::Scan => self.scan(args).await,
-            Keyspace::Keys => self.matching_keys(&glob(&args[0])?).await,
+            Keyspace::Keys => self.matching_keys(&args[0]).await,
             Keyspace::Size => self.size().await,
             Keyspace::Flush => self.flush(args).await,
         }
@@ -48,7 +48,7 @@ impl Session {
                 _ => return Err(Error::SYNTAX),
             }
         }
-        let glob = glob(pattern)?;
+        let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
         let bucket = self.bucket().await?;
         let walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
@@ -62,6 +62,15 @@ impl Session {
         Ok(Reply::Array(vec![Reply::bulk(next.to_string()), keys]))
     }
 
+    /// Compiles a pattern, and counts a large one against the memory budget.
+    fn compile(&self, pattern: &[u8]) -> Result<(Glob, Option<Share>), Error> {
+        let (glob, mut share) = (glob(pattern)?, None);
+        if glob.table_bytes() > SMALL {
+            self.keys().widen(&mut share, glob.table_bytes())?;
+        }
+        Ok((glob, share))
+    }
+
     async fn filter(&self, glob: &Glob, mut keys: Vec<Bytes>) -> Result<Vec<Bytes>, Error> {
         let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
         let filter = || keys.retain(|key| glob.matches(key));
@@ -71,13 +80,14 @@ impl Session {
         Ok(keys)
     }
 
-    async fn matching_keys(&self, glob: &Glob) -> Result<Reply, Error> {
+    async fn matching_keys(&self, pattern: &[u8]) -> Result<Reply, Error> {
+        let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
         let bucket = self.bucket().await?;
         let mut walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
         let (mut found, mut bytes, mut share) = (Vec::new(), 0, None);
         while let Some(keys) = walk.next().await? {
-            for key in &self.filter(glob, keys).await? {
+            for key in &self.filter(&glob, keys).await? {
                 bytes += key.len() + ARG_BYTES;
                 // A copy, because the key may share the buffer of its page.
                 found.push(Reply::Bulk(Bytes::copy_from_slice(key)));

@@ -350,6 +350,12 @@ fn redis_loads(value: &str, large: &[String]) -> Vec<Load> {
             OK,
             vec![command("SCAN 0 COUNT 9999 MATCH", [pattern])],
         ),
+        (
+            "SCAN with the longest pattern",
+            "default",
+            OK,
+            vec![command("SCAN 0 COUNT 9999 MATCH", ["?".repeat(4_096)])],
+        ),
         ("KEYS", "default", MAY_FAIL, vec![command("KEYS *", [])]),
         ("DBSIZE", "default", MAY_FAIL, vec![command("DBSIZE", [])]),
         ("MSET", "atomic", OK, vec![command("MSET", pairs)]),

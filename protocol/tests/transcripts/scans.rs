@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RangeWatchOp, ScanItem, ScanOp};
 use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
 use torc_protocol::key_range::KeyRange;
+use torc_protocol::message::RequestKind;
 use torc_protocol::shard_io::{Event, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{BucketId, ClusterVersion, Config, ConflictMode, Feature, NodeId};
@@ -255,6 +256,38 @@ fn scan_fails_over_until_quorum_is_lost() {
         "{error:?}"
     );
     assert_eq!(cluster.open(A), 0);
+}
+
+#[test]
+fn scan_hedges_later_while_pages_are_slow() {
+    let mut cluster = ordered(3, 0);
+    // Returns the requests to other nodes for one page whose replies take 200 ms.
+    let slow_page = |cluster: &mut Cluster| {
+        let scans = |cluster: &Cluster| {
+            let lost = cluster.lost_requests(A).into_iter();
+            lost.filter(|(_, it)| matches!(it.kind, RequestKind::Scan(_)))
+                .count()
+        };
+        let before = scans(cluster);
+        cluster.isolate(A);
+        let request = cluster.client(A, ClientOp::Scan(Box::new(prefix(""))));
+        cluster.settle();
+        cluster.advance(200 * MS);
+        cluster.heal();
+        cluster.deliver_lost(|message| {
+            let request = message.body.request();
+            request.is_some_and(|it| matches!(it.kind, RequestKind::Scan(_)))
+        });
+        let reply = cluster.reply(request);
+        assert!(matches!(reply, Some(ClientReply::Scanned { .. })));
+        scans(cluster) - before
+    };
+    let requests: Vec<_> = (0..12).map(|_| slow_page(&mut cluster)).collect();
+    assert!(requests[0] > 2 && requests[11] == 1, "{requests:?}");
+    for _ in 0..12 {
+        page(&mut cluster, A, &prefix("")).expect("a page");
+    }
+    assert_eq!(slow_page(&mut cluster), requests[0]);
 }
 
 #[test]

@@ -33,6 +33,8 @@ pub(crate) struct Latencies {
     heard: BTreeMap<NodeId, u64>,
     /// The round trips to peers in other regions, in microseconds.
     round_trips: BTreeMap<NodeId, u64>,
+    /// The exponentially weighted mean of the time that any node takes for a page of a scan, in microseconds.
+    page_mean: u64,
     /// Limits the resends to those peers.
     pub(super) resends: ResendBudget,
 }
@@ -103,6 +105,17 @@ impl Latencies {
         } else {
             peer.p95.saturating_sub(step / 20)
         };
+    }
+
+    /// Records that `node` sent a page of a scan after `micros`.
+    pub(crate) fn observe_page(&mut self, node: NodeId, micros: u64) {
+        let micros = micros.saturating_sub(self.round_trip(node));
+        self.page_mean = (self.page_mean * 7 + micros) / 8;
+    }
+
+    /// Returns the time after which a page is late, compared with recent ones, in microseconds.
+    pub(crate) fn page_overdue_after(&self) -> u64 {
+        3 * self.page_mean
     }
 
     /// Records a timeout: `node` has not responded for `micros`, and another node is tried instead.

@@ -67,8 +67,16 @@ impl Gather {
             indexed_permille: None,
         };
         gather.ask_enough(cx, header, gather.tallies());
-        gather.fanout.back_off(cx, ROUND_TRIPS);
+        gather.back_off(cx, header);
         gather
+    }
+
+    /// Sets the time of the next hedge. While all pages are slow, an early one would only repeat the replicas' work.
+    fn back_off(&mut self, cx: &OpCx<'_>, header: &RequestHeader) {
+        self.fanout.back_off(cx, ROUND_TRIPS);
+        let left = header.deadline.since(cx.now.mono);
+        let wait = cx.latency.page_overdue_after().min(left / 2);
+        self.fanout.hedge_at = self.fanout.hedge_at.max(cx.now.mono.plus(wait));
     }
 
     fn tallies(&self) -> Vec<Tally> {
@@ -111,11 +119,13 @@ impl Gather {
         from: NodeId,
         kind: ReplyKind,
     ) -> Gathered {
-        if !self.fanout.is_pending(from) {
+        let Some((_, asked_at)) = self.fanout.pending_since().find(|(node, _)| *node == from)
+        else {
             return Gathered::Pending;
-        }
+        };
         match kind {
             ReplyKind::Scanned(page) => {
+                cx.latency.observe_page(from, cx.now.mono.since(asked_at));
                 self.fanout.on_response(from, ());
                 self.pages.push((from, page));
             }
@@ -159,7 +169,7 @@ impl Gather {
             if !self.ask_enough(cx, header, self.tallies()) {
                 self.fanout.resend(cx, header);
             }
-            self.fanout.back_off(cx, ROUND_TRIPS);
+            self.back_off(cx, header);
         }
     }
 

@@ -4,8 +4,9 @@
 //! Inputs with large values go last, a few in each turn, so that they hold up neither small ones nor the thread.
 //! Client requests and peer messages are bounded by their queues; read and commit results by the work requested.
 
+mod events;
+
 use std::collections::{BTreeSet, HashMap, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -23,7 +24,7 @@ use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sy
 use torc_protocol::time::{Mono, Now};
 use torc_ring::{ConfigVersion, NodeId, RingVersion};
 use torc_storage::{Committer, Outcome, Store};
-use tracing::{debug, error, warn};
+use tracing::warn;
 
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::SMALL;
@@ -229,15 +230,6 @@ fn value_len(input: &Input) -> usize {
         Input::Read(_, Ok(Found::Record(Some(record)))) => record.len(),
         Input::Peer(_, message) => payload_len(message),
         _ => 0,
-    }
-}
-
-/// Displays a request id in logs.
-struct Printed<'a>(&'a [u8]);
-
-impl fmt::Display for Printed<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(std::str::from_utf8(self.0).unwrap_or("?"))
     }
 }
 
@@ -519,121 +511,6 @@ impl Task {
         }
         (self.commits.new, self.commits.new_apart) = (0, false);
         committer.commit_there();
-    }
-
-    fn on_event(&self, event: &Event) {
-        let handle = &self.tools.handle;
-        handle.metrics().on_event(event);
-        match event {
-            Event::Hints {
-                target,
-                waiting,
-                bytes,
-            } => {
-                handle.set_hints(self.tools.index, *target, *waiting, *bytes);
-            }
-            // Expected whenever a region falls behind.
-            Event::HintsDropped {
-                reason: "region", ..
-            } => {}
-            Event::HintsDropped {
-                target,
-                count,
-                reason,
-                partition,
-            } => {
-                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
-                if let Some(left_out) = self.hint_warnings.admits(second) {
-                    warn!(%target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
-                }
-            }
-            Event::Agreement {
-                age_us,
-                pairs,
-                doubts,
-                unverified,
-            } => {
-                handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts));
-                handle.set_verified(self.tools.index, *unverified == 0);
-            }
-            Event::Lag(at, report) => handle.set_lag(self.tools.index, *at, report.clone()),
-            Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
-            Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
-            Event::Intents(status) => handle.set_intents(self.tools.index, status.clone()),
-            Event::FloorGivenUp {
-                partition,
-                step,
-                reason,
-            } => {
-                debug!(
-                    partition = partition.0,
-                    step, reason, "failed to raise the floor; retrying later"
-                );
-            }
-            Event::Progress {
-                ring,
-                done,
-                total,
-                bytes,
-            } => {
-                handle.set_progress(self.tools.index, (ring.0, *done, *total, *bytes));
-                let progress = Progress {
-                    covered: false,
-                    done: *done,
-                    total: *total,
-                    bytes: *bytes,
-                };
-                self.tell(ShardNotice::Progress(self.tools.index, *ring, progress));
-            }
-            Event::SyncFailed {
-                peer,
-                partition,
-                reason,
-            } => {
-                debug!(%peer, partition = partition.0, reason, "anti-entropy exchange aborted; retrying later");
-            }
-            Event::SiblingsWritten { bucket, count }
-                if *count >= torc_protocol::siblings::SIBLINGS_WARN =>
-            {
-                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
-                if let Some(left_out) = self.sibling_warnings.admits(second)
-                    && let Some(view) = handle.view()
-                {
-                    let bucket = view.bucket(*bucket).map(|bucket| bucket.name.as_str());
-                    warn!(
-                        bucket,
-                        count,
-                        left_out,
-                        "a key has many siblings; writers should send the context of a read"
-                    );
-                }
-            }
-            Event::VersionCollision { partition } => {
-                error!(
-                    partition = partition.0,
-                    "bug: merged two different values with the same version; kept the one with \
-                     the higher hash"
-                );
-            }
-            Event::Coordinated {
-                op,
-                outcome,
-                micros,
-                trace,
-                ..
-            } => {
-                debug!(op, outcome, micros, request_id = %Printed(trace), "coordinated");
-            }
-            Event::Replica {
-                op,
-                outcome,
-                from,
-                trace,
-            } => {
-                debug!(op, outcome, %from, request_id = %Printed(trace), "replica");
-            }
-            _ => {}
-        }
     }
 
     fn tell(&self, news: ShardNotice) {

@@ -1,0 +1,135 @@
+//! Reports a shard's events in metrics, status and logs.
+
+use std::fmt;
+
+use torc_protocol::cluster_admin::Progress;
+use torc_protocol::shard_io::Event;
+use tracing::{debug, error, warn};
+
+use super::{ShardNotice, Task};
+
+/// Displays a request id in logs.
+struct Printed<'a>(&'a [u8]);
+
+impl fmt::Display for Printed<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(std::str::from_utf8(self.0).unwrap_or("?"))
+    }
+}
+
+impl Task {
+    pub(super) fn on_event(&self, event: &Event) {
+        let handle = &self.tools.handle;
+        handle.metrics().on_event(event);
+        match event {
+            Event::Hints {
+                target,
+                waiting,
+                bytes,
+            } => {
+                handle.set_hints(self.tools.index, *target, *waiting, *bytes);
+            }
+            // Expected whenever a region falls behind.
+            Event::HintsDropped {
+                reason: "region", ..
+            } => {}
+            Event::HintsDropped {
+                target,
+                count,
+                reason,
+                partition,
+            } => {
+                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
+                if let Some(left_out) = self.hint_warnings.admits(second) {
+                    warn!(%target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
+                }
+            }
+            Event::Agreement {
+                age_us,
+                pairs,
+                doubts,
+                unverified,
+            } => {
+                handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts));
+                handle.set_verified(self.tools.index, *unverified == 0);
+            }
+            Event::Lag(at, report) => handle.set_lag(self.tools.index, *at, report.clone()),
+            Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
+            Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
+            Event::Intents(status) => handle.set_intents(self.tools.index, status.clone()),
+            Event::FloorGivenUp {
+                partition,
+                step,
+                reason,
+            } => {
+                debug!(
+                    partition = partition.0,
+                    step, reason, "failed to raise the floor; retrying later"
+                );
+            }
+            Event::Progress {
+                ring,
+                done,
+                total,
+                bytes,
+            } => {
+                handle.set_progress(self.tools.index, (ring.0, *done, *total, *bytes));
+                let progress = Progress {
+                    covered: false,
+                    done: *done,
+                    total: *total,
+                    bytes: *bytes,
+                };
+                self.tell(ShardNotice::Progress(self.tools.index, *ring, progress));
+            }
+            Event::SyncFailed {
+                peer,
+                partition,
+                reason,
+            } => {
+                debug!(%peer, partition = partition.0, reason, "anti-entropy exchange aborted; retrying later");
+            }
+            Event::SiblingsWritten { bucket, count }
+                if *count >= torc_protocol::siblings::SIBLINGS_WARN =>
+            {
+                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
+                if let Some(left_out) = self.sibling_warnings.admits(second)
+                    && let Some(view) = handle.view()
+                {
+                    let bucket = view.bucket(*bucket).map(|bucket| bucket.name.as_str());
+                    warn!(
+                        bucket,
+                        count,
+                        left_out,
+                        "a key has many siblings; writers should send the context of a read"
+                    );
+                }
+            }
+            Event::VersionCollision { partition } => {
+                error!(
+                    partition = partition.0,
+                    "bug: merged two different values with the same version; kept the one with \
+                     the higher hash"
+                );
+            }
+            Event::Coordinated {
+                op,
+                outcome,
+                micros,
+                trace,
+                ..
+            } => {
+                debug!(op, outcome, micros, request_id = %Printed(trace), "coordinated");
+            }
+            Event::Replica {
+                op,
+                outcome,
+                from,
+                trace,
+            } => {
+                debug!(op, outcome, %from, request_id = %Printed(trace), "replica");
+            }
+            _ => {}
+        }
+    }
+}

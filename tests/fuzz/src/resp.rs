@@ -57,6 +57,7 @@ pub fn arguments(data: &[u8]) {
     if let Some(glob) = Glob::new(a) {
         // Otherwise a scan of the prefix would miss a key.
         assert!(!glob.matches(b) || b.starts_with(&glob.prefix()));
+        assert!(glob.table_bytes() <= 32 * (a.len() + 64));
     }
     let escaped: Vec<u8> = b.iter().flat_map(|byte| [b'\\', *byte]).collect();
     if let Some(glob) = Glob::new(&escaped) {

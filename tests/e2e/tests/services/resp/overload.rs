@@ -139,7 +139,11 @@ mod heavy {
             assert_eq!(late.load(Ordering::Relaxed), 0);
             assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());
         }
-        nodes.cluster.nodes[0].wait_command("status", "healthy");
+        // Replicas that missed writes rehash their large values at 16 MiB/s. The long form has over 1 GiB of them.
+        let (began, timeout) = (Instant::now(), if is_long { "4m" } else { "30s" });
+        let status = format!("status --until healthy --timeout {timeout}");
+        nodes.cluster.nodes[0].assert_command(&status, 0, "healthy");
+        eprintln!("healthy after {:?}", began.elapsed());
     }
 
     #[test]

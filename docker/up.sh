@@ -89,7 +89,10 @@ waiting() {
 wait_healthy() {
   while [ -n "$(waiting "$@")" ]; do
     if [ $(($(now) - begin)) -gt "$HEALTHY_SECONDS_MAX" ]; then
-      waiting >&2
+      waiting | while read -r name status; do
+        say "$name $status"
+        docker logs --tail 20 "$name" 2>&1 | sed 's/^/  /'
+      done >&2
       fail "not healthy within $HEALTHY_SECONDS_MAX s (docker logs NAME says more)"
     fi
     sleep 1

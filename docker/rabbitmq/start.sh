@@ -1,12 +1,14 @@
 #!/bin/sh
 # Starts a broker with this installation's password and Erlang cookie.
 #
-# Only rabbitmq-1 creates a cluster, and only while all three volumes are empty. Any other empty broker must join.
+# Only rabbitmq-1 creates a cluster, and only if no other broker has joined one. Any other empty broker must join.
 # RabbitMQ starts standalone when peer discovery fails, so a joining broker gets no usable account of its own:
 # clients can log in only once it has the cluster's users.
 set -eu
 umask 0077
 PEER_WAIT_SECONDS=600
+RETRY_WAIT_SECONDS=60
+JOIN_SECONDS=300
 home=/var/lib/rabbitmq
 self=$(hostname)
 mkdir -p /tmp/torc /tmp/log
@@ -16,54 +18,79 @@ cat /run/secrets/rabbitmq_cookie >"$cookie"
 chmod 400 "$cookie"
 
 has_data() { [ -n "$(ls -A "$1/mnesia" 2>/dev/null)" ]; }
+has_joined() { has_data "$1" && [ ! -e "$1/.joining" ]; }
+alone() { [ "$self" = rabbitmq-1 ] && ! has_joined /peers/rabbitmq-2 && ! has_joined /peers/rabbitmq-3; }
 listens() { timeout 5 bash -c "</dev/tcp/$1/5672" 2>/dev/null; }
 
-running_peer() {
-  deadline=$(($(date +%s) + PEER_WAIT_SECONDS))
+# Concurrent joins can crash RabbitMQ, so rabbitmq-3 waits for both of the others.
+running_peer() { # SECONDS
+  deadline=$(($(date +%s) + $1))
   while [ "$(date +%s)" -lt "$deadline" ]; do
     for peer in rabbitmq-1 rabbitmq-2 rabbitmq-3; do
-      if [ "$peer" != "$self" ] && listens "$peer"; then
+      if [ "$peer" != "$self" ] && listens "$peer" &&
+        { [ "$self" != rabbitmq-3 ] || { listens rabbitmq-1 && listens rabbitmq-2; }; }; then
         echo "rabbit@$peer"
         return
       fi
     done
     sleep 1
   done
-  echo "no broker to join after $PEER_WAIT_SECONDS s; see docker/README.md" >&2
+  echo "no broker to join after $1 s; see docker/README.md" >&2
   return 1
 }
 
 # A cluster that still lists this broker refuses it, or expects Raft state that it has lost.
-prepare_join() {
-  echo "$self has no data: waiting for a running broker to join"
-  peer=$(running_peer)
-  members=$(rabbitmqctl --node "$peer" --timeout 60 cluster_status --formatter json)
+leave_cluster() { # SECONDS
+  peer=$(running_peer "$1") || return
+  members=$(rabbitmqctl --node "$peer" --timeout 60 cluster_status --formatter json) || return
   case $members in
     *"\"rabbit@$self\""*) timeout 300 rabbitmqctl --node "$peer" forget_cluster_node "rabbit@$self" ;;
   esac
-  touch "$home/.joining"
 }
 
 verify_join() {
-  until listens 127.0.0.1 && users=$(rabbitmqctl --silent --timeout 60 list_users); do sleep 1; done
-  if [ "$(echo "$users" | cut -f 1)" = unjoined ]; then
-    echo "$self failed to join the cluster: restarting to try again" >&2
-    touch "$home/.standalone"
-    kill $$
-  else
-    rm "$home/.joining"
-  fi
+  deadline=$(($(date +%s) + JOIN_SECONDS))
+  while [ "$(date +%s)" -lt "$deadline" ]; do
+    if listens 127.0.0.1 && users=$(rabbitmqctl --silent --timeout 60 list_users); then
+      [ "$(echo "$users" | cut -f 1)" != unjoined ] || break
+      rm "$home/.joining"
+      return
+    fi
+    sleep 1
+  done
+  echo "$self failed to join the cluster: restarting to try again" >&2
+  kill $$
 }
 
-# No client could log in to that broker, so it holds no messages.
-[ ! -e "$home/.standalone" ] || rm -rf "$home/mnesia" "$home/.standalone"
+restore_partition_handling() {
+  while alone || ! rabbitmqctl eval 'application:set_env(rabbit, cluster_partition_handling, pause_minority).' >/dev/null; do
+    sleep 2
+  done
+}
+
 new=
-has_data "$home" || new=yes
-if [ -n "$new" ]; then
-  rm -f "$home/.joining"
-  if [ "$self" != rabbitmq-1 ] || has_data /peers/rabbitmq-2 || has_data /peers/rabbitmq-3; then
-    prepare_join
+if has_data "$home"; then
+  # An interrupted join can leave data that never boots. It is kept if the cluster cannot forget this broker, because
+  # the cluster may need its vote.
+  if [ -e "$home/.joining" ] && leave_cluster "$RETRY_WAIT_SECONDS"; then
+    echo "$self did not finish joining: starting again without data"
+    rm -rf "$home/mnesia"
+    new=yes
   fi
+elif alone; then
+  rm -f "$home/.joining"
+  new=yes
+else
+  echo "$self has no data: waiting for a running broker to join"
+  touch "$home/.joining"
+  leave_cluster "$PEER_WAIT_SECONDS"
+  new=yes
+fi
+# Until a second broker has joined, the first must not pause or wait for it: it has to run to forget a failed join.
+if alone; then
+  echo 'cluster_partition_handling = ignore' >/tmp/torc/alone.conf
+  [ -n "$new" ] || rabbitmqctl force_boot || true
+  restore_partition_handling &
 fi
 if [ -e "$home/.joining" ]; then
   printf 'default_user = unjoined\ndefault_pass = %s\n' "$(cat /proc/sys/kernel/random/uuid)" >/tmp/torc/password.conf

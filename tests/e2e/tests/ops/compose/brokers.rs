@@ -1,4 +1,7 @@
-//! Loss of a broker's volume.
+//! Brokers that join their cluster.
+
+use std::process::Command;
+use std::thread;
 
 use torc_e2e::services::SERVICE_MAX;
 
@@ -39,4 +42,38 @@ pub(super) fn the_first_broker_rejoins_after_losing_its_volume(stack: &Stack) {
         },
     );
     super::the_queue_is_on_three_brokers(stack);
+}
+
+/// Starts the stack, and kills the second broker as soon as it has written a schema, which is early in its join.
+pub(super) fn the_cluster_forms_although_a_join_is_interrupted(stack: &Stack) {
+    // Killing every process but the first makes the container restart by itself, unlike `docker kill`.
+    const KILL: &str = "cd /var/lib/rabbitmq
+        until [ -e mnesia/rabbit@rabbitmq-2/schema.DAT ]; do sleep 0.01; done
+        [ -e .joining ] && echo interrupted && kill -KILL -1";
+    thread::scope(|scope| {
+        scope.spawn(|| stack.up("full"));
+        let broker = poll("the second broker to run", 4 * SERVICE_MAX, || {
+            stack.running("rabbitmq-2").ok_or("not running".to_owned())
+        });
+        let output = Command::new("docker")
+            .args(["exec", &broker, "timeout", "600", "bash", "-c", KILL])
+            .output()
+            .expect("run docker exec");
+        assert_eq!(output.stdout, b"interrupted\n", "{output:?}");
+    });
+    let broker = stack.container("rabbitmq-2");
+    let log = docker(&["logs", &broker]);
+    assert!(log.contains("did not finish joining"), "{log}");
+}
+
+/// The first broker ignores partitions only until a second one has joined.
+pub(super) fn the_first_broker_pauses_in_a_minority(stack: &Stack) {
+    let broker = stack.container("rabbitmq-1");
+    let question = "application:get_env(rabbit, cluster_partition_handling).";
+    poll("pause_minority", SERVICE_MAX, || {
+        match docker(&["exec", &broker, "rabbitmqctl", "eval", question]) {
+            answer if answer.trim() == "{ok,pause_minority}" => Ok(()),
+            answer => Err(answer),
+        }
+    });
 }

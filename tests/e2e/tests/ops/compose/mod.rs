@@ -455,6 +455,7 @@ fn start_and_check(stack: &Stack) {
         ],
     );
     the_queue_is_on_three_brokers(stack);
+    brokers::the_first_broker_pauses_in_a_minority(stack);
     a_write_goes_through_queue_worker_and_cache(stack);
 }
 
@@ -490,9 +491,11 @@ fn run_on_one_stack() {
     down_leaves_nothing(stack);
 }
 
-/// Covers what [`run_on_one_stack`] does not: a restart without TLS, and a stack that is secure from its first start.
+/// Covers what [`run_on_one_stack`] does not: a broker that dies while it joins, a restart without TLS, and a stack
+/// that is secure from its first start.
 fn run_on_separate_stacks() {
     let stack = Stack::new(Compose::Two.or_other());
+    brokers::the_cluster_forms_although_a_join_is_interrupted(&stack);
     start_and_check(&stack);
     default_credentials_are_rejected(&stack);
     survives_failures(&stack);

@@ -253,22 +253,24 @@ impl Stack {
             .collect()
     }
 
-    /// Returns the name of a service's container, using a label that both versions of Compose set.
+    /// Returns the name of a service's container.
     pub(crate) fn container(&self, service: &str) -> String {
-        let project = format!("label=com.docker.compose.project={}", self.project);
-        let label = format!("label=com.docker.compose.service={service}");
-        let name = docker(&[
-            "ps",
-            "-a",
-            "--filter",
-            &project,
-            "--filter",
-            &label,
-            "--format",
-            "{{.Names}}",
-        ]);
+        let name = self.names(service, "--all");
         assert_eq!(name.lines().count(), 1, "containers of {service}: {name:?}");
         name.trim().to_owned()
+    }
+
+    /// Returns the name of a service's container, if it is running.
+    pub(crate) fn running(&self, service: &str) -> Option<String> {
+        let names = self.names(service, "--filter=status=running");
+        names.lines().next().map(str::to_owned)
+    }
+
+    /// Lists a service's containers, using a label that both versions of Compose set.
+    fn names(&self, service: &str, selection: &str) -> String {
+        let project = format!("--filter=label=com.docker.compose.project={}", self.project);
+        let label = format!("--filter=label=com.docker.compose.service={service}");
+        docker(&["ps", selection, &project, &label, "--format={{.Names}}"])
     }
 
     /// Returns `docker inspect` of every container.

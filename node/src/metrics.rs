@@ -202,7 +202,7 @@ metrics! {
     "torc_commit_batch_size", "Write batches per group commit"
     commit_batch: Histogram = Histogram::new(BATCH_BOUNDS);
 
-    "torc_transactions_total", "Transactions that this node coordinated and did not abort; a snapshot has no writes"
+    "torc_transactions_total", "Transactions that this node coordinated and did not abort, and Redis commands that need one; a snapshot has no writes, and `snapshot_locked` had to hold its keys"
     transactions: ByLabel<Counter, 5> =
         ByLabel::new("result", ["committed", "snapshot", "snapshot_locked", "replayed", "unknown"]);
 
@@ -211,7 +211,7 @@ metrics! {
     transaction_aborts: ByLabel<Counter, 6> =
         ByLabel::new("cause", ["condition", "conflict", "timeout", "unavailable", "idempotency_key", "other"]);
 
-    "torc_transaction_waits_total", "Times that a request waited for a key that a transaction had locked"
+    "torc_transaction_waits_total", "Times that a request waited for a key that a transaction had locked or held"
     transaction_waits: Counter = Counter::default();
 
     "torc_transaction_recoveries_total",
@@ -437,6 +437,8 @@ impl Metrics {
             | Event::StoredAhead(_)
             | Event::ReplicaRefused(..)
             | Event::Overdue(..)
+            | Event::Resumed(_)
+            | Event::Preparing(..)
             | Event::Repaired { .. } => {}
         }
     }

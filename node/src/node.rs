@@ -138,6 +138,7 @@ pub async fn run(
         shards: inlets.clone(),
         news: news.clone(),
         run_step: handle.keys().step_runner(),
+        evaluate: handle.keys().evaluator(),
         outbox: handle.side().outbox.clone(),
     };
     // Do not start without floors and closes: the node could accept data that all others have already collected.

@@ -255,6 +255,20 @@ mutants! {
     FenceIgnored = 172,
     /// A receipt keeps the results of the locked keys in the wrong order.
     KeptResultsMisplaced = 173,
+    /// A program that fails leaves its writes in its group's draft.
+    FailedProgramWrites = 174,
+    /// A group of programs commits without the condition that its keys are unchanged.
+    GroupCommitsUnchecked = 175,
+    /// A transaction does not validate the keys that it only reads.
+    ValidationSkipped = 176,
+    /// A read passes the intent of a transaction that has begun its validation.
+    ReadPassesValidation = 177,
+    /// The values in the replies to holds count as a snapshot.
+    HeldValueTrusted = 178,
+    /// A lease ends only when its coordinator releases it.
+    LeaseNeverExpires = 179,
+    /// A queue gives its key to the youngest request.
+    QueueServesYoungest = 180,
     /// Records from anti-entropy get no change log entry.
     RepairNotLogged = 200,
     /// Records from a transfer get no change log entry.

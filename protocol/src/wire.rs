@@ -26,7 +26,7 @@ pub mod sync;
 /// Version of this format; a peer that speaks another one is refused.
 pub const WIRE_VERSION: u8 = 3;
 /// Maximum length of an encoded message, in bytes: the largest value plus overhead.
-pub const MESSAGE_LEN_MAX: usize = VALUE_LEN_MAX + (1 << 20);
+pub const MESSAGE_LEN_MAX: usize = VALUE_LEN_MAX + (4 << 20);
 
 const _: () = assert!(MESSAGE_LEN_MAX > VALUE_LEN_MAX + KEY_LEN_MAX + message::TRACE_LEN_MAX);
 

@@ -85,6 +85,8 @@ features! {
     SealedCursors => "encrypted change stream cursors for limited tokens",
     Quotas => "the bucket setting `quota`",
     ProposerTurns => "waiting for a proposer that is busy with large values",
+    ValueConditions => "`if_value`, `min` and `max`",
+    BusyKeys => "queues at busy keys, and transactions of more than 256 keys",
 }
 
 impl Feature {

@@ -61,6 +61,7 @@ impl Stopwatch {
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. } => Some(key),
             ClientOp::Transact(transaction) => transaction.ops.first().map(|op| &op.key),
+            ClientOp::Execute(program) => program.keys.keys().next(),
             ClientOp::List { .. } | ClientOp::Scan(_) => None,
             ClientOp::MultiStep(op) => match &**op {
                 MultiStepOp::DeleteSiblings { key, .. } => Some(key),

@@ -10,9 +10,10 @@ use torc_protocol::transaction::TXN_READ_BYTES_MAX;
 use super::commands::{Command, Kind};
 use super::error::Error;
 use super::execute::Reads;
+use super::pipeline::{self, Batch};
 use super::reply::Reply;
 use super::request::ParseError;
-use super::session::{ARGS_INLINE_MAX, Session};
+use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
 use super::socket::{Socket, SocketError};
 use crate::memory_budget::SMALL;
 use crate::service::keys::{Access, KeyError};
@@ -25,8 +26,8 @@ const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A command whose client has closed the connection is stopped once it has run this long.
 const ABANDON_AFTER: Duration = Duration::from_secs(1);
-/// A command with more arguments takes several steps.
-const SHORT_ARGS_MAX: usize = 32;
+/// Once a pipeline has run this long, its input is buffered, because clients time out while they cannot send.
+const DRAIN_AFTER: Duration = Duration::from_millis(250);
 /// A connection yields its thread after this many bytes.
 const TURN_BYTES: usize = 64 << 10;
 /// A command counts as this many more, because short ones take longer to run than to parse.
@@ -50,7 +51,11 @@ impl From<SocketError> for End {
 struct Connection {
     session: Session,
     socket: Socket,
+    /// At most one of these two has commands.
     reads: Reads,
+    batch: Batch,
+    /// When the current pipeline began.
+    woken_at: Instant,
     /// When the last replies were sent, or the last input arrived.
     flushed_at: Instant,
     /// When the last command was complete, or the first byte of the next one arrived.
@@ -72,6 +77,8 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         session,
         socket,
         reads: Reads::default(),
+        batch: Batch::default(),
+        woken_at: now,
         flushed_at: now,
         active_at: now,
         authenticated_at: now,
@@ -92,7 +99,10 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
 }
 
 /// Returns the access of a command that may run for longer than one `deadline`.
-fn long_running(command: &Command, args: &[Bytes]) -> Option<Access> {
+fn long_running(session: &Session, command: &Command, args: &[Bytes]) -> Option<Access> {
+    if matches!(command.kind, Kind::Exec) {
+        return session.transaction.wide_access();
+    }
     let is_long = args.len() > SHORT_ARGS_MAX || matches!(command.kind, Kind::Keyspace(_));
     is_long.then(|| command.access().unwrap_or(Access::Read))
 }
@@ -123,36 +133,32 @@ impl Connection {
     /// Runs all complete commands, and sends their replies.
     async fn run_received(&mut self) -> Result<(), End> {
         loop {
-            let command = self.socket.command(self.command_bytes_max());
-            let is_read = match &command {
-                Ok(Some(args)) => !self.session.transaction.is_open() && self.reads.push(args),
-                _ => false,
+            let command = match self.next_command() {
+                Ok(Some(args)) if !self.session.transaction.is_open() => {
+                    match self.collect(args).await? {
+                        None => continue,
+                        args => Ok(args),
+                    }
+                }
+                other => other,
             };
-            if is_read && self.reads.len() < READS_MAX {
-                continue;
-            }
             self.run_reads().await?;
+            self.run_batch().await?;
             match command.map_err(|error| self.refuse_input(error))? {
-                Some(_) if is_read => {}
                 Some(args) => {
                     self.session.begin_command().map_err(End::Refused)?;
                     let command = Command::find(&args[0]);
-                    let reply = match command.and_then(|it| long_running(it, &args)) {
+                    let reply = match command.and_then(|it| long_running(&self.session, it, &args))
+                    {
                         Some(access) => Box::pin(self.execute_long(args, access)).await?,
                         None => self.session.execute(&args).await,
                     };
-                    self.is_refused = invites_retry(&reply);
-                    match reply {
-                        Reply::Array(items) => {
-                            let access = command.and_then(Command::access);
-                            Box::pin(self.send_array(items, access)).await?;
-                        }
-                        reply => self.socket.output.push(reply, self.session.protocol),
-                    }
-                    self.take_turns(COMMAND_TURN_BYTES).await;
+                    self.send(command, reply).await?;
                     self.active_at = Instant::now();
                 }
-                None if self.socket.output.len() == 0 => return Ok(()),
+                None if self.socket.output.len() == 0 && !self.socket.has_backlog() => {
+                    return Ok(());
+                }
                 // More input may arrive during the flush.
                 None => {
                     let bytes = std::mem::take(&mut self.pipeline_bytes);
@@ -171,6 +177,64 @@ impl Connection {
                 self.flush().await?;
             }
         }
+    }
+
+    /// Returns the next command that has arrived. In a long pipeline, it reads further input without waiting.
+    fn next_command(&mut self) -> Result<Option<Vec<Bytes>>, ParseError> {
+        let bytes_max = self.command_bytes_max();
+        match self.socket.command(bytes_max) {
+            Ok(None) if self.batch.len() > 0 && self.pipeline_bytes >= SMALL / 2 => {
+                self.socket.read_ahead(pipeline::BYTES_MAX.min(bytes_max));
+                self.socket.command(bytes_max)
+            }
+            command => command,
+        }
+    }
+
+    /// Keeps a command to run with the following ones. Returns it if it must run alone.
+    async fn collect(&mut self, args: Vec<Bytes>) -> Result<Option<Vec<Bytes>>, End> {
+        if self.batch.len() == 0 && self.reads.push(&args) {
+            if self.reads.len() >= READS_MAX {
+                self.run_reads().await?;
+            }
+            return Ok(None);
+        }
+        self.run_reads().await?;
+        let Some(args) = self.batch.push(&self.session, args) else {
+            if self.batch.is_full() {
+                self.run_batch().await?;
+            }
+            return Ok(None);
+        };
+        self.run_batch().await?;
+        Ok((!self.reads.push(&args)).then_some(args))
+    }
+
+    async fn run_batch(&mut self) -> Result<(), End> {
+        while self.batch.len() > 0 {
+            self.session.begin_command().map_err(End::Refused)?;
+            for (command, reply) in self.session.run_batch(&mut self.batch).await {
+                self.send(Some(command), reply).await?;
+            }
+            self.active_at = Instant::now();
+            if self.is_flush_due() {
+                self.flush().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, command: Option<&Command>, reply: Reply) -> Result<(), End> {
+        self.is_refused = invites_retry(&reply);
+        match reply {
+            Reply::Array(items) => {
+                let access = command.and_then(Command::access);
+                Box::pin(self.send_array(items, access)).await?;
+            }
+            reply => self.socket.output.push(reply, self.session.protocol),
+        }
+        self.take_turns(COMMAND_TURN_BYTES).await;
+        Ok(())
     }
 
     /// Runs the collected reads. In a crowd that takes several rounds, and no reply waits for a later one.
@@ -198,6 +262,10 @@ impl Connection {
     /// Runs a command that may take long, unless its client leaves.
     async fn execute_long(&mut self, args: Vec<Bytes>, access: Access) -> Result<Reply, End> {
         let bytes_max = self.command_bytes_max();
+        let (caller, keys) = (self.session.caller.clone(), self.session.keys().clone());
+        // Commands that take several steps check the token before each.
+        let is_atomic = self.session.is_linearizable()
+            && !Command::find(&args[0]).is_some_and(|it| matches!(it.kind, Kind::Keyspace(_)));
         let abandoned = async {
             // A client may close its side and still wait for the reply, or not care for the reply of a write.
             sleep(ABANDON_AFTER).await;
@@ -210,6 +278,7 @@ impl Connection {
             biased;
             reply = self.session.execute(&args) => Ok(reply),
             end = abandoned => end,
+            denial = caller.revoked(&keys), if is_atomic => Err(End::Refused(Error::revoked(denial, access))),
         };
         if args.len() > ARGS_INLINE_MAX {
             tokio::task::spawn_blocking(move || drop(args));
@@ -280,6 +349,12 @@ impl Connection {
         self.socket.flush(self.command_bytes_max()).await?;
         self.flushed_at = Instant::now();
         self.active_at = self.flushed_at;
+        let memory = self.session.keys().memory();
+        if self.flushed_at > self.woken_at + DRAIN_AFTER
+            && memory.used_by_all() < memory.capacity() / 2
+        {
+            self.socket.read_ahead(self.command_bytes_max());
+        }
         self.take_turns(bytes).await;
         Ok(())
     }
@@ -308,7 +383,7 @@ impl Connection {
         mut stop: Pin<&mut impl Future<Output = ()>>,
         mut check: Pin<&mut Sleep>,
     ) -> Result<(), End> {
-        let was_in_command = self.socket.is_in_command();
+        let (was_in_command, began) = (self.socket.is_in_command(), Instant::now());
         if was_in_command {
             self.session.refresh().map_err(End::Refused)?;
             self.charge_buffers();
@@ -327,6 +402,9 @@ impl Connection {
         self.pipeline_bytes += bytes;
         self.take_turns(bytes).await;
         self.flushed_at = Instant::now();
+        if bytes < SMALL / 2 || self.flushed_at > began + DRAIN_AFTER {
+            self.woken_at = self.flushed_at;
+        }
         if !was_in_command {
             self.active_at = self.flushed_at;
         }

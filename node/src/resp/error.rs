@@ -92,9 +92,24 @@ impl Error {
         }
     }
 
+    /// Ends an atomic command whose token is no longer valid.
+    pub(super) fn revoked(denial: Denial, access: Access) -> Self {
+        match access {
+            Access::Read => denial.into(),
+            Access::Write => Self::unknown(
+                "the command was stopped, because its token was revoked or has expired",
+            ),
+        }
+    }
+
     /// Returns whether the command was refused, and a client may repeat it at once.
     pub(super) fn invites_retry(&self) -> bool {
         self.text.starts_with("TRYAGAIN")
+    }
+
+    /// Returns the error of a read that ran together with writes whose outcome is unknown.
+    pub(super) fn beside_unknown() -> Self {
+        Self::try_again(503, "the writes around it in the pipeline have failed")
     }
 
     fn try_again(status: u16, reason: impl Display) -> Self {

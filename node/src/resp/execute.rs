@@ -1,9 +1,10 @@
 //! Runs key commands outside `MULTI`. A command that is one operation of [`crate::service::Keys`] runs as that;
-//! the others are evaluated on a draft.
+//! the others run as programs.
 
 use bytes::Bytes;
 use tokio::time::Instant;
-use torc_protocol::register::{Expiry, Outcome, Tags};
+use torc_protocol::register::{Addition, Expiry, Outcome, Tags};
+use torc_ring::Feature;
 
 use super::commands::{Command, Kind};
 use super::error::Error;
@@ -11,8 +12,8 @@ use super::op::{ExpireIf, Guard, Op, Query, Returns, Set};
 use super::reply::Reply;
 use super::session::Session;
 use crate::service::keys::{
-    Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, Request, Slot, WriteOptions,
-    Written, check_key,
+    Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, ReadFrom, Request, Slot,
+    WriteOptions, Written, check_key,
 };
 
 /// Consecutive reads of single keys in a pipeline, which run concurrently.
@@ -94,7 +95,10 @@ impl Session {
 
     pub(super) async fn run(&self, access: Access, op: Op) -> Result<Reply, Error> {
         let _slot = self.admit(access)?;
-        let bucket = &self.bucket().await?;
+        self.run_admitted(&self.bucket().await?, op).await
+    }
+
+    pub(super) async fn run_admitted(&self, bucket: &OpenBucket, op: Op) -> Result<Reply, Error> {
         match op {
             Op::Set(set)
                 if set.returns != Returns::OldValue
@@ -105,7 +109,15 @@ impl Session {
                 Ok(returns.reply(written.is_some(), None))
             }
             Op::Incr(key, by) => {
-                let change = Change::Increment { by, ttl: None };
+                let addition = Addition {
+                    by,
+                    is_strict: bucket.cluster_supports(Feature::ValueConditions),
+                    ..Addition::default()
+                };
+                let change = Change::Increment {
+                    addition,
+                    ttl: None,
+                };
                 match self
                     .write(bucket, (key, change, WriteOptions::default()))
                     .await?
@@ -144,6 +156,12 @@ impl Session {
                     keys.delete_existing(request, bucket, &names[0]).await?,
                 ));
             }
+            (Op::Read(key, query), _) => {
+                let found = keys
+                    .get(request, bucket, key.clone(), ReadFrom::Replicas(None))
+                    .await?;
+                return Ok(query.reply(found.entry().as_ref(), found.now_micros / 1_000));
+            }
             (Op::Delete(names), false) => {
                 return Ok(Reply::count(bulk.count_and_delete(names).await?));
             }
@@ -162,12 +180,9 @@ impl Session {
             _ => {}
         }
         let (set, request) = self.key_set(op.key_count(), |set| op.add_keys(set)).await?;
-        if set.access() == Access::Write {
-            return Ok(keys.modify(request, bucket, set, |it| op.apply(it)).await?);
-        }
-        let mut draft = keys.get_many(request, bucket, &set).await?;
-        let reply = keys.finish(set.work(&draft), self.deadline, || op.apply(&mut draft));
-        Ok(reply.await??)
+        Ok(keys
+            .execute(request, bucket, set, move |draft| op.apply(draft))
+            .await?)
     }
 
     /// Collects the keys of a command with `count` of them, and counts them against the rate limits.
@@ -180,9 +195,16 @@ impl Session {
         keys.compute(count * ITEM_WORK / 4, request.timeout, || add(&mut set))
             .await?;
         let request = keys
-            .pace(self.request(), set.len().saturating_sub(1))
+            .pace(self.request_for(set.len()), set.len().saturating_sub(1))
             .await?;
         Ok((set, request))
+    }
+
+    /// Returns the request of the current command, with the time for this many keys.
+    pub(super) fn request_for(&self, keys: usize) -> Request<'_> {
+        let mut request = self.request();
+        request.timeout += self.keys().extra_time(keys);
+        request
     }
 }
 

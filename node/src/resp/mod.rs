@@ -2,7 +2,7 @@
 //! specification.
 //!
 //! `server` accepts connections, `connection` runs each one's loop over a `socket`, and `session` dispatches by the
-//! table in `commands`. Key commands become an `op` in `parse`, and run in `execute` or as part of a `transaction`.
+//! table in `commands`. Key commands become an `op` in `parse`, and run in `execute`, or as part of a `pipeline` or a `transaction`.
 
 mod client;
 mod commands;
@@ -15,6 +15,7 @@ mod info;
 mod keyspace;
 mod op;
 mod parse;
+mod pipeline;
 mod reply;
 mod request;
 mod server;
@@ -24,6 +25,7 @@ mod transaction;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::time::Instant;
 
 pub(crate) use self::server::Listener;
@@ -40,6 +42,8 @@ struct Shared {
     address: SocketAddr,
     started: Instant,
     warnings: LogRateLimiter,
+    /// The number of connections that are running several writes of a pipeline.
+    pipelines: Arc<AtomicUsize>,
 }
 
 impl Shared {

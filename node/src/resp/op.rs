@@ -147,10 +147,14 @@ impl Op {
             | Self::GetEx(key, _)
             | Self::Incr(key, _)
             | Self::IncrFloat(key, _)
-            | Self::DeleteIf(key, _)
-            | Self::Expire(key, ..)
-            | Self::Persist(key) => add(one(key), write, Need::Value),
+            | Self::DeleteIf(key, _) => add(one(key), write, Need::Value),
+            Self::Expire(key, ..) | Self::Persist(key) => add(one(key), write, Need::Metadata),
         }
+        set.bytes += match self {
+            Self::Set(Set { value, .. }) | Self::Append(_, value) => value.len(),
+            Self::SetMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
+            _ => 0,
+        };
     }
 
     /// Evaluates the command. Its own errors are replies; an `Err` is a limit of torc, and fails the whole transaction.
@@ -170,7 +174,7 @@ impl Op {
                 let old = draft.get(key).map_or(&[][..], |entry| &entry.value);
                 let new = [old, suffix].concat();
                 let len = new.len();
-                draft.update(key, new.into())?;
+                draft.update(key, new.into(), "")?;
                 Reply::count(len)
             }
             Self::GetDel(key) => value(draft.delete(key).as_ref()),
@@ -190,7 +194,7 @@ impl Op {
                     None => Error::NOT_INTEGER.into(),
                     Some(None) => Error::OVERFLOW.into(),
                     Some(Some(sum)) => {
-                        draft.update(key, sum.to_string().into())?;
+                        draft.update(key, sum.to_string().into(), "text/plain")?;
                         Reply::Integer(sum)
                     }
                 }
@@ -374,7 +378,7 @@ fn increment_float(draft: &mut Draft, key: &Bytes, by: &[u8]) -> Result<Reply, K
     Ok(match float::add(old, by) {
         Ok(sum) => {
             let sum = Bytes::from(sum);
-            draft.update(key, sum.clone())?;
+            draft.update(key, sum.clone(), "")?;
             Reply::Bulk(sum)
         }
         Err(FloatError::Invalid) => Error::invalid("value is not a valid float").into(),

@@ -80,6 +80,7 @@ impl Listener {
             route: handle.metrics().route("resp"),
             address: self.address,
             started: Instant::now(),
+            pipelines: Arc::default(),
             warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),
         });
         let open = Arc::new(Semaphore::new(limits.connections));

@@ -11,6 +11,7 @@ use super::client::ClientInfo;
 use super::commands::{Command, Kind};
 use super::error::Error;
 use super::reply::{Protocol, Reply};
+use super::request::ARG_BYTES;
 use super::transaction::Transaction;
 use crate::service::Keys;
 use crate::service::audit::AuditEntry;
@@ -19,6 +20,13 @@ use crate::service::keys::{Access, ITEM_WORK, OpenBucket, Request, Slot};
 
 /// A command with more arguments is slow to parse and to free.
 pub(super) const ARGS_INLINE_MAX: usize = 4_096;
+/// A command with more arguments takes several steps.
+pub(super) const SHORT_ARGS_MAX: usize = 32;
+
+/// Returns the memory that these arguments take, in bytes.
+pub(super) fn args_bytes(args: &[Bytes]) -> usize {
+    args.iter().map(|arg| arg.len() + ARG_BYTES).sum()
+}
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
@@ -75,8 +83,12 @@ impl Session {
 
     /// Starts the deadline of a command, and calls [`Self::refresh`].
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
-        self.deadline = Instant::now() + self.keys.settings().deadline;
+        self.restart_deadline();
         self.refresh()
+    }
+
+    pub(super) fn restart_deadline(&mut self) {
+        self.deadline = Instant::now() + self.keys.settings().deadline;
     }
 
     /// Returns the deadline for a step of a command that may run until `deadline_max`.
@@ -106,6 +118,11 @@ impl Session {
 
     fn bucket_name(&self) -> &str {
         &self.keys().settings().resp_buckets[self.database]
+    }
+
+    pub(super) fn is_linearizable(&self) -> bool {
+        let bucket = self.keys().bucket(self.bucket_name());
+        bucket.is_ok_and(|bucket| bucket.supports_conditions())
     }
 
     pub(super) fn admit(&self, access: Access) -> Result<Slot, Error> {

@@ -251,6 +251,17 @@ impl Socket {
         Ok(self.is_at_end)
     }
 
+    /// Buffers the input that has arrived, up to `input_bytes_max`, as far as there is memory for it.
+    pub(super) fn read_ahead(&mut self, input_bytes_max: usize) {
+        // The next read or write reports an error too.
+        self.is_at_end = self.has_ended(input_bytes_max).unwrap_or(true);
+    }
+
+    /// Returns whether there is input that [`Self::command`] has not seen.
+    pub(super) fn has_backlog(&self) -> bool {
+        self.backlog.len() > 0
+    }
+
     /// Sends the last replies and closes. Unread input would reset the connection and could discard them.
     pub(super) async fn close(mut self) {
         (self.input, self.parser) = (Vec::new(), Parser::default());

@@ -7,19 +7,19 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use bytes::Bytes;
-use torc_protocol::transaction::{InvalidTransaction, TXN_KEYS_MAX};
+use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX, TXN_KEYS_MAX};
 use torc_ring::BucketId;
 
 use super::commands::{Command, Kind};
 use super::error::Error;
 use super::op::Op;
 use super::reply::Reply;
-use super::request::ARG_BYTES;
-use super::session::Session;
+use super::request::integer;
+use super::session::{Session, args_bytes};
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{Access, Draft, ITEM_WORK, KeyError, KeySet, Observed};
+use crate::service::keys::{Access, Draft, ITEM_WORK, KeyError, KeySet, Need, Observed};
 
-const COMMANDS_MAX: usize = 10_000;
+const COMMANDS_MAX: usize = 20_000;
 /// The memory that a queued command takes besides its arguments, in bytes.
 const COMMAND_BYTES: usize = 256;
 
@@ -58,6 +58,23 @@ impl Transaction {
     /// Returns whether it holds a part of the node's memory budget.
     pub(super) fn is_large(&self) -> bool {
         self.share.is_some()
+    }
+
+    /// Returns its access, if its commands use so many keys that it gets more than one `deadline`.
+    pub(super) fn wide_access(&self) -> Option<Access> {
+        let State::Queuing(queue) = &self.state else {
+            return None;
+        };
+        let ops = queue.iter().filter_map(|queued| match queued {
+            Queued::Op(op) => Some(op),
+            Queued::Reply(_) => None,
+        });
+        let is_wide = ops.clone().map(Op::key_count).sum::<usize>() > NARROW_KEYS_MAX;
+        is_wide.then(|| {
+            let mut keys = KeySet::default();
+            ops.for_each(|op| op.add_keys(&mut keys));
+            keys.access()
+        })
     }
 
     pub(super) fn open(&mut self) -> Result<Reply, Error> {
@@ -106,7 +123,7 @@ impl Session {
     fn reserve(&mut self, args: &[Bytes]) -> Result<(), Error> {
         let keys = self.keys().clone();
         let (shared, transaction) = (&self.shared, &mut self.transaction);
-        let size: usize = args.iter().map(|arg| arg.len() + ARG_BYTES).sum();
+        let size = args_bytes(args);
         let (bytes, bytes_max) = (
             transaction.bytes + size + COMMAND_BYTES,
             shared.command_bytes_max(),
@@ -162,6 +179,14 @@ impl Session {
                 return Ok(Queued::Reply(reply(args).unwrap_or_else(Reply::Error)));
             }
             Kind::Unwatch => return Ok(Queued::Reply(Reply::OK)),
+            Kind::Local(_) if command.name == "select" => {
+                if integer(&args[0]) != i64::try_from(self.database).ok() {
+                    return Err(Error::invalid(
+                        "a transaction can use only one database, so SELECT inside it must name the current one",
+                    ));
+                }
+                return Ok(Queued::Reply(Reply::OK));
+            }
             _ => return Err(Error::fixed("ERR Command not allowed inside a transaction")),
         };
         let (bucket, mut keys) = (self.bucket().await?, KeySet::default());
@@ -207,7 +232,10 @@ impl Session {
         if !new.is_empty() {
             self.reserve(&new)?;
         }
-        let observed = self.keys().observe(self.request(), &bucket, new).await?;
+        let observed = self
+            .keys()
+            .observe(self.request_for(new.len()), &bucket, new)
+            .await?;
         self.transaction.watched.extend(observed);
         self.transaction.bucket = Some((self.database, bucket.id()));
         Ok(())
@@ -217,8 +245,8 @@ impl Session {
         if !self.transaction.is_open() {
             return Err(Error::fixed("ERR EXEC without MULTI"));
         }
-        let transaction = std::mem::take(&mut self.transaction);
-        let State::Queuing(queue) = &transaction.state else {
+        let mut transaction = std::mem::take(&mut self.transaction);
+        let State::Queuing(queue) = std::mem::take(&mut transaction.state) else {
             return Err(Error::fixed(
                 "EXECABORT Transaction discarded because of previous errors.",
             ));
@@ -226,18 +254,26 @@ impl Session {
         if transaction.has_failed_watch {
             return Ok(Reply::NullArray);
         }
+        let watched = std::mem::take(&mut transaction.watched);
         let (mut ops, mut replies) = (Vec::new(), Vec::new());
-        for queued in queue {
+        for queued in &queue {
             match queued {
                 Queued::Op(op) => ops.push(op),
                 Queued::Reply(reply) => replies.push(reply.clone()),
             }
         }
-        if replies.len() == queue.len() && transaction.watched.is_empty() {
+        if ops.is_empty() && watched.is_empty() {
             return Ok(Reply::Array(replies));
         }
-        let count = ops.iter().map(|op| op.key_count()).sum();
-        let add = |keys: &mut KeySet| ops.iter().for_each(|op| op.add_keys(keys));
+        let count = watched.len() + ops.iter().map(|op| op.key_count()).sum::<usize>();
+        let add = |keys: &mut KeySet| {
+            for op in &ops {
+                op.add_keys(keys);
+            }
+            for earlier in &watched {
+                keys.add(&earlier.key, Access::Read, Need::Metadata);
+            }
+        };
         let (keys, request) = self.key_set(count, add).await?;
         let _slot = self.admit(keys.access())?;
         let bucket = self.bucket().await?;
@@ -246,20 +282,28 @@ impl Session {
             return Ok(Reply::NullArray);
         }
         transaction.check_bucket(bucket.id())?;
-        let deadline = Instant::now() + request.timeout;
-        let evaluate = |draft: &mut Draft| {
+        // Other clients may wait for its keys, or for its place in their group.
+        let time_max = self.keys().settings().deadline / 2;
+        let evaluate = move |draft: &mut Draft| {
+            if watched.iter().any(|earlier| earlier.has_changed(draft)) {
+                return Ok(Reply::NullArray);
+            }
+            let began = Instant::now();
             let reply_to = |queued: &Queued| match queued {
-                _ if Instant::now() > deadline => Err(KeyError::Busy),
+                _ if began.elapsed() > time_max => Err(KeyError::Busy),
                 Queued::Op(op) => op.apply(draft),
                 Queued::Reply(reply) => Ok(reply.clone()),
             };
-            queue.iter().map(reply_to).collect()
+            queue
+                .iter()
+                .map(reply_to)
+                .collect::<Result<_, _>>()
+                .map(Reply::Array)
         };
-        let watched = &transaction.watched;
-        let replies = self
+        Ok(self
             .keys()
-            .modify_unless_changed(request, &bucket, keys, watched, evaluate);
-        Ok(replies.await?.map_or(Reply::NullArray, Reply::Array))
+            .execute(request, &bucket, keys, evaluate)
+            .await?)
     }
 }
 

@@ -33,6 +33,11 @@ impl RuntimeHandle {
                     count(&op.key, op.action.update().is_some());
                 }
             }
+            ClientOp::Execute(program) => {
+                for (key, key_use) in &program.keys {
+                    count(key, key_use.writes);
+                }
+            }
             _ => {}
         }
     }

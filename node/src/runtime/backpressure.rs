@@ -9,6 +9,7 @@
 mod cost;
 mod window;
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -67,6 +68,14 @@ struct Lane {
     opened: Notify,
 }
 
+/// What a running transaction and its shard tell each other.
+#[derive(Debug, Default)]
+pub(super) struct Signals {
+    /// When a snapshot went on after waiting for its turn to hold its keys. Its latency counts from then.
+    pub(super) resumed: OnceLock<Instant>,
+    is_abandoned: AtomicBool,
+}
+
 /// An admitted operation. Dropping it frees its part of the window.
 #[derive(Debug)]
 pub(super) struct Permit {
@@ -74,6 +83,7 @@ pub(super) struct Permit {
     cost: usize,
     backlog: usize,
     admitted: Instant,
+    signals: Option<Arc<Signals>>,
     bounds: Bounds,
     is_oversized: bool,
     turn: Option<OwnedSemaphorePermit>,
@@ -113,7 +123,7 @@ impl Backpressure {
             .step_by(2)
             .filter_map(OnceLock::get);
         large.any(|lane| {
-            matches!(lane.kind, Kind::Snapshot | Kind::Transaction)
+            lane.kind.is_transaction()
                 && lane.window.lock().expected_wait() > self.shared.wait_max(lane.kind, left)
         })
     }
@@ -148,6 +158,7 @@ impl Backpressure {
                 + round_trips(cost.kind) * reach.wan_round_trip.unwrap_or_default(),
             min: (WINDOW_MIN / tenants).max(SMALL),
             max: shared.window_max,
+            left,
         };
         let entered = match lane.enter(cost.bytes, bounds, false) {
             Some(permit) if !permit.is_oversized => return Ok(Some(permit)),
@@ -199,7 +210,7 @@ fn lane_index(cost: Cost, reach: Reach) -> usize {
 fn round_trips(kind: Kind) -> u32 {
     match kind {
         Kind::Read | Kind::Write | Kind::Page => 2,
-        Kind::Snapshot | Kind::Transaction => 6,
+        Kind::Snapshot | Kind::Transaction | Kind::KeyedTransaction => 6,
     }
 }
 
@@ -230,6 +241,7 @@ impl Lane {
             cost,
             backlog,
             admitted: Instant::now(),
+            signals: self.kind.is_transaction().then(Arc::default),
             bounds,
             is_oversized,
             turn: None,
@@ -272,14 +284,39 @@ impl Drop for Queued<'_> {
     }
 }
 
+impl Signals {
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
+    }
+}
+
 impl Permit {
+    pub(super) fn signals(&self) -> Option<Arc<Signals>> {
+        self.signals.clone()
+    }
+
+    /// Records that nobody waits for the response.
+    pub(super) fn abandon(&self) {
+        if let Some(signals) = &self.signals {
+            signals.is_abandoned.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Ends the operation, and resizes the window by its latency. A quick failure says nothing about throughput.
     pub(super) fn finish(mut self, reply: &ClientReply) {
-        let (ended, read) = (Instant::now(), response_bytes(self.lane.kind, reply));
+        let ended = Instant::now();
+        // A transaction that runs out of time fails like one that runs out of memory, but may be small.
+        let is_timeout =
+            matches!(reply, ClientReply::Failed(_)) && ended - self.admitted > self.bounds.left / 2;
+        let read = response_bytes(self.lane.kind, reply).filter(|_| !is_timeout);
+        let resumed = self
+            .signals
+            .as_ref()
+            .and_then(|it| it.resumed.get().copied());
         let sample = Sample {
             cost: std::mem::take(&mut self.cost),
             backlog: self.backlog,
-            latency: ended - self.admitted,
+            latency: ended - resumed.unwrap_or(self.admitted),
             ended,
         };
         self.lane.leave(sample.cost, |window| {
@@ -319,6 +356,8 @@ mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt as _;
     use torc_protocol::client::Value;
+    use torc_protocol::register::Condition;
+    use torc_protocol::transaction::{Transaction, TxnAction, TxnOp};
 
     use super::*;
     use crate::config::parse_config;
@@ -405,6 +444,33 @@ mod tests {
         assert!(gate.admit(&large, near, SHORT, 1).await.is_err());
         permits.pop();
         assert!(gate.admit(&large, near, SHORT, 1).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn waits_for_holds_and_timeouts_leave_the_window_open() {
+        let get = TxnOp {
+            key: Bytes::from_static(b"k"),
+            action: TxnAction::Get(Condition::default()),
+        };
+        let snapshot = ClientOp::Transact(Box::new(Transaction {
+            ops: vec![get; 2],
+            idempotency_key: None,
+        }));
+        let gate = gate();
+        let admit = || gate.admit(&snapshot, near, SHORT, 1);
+        let mut paused = admit().await.unwrap().unwrap();
+        paused.admitted -= Duration::from_secs(1);
+        paused
+            .signals()
+            .unwrap()
+            .resumed
+            .set(Instant::now() + LONG)
+            .unwrap();
+        paused.finish(&ClientReply::Failed(ClientError::Overloaded));
+        let mut permits = Vec::new();
+        for _ in 0..32 {
+            permits.push(admit().await.unwrap());
+        }
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use torc_protocol::time::{Mono, Now, Wall};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId};
 use torc_storage::Store;
 
-use super::backpressure::Permit;
+use super::backpressure::{Permit, Signals};
 use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
@@ -40,6 +40,7 @@ pub struct Submission {
     pub reply: oneshot::Sender<ClientReply>,
     /// When the request arrived, before any backpressure.
     pub received: Mono,
+    pub(super) signals: Option<Arc<Signals>>,
 }
 
 /// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
@@ -296,6 +297,7 @@ impl RuntimeHandle {
             request,
             reply,
             received,
+            signals: permit.as_ref().and_then(Permit::signals),
         };
         if queue.try_send(submission).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
@@ -337,6 +339,7 @@ impl RuntimeHandle {
                 request,
                 reply,
                 received,
+                signals: None,
             });
             answer
         };
@@ -367,6 +370,11 @@ impl RuntimeHandle {
             ClientOp::Transact(transaction) => {
                 let primary = transaction.ops.first().map_or(&[][..], |op| &op.key);
                 ring.partition(ring.token(request.bucket, primary))
+            }
+            ClientOp::Execute(program) => {
+                // Programs that write the same key meet in one shard.
+                let first = program.keys.iter().min_by_key(|(_, it)| !it.writes);
+                ring.partition(ring.token(request.bucket, first.map_or(&[], |(key, _)| key)))
             }
             ClientOp::Scan(_)
             | ClientOp::WatchRange(_)
@@ -413,6 +421,7 @@ impl Drop for Running {
             && let Some(answer) = self.answer.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
+            permit.abandon();
             let reply = tokio::time::timeout(self.timeout + LATE_MAX, answer);
             runtime.spawn(async move {
                 if let Ok(Ok(reply)) = reply.await {

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::hlc::Hlc;
+use torc_protocol::io::program::Evaluation;
 use torc_protocol::io::refusals::Refusals;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
@@ -26,6 +27,7 @@ use torc_ring::{ConfigVersion, NodeId, RingVersion};
 use torc_storage::{Committer, Outcome, Store};
 use tracing::warn;
 
+use super::backpressure::Signals;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::SMALL;
 use crate::monitor::slow_log::Stopwatch;
@@ -51,6 +53,8 @@ pub(crate) const SUBMISSIONS_MAX: usize = 16_384;
 const TURN_BYTES_MAX: usize = 4 << 20;
 /// After this many, it reads only small cached records inline.
 const INLINE_READ_BYTES_MAX: usize = 2 * TURN_BYTES_MAX;
+/// Programs with up to this much [work](Evaluation::work) take about a millisecond, and run in the shard's turn.
+const INLINE_WORK_MAX: usize = 256 << 10;
 
 /// Inputs of a shard other than client requests and peer messages.
 #[derive(Debug)]
@@ -100,6 +104,10 @@ pub(crate) struct ShardReceivers {
 pub(crate) type StepRunner =
     Arc<dyn Fn(ClientRequest) -> BoxFuture<'static, ClientReply> + Send + std::marker::Sync>;
 
+/// Runs programs on another thread.
+pub(crate) type Evaluator =
+    Arc<dyn Fn(Box<Evaluation>) -> BoxFuture<'static, Box<Evaluation>> + Send + std::marker::Sync>;
+
 /// A shard task's dependencies.
 #[derive(Clone)]
 pub(crate) struct ShardDependencies {
@@ -112,6 +120,7 @@ pub(crate) struct ShardDependencies {
     pub(crate) shards: Vec<ShardSenders>,
     pub(crate) news: mpsc::UnboundedSender<ShardNotice>,
     pub(crate) run_step: StepRunner,
+    pub(crate) evaluate: Evaluator,
     pub(crate) outbox: Option<Arc<super::outbox::Outbox>>,
 }
 
@@ -239,6 +248,7 @@ struct Waiting {
     is_write: bool,
     refusals: Refusals,
     stopwatch: Option<Stopwatch>,
+    signals: Option<Arc<Signals>>,
 }
 
 struct Task {
@@ -349,13 +359,14 @@ impl Task {
         let id = RequestId(self.next_request);
         let is_write = match &submission.request.op {
             ClientOp::Put { .. } | ClientOp::Replace { .. } | ClientOp::Update { .. } => true,
-            ClientOp::Transact(transaction) => !transaction.is_read_only(),
+            op @ (ClientOp::Transact(_) | ClientOp::Execute(_)) => op.is_write(),
             _ => false,
         };
         self.waiting.insert(
             id,
             Waiting {
                 reply: submission.reply,
+                signals: submission.signals,
                 is_write,
                 refusals: Refusals::default(),
                 stopwatch: self
@@ -407,6 +418,10 @@ impl Task {
         }
     }
 
+    fn signals(&self, id: RequestId) -> Option<&Signals> {
+        self.waiting.get(&id)?.signals.as_deref()
+    }
+
     fn perform(&mut self, now: Now, output: Output) {
         let index = self.tools.index;
         match output {
@@ -427,6 +442,16 @@ impl Task {
                 tokio::spawn(async move {
                     // A shard exits only when the node stops.
                     let _ = mail.send(Mail::Control(Input::StepDone(id, step.await)));
+                });
+            }
+            Output::Evaluate(mut evaluation) if evaluation.work() <= INLINE_WORK_MAX => {
+                evaluation.run();
+                self.shard.handle(now, Input::Evaluated(evaluation));
+            }
+            Output::Evaluate(evaluation) => {
+                let (running, mail) = ((self.tools.evaluate)(evaluation), self.tools.mail.clone());
+                tokio::spawn(async move {
+                    let _ = mail.send(Mail::Control(Input::Evaluated(running.await)));
                 });
             }
             Output::Read(id, query) => self.read(now, id, query),
@@ -458,6 +483,16 @@ impl Task {
                 let waiting = self.waiting.get_mut(&id);
                 if let Some(stopwatch) = waiting.and_then(|it| it.stopwatch.as_mut()) {
                     stopwatch.on_overdue(replicas, now.mono);
+                }
+            }
+            Output::Event(Event::Resumed(id)) => {
+                if let Some(signals) = self.signals(id) {
+                    signals.resumed.get_or_init(Instant::now);
+                }
+            }
+            Output::Event(Event::Preparing(id, task)) => {
+                if self.signals(id).is_some_and(Signals::is_abandoned) {
+                    self.shard.handle(now, Input::Abandoned(task));
                 }
             }
             Output::Event(Event::Clock(fault)) => {

@@ -229,6 +229,7 @@ async fn run(mut submissions: mpsc::Receiver<Submission>, shared: Arc<Shared>, h
             ClientOp::List { .. }
             | ClientOp::Update { .. }
             | ClientOp::Transact(_)
+            | ClientOp::Execute(_)
             | ClientOp::Replace { .. }
             | ClientOp::Scan(_)
             | ClientOp::WatchRange(_)
@@ -336,7 +337,7 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
                 now_micros,
             }
         }
-        ClientOp::Update { .. } | ClientOp::Replace { .. } => {
+        ClientOp::Update { .. } | ClientOp::Replace { .. } | ClientOp::Execute(_) => {
             ClientReply::Failed(ClientError::Mode)
         }
         ClientOp::Transact(_) => {

@@ -10,11 +10,10 @@ mod bulk;
 mod cache;
 mod changes;
 mod compute;
-mod draft;
 mod error;
 mod fetch;
 mod many;
-mod modify;
+mod program;
 mod queued;
 mod quota;
 mod range_watch;
@@ -34,6 +33,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
+pub(crate) use torc_protocol::io::program::{Draft, Entry, Need};
 use torc_protocol::queued::QueueKey;
 use torc_protocol::record::{KEY_LEN_MAX, Record};
 use torc_protocol::scan::RecentCursors;
@@ -48,10 +48,8 @@ pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
 pub(crate) use self::compute::ITEM_WORK;
-pub(crate) use self::draft::{Draft, Entry, Need};
 pub(crate) use self::error::{Access, KeyError, ModeError};
-use self::modify::RetryQueues;
-pub(crate) use self::modify::{KeySet, Observed};
+pub(crate) use self::program::{KeySet, Observed};
 pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
 pub(crate) use self::quota::{QuotaExceeded, Total};
@@ -84,7 +82,6 @@ struct Inner {
     /// Enforces `limits.rate`.
     limiter: Option<Limiter>,
     denials: DenialLog,
-    retries: RetryQueues,
     cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
     sizes: Sizes,
@@ -139,6 +136,18 @@ pub(crate) struct Found {
     pub(crate) is_cached: bool,
 }
 
+impl Found {
+    fn live(&self) -> Option<&Record> {
+        let record = self.record.as_ref();
+        record.filter(|record| record.is_visible(self.now_micros))
+    }
+
+    /// Returns the live value, in a bucket without siblings.
+    pub(crate) fn entry(&self) -> Option<Entry> {
+        self.live().map(Entry::from)
+    }
+}
+
 /// Refuses a key that is empty or too long.
 pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
     match key.len() {
@@ -156,7 +165,6 @@ impl Keys {
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
-            retries: RetryQueues::default(),
             cursors: Mutex::default(),
             range_watches: RangeWatches::default(),
             sizes: Sizes::default(),

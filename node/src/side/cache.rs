@@ -593,6 +593,7 @@ impl Written {
             | ClientOp::Watch { .. }
             | ClientOp::Update { .. }
             | ClientOp::Transact(_)
+            | ClientOp::Execute(_)
             | ClientOp::Replace { .. }
             | ClientOp::Verify { .. }
             | ClientOp::Scan(_)

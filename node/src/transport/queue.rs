@@ -313,6 +313,7 @@ fn written_len(request: &Request) -> usize {
 fn register_len(reply: &RegisterReply) -> usize {
     match reply {
         RegisterReply::Value(Some(record))
+        | RegisterReply::Held(Some(record), _)
         | RegisterReply::Promised(Some(record))
         | RegisterReply::Vote {
             value: Some(record),

@@ -20,7 +20,7 @@ mod tests;
 mod transaction;
 mod update;
 
-pub use self::results::{KEPT_VALUE_BYTES_MAX, KeptResults};
+pub use self::results::{KEPT_RESULTS_MAX, KEPT_VALUE_BYTES_MAX, KeptResults};
 pub use self::state::{
     ArchiveRequest, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, KeyedReceipt, RoundContext, State,
 };
@@ -29,7 +29,8 @@ pub use self::transaction::{
     Attempt, Decide, DecideExtras, Decision, FailureCause, IndexedAction, Lifetime,
     TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnReply, TxnRequest, TxnResult,
 };
-pub use self::update::{Action, Condition, Expiry, Outcome, Tags, Update, UpdateId};
+pub(crate) use self::update::Current;
+pub use self::update::{Action, Addition, Condition, Expiry, Outcome, Tags, Update, UpdateId};
 
 /// Low bits of a ballot's node field that count the rounds after one prepare phase.
 const ROUND_BITS: u32 = 8;

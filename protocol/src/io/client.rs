@@ -1,11 +1,14 @@
 //! Client requests to the core, and their responses.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId, NotFinalized, PartitionId, Quorum, RingVersion};
 
 use crate::conflict::Summary;
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
 use crate::io::changes::Change;
+use crate::io::program::{Program, ProgramOutput};
 use crate::io::stream::{ChangePage, ChangesOp};
 use crate::io::transaction::{InvalidTransaction, Transaction, TxnOutcome};
 use crate::types::hlc::Hlc;
@@ -145,6 +148,9 @@ pub enum ClientOp {
     },
     /// Read the change stream; answered by [`ClientReply::Changes`]. Any shard serves it.
     Changes(Box<ChangesOp>),
+    /// Run a program on a `linearizable` bucket. Answered by [`ClientReply::Executed`], or like a transaction that has
+    /// failed. Any shard serves it.
+    Execute(Arc<Program>),
 }
 
 /// An operation that consists of other client operations, each emitted as [`crate::io::shard::Output::Step`].
@@ -284,6 +290,7 @@ impl ClientOp {
             | Self::Update { .. }
             | Self::Replace { .. } => true,
             Self::Transact(transaction) => !transaction.is_read_only(),
+            Self::Execute(program) => !program.is_read_only(),
             Self::MultiStep(op) => matches!(
                 **op,
                 MultiStepOp::DeleteSiblings { .. } | MultiStepOp::DeleteRange { .. }
@@ -463,6 +470,8 @@ pub enum ClientReply {
     },
     /// A page of the change stream.
     Changes(Box<ChangePage>),
+    /// A program has taken effect, with this output.
+    Executed(ProgramOutput),
 }
 
 /// One replica's state of a key.
@@ -514,11 +523,18 @@ impl ListedKey {
     }
 }
 
+fn quorum_message(received: u8, required: u8) -> String {
+    match required {
+        0 => "this node did not finish the request before the deadline".to_owned(),
+        _ => format!("{received} of {required} replicas responded before the deadline"),
+    }
+}
+
 /// The reason why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ClientError {
     /// Too few replicas answered before the deadline.
-    #[error("{received} of {required} replicas responded before the deadline")]
+    #[error("{}", quorum_message(*received, *required))]
     Quorum {
         /// Replicas required.
         required: u8,

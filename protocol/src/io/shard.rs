@@ -8,9 +8,10 @@ use torc_ring::{Bucket, BucketId, Config, NodeId, PartitionId, ReadRepair};
 
 use crate::io::client::{ClientReply, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
+use crate::io::program::Evaluation;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
 use crate::io::transaction::{IntentStatus, TxnEvent};
-use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
+use crate::wire::message::{OpId, PeerMessage, RecordKey, WritePurpose};
 use crate::wire::register::is_internal_name;
 
 /// A config and its ring, computed once and shared by all shards of a node.
@@ -81,6 +82,10 @@ pub enum Input {
     Client(RequestId, ClientRequest),
     /// The response to [`Output::Step`].
     StepDone(StepId, ClientReply),
+    /// The response to [`Output::Evaluate`].
+    Evaluated(Box<Evaluation>),
+    /// The client of the task in an [`Event::Preparing`] has left. The task stops, unless it may have committed.
+    Abandoned(OpId),
     /// A peer's request or reply. `from` is authenticated.
     Peer(NodeId, PeerMessage),
     /// The answer to [`Output::Read`].
@@ -134,6 +139,8 @@ pub enum Output {
     /// write backpressure and cache invalidation, but without authorization or rate limits, and never from the
     /// cache. Answered by [`Input::StepDone`]. If that is lost, the step fails shortly after its deadline.
     Step(StepId, Box<ClientRequest>),
+    /// Call [`Evaluation::run`], on another thread if it takes long, and return it as [`Input::Evaluated`].
+    Evaluate(Box<Evaluation>),
     /// Send to a peer (never to this node itself). May be lost.
     Send(NodeId, PeerMessage),
     /// Deliver to another shard of this node, as [`Input::Peer`] from the node itself. May be lost.
@@ -177,6 +184,10 @@ pub enum Event {
     ReplicaRefused(RequestId, crate::wire::message::Refusal),
     /// A request's timer fired, to hedge, resend or fail it, and these replicas had not responded.
     Overdue(RequestId, Vec<NodeId>),
+    /// A snapshot has waited for its turn to hold its keys. Its latency so far says nothing about the load.
+    Resumed(RequestId),
+    /// A wide transaction, which runs as this task, could still be stopped with [`Input::Abandoned`]. It is repeated.
+    Preparing(RequestId, OpId),
     /// A coordinated operation ended. Pairs with each [`Input::Client`], and directly precedes its [`Output::Reply`].
     Coordinated {
         /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `list`.

@@ -8,28 +8,75 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use torc_ring::BucketId;
+use torc_ring::{BucketId, Feature};
 
+use crate::conflict::register::Update;
 pub use crate::conflict::register::{
-    FailureCause, KEPT_VALUE_BYTES_MAX, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
+    FailureCause, KEPT_RESULTS_MAX, KEPT_VALUE_BYTES_MAX, TXN_READ_BYTES_MAX, TxnAction,
+    TxnFailure, TxnResult,
 };
 use crate::io::client::ClientError;
 use crate::types::record::KEY_LEN_MAX;
 
 /// Maximum number of distinct keys in a transaction.
-pub const TXN_KEYS_MAX: usize = 256;
+pub const TXN_KEYS_MAX: usize = 10_000;
 /// Maximum number of operations in a transaction.
-pub const TXN_OPS_MAX: usize = 1_024;
+pub const TXN_OPS_MAX: usize = 20_000;
 /// Maximum total length of a transaction's distinct keys, in bytes.
-pub const TXN_KEY_BYTES_MAX: usize = 64 << 10;
+pub const TXN_KEY_BYTES_MAX: usize = 1 << 20;
 /// Maximum total length of the values that a transaction writes, in bytes.
 pub const TXN_WRITE_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of distinct keys until the cluster supports [`Feature::BusyKeys`].
+pub const NARROW_KEYS_MAX: usize = 256;
+/// Likewise for their total length, in bytes.
+const NARROW_KEY_BYTES_MAX: usize = 64 << 10;
+
+/// Whether a transaction or a program is within the limits of every cluster version that has transactions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Width {
+    Narrow,
+    Wide,
+}
+
+impl Width {
+    /// Checks the limits on distinct keys and on operations.
+    pub(crate) fn of<'a>(
+        keys: &(impl ExactSizeIterator<Item = &'a Bytes> + Clone),
+        ops: usize,
+    ) -> Result<Self, InvalidTransaction> {
+        let lengths = || keys.clone().map(Bytes::len);
+        let (count, bytes) = (keys.len(), lengths().sum::<usize>());
+        Err(if count == 0 {
+            InvalidTransaction::Empty
+        } else if lengths().any(|len| len == 0 || len > KEY_LEN_MAX) {
+            InvalidTransaction::KeyLength
+        } else if count > TXN_KEYS_MAX {
+            InvalidTransaction::TooManyKeys
+        } else if ops > TXN_OPS_MAX {
+            InvalidTransaction::TooManyOps
+        } else if bytes > TXN_KEY_BYTES_MAX {
+            InvalidTransaction::KeysTooLarge
+        } else if count > NARROW_KEYS_MAX || ops > KEPT_RESULTS_MAX || bytes > NARROW_KEY_BYTES_MAX
+        {
+            return Ok(Self::Wide);
+        } else {
+            return Ok(Self::Narrow);
+        })
+    }
+
+    pub(crate) fn required_feature(self) -> Feature {
+        match self {
+            Self::Narrow => Feature::Transactions,
+            Self::Wide => Feature::BusyKeys,
+        }
+    }
+}
 
 /// Operations on keys of one `linearizable` bucket that take effect together, or not at all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transaction {
     /// Run in order. A key may appear several times, and each operation sees the earlier ones. The first key
-    /// is the primary: it is locked for the shortest time, and stores the idempotency key.
+    /// stores the idempotency key.
     pub ops: Vec<TxnOp>,
     /// The client's idempotency key, hashed by [`Update::hash_key`](crate::register::Update::hash_key). A transaction
     /// without writes ignores it.
@@ -74,23 +121,28 @@ impl Transaction {
     /// # Errors
     /// With the first limit that is exceeded.
     pub fn validate(&self) -> Result<(), InvalidTransaction> {
+        self.width().map(drop)
+    }
+
+    pub(crate) fn width(&self) -> Result<Width, InvalidTransaction> {
         let keys: BTreeSet<&Bytes> = self.ops.iter().map(|op| &op.key).collect();
-        let lengths = || keys.iter().map(|key| key.len());
-        Err(if keys.is_empty() {
-            InvalidTransaction::Empty
-        } else if lengths().any(|len| len == 0 || len > KEY_LEN_MAX) {
-            InvalidTransaction::KeyLength
-        } else if keys.len() > TXN_KEYS_MAX {
-            InvalidTransaction::TooManyKeys
-        } else if self.ops.len() > TXN_OPS_MAX {
-            InvalidTransaction::TooManyOps
-        } else if lengths().sum::<usize>() > TXN_KEY_BYTES_MAX {
-            InvalidTransaction::KeysTooLarge
-        } else if self.written_bytes() > TXN_WRITE_BYTES_MAX {
-            InvalidTransaction::ValuesTooLarge
-        } else {
-            return Ok(());
-        })
+        let width = Width::of(&keys.iter().copied(), self.ops.len())?;
+        if self.written_bytes() > TXN_WRITE_BYTES_MAX {
+            return Err(InvalidTransaction::ValuesTooLarge);
+        }
+        Ok(width)
+    }
+
+    /// Returns the newest feature that its operations need.
+    pub(crate) fn required_feature(&self) -> Feature {
+        let has_value_condition = |op: &TxnOp| {
+            let of_update = op.action.update().and_then(Update::required_feature);
+            op.action.condition().needs_value() || of_update == Some(Feature::ValueConditions)
+        };
+        if self.ops.iter().any(has_value_condition) {
+            return Feature::ValueConditions;
+        }
+        Feature::Transactions
     }
 
     /// Returns whether it has only gets and checks, and so is a consistent snapshot of its keys.
@@ -113,8 +165,8 @@ pub enum TxnOutcome {
     /// It committed. There is one result per operation, in order.
     Committed(Vec<TxnResult>),
     /// An earlier request with this idempotency key committed, and these are its results. A get that `existed` has no
-    /// `value` if that was beyond [`KEPT_VALUE_BYTES_MAX`]. `None` if it committed before the cluster supported
-    /// [`torc_ring::Feature::TransactionReplay`].
+    /// `value` if that was beyond [`KEPT_VALUE_BYTES_MAX`]. `None` if it has more than [`KEPT_RESULTS_MAX`]
+    /// operations, or committed before the cluster supported [`torc_ring::Feature::TransactionReplay`].
     Replayed(Option<Vec<TxnResult>>),
     /// It failed with this error, and no earlier request with its idempotency key has committed either.
     NotWritten(ClientError),
@@ -138,7 +190,7 @@ pub enum TxnEvent {
     Committed,
     /// A transaction without writes succeeded.
     Snapshot {
-        /// Its keys changed while it read them, so it had to lock them.
+        /// Its keys changed while it read them, so it had to hold them or, before [`Feature::BusyKeys`], lock them.
         locked: bool,
     },
     /// A request repeated an idempotency key, and got the first one's status.

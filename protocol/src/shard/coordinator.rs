@@ -138,14 +138,16 @@ impl Coordinator {
         std::mem::take(&mut self.parked)
     }
 
-    /// Retries a parked request, or fails it if its deadline has passed.
+    /// Retries a parked request, or refuses it in the last quarter of its time: a write that starts so late would
+    /// probably end with an unknown outcome.
     pub(crate) fn resume(&mut self, cx: &mut OpCx<'_>, parked: Parked) {
         let Parked {
             id,
             request,
             started,
         } = parked;
-        if cx.now.mono >= request.deadline {
+        let kept = request.deadline.since(started) / 4;
+        if request.deadline.since(cx.now.mono) < kept.max(1) {
             cx.refuse(id, &request, started, ClientError::Overloaded);
         } else {
             self.on_client(cx, id, request, started);
@@ -197,7 +199,7 @@ impl Coordinator {
             Op::RangeWatch(_) if reply.kind == ReplyKind::Changed => {
                 return self.end_range_watch(cx, reply.op, ClientReply::Changed);
             }
-            Op::RangeWatch(_) | Op::MultiStep(_) | Op::Task(_) => return,
+            Op::RangeWatch(_) | Op::MultiStep(_) | Op::Task(_) | Op::Member(_) => return,
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
@@ -247,6 +249,7 @@ impl Coordinator {
             }
             Op::Register(_) => return self.update_register(cx, id, RegisterOp::on_timer),
             Op::Task(_) => return self.on_task_timer(cx, id),
+            Op::Member(_) => return self.on_member_timer(cx, id),
             Op::List(list) => list.on_timer(cx),
             Op::Quiesce(op) => op.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),
@@ -296,7 +299,7 @@ impl Coordinator {
                 self.update_changes(cx, id, |changes, cx| changes.restart(cx, &bucket));
             }
             // A forwarded write keeps waiting for the replica that it was sent to.
-            Some(Op::Forward(_) | Op::MultiStep(_) | Op::Task(_)) | None => {}
+            Some(Op::Forward(_) | Op::MultiStep(_) | Op::Task(_) | Op::Member(_)) | None => {}
         }
     }
 
@@ -382,9 +385,7 @@ impl Coordinator {
         if let Op::Register(op) = &op {
             self.open_updates.close(op);
         }
-        if let Op::Task(task) = &op {
-            self.transactions.remove(task);
-        }
+        self.transactions.remove(&op);
         if let Op::Put(put) = op {
             put.blame_relays(cx);
             let started = put.header.caller.started;
@@ -430,6 +431,7 @@ impl Coordinator {
             return;
         };
         op.header_mut().disarm(cx);
+        self.transactions.remove(&op);
         match op {
             Op::Register(mut op) => {
                 self.open_updates.close(&op);
@@ -437,11 +439,6 @@ impl Coordinator {
             }
             Op::Forward(mut forward) => forward.fail(cx),
             Op::Put(mut put) => put.abandon(cx),
-            Op::Task(mut task) => {
-                self.transactions.remove(&task);
-                task.header
-                    .answer(cx, 0, ClientReply::Failed(ClientError::NoBucket));
-            }
             mut op => op
                 .header_mut()
                 .answer(cx, 0, ClientReply::Failed(ClientError::NoBucket)),
@@ -453,7 +450,7 @@ impl Coordinator {
         match op {
             Op::Watch(watch) => self.add_watch(cx, watch),
             Op::RangeWatch(watch) => self.add_range_watch(cx, watch),
-            Op::Task(task) => self.add_task(cx, task),
+            Op::Member(member) => self.add_member(cx, member),
             Op::MultiStep(_) => {
                 self.multi_steps += 1;
                 self.ops.insert(id, op);

@@ -69,7 +69,7 @@ impl Shard {
                     .start as u8
             }
             PeerBody::Request(Request {
-                kind: RequestKind::Quiesce(_) | RequestKind::AwaitLog(_),
+                kind: RequestKind::Quiesce(_) | RequestKind::AwaitLog(_) | RequestKind::Renew(_),
                 ..
             }) => {
                 for other in (0..count).filter(|&other| other != own) {
@@ -124,6 +124,8 @@ impl Shard {
             self.on_stand_in(from, request);
         } else if let RequestKind::Proposer { .. } = request.kind {
             self.proposer.on_request(op!(self), from, request);
+        } else if let RequestKind::Renew(lease) = request.kind {
+            self.proposer.on_renew(op!(self), from, lease);
         } else if let RequestKind::Quiesce(bucket) = request.kind {
             self.on_quiesce(from, &request, bucket);
         } else {

@@ -231,6 +231,7 @@ impl Replica {
             // The shard routes these to other components, so they never arrive here.
             RequestKind::StandIn { .. }
             | RequestKind::Proposer { .. }
+            | RequestKind::Renew(_)
             | RequestKind::Quiesce(_) => {
                 refuse(cx, &from, name, Refusal::NotOwner);
             }
@@ -447,7 +448,7 @@ fn name_of(kind: &RequestKind) -> &'static str {
         }
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => log_server::OP,
         RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
-        RequestKind::Mint { .. } | RequestKind::Proposer { .. } => "write",
+        RequestKind::Mint { .. } | RequestKind::Proposer { .. } | RequestKind::Renew(_) => "write",
     }
 }
 
@@ -481,6 +482,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
         | RequestKind::Scan(_)
         | RequestKind::WatchRange { .. }
         | RequestKind::Quiesce(_)
+        | RequestKind::Renew(_)
         | RequestKind::ReadLog(_)
         | RequestKind::AwaitLog(_) => {
             return Ok(());

@@ -15,7 +15,7 @@ use crate::wire::Blob;
 use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::cluster::ClusterMessage;
 use crate::wire::floor::FloorMessage;
-use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
+use crate::wire::register::{AcceptorRequest, Lease, ProposerRequest, RegisterReply};
 use crate::wire::scan::{ScanPage, ScanRequest};
 use crate::wire::sync::SyncMessage;
 
@@ -253,6 +253,9 @@ pub enum RequestKind {
     ReadLog(Box<LogRequest>),
     /// Send [`ReplyKind::Changed`] once when the change log has such entries. Goes to every shard of the node.
     AwaitLog(Box<LogRequest>),
+    /// Extend or end a lease. It has no reply, goes to every shard of the node, and needs
+    /// [`torc_ring::Feature::BusyKeys`].
+    Renew(Lease),
 }
 
 impl RequestKind {
@@ -272,7 +275,8 @@ impl RequestKind {
             | Self::WatchRange { .. }
             | Self::Quiesce(_)
             | Self::ReadLog(_)
-            | Self::AwaitLog(_) => None,
+            | Self::AwaitLog(_)
+            | Self::Renew(_) => None,
         }
     }
 }
@@ -285,7 +289,10 @@ impl Request {
             (_, Some(key)) => key.token.partition(partition_bits).0,
             (RequestKind::List { partition, .. }, _) => partition.0,
             (
-                RequestKind::WatchRange { .. } | RequestKind::Quiesce(_) | RequestKind::AwaitLog(_),
+                RequestKind::WatchRange { .. }
+                | RequestKind::Quiesce(_)
+                | RequestKind::AwaitLog(_)
+                | RequestKind::Renew(_),
                 _,
             ) => return 0..shards,
             _ => self.op.shard().into(),
@@ -442,6 +449,7 @@ impl ReplyKind {
             Self::Full { record }
             | Self::Register(
                 RegisterReply::Value(record)
+                | RegisterReply::Held(record, _)
                 | RegisterReply::Promised(record)
                 | RegisterReply::Vote { value: record, .. },
             ) => record.as_mut(),

@@ -13,7 +13,7 @@ use crate::conflict::register::{
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::types::version::{Digest, Version};
-use crate::wire::message::RecordKey;
+use crate::wire::message::{OpId, RecordKey};
 use crate::wire::{Blob, Frame};
 
 /// The key of all promise records; their tokens tell them apart.
@@ -113,6 +113,41 @@ pub enum ProposerRequest {
     Probe,
     /// Apply a request of a transaction.
     Transaction(Box<TxnRequest>),
+    /// Make younger writes of the key wait while the lease lasts, and reply once the older ones are done. This and the
+    /// following requests need [`torc_ring::Feature::BusyKeys`].
+    Hold {
+        /// The lease.
+        lease: Lease,
+        /// What the sender does with the key.
+        kind: HoldKind,
+    },
+    /// [`Self::Update`] with the priority of the sender's hold.
+    HeldUpdate(Hlc, UpdateId, Box<Update>),
+    /// [`TxnRequest::Abort`], or [`TxnRequest::Status`] if a lease with the attempt's priority shows that it is making
+    /// progress.
+    AbortIfIdle(UpdateId, Hlc),
+}
+
+/// Who waits for a hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub enum HoldKind {
+    /// The sender writes nothing. A write waits for at most half of its time.
+    Snapshot,
+    /// The sender reads the key, and writes others.
+    Shared,
+    /// The sender may write the key, so younger holds wait too.
+    Exclusive,
+}
+
+/// The time for which proposers keep a coordinator's holds. Both live only in memory, and no safety rule relies on them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Lease {
+    /// Identifies the lease on its node.
+    pub op: OpId,
+    /// The lower one goes first.
+    pub priority: Hlc,
+    /// The duration from the message's arrival, in microseconds; 0 ends the lease.
+    pub for_us: u32,
 }
 
 /// A reply of an acceptor or a proposer.
@@ -154,6 +189,12 @@ pub enum RegisterReply {
     /// Answers [`ProposerRequest::Probe`] if the request waits behind large rounds that succeed, so that another
     /// proposer would not help. Needs [`torc_ring::Feature::ProposerTurns`].
     Waiting,
+    /// Answers [`ProposerRequest::Hold`], with the last value or tombstone that the proposer knows to be committed. That
+    /// may be outdated. The flag says that the request had to wait. This and the following reply need
+    /// [`torc_ring::Feature::BusyKeys`].
+    Held(Option<Record>, bool),
+    /// Answers [`ProposerRequest::Probe`] if the request waits for an intent or a hold.
+    Queued,
 }
 
 impl AcceptorRequest {
@@ -177,7 +218,7 @@ impl ProposerRequest {
         match self {
             Self::Read => true,
             Self::Transaction(request) => **request == TxnRequest::ReadStored,
-            Self::Update(..) | Self::Probe => false,
+            _ => false,
         }
     }
 
@@ -186,7 +227,9 @@ impl ProposerRequest {
         match self {
             Self::Update(id, _) => Some(id.version.hlc),
             Self::Transaction(request) => request.priority(),
-            Self::Read | Self::Probe => None,
+            Self::Hold { lease, .. } => Some(lease.priority),
+            Self::HeldUpdate(priority, ..) => Some(*priority),
+            Self::Read | Self::Probe | Self::AbortIfIdle(..) => None,
         }
     }
 
@@ -194,10 +237,16 @@ impl ProposerRequest {
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
-            Self::Update(_, update) => update.value.len(),
+            Self::Update(_, update) | Self::HeldUpdate(_, _, update) => update.weight(),
             Self::Transaction(request) => request.weight(),
             _ => 0,
         }
+    }
+}
+
+impl From<TxnRequest> for ProposerRequest {
+    fn from(request: TxnRequest) -> Self {
+        Self::Transaction(Box::new(request))
     }
 }
 

@@ -288,6 +288,10 @@ fn scan_hedges_later_while_pages_are_slow() {
         page(&mut cluster, A, &prefix("")).expect("a page");
     }
     assert_eq!(slow_page(&mut cluster), requests[0]);
+    // A pause has the same effect as quick pages.
+    assert!((0..12).map(|_| slow_page(&mut cluster)).min() < Some(requests[0]));
+    cluster.advance(6_000 * MS);
+    assert_eq!(slow_page(&mut cluster), requests[0]);
 }
 
 #[test]

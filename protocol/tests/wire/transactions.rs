@@ -1,11 +1,11 @@
 //! The messages of transactions, as the golden file names them.
 
 use torc_protocol::hlc::Hlc;
-use torc_protocol::message::{PeerBody, ReplyKind, RequestKind};
+use torc_protocol::message::{OpId, PeerBody, ReplyKind, RequestKind};
 use torc_protocol::register::{
-    Action, Attempt, Condition, Decide, DecideExtras, Decision, Expiry, FailureCause, KeptResults,
-    Lifetime, ProposerRequest, RegisterReply, TxnAction, TxnFailure, TxnReply, TxnRequest,
-    TxnResult, Update, UpdateId,
+    Action, Addition, Attempt, Condition, Decide, DecideExtras, Decision, Expiry, FailureCause,
+    KeptResults, Lease, Lifetime, ProposerRequest, RegisterReply, Tags, TxnAction, TxnFailure,
+    TxnReply, TxnRequest, TxnResult, Update, UpdateId,
 };
 
 use crate::samples::{digest, key, reply, request, value};
@@ -148,5 +148,70 @@ pub(crate) fn replay_samples() -> Vec<(&'static str, PeerBody)> {
             "register waiting",
             reply(ReplyKind::Register(RegisterReply::Waiting)),
         ),
+    ]
+}
+
+pub(crate) fn busy_key_samples() -> Vec<(&'static str, PeerBody)> {
+    let propose = |inner| {
+        request(RequestKind::Proposer {
+            key: key(),
+            request: inner,
+        })
+    };
+    let id = UpdateId {
+        version: digest().version,
+        oldest_open: Hlc(1),
+    };
+    let lease = Lease {
+        op: OpId(2),
+        priority: Hlc(3),
+        for_us: 4,
+    };
+    let addition = Addition {
+        by: -5,
+        min: Some(6),
+        max: Some(7),
+        is_strict: true,
+    };
+    let condition = Condition {
+        if_match: Some(Tags::Equal(b"v".to_vec(), Some(vec![digest()]))),
+        if_none_match: None,
+    };
+    let update = || {
+        Box::new(Update {
+            condition: condition.clone(),
+            ..Update::new(Action::Add(addition))
+        })
+    };
+    vec![
+        (
+            "value conditions",
+            propose(ProposerRequest::Update(id, update())),
+        ),
+        (
+            "hold",
+            propose(ProposerRequest::Hold {
+                lease,
+                kind: torc_protocol::wire::register::HoldKind::Exclusive,
+            }),
+        ),
+        (
+            "held update",
+            propose(ProposerRequest::HeldUpdate(Hlc(3), id, update())),
+        ),
+        (
+            "abort if idle",
+            propose(ProposerRequest::AbortIfIdle(id, Hlc(3))),
+        ),
+        ("renew", request(RequestKind::Renew(lease))),
+        (
+            "held",
+            reply(ReplyKind::Register(RegisterReply::Held(
+                Some(value()),
+                true,
+            ))),
+        ),
+        ("queued", reply(ReplyKind::Register(RegisterReply::Queued))),
+        ("txn validating", say(TxnReply::Validating)),
     ]
 }

@@ -28,6 +28,7 @@ mod iterations;
 mod local;
 mod multi_step;
 mod probes;
+mod programs;
 mod quorums;
 mod read_only;
 mod registers;

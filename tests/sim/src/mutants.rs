@@ -117,6 +117,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::OffsetNotRaised
         | Mutant::StoredVersionsIgnored
         | Mutant::EverybodyAborts
+        | Mutant::QueueServesYoungest
         | Mutant::ShardsShareIds => &[I::Progress],
         Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
@@ -128,7 +129,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
         Mutant::UndecidedDeletionUnindexed => &[I::Indexed, I::Order],
         Mutant::RepairSkipsIndex => &[I::Indexed, I::Order, I::Causal],
-        Mutant::NobodyAborts | Mutant::UnsettledNotMarked => &[I::Settled, I::Progress],
+        Mutant::NobodyAborts | Mutant::UnsettledNotMarked | Mutant::LeaseNeverExpires => {
+            &[I::Settled, I::Progress]
+        }
         Mutant::ScanSkipsIntent => &[I::Indexed, I::Order, I::Serializable],
         // A write under an intent also trips the core's assertion that revisions rise.
         Mutant::DecideIgnoresIntent
@@ -149,6 +152,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::RefusalSkipsReceipt
         | Mutant::FenceIgnored
         | Mutant::KeptResultsMisplaced
+        | Mutant::FailedProgramWrites
+        | Mutant::GroupCommitsUnchecked
+        | Mutant::ValidationSkipped
+        | Mutant::ReadPassesValidation
+        | Mutant::HeldValueTrusted
         | Mutant::FailureSkipsPrimary => &[I::Serializable, I::Order, I::Asserted],
         Mutant::RepairNotLogged
         | Mutant::TransferNotLogged
@@ -216,7 +224,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::CopyVotesUnsynced
         | Mutant::UndecidedDeletionUnindexed
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
-        _ if (Mutant::AbortWithoutReceipt..=Mutant::KeptResultsMisplaced).contains(&mutant) => {
+        _ if (Mutant::AbortWithoutReceipt..=Mutant::QueueServesYoungest).contains(&mutant) => {
             crate::plan::TRANSACTION_SEEDS.start
         }
         _ if (Mutant::RepairNotLogged..=Mutant::LogOutlivesSetting).contains(&mutant) => {

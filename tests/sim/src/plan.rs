@@ -268,7 +268,7 @@ pub struct Faults {
     pub disaster: u64,
     /// Whether clocks, even a majority of them, jump by up to years and stay wrong for a long time: 0 or 1.
     pub long_jumps: u64,
-    /// Requests of transactions that are late, and arrive again up to seconds later, permille.
+    /// Requests of transactions that are late, and arrive again up to seconds later, permille. Twice as many holds are lost.
     pub late_steps: u64,
     /// Weight of regions that are cut off.
     pub region_cuts: u64,

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use torc_client::api::QuorumSetting;
 use torc_protocol::client::Value;
 use torc_protocol::record::CONTENT_TYPE_MAX;
-use torc_protocol::register::Condition;
+use torc_protocol::register::{Addition, Condition};
 use torc_ring::Quorum;
 
 use super::syntax::{Encoding, Line, Op, Text, parse_line};
@@ -101,7 +101,7 @@ impl Parser<'_> {
             Container::Batch => Condition::default(),
             Container::Transaction => {
                 check_transaction_fields(&line)?;
-                take_read_condition(&mut line)?
+                take_read_condition(text, &mut line)?
             }
         };
         Ok((line.op, self.operation(text, line, read_condition)?))
@@ -119,7 +119,10 @@ impl Parser<'_> {
                 "if_none_match",
                 line.if_none_match.is_null && takes_condition,
             ),
+            ("if_value", line.if_value.is_null && takes_condition),
             ("by", line.by.is_null && line.op == Op::Incr),
+            ("min", line.min.is_null && line.op == Op::Incr),
+            ("max", line.max.is_null && line.op == Op::Incr),
             (
                 "idempotency_key",
                 line.idempotency_key.is_null && is_batch && takes_condition,
@@ -151,8 +154,13 @@ impl Parser<'_> {
             line.if_none_match.given.as_deref(),
             line.idempotency_key.given.as_deref(),
         )?;
-        if line.by.given.is_some() && line.op != Op::Incr {
-            return Err(Problem::bad_json("\"by\" is only allowed for incr"));
+        let precondition = precondition.and_value(take_if_value(text, &mut line)?.as_deref());
+        for (name, field) in [("by", &line.by), ("min", &line.min), ("max", &line.max)] {
+            if field.given.is_some() && line.op != Op::Incr {
+                return Err(Problem::bad_json(format!(
+                    "\"{name}\" is only allowed for incr"
+                )));
+            }
         }
         let change = match (line.op, line.value.take()) {
             (Op::Incr | Op::Expire, None) => Some(update(&line)?),
@@ -241,19 +249,29 @@ fn check_transaction_fields(line: &Line<'_>) -> Result<(), Refused> {
 }
 
 /// Removes the condition from a transaction's `get` or `check`, and returns it. A write keeps its own.
-fn take_read_condition(line: &mut Line<'_>) -> Result<Condition, Refused> {
+fn take_read_condition(text: &Bytes, line: &mut Line<'_>) -> Result<Condition, Refused> {
     if !matches!(line.op, Op::Get | Op::Check) {
         return Ok(Condition::default());
     }
     let (if_match, if_none_match) = (line.if_match.given.take(), line.if_none_match.given.take());
     let (if_match, if_none_match) = (if_match.as_deref(), if_none_match.as_deref());
-    let condition = conditions::parse_precondition(if_match, if_none_match, None)?.condition;
+    let precondition = conditions::parse_precondition(if_match, if_none_match, None)?;
+    let condition = precondition
+        .and_value(take_if_value(text, line)?.as_deref())
+        .condition;
     if line.op == Op::Check && condition == Condition::default() {
         return Err(Problem::bad_json(
-            "check requires \"if_match\" or \"if_none_match\"",
+            "check requires \"if_match\", \"if_none_match\" or \"if_value\"",
         ));
     }
     Ok(condition)
+}
+
+fn take_if_value(text: &Bytes, line: &mut Line<'_>) -> Result<Option<Bytes>, Refused> {
+    let given = line.if_value.given.take();
+    given
+        .map(|value| bytes(text, value.into(), line.encoding))
+        .transpose()
 }
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
@@ -293,8 +311,14 @@ fn update(line: &Line<'_>) -> Result<Change, Refused> {
     }
     if line.op == Op::Incr {
         let ttl = line.ttl.as_ref().map(parse_ttl).transpose()?;
-        let by = line.by.given.unwrap_or(1);
-        return Ok(Change::Increment { by, ttl });
+        let addition = Addition {
+            by: line.by.given.unwrap_or(1),
+            min: line.min.given,
+            max: line.max.given,
+            is_strict: false,
+        };
+        query::check_bounds(addition)?;
+        return Ok(Change::Increment { addition, ttl });
     }
     let (Some(ttl), None) = (&line.ttl, &line.content_type) else {
         return Err(Problem::bad_json(

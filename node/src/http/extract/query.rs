@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 use std::time::Duration;
 
-use torc_protocol::register::Expiry;
+use torc_protocol::register::{Addition, Expiry};
 use torc_ring::Quorum;
 
 use super::path;
@@ -17,7 +17,7 @@ const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// Query parameters of a key request.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct KeyQuery {
     pub(crate) quorum: Option<Quorum>,
     pub(crate) ttl: Option<Duration>,
@@ -25,7 +25,8 @@ pub(crate) struct KeyQuery {
     pub(crate) deadline: Option<Duration>,
     pub(crate) fsync: bool,
     pub(crate) wait: Option<Duration>,
-    pub(crate) incr: i64,
+    pub(crate) incr: Addition,
+    pub(crate) if_value: Option<Vec<u8>>,
     pub(crate) keep_ttl: bool,
     pub(crate) expire: Option<Expiry>,
 }
@@ -33,7 +34,15 @@ pub(crate) struct KeyQuery {
 /// Parameters of `GET` and `HEAD`.
 pub(crate) const READ: &[&str] = &["r", "deadline", "wait"];
 /// Parameters of `PUT`.
-pub(crate) const PUT: &[&str] = &["w", "ttl", "sloppy", "deadline", "durability", "keep_ttl"];
+pub(crate) const PUT: &[&str] = &[
+    "w",
+    "ttl",
+    "sloppy",
+    "deadline",
+    "durability",
+    "keep_ttl",
+    "if_value",
+];
 /// Parameters of `POST` with `incr`.
 pub(crate) const INCR: &[&str] = &[
     "incr",
@@ -43,11 +52,21 @@ pub(crate) const INCR: &[&str] = &[
     "deadline",
     "durability",
     "keep_ttl",
+    "if_value",
+    "min",
+    "max",
 ];
 /// Parameters of `POST` with `expire`.
-pub(crate) const EXPIRE: &[&str] = &["expire", "w", "sloppy", "deadline", "durability"];
+pub(crate) const EXPIRE: &[&str] = &[
+    "expire",
+    "w",
+    "sloppy",
+    "deadline",
+    "durability",
+    "if_value",
+];
 /// Parameters of `DELETE`.
-pub(crate) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability"];
+pub(crate) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability", "if_value"];
 
 impl KeyQuery {
     /// Reads the parameters, of which those in `known` are allowed.
@@ -59,16 +78,18 @@ impl KeyQuery {
         let Some(query) = query else {
             return Ok(parsed);
         };
-        for_each(query, known, |name, value| {
+        for_each_bytes(query, known, |name, value| {
+            if name == "if_value" {
+                parsed.if_value = Some(value.to_vec());
+                return Ok(());
+            }
+            let value = text(name, value)?;
             match name {
                 "r" | "w" => parsed.quorum = Some(quorum(name, value)?),
                 "ttl" => parsed.ttl = Some(ttl(value)?),
-                // The `+` of `incr=+1` arrives as a space.
-                "incr" => {
-                    parsed.incr = value.trim_start().parse().map_err(|_| {
-                        Problem::bad_parameter("incr", value, "a signed 64-bit integer")
-                    })?;
-                }
+                "incr" => parsed.incr.by = integer(name, value)?,
+                "min" => parsed.incr.min = Some(integer(name, value)?),
+                "max" => parsed.incr.max = Some(integer(name, value)?),
                 "keep_ttl" => parsed.keep_ttl = boolean(name, value)?,
                 "expire" => parsed.expire = Some(expiry(name, value)?),
                 "sloppy" => parsed.sloppy = Some(boolean("sloppy", value)?),
@@ -79,7 +100,26 @@ impl KeyQuery {
             }
             Ok(())
         })?;
+        check_bounds(parsed.incr)?;
         Ok(parsed)
+    }
+}
+
+fn integer(name: &'static str, value: &str) -> Result<i64, Refused> {
+    // The `+` of `incr=+1` arrives as a space.
+    let number = value.trim_start().parse();
+    number.map_err(|_| Problem::bad_parameter(name, value, "a signed 64-bit integer"))
+}
+
+/// Refuses bounds that no sum satisfies.
+pub(crate) fn check_bounds(addition: Addition) -> Result<(), Refused> {
+    match addition.min.zip(addition.max) {
+        Some((min, max)) if min > max => Err(Problem::bad_parameter(
+            "min",
+            &min.to_string(),
+            "at most `max`",
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -100,16 +140,12 @@ pub(crate) fn for_each(
     known: &'static [&'static str],
     mut take: impl FnMut(&'static str, &str) -> Result<(), Refused>,
 ) -> Result<(), Refused> {
-    for_each_bytes(query, known, |name, value| {
-        match std::str::from_utf8(value) {
-            Ok(value) => take(name, value),
-            Err(_) => Err(Problem::bad_parameter(
-                name,
-                &String::from_utf8_lossy(value),
-                "UTF-8 text",
-            )),
-        }
-    })
+    for_each_bytes(query, known, |name, value| take(name, text(name, value)?))
+}
+
+fn text<'a>(name: &'static str, value: &'a [u8]) -> Result<&'a str, Refused> {
+    std::str::from_utf8(value)
+        .map_err(|_| Problem::bad_parameter(name, &String::from_utf8_lossy(value), "UTF-8 text"))
 }
 
 /// Like `for_each`, for values that may be arbitrary bytes, such as keys.
@@ -298,7 +334,8 @@ mod tests {
             deadline: Some(Duration::from_millis(250)),
             fsync: true,
             wait: None,
-            incr: 0,
+            incr: Addition::default(),
+            if_value: None,
             keep_ttl: true,
             expire: None,
         };

@@ -28,7 +28,7 @@ pub struct Line<'a> {
     pub(crate) key: Cow<'a, str>,
     #[serde(borrow)]
     pub(crate) value: Option<Text<'a>>,
-    /// `base64` if key and value are base64-encoded.
+    /// `base64` if `key`, `value` and `if_value` are base64-encoded.
     pub(crate) encoding: Option<Encoding>,
     pub(crate) content_type: Option<String>,
     pub(crate) ttl: Option<Json>,
@@ -41,6 +41,12 @@ pub struct Line<'a> {
     pub(crate) context: Nullable<String>,
     #[serde(default)]
     pub(crate) by: Nullable<i64>,
+    #[serde(default)]
+    pub(crate) min: Nullable<i64>,
+    #[serde(default)]
+    pub(crate) max: Nullable<i64>,
+    #[serde(default)]
+    pub(crate) if_value: Nullable<String>,
     #[serde(default)]
     pub(crate) if_match: Nullable<String>,
     #[serde(default)]
@@ -114,7 +120,7 @@ pub fn parse_line(text: &[u8]) -> Result<Line<'_>, String> {
 fn line_error(error: serde_json::Error) -> String {
     const FORMAT: &str = "each operation must be {\"op\":\"put\"|\"get\"|\"delete\"|\"incr\"|\"expire\",\"key\":…} with \
         \"value\" for put, \"ttl\" for expire, and optionally \"encoding\":\"base64\", \"content_type\", \"ttl\", \
-        \"keep_ttl\", \"expires_ms\", \"r\", \"w\", \"by\", \"if_match\", \"if_none_match\"; \
+        \"keep_ttl\", \"expires_ms\", \"r\", \"w\", \"by\", \"min\", \"max\", \"if_match\", \"if_none_match\", \"if_value\"; \
         a transaction also has \"op\":\"check\"";
     // The parser counts lines within the operation, not within the request.
     let what = error

@@ -141,7 +141,7 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
 
 /// Delete a key
 #[utoipa::path(delete, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::WriteHeaders, params::Conditions, params::Deadline),
+    params(params::Write, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline),
     responses(
         (status = 204, description = "Deleted, whether or not it existed"),
         (status = 202, description = "Queued; `Location` is the URL of its status", body = api::QueuedWrite),
@@ -155,7 +155,7 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
 )]
 pub(crate) async fn delete(call: &Call<'_>) -> Reply {
     let target = KeyRequest::parse(call, query::DELETE).await?;
-    check_conditions(call, &target.bucket)?;
+    check_conditions(call, &target)?;
     let context = context(call, &target)?;
     write(call, &target, Change::Delete, context).await
 }
@@ -285,7 +285,7 @@ fn content_type(record: &Record) -> HeaderValue {
 ///
 /// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
 #[utoipa::path(put, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::Deadline),
+    params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline),
     request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and stored"),
     responses(
         (status = 204, description = "Stored"),
@@ -302,7 +302,7 @@ fn content_type(record: &Record) -> HeaderValue {
 )]
 pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
     let target = KeyRequest::parse(call, query::PUT).await?;
-    check_conditions(call, &target.bucket)?;
+    check_conditions(call, &target)?;
     target.bucket.check_keep_ttl(target.query.keep_ttl)?;
     if call.heads.content_range.is_some() {
         return Err(Problem::partial_put());
@@ -340,7 +340,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
 /// In a `linearizable` bucket. With `incr`, an absent key counts as 0, and the counter keeps its expiry unless `ttl` is
 /// given without `keep_ttl`. With `expire`, the value stays and gets a new `ETag` and revision.
 #[utoipa::path(post, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Update, params::Ttl, params::Conditions, params::Deadline),
+    params(params::Update, params::Ttl, params::Conditions, params::IfValue, params::Deadline),
     responses(
         (status = 200, description = "The counter's new value", body = String, content_type = "text/plain"),
         (status = 204, description = "The expiry was changed"),
@@ -361,12 +361,12 @@ pub(crate) async fn post(call: &Call<'_>) -> Reply {
         return Err(problem);
     };
     let target = KeyRequest::parse(call, known).await?;
-    let (by, ttl) = (target.query.incr, target.query.ttl);
+    let (addition, ttl) = (target.query.incr, target.query.ttl);
     let expire = target.query.expire.map(Change::Expire);
     write(
         call,
         &target,
-        expire.unwrap_or(Change::Increment { by, ttl }),
+        expire.unwrap_or(Change::Increment { addition, ttl }),
         None,
     )
     .await
@@ -393,7 +393,8 @@ async fn write(
     }
     if bucket.supports_conditions() {
         bucket.check_options(&options)?;
-        options.precondition = conditions::precondition(call)?;
+        let precondition = conditions::precondition(call)?;
+        options.precondition = precondition.and_value(query.if_value.as_deref());
     }
     let write = bucket.prepare(target.key.clone(), change, options)?;
     let request = call.request(target.timeout);
@@ -429,8 +430,12 @@ fn context(call: &Call<'_>, target: &KeyRequest) -> Result<Option<Context>, KeyE
     call.heads.context.map(parse).transpose()
 }
 
-/// Checks that the bucket supports the request's conditional headers, before the body is read.
-fn check_conditions(call: &Call<'_>, bucket: &OpenBucket) -> Result<(), KeyError> {
+/// Checks that the bucket supports the request's conditions, before the body is read.
+fn check_conditions(call: &Call<'_>, target: &KeyRequest) -> Result<(), KeyError> {
+    let bucket = &target.bucket;
+    if target.query.if_value.is_some() {
+        bucket.check_condition("if_value")?;
+    }
     conditions::check_idempotency_key(call, bucket)?;
     let heads = &call.heads;
     let given = [

@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 use torc_protocol::register::Condition;
-use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
+use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
 
 use crate::http::context::Call;
@@ -30,7 +30,7 @@ use crate::service::keys::{Committed, KeyError, ModeError, OpenBucket, Transacte
 
 /// Run a transaction
 ///
-/// In a `linearizable` bucket. The operations run in order on up to 256 keys, and take effect together or not at all.
+/// In a `linearizable` bucket. The operations run in order on up to 10,000 keys, and take effect together or not at all.
 /// A transaction of only `get`s is a consistent snapshot. An error about one operation has its position in `index`.
 #[utoipa::path(post, path = "/kv/{bucket}/_txn", tag = "keys",
     params(params::Idempotency, params::Deadline),
@@ -53,7 +53,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let caller = &call.guard.caller;
     caller.require_on(Role::Read, &name, None)?;
     let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
-    let mut timeout = headers::timeout(call, query.deadline)?;
+    let (mut timeout, is_given) = headers::step_timeout(call, query.deadline)?;
     let idempotency_key = idempotency_key(call)?;
     headers::require_json(call)?;
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
@@ -71,11 +71,21 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         .iter()
         .all(|(kind, _)| matches!(kind, Op::Get | Op::Check));
     let further = operations.len().saturating_sub(1);
-    let request = keys
-        .pace(call.request(timeout).until(deadline), further)
-        .await?;
+    let mut request = call.request(timeout).until(deadline);
+    if !is_given {
+        request.timeout += keys.extra_time(operations.len());
+    }
+    let request = keys.pace(request, further).await?;
+    let is_wide = operations.len() > NARROW_KEYS_MAX;
     let running = keys.transact(request, &bucket, operations, idempotency_key);
-    match running.await {
+    let result = tokio::select! {
+        biased;
+        result = running => result,
+        denial = caller.revoked(keys), if is_wide => {
+            return Err(if is_snapshot { denial.into() } else { Box::new(Problem::stopped_with_token()) });
+        }
+    };
+    match result {
         Ok(Transacted::Committed(committed)) => {
             Ok(respond(bucket, labels, committed, r#"{"results":["#))
         }

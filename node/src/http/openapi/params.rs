@@ -66,6 +66,10 @@ pub(crate) struct Ttl {
 pub(crate) struct Update {
     /// The number to add.
     incr: Option<i64>,
+    /// With `incr`: write only if the sum is at least this.
+    min: Option<i64>,
+    /// With `incr`: write only if the sum is at most this.
+    max: Option<i64>,
     /// Instead of `incr`: the key's new time to live, such as `10m`, or `never`.
     #[param(min_length = 1)]
     expire: Option<String>,
@@ -122,6 +126,13 @@ pub(crate) struct Conditions {
     /// In a `linearizable` bucket: a unique name of 1 to 255 ASCII characters, which makes the write safe to repeat for 60 s.
     #[param(rename = "Idempotency-Key", nullable = false)]
     idempotency_key: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct IfValue {
+    /// In a `linearizable` bucket: write only if the key's value is exactly these bytes.
+    if_value: Option<String>,
 }
 
 #[derive(IntoParams)]

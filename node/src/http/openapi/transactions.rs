@@ -8,8 +8,8 @@ use utoipa::ToSchema;
 /// Operations that take effect together, or not at all.
 #[derive(ToSchema)]
 pub(crate) struct TransactionRequest {
-    /// Run in order. Put the busiest key first.
-    #[schema(min_items = 1, max_items = 1024)]
+    /// Run in order.
+    #[schema(min_items = 1, max_items = 20000)]
     ops: Vec<TransactionOperation>,
 }
 
@@ -30,6 +30,12 @@ struct TransactionOperation {
     /// The number that `incr` adds; 1 by default.
     #[schema(nullable = false)]
     by: Option<i64>,
+    /// The transaction fails if the sum of an `incr` is lower.
+    #[schema(nullable = false)]
+    min: Option<i64>,
+    /// The transaction fails if the sum of an `incr` is higher.
+    #[schema(nullable = false)]
+    max: Option<i64>,
     /// Time to live of `put`, `incr` or `expire`, such as `1h30m`; for `expire` also `never`.
     ttl: Option<String>,
     /// An existing key keeps its expiry, and `ttl` applies only to a new one.
@@ -42,6 +48,9 @@ struct TransactionOperation {
     /// With `*`, the transaction fails if the key has a value.
     #[schema(nullable = false)]
     if_none_match: Option<String>,
+    /// The transaction fails unless the key has this value, in `encoding`.
+    #[schema(nullable = false)]
+    if_value: Option<String>,
 }
 
 #[derive(Serialize, ToSchema)]

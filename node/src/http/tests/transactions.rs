@@ -150,9 +150,12 @@ async fn invalid_transactions_never_reach_the_core() {
             400,
         ),
         (after_valid(put(1, (1 << 20) + 1)), 413),
-        ((0..257).map(|at| get(at.to_string())).collect(), 413),
-        ((0..1_025).map(|_| get("k".into())).collect(), 413),
-        ((0..65).map(|at| get(format!("{at:1024}"))).collect(), 413),
+        ((0..10_001).map(|at| get(at.to_string())).collect(), 413),
+        ((0..20_001).map(|_| get("k".into())).collect(), 413),
+        (
+            (0..1_025).map(|at| get(format!("{at:1024}"))).collect(),
+            413,
+        ),
         ((0..5).map(|at| put(at, 1 << 20)).collect(), 413),
     ] {
         let response = run(&facade, &[], ops).await;

@@ -26,11 +26,20 @@ pub(super) enum Kind {
     Write,
     Snapshot,
     Transaction,
+    /// With an idempotency key. These share no commit, so they are much slower on busy keys.
+    KeyedTransaction,
     Page,
 }
 
 impl Kind {
-    pub(super) const COUNT: usize = 5;
+    pub(super) const COUNT: usize = 6;
+
+    pub(super) fn is_transaction(self) -> bool {
+        matches!(
+            self,
+            Self::Snapshot | Self::Transaction | Self::KeyedTransaction
+        )
+    }
 }
 
 /// What is known about an operation before it runs.
@@ -59,8 +68,20 @@ impl Cost {
             }
             ClientOp::Transact(transaction) => {
                 let keys = LOCKED_KEY * transaction.ops.len();
-                (Kind::Transaction, keys + transaction.written_bytes(), None)
+                let kind = match transaction.idempotency_key {
+                    Some(_) => Kind::KeyedTransaction,
+                    None => Kind::Transaction,
+                };
+                (kind, keys + transaction.written_bytes(), None)
             }
+            ClientOp::Execute(program) if program.is_read_only() => {
+                (Kind::Snapshot, 2 * KEY * program.keys.len(), None)
+            }
+            ClientOp::Execute(program) => (
+                Kind::Transaction,
+                LOCKED_KEY * program.keys.len() + program.bytes,
+                None,
+            ),
             ClientOp::Scan(scan) => (Kind::Page, PAGE + PAGE_ITEM * scan.limit, scan.r),
             ClientOp::List { r, .. } => (Kind::Page, PAGE, *r),
             ClientOp::Changes(op) if op.wait_us == 0 => {
@@ -87,6 +108,7 @@ pub(super) fn response_bytes(kind: Kind, reply: &ClientReply) -> Option<usize> {
     let len = |record: &Option<Record>| record.as_ref().map_or(0, Record::len);
     Some(match reply {
         ClientReply::Found { record, .. } => len(record),
+        ClientReply::Executed(output) => output.bytes,
         ClientReply::Transacted(TxnOutcome::Committed(results)) => {
             results.iter().map(|it: &TxnResult| len(&it.value)).sum()
         }

@@ -40,6 +40,8 @@ pub(super) struct Bounds {
     pub(super) target: Duration,
     pub(super) min: usize,
     pub(super) max: usize,
+    /// The time that the operation had until its deadline.
+    pub(super) left: Duration,
 }
 
 impl Window {
@@ -118,7 +120,15 @@ mod tests {
                         latency: Duration::from_secs_f64(backlog as f64 / rate),
                         ended,
                     };
-                    window.resize(sample, Bounds { target, min, max });
+                    window.resize(
+                        sample,
+                        Bounds {
+                            target,
+                            min,
+                            max,
+                            left: target,
+                        },
+                    );
                 }
             }
             assert!(window.size.abs_diff(expected) < 100, "{rate}: {window:?}");

@@ -194,6 +194,11 @@ impl OpenBucket {
         Err(ModeError::NeedsLinearizable(feature).into())
     }
 
+    /// Returns whether the cluster has finalized the upgrade that brings `feature`.
+    pub(crate) fn cluster_supports(&self, feature: torc_ring::Feature) -> bool {
+        self.view.config.supports(feature)
+    }
+
     pub(crate) fn check_keep_ttl(&self, keep_ttl: bool) -> Result<(), KeyError> {
         if !keep_ttl {
             return Ok(());

@@ -8,8 +8,7 @@ use torc_protocol::register::{Condition, Outcome, Tags};
 
 use super::bulk::IN_FLIGHT;
 use super::{
-    Change, Draft, Found, KeyError, KeySet, Keys, OpenBucket, Precondition, ReadFrom, Request,
-    WriteOptions,
+    Change, Found, KeyError, Keys, OpenBucket, Precondition, ReadFrom, Request, WriteOptions,
 };
 
 impl Keys {
@@ -77,26 +76,6 @@ impl Keys {
             }
         }
         Ok(())
-    }
-
-    /// Reads keys of a bucket without siblings, at one instant if it is `linearizable`. Changes to the draft have no
-    /// effect.
-    pub(crate) async fn get_many(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        keys: &KeySet,
-    ) -> Result<Draft, KeyError> {
-        keys.authorize(request, bucket)?;
-        keys.check_len()?;
-        if bucket.supports_conditions() {
-            return self.snapshot(request, bucket, keys).await;
-        }
-        let mut draft = Draft::new(self, bucket);
-        let load = |key: Bytes, found: Found| draft.load(key, None, found.entry());
-        let all = keys.keys.keys().cloned().collect();
-        self.get_each(request, bucket, all, load).await?;
-        Ok(draft)
     }
 
     /// Deletes a key of a `linearizable` bucket, and returns whether it existed.

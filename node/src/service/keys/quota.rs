@@ -11,7 +11,7 @@ use super::bulk::IN_FLIGHT;
 use super::{KeyError, Keys, OpenBucket, Request, Write};
 
 /// A value may always grow to this length, because Redis commands write some counters as puts.
-const NUMBER_BYTES_MAX: usize = 32;
+pub(super) const NUMBER_BYTES_MAX: usize = 32;
 
 /// The sizes of the buckets that have a quota.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ pub(crate) struct Total {
 }
 
 /// A bucket that has reached its quota. Sizes are in bytes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct QuotaExceeded {
     pub(crate) bucket: String,
     pub(crate) quota: u64,
@@ -88,6 +88,17 @@ impl Keys {
         &self.0.sizes
     }
 
+    /// Records a write to the bucket, and returns its quota if it has reached that.
+    pub(super) fn exceeded_quota(&self, bucket: &OpenBucket) -> Option<QuotaExceeded> {
+        let quota = bucket.view.config.extensions.quotas.of(bucket.id())?;
+        let used = self.sizes().on_write(bucket.id())?;
+        (used >= quota).then(|| QuotaExceeded {
+            bucket: bucket.name().to_owned(),
+            quota,
+            used,
+        })
+    }
+
     /// Checks writes against their bucket's quota, and returns the request with its remaining time.
     pub(super) async fn check_quota<'a, 'w>(
         &self,
@@ -95,24 +106,12 @@ impl Keys {
         bucket: &OpenBucket,
         writes: impl IntoIterator<Item = &'w Write>,
     ) -> Result<Request<'a>, KeyError> {
-        let quota = bucket.view.config.extensions.quotas.of(bucket.id());
-        let Some((quota, used)) =
-            quota.and_then(|it| Some((it, self.sizes().on_write(bucket.id())?)))
-        else {
+        let Some(exceeded) = self.exceeded_quota(bucket) else {
             return Ok(request);
         };
-        if used < quota {
-            return Ok(request);
-        }
         let deadline = Instant::now() + request.timeout;
         let writes: Vec<_> = writes.into_iter().filter(|it| it.adds_data).collect();
         if Box::pin(self.would_grow(request, bucket, &writes, deadline)).await? {
-            let bucket = bucket.name().to_owned();
-            let exceeded = QuotaExceeded {
-                bucket,
-                quota,
-                used,
-            };
             return Err(KeyError::QuotaExceeded(Box::new(exceeded)));
         }
         Ok(request.until(deadline))

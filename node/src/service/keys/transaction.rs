@@ -4,6 +4,8 @@
 //! turned into an error afterwards. The caller counts its keys against the rate limits, with [`Keys::pace`].
 //! A transaction invalidates nothing, because the read cache holds only `lww` buckets.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply};
 use torc_protocol::register::{Condition, Outcome};
@@ -16,6 +18,8 @@ use crate::runtime::tenants::Overdrafts;
 
 /// The memory that is reserved for a transaction's gets before it runs, at most.
 const RESERVED_BYTES_MAX: usize = 1 << 20;
+/// A transaction gets one `deadline` for every so many keys.
+const KEYS_PER_DEADLINE: usize = 500;
 
 /// One operation of a transaction. If its condition does not hold, the whole transaction fails.
 #[derive(Debug)]
@@ -164,9 +168,21 @@ impl Keys {
         if gets > 0 && access == Access::Write && self.tenant().overdrafts.exist() {
             return Err(self.out_of_memory());
         }
+        self.reserve_for_values(gets)
+    }
+
+    pub(super) fn reserve_for_values(&self, count: usize) -> Result<Option<Share>, KeyError> {
         let mut share = None;
-        self.widen(&mut share, (gets * SMALL).min(RESERVED_BYTES_MAX))?;
+        self.widen(&mut share, (count * SMALL).min(RESERVED_BYTES_MAX))?;
         Ok(share)
+    }
+
+    /// Returns the time that a transaction on this many keys gets beyond `deadline`, unless its client sets one.
+    pub(crate) fn extra_time(&self, keys: usize) -> Duration {
+        let settings = self.settings();
+        let further = keys.saturating_sub(KEYS_PER_DEADLINE) as f64 / KEYS_PER_DEADLINE as f64;
+        let extra = settings.deadline.mul_f64(further);
+        extra.min(settings.deadline_max.saturating_sub(settings.deadline))
     }
 
     fn count_values(

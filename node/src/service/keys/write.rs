@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
 use torc_protocol::context::Context;
-use torc_protocol::register::{Action, Condition, Expiry, Outcome, Update};
+use torc_protocol::register::{Action, Addition, Condition, Expiry, Outcome, Update};
 use torc_protocol::version::Digest;
 use torc_ring::Quorum;
 
@@ -18,7 +18,7 @@ pub(crate) enum Change {
     Delete,
     /// An absent key counts as 0. Without `ttl`, the counter keeps its expiry.
     Increment {
-        by: i64,
+        addition: Addition,
         ttl: Option<Duration>,
     },
     Expire(Expiry),
@@ -61,6 +61,16 @@ pub(crate) struct Precondition {
     pub(crate) idempotency_key: Option<u64>,
 }
 
+impl Precondition {
+    /// Adds the condition that the key has this value, if one is given.
+    pub(crate) fn and_value(mut self, value: Option<&[u8]>) -> Self {
+        if let Some(value) = value {
+            self.condition = self.condition.and_value(value);
+        }
+        self
+    }
+}
+
 /// The options of a write. The defaults are the bucket's settings.
 #[derive(Debug, Default)]
 pub(crate) struct WriteOptions {
@@ -84,6 +94,10 @@ pub(crate) struct Write {
 }
 
 #[derive(Debug)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a box would add an allocation to every write"
+)]
 pub(super) enum Plan {
     /// Independent of the key's state.
     Blind(Option<Value>, WriteOptions),
@@ -122,9 +136,9 @@ impl Write {
         }
     }
 
-    /// Returns whether its condition fails for an absent key.
+    /// Returns whether it fails for an absent key.
     pub(super) fn requires_value(&self) -> bool {
-        matches!(&self.plan, Plan::Consensus(update) if !update.condition.holds(None))
+        matches!(&self.plan, Plan::Consensus(update) if update.requires_value())
     }
 
     pub(crate) fn has_idempotency_key(&self) -> bool {
@@ -170,10 +184,10 @@ impl OpenBucket {
         let value = match change {
             Change::Put(value) => Some(value),
             Change::Delete => None,
-            Change::Increment { by, ttl } => {
+            Change::Increment { addition, ttl } => {
                 self.require_linearizable("`incr`")?;
                 let after = |ttl: Duration| Expiry::After(ttl.as_millis() as u64);
-                let update = with_expiry(Action::Increment(by), ttl.map_or(Expiry::Default, after));
+                let update = with_expiry(addition.into(), ttl.map_or(Expiry::Default, after));
                 return self.prepare_update(key, update, options);
             }
             Change::Expire(expiry) => {

@@ -1,6 +1,7 @@
 //! The results that a transaction's receipt keeps for replays.
 //!
-//! Invariant: every operation's result is kept, in at most 64 bytes. Only the values of gets can be left out.
+//! Invariant: each of the first [`KEPT_RESULTS_MAX`] results is kept, in at most 64 bytes. Only the values of gets can be
+//! left out.
 
 use super::TxnResult;
 use super::state::{encode, format};
@@ -9,6 +10,9 @@ use crate::types::version::Digest;
 
 /// Maximum total size of the records that a receipt keeps for a transaction's gets, in bytes.
 pub const KEPT_VALUE_BYTES_MAX: usize = 16 << 10;
+
+/// Maximum number of results that a receipt or a commit record keeps.
+pub const KEPT_RESULTS_MAX: usize = 1_024;
 
 /// Encoded results, one after the other and in any order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
@@ -28,7 +32,8 @@ impl KeptResults {
     /// Adds the results of the operations with these indexes, and the values that fit [`KEPT_VALUE_BYTES_MAX`].
     pub fn add<'a>(&mut self, results: impl IntoIterator<Item = (u16, &'a TxnResult)>) {
         let mut bytes_left = KEPT_VALUE_BYTES_MAX;
-        for (index, result) in results {
+        let is_kept = |(index, _): &(u16, _)| usize::from(*index) < KEPT_RESULTS_MAX;
+        for (index, result) in results.into_iter().filter(is_kept) {
             let record = result.value.as_ref().filter(|it| it.len() <= bytes_left);
             bytes_left -= record.map_or(0, Record::len);
             self.0.extend(encode(&Entry {

@@ -9,7 +9,10 @@ use std::collections::BTreeMap;
 use torc_ring::NodeId;
 
 use self::intents::Unsettled;
-use super::{Action, Expiry, KeptResults, Lifetime, Outcome, Update, UpdateId, lifetime, revision};
+use super::{
+    Action, Current, Expiry, FailureCause, KeptResults, Lifetime, Outcome, Update, UpdateId,
+    lifetime, revision,
+};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
 use crate::types::time::SECOND;
@@ -29,8 +32,8 @@ pub const IDEMPOTENCY_WINDOW: u64 = 60 * SECOND;
 pub const IDEMPOTENCY_KEYS_MAX: usize = 4_096;
 /// Maximum number of outcomes kept for internal retries.
 pub(super) const RECEIPTS_MAX: usize = 1_024;
-/// Maximum size of a decoded [`Ledger`], in bytes.
-const LEDGER_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a decoded [`Ledger`], and of the decoded commit records, in bytes.
+const LEDGER_BYTES_MAX: usize = 2 << 20;
 
 /// A register's value and the outcomes of its recent updates.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -272,14 +275,13 @@ impl State {
         if self.read_only {
             return Outcome::ReadOnly;
         }
-        let digest = self.value().map(Record::digest);
-        // As in RFC 9110, section 13.2.1, a missing target takes precedence over the condition.
-        if update.action == Action::Expire && digest.is_none() {
-            return Outcome::Absent;
-        }
-        if !update.condition.holds(digest) {
-            return Outcome::ConditionFailed(digest);
-        }
+        let sum = match update.check(self.value().map(Current::from).as_ref()) {
+            Ok(sum) => sum.unwrap_or(0),
+            Err(FailureCause::ConditionFailed(digest)) => return Outcome::ConditionFailed(digest),
+            Err(FailureCause::NotANumber) => return Outcome::NotANumber,
+            Err(FailureCause::Overflow | FailureCause::TooLarge) => return Outcome::Overflow,
+            Err(FailureCause::Absent) => return Outcome::Absent,
+        };
         let version = self.next_version(context);
         let expiry = self.expiry_after(update, context);
         let value = |content_type: &[u8], value: &[u8]| {
@@ -293,13 +295,7 @@ impl State {
         match update.action {
             Action::Put => Outcome::Written(self.set(value(&update.content_type, &update.value))),
             Action::Delete => Outcome::Written(self.set(Record::tombstone(version))),
-            Action::Increment(delta) => {
-                let Some(number) = self.value().map_or(Some(0), parse_number) else {
-                    return Outcome::NotANumber;
-                };
-                let Some(sum) = number.checked_add(delta) else {
-                    return Outcome::Overflow;
-                };
+            Action::Increment(_) | Action::Add(_) => {
                 let content_type = self
                     .value()
                     .map_or(&b"text/plain"[..], Record::content_type);
@@ -327,7 +323,7 @@ impl State {
         match (update.expiry, update.action, self.value()) {
             (Expiry::After(ms), ..) => Some(after(ms)),
             (Expiry::At(ms), ..) => (ms > 0).then(|| ms.saturating_mul(1_000)),
-            (Expiry::Default, Action::Increment(_), Some(current))
+            (Expiry::Default, Action::Increment(_) | Action::Add(_), Some(current))
             | (Expiry::Keep(_) | Expiry::KeepOrAt(_), _, Some(current)) => current.expiry(),
             (Expiry::KeepOrAt(ms), _, None) => Some(ms.saturating_mul(1_000)),
             (Expiry::Keep(ttl_ms), _, None) => ttl_ms.or(context.default_ttl_ms).map(after),
@@ -356,10 +352,4 @@ impl Ledger {
             hlc > upto
         });
     }
-}
-
-/// Surrounding whitespace is allowed, since `echo 5` ends with a newline.
-fn parse_number(record: &Record) -> Option<i64> {
-    let bytes = record.value_bytes();
-    std::str::from_utf8(bytes.trim_ascii()).ok()?.parse().ok()
 }

@@ -1,9 +1,11 @@
 //! The requests by which transactions use registers, and their results. `docs/protocol.md`, section 9, has the
 //! rules, and `state/intents.rs` applies them.
 
+use std::collections::BTreeSet;
+
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{Condition, KeptResults, Update, UpdateId};
+use super::{Condition, Current, KeptResults, Update, UpdateId};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Digest;
@@ -43,15 +45,18 @@ impl TxnAction {
         }
     }
 
+    /// Returns the size of the payload in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        self.update()
+            .map_or_else(|| self.condition().weight(), Update::weight)
+    }
+
     /// Runs a get or a check on a key's value.
     pub(crate) fn read(&self, value: Option<&Record>) -> Result<TxnResult, FailureCause> {
-        let digest = value.map(Record::digest);
-        if !self.condition().holds(digest) {
-            return Err(FailureCause::ConditionFailed(digest));
-        }
+        self.condition().check(value.map(Current::from).as_ref())?;
         Ok(TxnResult {
             existed: value.is_some(),
-            digest,
+            digest: value.map(Record::digest),
             expiry: value.and_then(Record::expiry),
             number: None,
             value: value.filter(|_| matches!(self, Self::Get(_))).cloned(),
@@ -162,6 +167,14 @@ impl Lifetime {
         };
         others.into_iter().any(|it| it == opposite).then_some(at)
     }
+
+    /// Returns an expiry that only some of the keys with these lifetimes have reached.
+    pub(crate) fn partly_expired(all: &BTreeSet<Self>) -> Option<u64> {
+        all.iter().find_map(|&lifetime| match lifetime {
+            Self::Expired(at) if all.contains(&Self::Expires(at)) => Some(at),
+            _ => None,
+        })
+    }
 }
 
 /// A request of a transaction, or about one. Each can be repeated. Needs [`torc_ring::Feature::Transactions`].
@@ -235,6 +248,9 @@ pub enum TxnReply {
     LockedWith(Vec<TxnResult>, Lifetime),
     /// An earlier attempt with the idempotency key committed, with these results.
     Replayed(KeptResults),
+    /// [`Self::Undecided`] for an attempt that has locked its primary. It may have taken its place in the serial order
+    /// already, so reads wait for its decision. Needs [`torc_ring::Feature::BusyKeys`].
+    Validating,
 }
 
 /// How an attempt ended, as its receipt records it.
@@ -288,6 +304,24 @@ impl TxnRequest {
         }
     }
 
+    /// Returns the attempt, if the request runs operations and so needs the key for itself.
+    pub(crate) fn contender(&self) -> Option<&Attempt> {
+        match self {
+            Self::Lock(attempt, _) => Some(attempt),
+            _ => self
+                .decide()
+                .filter(|decide| !decide.ops.is_empty() && decide.failure.is_none())
+                .map(|decide| &decide.attempt),
+        }
+    }
+
+    /// Returns whether the request runs an operation that writes.
+    pub(crate) fn writes(&self) -> bool {
+        self.ops()
+            .iter()
+            .any(|(_, action)| action.update().is_some())
+    }
+
     /// Returns the Decide, in either form.
     #[must_use]
     pub fn decide(&self) -> Option<&Decide> {
@@ -315,8 +349,7 @@ impl TxnRequest {
 
     /// Returns the size of the payload in bytes.
     pub(crate) fn weight(&self) -> usize {
-        let updates = self.ops().iter().filter_map(|(_, action)| action.update());
-        let values: usize = updates.map(|update| update.value.len()).sum();
+        let values: usize = self.ops().iter().map(|(_, action)| action.weight()).sum();
         let locked = self.decide().into_iter().flat_map(|it| &it.locked);
         let keys: usize = locked.map(Vec::len).sum();
         let results = match self {

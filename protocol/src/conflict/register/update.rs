@@ -4,7 +4,9 @@ use bytes::Bytes;
 use torc_ring::Feature;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
+use super::FailureCause;
 use crate::types::hlc::Hlc;
+use crate::types::record::Record;
 use crate::types::version::{Digest, Version};
 
 /// A write to a key of a `linearizable` bucket.
@@ -35,6 +37,29 @@ pub enum Action {
     Increment(i64),
     /// Changes only the expiry of an existing value. Like any write, it creates a new revision.
     Expire,
+    /// [`Self::Increment`] with options. Needs [`Feature::ValueConditions`].
+    Add(Addition),
+}
+
+/// An increment that has a condition on its sum, or a stricter syntax.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Addition {
+    /// The number to add.
+    pub by: i64,
+    /// A lower sum is a failed condition.
+    pub min: Option<i64>,
+    /// A higher sum is a failed condition.
+    pub max: Option<i64>,
+    /// The stored number may have no plus sign, leading zeros or surrounding whitespace, as in Redis.
+    pub is_strict: bool,
+}
+
+/// A live value, as conditions and increments see it.
+#[derive(Clone, Debug)]
+pub(crate) struct Current {
+    /// `None` for a value that is not written yet, which no entity tag matches.
+    pub(crate) digest: Option<Digest>,
+    pub(crate) value: Bytes,
 }
 
 /// When a written value expires.
@@ -63,13 +88,15 @@ pub struct Condition {
     pub if_none_match: Option<Tags>,
 }
 
-/// A set of values, named by their entity tags.
+/// A set of values.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum Tags {
     /// Every value.
     Any,
     /// The values with these digests.
     OneOf(Vec<Digest>),
+    /// The values with these bytes and, if given, one of these digests. Needs [`Feature::ValueConditions`].
+    Equal(Vec<u8>, Option<Vec<Digest>>),
 }
 
 /// The identity that a coordinator gives an update before forwarding it.
@@ -148,7 +175,7 @@ impl Update {
             (Action::Delete, _) | (_, Expiry::At(_) | Expiry::KeepOrAt(_)) => return None,
             (_, Expiry::After(ttl_ms)) => (false, ttl_ms),
             (_, Expiry::Keep(ttl_ms)) => (true, ttl_ms.or(default_ttl_ms)?),
-            (action, Expiry::Default) => (matches!(action, Action::Increment(_)), default_ttl_ms?),
+            (action, Expiry::Default) => (action.addition().is_some(), default_ttl_ms?),
         };
         let at = now_ms.saturating_add(ttl_ms);
         Some(if keeps {
@@ -161,8 +188,34 @@ impl Update {
     /// Returns the feature without which peers could not decode this update or its outcome, if the
     /// bucket's existence does not imply it.
     pub(crate) fn required_feature(&self) -> Option<Feature> {
+        if matches!(self.action, Action::Add(_)) || self.condition.needs_value() {
+            return Some(Feature::ValueConditions);
+        }
         (self.action == Action::Expire || matches!(self.expiry, Expiry::Keep(_)))
             .then_some(Feature::ExpiryUpdates)
+    }
+
+    /// Tests whether the update applies to a key with this value, and returns the sum of an increment.
+    pub(crate) fn check(&self, current: Option<&Current>) -> Result<Option<i64>, FailureCause> {
+        // As in RFC 9110, section 13.2.1, a missing target takes precedence over the condition.
+        if self.action == Action::Expire && current.is_none() {
+            return Err(FailureCause::Absent);
+        }
+        self.condition.check(current)?;
+        let addition = self.action.addition();
+        addition.map(|addition| addition.sum(current)).transpose()
+    }
+
+    /// Returns whether the update fails for every absent key.
+    #[must_use]
+    pub fn requires_value(&self) -> bool {
+        self.check(None).is_err()
+    }
+
+    /// Returns the size of the payload in bytes.
+    #[must_use]
+    pub fn weight(&self) -> usize {
+        self.value.len() + self.condition.weight()
     }
 
     /// Hashes an idempotency key.
@@ -186,15 +239,137 @@ impl Update {
     }
 }
 
+impl Action {
+    /// Returns the increment, in either form.
+    #[must_use]
+    pub fn addition(self) -> Option<Addition> {
+        match self {
+            Self::Increment(by) => Some(Addition {
+                by,
+                ..Addition::default()
+            }),
+            Self::Add(addition) => Some(addition),
+            Self::Put | Self::Delete | Self::Expire => None,
+        }
+    }
+}
+
+impl From<Addition> for Action {
+    /// Uses the form that every cluster version supports, if it suffices.
+    fn from(addition: Addition) -> Self {
+        if addition.is_strict || addition.is_bounded() {
+            Self::Add(addition)
+        } else {
+            Self::Increment(addition.by)
+        }
+    }
+}
+
+impl Addition {
+    pub(crate) fn is_bounded(self) -> bool {
+        self.min.is_some() || self.max.is_some()
+    }
+
+    fn sum(self, current: Option<&Current>) -> Result<i64, FailureCause> {
+        let number = current.map_or(Some(0), |current| self.parse(&current.value));
+        let sum = i128::from(number.ok_or(FailureCause::NotANumber)?) + i128::from(self.by);
+        if self.min.is_some_and(|min| sum < min.into())
+            || self.max.is_some_and(|max| sum > max.into())
+        {
+            return Err(FailureCause::ConditionFailed(
+                current.and_then(|it| it.digest),
+            ));
+        }
+        sum.try_into().map_err(|_| FailureCause::Overflow)
+    }
+
+    fn parse(self, text: &[u8]) -> Option<i64> {
+        let digits = match text {
+            // `echo 5` ends with a newline.
+            _ if !self.is_strict => text.trim_ascii(),
+            b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] => text,
+            _ => return None,
+        };
+        std::str::from_utf8(digits).ok()?.parse().ok()
+    }
+}
+
+impl From<&Record> for Current {
+    fn from(record: &Record) -> Self {
+        Self {
+            digest: Some(record.digest()),
+            value: record.value_bytes(),
+        }
+    }
+}
+
+impl Tags {
+    fn contain(&self, current: &Current) -> bool {
+        let has_digest = |all: &Vec<Digest>| current.digest.is_some_and(|it| all.contains(&it));
+        match self {
+            Self::Any => true,
+            Self::OneOf(digests) => has_digest(digests),
+            Self::Equal(value, digests) => {
+                *value == current.value && digests.as_ref().is_none_or(has_digest)
+            }
+        }
+    }
+}
+
 impl Condition {
-    /// Returns whether the condition holds for the value with this digest, or for an absent key.
+    /// Returns the same condition, except that the key must also have this value.
+    #[must_use]
+    pub fn and_value(self, value: &[u8]) -> Self {
+        let digests = match self.if_match {
+            None | Some(Tags::Any) => None,
+            Some(Tags::OneOf(digests)) => Some(digests),
+            Some(Tags::Equal(other, digests)) if other == value => digests,
+            Some(Tags::Equal(..)) => Some(Vec::new()),
+        };
+        Self {
+            if_match: Some(Tags::Equal(value.to_vec(), digests)),
+            ..self
+        }
+    }
+
+    /// Returns whether the condition holds for the value with this digest, or for an absent key. A condition on the
+    /// value's bytes takes them to be empty.
     #[must_use]
     pub fn holds(&self, current: Option<Digest>) -> bool {
-        let matches = |tags: &Tags| match tags {
-            Tags::Any => current.is_some(),
-            Tags::OneOf(digests) => current.is_some_and(|digest| digests.contains(&digest)),
-        };
-        self.if_match.as_ref().is_none_or(matches)
+        let current = current.map(|digest| Current {
+            digest: Some(digest),
+            value: Bytes::new(),
+        });
+        self.check(current.as_ref()).is_ok()
+    }
+
+    pub(crate) fn check(&self, current: Option<&Current>) -> Result<(), FailureCause> {
+        let matches = |tags: &Tags| current.is_some_and(|current| tags.contain(current));
+        if self.if_match.as_ref().is_none_or(matches)
             && !self.if_none_match.as_ref().is_some_and(matches)
+        {
+            return Ok(());
+        }
+        Err(FailureCause::ConditionFailed(
+            current.and_then(|it| it.digest),
+        ))
+    }
+
+    /// Returns whether the condition compares the value's bytes.
+    pub(crate) fn needs_value(&self) -> bool {
+        self.compared_values().next().is_some()
+    }
+
+    /// Returns the length of the values that it compares, in bytes.
+    pub(crate) fn weight(&self) -> usize {
+        self.compared_values().map(<[u8]>::len).sum()
+    }
+
+    fn compared_values(&self) -> impl Iterator<Item = &[u8]> {
+        let all = self.if_match.iter().chain(&self.if_none_match);
+        all.filter_map(|tags| match tags {
+            Tags::Equal(value, _) => Some(&value[..]),
+            Tags::Any | Tags::OneOf(_) => None,
+        })
     }
 }

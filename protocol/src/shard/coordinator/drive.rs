@@ -265,11 +265,16 @@ impl Coordinator {
             return self.start_settle(cx, bucket, trace, *settle, Some(id));
         }
         let (destination, result, absence) = (op.destination, op.result.take(), op.absence);
-        let was_blocked = op.was_blocked();
+        if let ReadRecipient::Task(task) = destination
+            && op.has_failed_over()
+            && let Some(Op::Task(task)) = self.ops.get_mut(&task)
+        {
+            task.on_failover();
+        }
         self.after(cx, id, waited, step);
         match (destination, result, outcome) {
-            (ReadRecipient::Task(task), Some(reply), _) => {
-                self.on_call(cx, task, id, Ok(Response::Reply(reply, was_blocked)));
+            (ReadRecipient::Task(task), Some(response), _) => {
+                self.on_call(cx, task, id, Ok(response));
             }
             (ReadRecipient::Task(task), _, Some(Ok(value))) => {
                 self.on_call(cx, task, id, Ok(Response::Value(value, absence)));
@@ -342,7 +347,10 @@ impl Coordinator {
             ReadRecipient::Scan(owner) | ReadRecipient::Task(owner) => owner,
             ReadRecipient::Watch(_) | ReadRecipient::Changes(_) => return,
         };
-        let owner = self.ops.get(&owner);
+        let owner = match self.ops.get(&owner) {
+            Some(Op::Task(task)) => task.first_member().and_then(|it| self.ops.get(&it)),
+            owner => owner,
+        };
         if let Some(request) = owner.and_then(|op| op.header().caller.request)
             && !replicas.is_empty()
         {

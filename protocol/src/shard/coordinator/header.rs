@@ -138,6 +138,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
         | ClientReply::Prepared { .. }
         | ClientReply::Updated(_)
         | ClientReply::Transacted(_)
+        | ClientReply::Executed(_)
         | ClientReply::Found { .. }
         | ClientReply::Verified { .. }
         | ClientReply::Scanned { .. }

@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::NodeId;
+use torc_ring::{BucketId, NodeId};
 
 use crate::shard::coordinator::resend::ResendBudget;
-use crate::types::time::{MS, SECOND};
+use crate::types::time::{MS, Mono, SECOND};
 
 /// Maximum number of tracked peers. Beyond it, the slowest is evicted.
 const PEERS_MAX: usize = 2_000;
@@ -19,6 +19,8 @@ const UNKNOWN: u64 = 20 * MS;
 const HEDGE: std::ops::RangeInclusive<u64> = (2 * MS)..=(500 * MS);
 /// A peer is considered silent after this many timeouts without a response in between.
 const IN_VAIN: u32 = 2;
+/// The mean time of a bucket's pages is forgotten after this many microseconds without one.
+const PAGE_MEAN_LIFETIME: u64 = 5 * SECOND;
 
 /// Timers add at most this much for a round trip, in microseconds.
 const ROUND_TRIP_MAX: u64 = 2_000 * MS;
@@ -33,8 +35,9 @@ pub(crate) struct Latencies {
     heard: BTreeMap<NodeId, u64>,
     /// The round trips to peers in other regions, in microseconds.
     round_trips: BTreeMap<NodeId, u64>,
-    /// The exponentially weighted mean of the time that any node takes for a page of a scan, in microseconds.
-    page_mean: u64,
+    /// The exponentially weighted mean of the time that any node takes for a page of a bucket, in microseconds, and the
+    /// time of the last one.
+    page_means: BTreeMap<BucketId, (u64, Mono)>,
     /// Limits the resends to those peers.
     pub(super) resends: ResendBudget,
 }
@@ -108,14 +111,20 @@ impl Latencies {
     }
 
     /// Records that `node` sent a page of a scan after `micros`.
-    pub(crate) fn observe_page(&mut self, node: NodeId, micros: u64) {
+    pub(crate) fn observe_page(&mut self, node: NodeId, bucket: BucketId, now: Mono, micros: u64) {
         let micros = micros.saturating_sub(self.round_trip(node));
-        self.page_mean = (self.page_mean * 7 + micros) / 8;
+        self.page_means
+            .retain(|_, (_, at)| now.since(*at) < PAGE_MEAN_LIFETIME);
+        let entry = self.page_means.entry(bucket).or_default();
+        *entry = ((entry.0 * 7 + micros) / 8, now);
     }
 
     /// Returns the time after which a page is late, compared with recent ones, in microseconds.
-    pub(crate) fn page_overdue_after(&self) -> u64 {
-        3 * self.page_mean
+    pub(crate) fn page_overdue_after(&self, bucket: BucketId, now: Mono) -> u64 {
+        match self.page_means.get(&bucket) {
+            Some(&(mean, at)) if now.since(at) < PAGE_MEAN_LIFETIME => 3 * mean,
+            _ => 0,
+        }
     }
 
     /// Records a timeout: `node` has not responded for `micros`, and another node is tried instead.

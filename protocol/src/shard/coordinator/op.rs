@@ -11,7 +11,7 @@ use crate::shard::coordinator::quiesce::Quiesce;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::scan::Scan;
-use crate::shard::coordinator::transaction::Task;
+use crate::shard::coordinator::transaction::{Member, Task};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 
@@ -52,5 +52,6 @@ operations! {
     MultiStep(MultiStep),
     Quiesce(Quiesce),
     Task(Task),
+    Member(Member),
     Changes(Changes),
 }

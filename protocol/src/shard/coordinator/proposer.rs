@@ -8,9 +8,12 @@ use std::collections::BTreeMap;
 use torc_ring::{BucketId, ConflictMode, Feature, NodeId};
 
 use self::cache::BallotCache;
-use self::proposal::{Hold, Proposal, Waiter};
+use self::leases::Leases;
+use self::proposal::{Deferral, Proposal};
+use self::queue::Waiter;
 use self::stragglers::Stragglers;
 use self::turns::Turns;
+use crate::conflict::register::TxnRequest;
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
@@ -19,11 +22,13 @@ use crate::shard::settings::ShardSettings;
 use crate::types::time::Mono;
 use crate::types::version::Version;
 use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, Request, RequestKind};
-use crate::wire::register::{ProposerRequest, RegisterReply};
+use crate::wire::register::{Lease, ProposerRequest, RegisterReply};
 
 mod cache;
+mod leases;
 mod mutants;
 mod proposal;
+mod queue;
 mod replies;
 mod stragglers;
 mod turns;
@@ -38,6 +43,7 @@ pub(crate) struct Proposer {
     cache: BallotCache,
     stragglers: Stragglers,
     turns: Turns,
+    leases: Leases,
     /// The proposals that wait for the size of their register.
     sizing: BTreeMap<ReadId, OpId>,
 }
@@ -51,6 +57,7 @@ impl Proposer {
             cache: BallotCache::new(settings.ballot_cache_bytes),
             stragglers: Stragglers::default(),
             turns: Turns::default(),
+            leases: Leases::default(),
             sizing: BTreeMap::new(),
         }
     }
@@ -76,11 +83,14 @@ impl Proposer {
         let current = self.by_key.get(&key).copied();
         let serving = current
             .and_then(|id| self.proposals.get(&id))
-            .filter(|proposal| proposal.serves(node, op));
+            .and_then(|proposal| Some((proposal, proposal.waiter(node, op)?)));
         let in_progress = serving.is_some();
         let reply = if ring != cx.topo.ring_version() || !cx.topo.serving || !is_known {
             ReplyKind::Refused(outdated(cx))
-        } else if serving.is_some_and(|proposal| proposal.is_held())
+        } else if serving.is_some_and(|(proposal, waiter)| proposal.is_queued(waiter, cx.now.mono))
+        {
+            ReplyKind::Register(RegisterReply::Queued)
+        } else if serving.is_some_and(|(proposal, _)| proposal.is_deferred())
             && self.turns.is_moving(key.bucket, cx.now.mono)
             && cx.topo.supports(Feature::ProposerTurns)
         {
@@ -96,7 +106,21 @@ impl Proposer {
         {
             ReplyKind::Refused(Refusal::Overloaded)
         } else {
-            let waiter = Waiter::new(node, op, cx.now.mono.plus(remaining_us.into()), request);
+            let request = match request {
+                ProposerRequest::AbortIfIdle(id, priority)
+                    if self.leases.has_priority(priority) =>
+                {
+                    TxnRequest::Status(id).into()
+                }
+                ProposerRequest::AbortIfIdle(id, _) => TxnRequest::Abort(id).into(),
+                ProposerRequest::Hold { lease, .. } => {
+                    self.leases.renew(cx, node, lease, Some(&key));
+                    request
+                }
+                request => request,
+            };
+            let deadline = cx.now.mono.plus(remaining_us.into());
+            let waiter = Waiter::new(cx.now.mono, node, op, deadline, request);
             let running = current.and_then(|id| self.take(id));
             let mut proposal = running.unwrap_or_else(|| {
                 let must_size = self.proposals.len() >= cx.topo.settings.unsized_rounds_max;
@@ -109,9 +133,30 @@ impl Proposer {
                 ))
             });
             proposal.enqueue(cx, waiter);
-            return self.put_back(cx, proposal);
+            self.put_back(cx, proposal);
+            return self.end_leases(cx);
         };
         cx.fx.answer(node, op, ring, reply);
+    }
+
+    /// Extends or ends a coordinator's lease.
+    pub(crate) fn on_renew(&mut self, cx: &mut OpCx<'_>, node: NodeId, lease: Lease) {
+        self.leases.renew(cx, node, lease, None);
+        self.end_leases(cx);
+    }
+
+    /// Releases the holds of the leases that have ended.
+    fn end_leases(&mut self, cx: &mut OpCx<'_>) {
+        while let Some((lease, keys)) = self.leases.pop_ended(cx) {
+            for key in keys {
+                if let Some(mut proposal) =
+                    self.by_key.get(&key).copied().and_then(|op| self.take(op))
+                {
+                    proposal.release(cx, lease);
+                    self.put_back(cx, proposal);
+                }
+            }
+        }
     }
 
     /// Returns whether replies to this operation belong here.
@@ -185,7 +230,9 @@ impl Proposer {
     }
 
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, op: OpId) {
-        if let Some(mut proposal) = self.take(op) {
+        if self.leases.is_timer(op) {
+            self.end_leases(cx);
+        } else if let Some(mut proposal) = self.take(op) {
             proposal.on_timer(cx);
             self.put_back(cx, proposal);
         }
@@ -234,12 +281,12 @@ impl Proposer {
                 .end(key.bucket, bytes, has_succeeded.then_some(cx.now.mono));
         }
         if let Some(op) = proposal.current_op() {
-            match proposal.take_hold() {
-                Some(Hold::Size) => {
+            match proposal.take_deferral() {
+                Some(Deferral::Size) => {
                     let read = cx.fx.read(Owner::Proposer, Query::Record(key.clone()));
                     self.sizing.insert(read, op);
                 }
-                Some(Hold::Turn) => self.turns.wait(key.bucket, op, cx.now.mono),
+                Some(Deferral::Turn) => self.turns.wait(key.bucket, op, cx.now.mono),
                 None => {}
             }
             self.queued_bytes += proposal.queued_bytes();

@@ -10,13 +10,14 @@ use torc_ring::{Bucket, ConflictMode, NodeId, Quorum, Token};
 use self::blocked::Wait;
 pub(super) use self::votes::Absence;
 use self::votes::{Count, Votes};
-use crate::conflict::register::{Outcome, TxnReply, TxnRequest, Update, UpdateId};
+use self::withdrawal::WITHDRAWN;
+use crate::conflict::register::{Outcome, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::coordinator::get::{self, ReadRecipient};
-use crate::shard::coordinator::transaction::Settle;
+use crate::shard::coordinator::transaction::{Response, Settle};
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
@@ -29,6 +30,7 @@ use crate::wire::register::{ProposerRequest, RegisterReply};
 
 mod blocked;
 mod votes;
+mod withdrawal;
 
 /// A proposer is probed after this many microseconds without a reply.
 const PROBE_AFTER: u64 = 50 * MS;
@@ -95,10 +97,17 @@ pub(crate) struct RegisterOp {
     /// The error from the last proposer that gave up.
     failure: Option<ClientError>,
     wait: Option<Box<Wait>>,
+    /// It has waited in a proposer's queue.
+    was_queued: bool,
+    is_withdrawing: bool,
+    /// When the current phase needs the timer.
+    due: Mono,
+    /// Set for a read that does not pass an undecided intent, but competes with it like a write.
+    read_priority: Option<Hlc>,
     /// A task that the coordinator is to start for this operation.
     pub(super) settle: Option<Box<Settle>>,
-    /// The result of a transaction's request.
-    pub(super) result: Option<TxnReply>,
+    /// The result of a task's request, unless that is a read.
+    pub(super) result: Option<Response>,
     /// What the votes showed, if a read found neither a value nor a tombstone.
     pub(super) absence: Option<Absence>,
 }
@@ -173,6 +182,10 @@ impl RegisterOp {
             tried: Vec::new(),
             failure: None,
             wait: None,
+            was_queued: false,
+            is_withdrawing: false,
+            due: Mono(0),
+            read_priority: None,
             settle: None,
             result: None,
             absence: None,
@@ -220,16 +233,17 @@ impl RegisterOp {
         Ok(op)
     }
 
-    /// Starts a request of a transaction, which needs no id of its own.
-    pub(super) fn transaction(
+    /// Starts a request of a task, which provides any id.
+    pub(super) fn call(
         cx: &mut OpCx<'_>,
         header: OpHeader,
         key: RecordKey,
         destination: ReadRecipient,
-        request: TxnRequest,
+        request: ProposerRequest,
+        read_priority: Option<Hlc>,
     ) -> Result<Box<Self>, ClientError> {
         let mut op = Self::new(cx, header, key, destination)?;
-        op.request = ProposerRequest::Transaction(Box::new(request));
+        (op.request, op.read_priority) = (request, read_priority);
         op.begin(cx);
         Ok(op)
     }
@@ -312,7 +326,17 @@ impl RegisterOp {
         match (kind, &mut self.phase) {
             (ReplyKind::Register(RegisterReply::Value(value)), _) => self.found(cx, value),
             (ReplyKind::Register(RegisterReply::Outcome(None)), _) => self.fail(cx),
+            (ReplyKind::Register(RegisterReply::Held(value, has_waited)), _) => {
+                self.result = Some(Response::Held(value, has_waited));
+                (Step::Done, None)
+            }
+            (ReplyKind::Register(RegisterReply::Outcome(Some(WITHDRAWN))), _)
+                if self.is_withdrawing =>
+            {
+                self.on_withdrawn(cx)
+            }
             (ReplyKind::Register(RegisterReply::Outcome(Some(outcome))), _) => {
+                self.result = Some(Response::Outcome(outcome));
                 let reply = match outcome {
                     Outcome::Written(digest) => ClientReply::Stored {
                         digest,
@@ -333,8 +357,10 @@ impl RegisterOp {
                 self.on_count(cx, count)
             }
             (kind, Phase::Forwarded { to, since, probed }) if *to == from => match kind {
-                ReplyKind::Register(RegisterReply::Waiting) => {
+                ReplyKind::Register(reply @ (RegisterReply::Waiting | RegisterReply::Queued)) => {
+                    self.was_queued |= reply == RegisterReply::Queued;
                     (*since, *probed) = (cx.now.mono, None);
+                    self.arm(cx, self.due);
                     WAIT
                 }
                 ReplyKind::Register(RegisterReply::InProgress(in_progress)) => {
@@ -382,9 +408,24 @@ impl RegisterOp {
         }
     }
 
-    /// Whether the request has had to wait for an intent.
-    pub(super) fn was_blocked(&self) -> bool {
-        self.wait.is_some()
+    /// Whether the request has had to wait for an intent or a hold.
+    fn was_blocked(&self) -> bool {
+        self.wait.is_some() || self.was_queued
+    }
+
+    /// Returns whether the request went to another proposer than the key's first replica.
+    pub(super) fn has_failed_over(&self) -> bool {
+        self.tried
+            .iter()
+            .any(|node| self.acceptors.nodes().first() != Some(node))
+    }
+
+    /// Returns the proposers that may keep a hold for this request.
+    pub(super) fn holding_nodes(&self) -> &[NodeId] {
+        match self.request {
+            ProposerRequest::Hold { .. } => self.acceptors.nodes(),
+            _ => &[],
+        }
     }
 
     /// Returns the nodes whose response is outstanding. This node's own proposer waits for others.
@@ -401,6 +442,9 @@ impl RegisterOp {
         let now = cx.now.mono;
         if now >= self.header.request.deadline {
             return self.fail(cx);
+        }
+        if self.withdraw_at().is_some_and(|at| at <= now) {
+            return self.withdraw(cx);
         }
         // Forwarding, preparing and accepting may each cross regions.
         let acceptors = self.acceptors.nodes().iter().copied();
@@ -454,7 +498,7 @@ impl RegisterOp {
         };
         let error = match self.failure {
             Some(error) => error,
-            None if self.wait.is_some() => ClientError::Contended {
+            None if self.was_blocked() => ClientError::Contended {
                 maybe_applied: !self.request.is_read(),
             },
             None => self.error(received, false),
@@ -487,7 +531,8 @@ impl RegisterOp {
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {
-        let at = at.min(self.header.request.deadline);
-        self.header.arm(cx, at);
+        self.due = at.min(self.header.request.deadline);
+        let at = self.withdraw_at().map_or(self.due, |at| at.min(self.due));
+        self.header.arm(cx, at.max(cx.now.mono));
     }
 }

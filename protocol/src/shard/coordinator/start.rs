@@ -1,5 +1,7 @@
 //! Starts a client request: validates it, chooses its replicas and mints its version.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use torc_ring::{Bucket, Feature, Quorum};
 
@@ -22,7 +24,7 @@ use crate::shard::coordinator::quiesce::Quiesce;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp, has_registers};
 use crate::shard::coordinator::scan::{QuorumCache, Scan};
-use crate::shard::coordinator::transaction::Task;
+use crate::shard::coordinator::transaction::{Member, Work};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Caller, Coordinator, OpCx, OpHeader, Parked};
@@ -104,7 +106,7 @@ impl Coordinator {
             ClientOp::WatchRange(_) => 0,
             // Counted apart, so that they cannot use up the capacity that their steps need.
             ClientOp::MultiStep(_) => self.multi_steps,
-            ClientOp::Transact(_) => self.open.max(self.transactions.load()),
+            ClientOp::Transact(_) | ClientOp::Execute(_) => self.open.max(self.transactions.load()),
             ClientOp::Changes(_) => self.streams.len(),
             _ => self.open,
         };
@@ -126,13 +128,21 @@ impl Coordinator {
             ClientOp::Prepare { .. } | ClientOp::Store { .. } if has_registers(bucket) => {
                 return Err(ClientError::Mode);
             }
-            ClientOp::Update { .. } | ClientOp::Transact(_) if !has_registers(bucket) => {
+            ClientOp::Update { .. } | ClientOp::Transact(_) | ClientOp::Execute(_)
+                if !has_registers(bucket) =>
+            {
                 return Err(ClientError::Mode);
             }
             ClientOp::Transact(transaction) => {
                 view.config.require(Feature::Transactions)?;
-                transaction.validate()?;
+                view.config
+                    .require(transaction.width()?.required_feature())?;
+                view.config.require(transaction.required_feature())?;
                 !transaction.is_read_only()
+            }
+            ClientOp::Execute(program) => {
+                view.config.require(program.width()?.required_feature())?;
+                !program.is_read_only()
             }
             ClientOp::Put { .. } | ClientOp::Prepare { .. } | ClientOp::Store { .. }
                 if has_siblings =>
@@ -163,13 +173,15 @@ impl Coordinator {
         {
             view.config.require(feature)?;
         }
-        // A retry under an idempotency key gets its first outcome, which only the register knows.
-        let may_be_retry = match &request.op {
+        // A retry under an idempotency key gets its first outcome, which only the register knows. A program may turn out
+        // to write nothing.
+        let may_succeed = match &request.op {
+            ClientOp::Execute(_) => true,
             ClientOp::Update { update, .. } => update.idempotency_key.is_some(),
             ClientOp::Transact(transaction) => transaction.idempotency_key.is_some(),
             _ => false,
         };
-        if view.config.is_read_only(bucket.id) && request.op.is_write() && !may_be_retry {
+        if view.config.is_read_only(bucket.id) && request.op.is_write() && !may_succeed {
             return Err(ClientError::ReadOnly);
         }
         let is_usable = cx.topo.clock_fit || (cx.topo.clock_orders && !has_registers(bucket));
@@ -193,6 +205,7 @@ fn quorum_of(op: &ClientOp, bucket: &Bucket) -> Quorum {
         ClientOp::Prepare { .. }
         | ClientOp::Update { .. }
         | ClientOp::Transact(_)
+        | ClientOp::Execute(_)
         | ClientOp::Verify { .. }
         | ClientOp::MultiStep(_)
         | ClientOp::Quiesce { .. }
@@ -208,7 +221,7 @@ fn name_of(op: &ClientOp) -> &'static str {
         ClientOp::Prepare { .. } => "prepare",
         ClientOp::Store { .. } => "store",
         ClientOp::Update { .. } => "update",
-        ClientOp::Transact(_) => "transact",
+        ClientOp::Transact(_) | ClientOp::Execute(_) => "transact",
         ClientOp::Get { .. } => "get",
         ClientOp::Watch { .. } => "watch",
         ClientOp::Verify { .. } => "verify",
@@ -236,6 +249,7 @@ impl From<ClientError> for NotStarted {
 
 impl OpCx<'_> {
     /// Sends the first requests of an operation. Returns `None` if it is answered already.
+    // size: one arm per operation
     fn start(
         &mut self,
         mut header: OpHeader,
@@ -248,7 +262,13 @@ impl OpCx<'_> {
             ClientOp::Update { key, update } => {
                 self.start_update(header, bucket, key, update.clone(), open)?
             }
-            ClientOp::Transact(transaction) => Op::Task(Task::transact(self, header, transaction)),
+            ClientOp::Transact(transaction) => {
+                let work = Work::Transaction(Arc::new((**transaction).clone()));
+                Op::Member(Member::new(header, work))
+            }
+            ClientOp::Execute(program) => {
+                Op::Member(Member::new(header, Work::Program(Arc::clone(program))))
+            }
             ClientOp::Put { key, value, .. } if has_registers(bucket) => {
                 let update = Box::new(update_of(value.clone()));
                 self.start_update(header, bucket, key, update, open)?

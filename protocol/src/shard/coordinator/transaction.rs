@@ -1,23 +1,29 @@
-//! Runs transactions, and the tasks that settle them. `docs/protocol.md`, section 9, has the rules.
+//! Runs groups of transactions or programs, and the tasks that settle them. `docs/protocol.md`, section 9, has the rules.
 //!
 //! A task works through calls: register operations of this shard, on keys of any shard. They fail over, restart
 //! under a new ring and wait for intents by themselves.
 //!
 //! Invariant: a task gets exactly one result for each call that it has not cancelled.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::BucketId;
+use torc_ring::{BucketId, NodeId, Token};
 
 use self::calls::{Call, Calls};
+use self::group::Group;
+use self::holder::{ChangingKeys, ContendedKeys};
+use self::line::Lines;
+pub(super) use self::line::Member;
 use self::recovery::Recoveries;
-pub(super) use self::settle::{Settle, Verdict};
-use self::transact::Transact;
-use crate::conflict::register::{TxnReply, TxnRequest};
-use crate::io::client::ClientError;
+pub(super) use self::settle::{Abort, Settle, Verdict};
+pub(super) use self::transact::Deadlines;
+pub(super) use self::work::Work;
+use crate::conflict::register::{Outcome, TxnReply};
+use crate::io::client::{ClientError, ClientReply};
+use crate::io::program::Evaluation;
 use crate::io::shard::Event;
-use crate::io::transaction::{Transaction, TxnEvent};
+use crate::io::transaction::TxnEvent;
 use crate::shard::coordinator::get::ReadRecipient;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::{Absence, RegisterOp};
@@ -28,13 +34,19 @@ use crate::types::record::Record;
 use crate::types::rng::Rng;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::OpId;
+use crate::wire::register::ProposerRequest;
 
 mod calls;
+mod group;
+mod holder;
 mod keys;
+mod line;
+mod plan;
+mod reads;
 mod recovery;
 mod settle;
-mod snapshot;
 mod transact;
+mod work;
 
 /// Timeout of a call that no client waits for, in microseconds. Replicas settle whatever it leaves.
 const SETTLE_TIMEOUT: u64 = 2 * SECOND;
@@ -47,13 +59,25 @@ pub(super) fn backoff(op: OpId, round: u32) -> u64 {
     Rng::new(op.0 ^ (u64::from(round) << 32)).between(mean / 2, mean * 3 / 2)
 }
 
+/// A register keeps the receipts of a space until its oldest attempt has ended. So slow attempts have their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum IdSpace {
+    Narrow,
+    Wide,
+    /// The updates of the key with this token.
+    Updates(Token),
+}
+
 /// What the tasks of a shard share.
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
     /// The attempts whose coordinator may still send a Lock or a Decide.
-    open_attempts: BTreeSet<Hlc>,
+    open_attempts: BTreeSet<(IdSpace, Hlc)>,
     settling: usize,
     recoveries: Recoveries,
+    lines: Lines,
+    changing: ChangingKeys,
+    contended: ContendedKeys,
 }
 
 impl Transactions {
@@ -62,14 +86,19 @@ impl Transactions {
         self.settling / SETTLES_PER_REQUEST
     }
 
-    pub(super) fn remove(&mut self, task: &Task) {
-        match &task.procedure {
-            Procedure::Transact(transact) => {
-                if let Some(hlc) = transact.open_attempt() {
-                    self.open_attempts.remove(&hlc);
+    /// Forgets an operation that has ended.
+    pub(super) fn remove(&mut self, op: &Op) {
+        match op {
+            Op::Member(member) => self.lines.remove(member),
+            Op::Task(task) => match &task.procedure {
+                Procedure::Group(group) => {
+                    if let Some(attempt) = group.open_attempt() {
+                        self.open_attempts.remove(&attempt);
+                    }
                 }
-            }
-            Procedure::Settle(_) => self.settling -= 1,
+                Procedure::Settle(_) => self.settling -= 1,
+            },
+            _ => {}
         }
     }
 }
@@ -81,12 +110,18 @@ pub(super) enum Response {
     Value(Option<Record>, Option<Absence>),
     /// Also whether the call had to wait for an intent.
     Reply(TxnReply, bool),
+    /// A hold is granted, with a value or tombstone that the key had at some earlier time. Also whether it had to wait.
+    Held(Option<Record>, bool),
+    Outcome(Outcome),
 }
 
 impl Response {
     fn value_bytes(&self) -> usize {
         match self {
-            Self::Value(record, _) => record.as_ref().map_or(0, Record::len),
+            Self::Outcome(_) => 0,
+            Self::Value(record, _) | Self::Held(record, _) => {
+                record.as_ref().map_or(0, Record::len)
+            }
             Self::Reply(reply, _) => reply.value_bytes(),
         }
     }
@@ -96,11 +131,11 @@ type CallResult = Result<Response, ClientError>;
 
 #[derive(Debug)]
 enum Procedure {
-    Transact(Transact),
+    Group(Box<Group>),
     Settle(Settle),
 }
 
-/// A client's transaction, or the settling of one.
+/// A group of clients' requests, or the settling of an attempt.
 #[derive(Debug)]
 pub(super) struct Task {
     pub(super) header: OpHeader,
@@ -116,9 +151,17 @@ struct Actions {
     cancels_calls: bool,
     settle: Option<Settle>,
     calls: Vec<Call>,
+    #[allow(clippy::vec_box, reason = "each moves into a task")]
+    groups: Vec<Box<Group>>,
     /// The outer `None` means that there is nothing to tell the waiter yet.
     #[allow(clippy::option_option, reason = "as documented")]
     verdict: Option<Option<Verdict>>,
+    /// The members that are finished, each with its response, or with `None` if it is to run again alone.
+    members: Vec<(OpId, Option<ClientReply>)>,
+    /// The members whose snapshot has waited for its turn.
+    resumed: Vec<OpId>,
+    /// The member of a wide transaction that can still be stopped.
+    preparing: Option<OpId>,
     is_done: bool,
 }
 
@@ -126,19 +169,58 @@ struct Actions {
 struct TaskCx<'a, 'cx> {
     cx: &'a mut OpCx<'cx>,
     header: &'a mut OpHeader,
-    open_attempts: &'a mut BTreeSet<Hlc>,
+    open_attempts: &'a mut BTreeSet<(IdSpace, Hlc)>,
+    changing: &'a mut ChangingKeys,
+    contended: &'a mut ContendedKeys,
     calls: &'a Calls,
     actions: Actions,
 }
 
 impl TaskCx<'_, '_> {
-    fn call(&mut self, tag: usize, key: &Bytes, request: Option<TxnRequest>, deadline: Mono) {
+    fn call(
+        &mut self,
+        tag: usize,
+        key: &Bytes,
+        request: impl Into<ProposerRequest>,
+        deadline: Mono,
+    ) {
         self.actions.calls.push(Call {
             tag,
             key: key.clone(),
-            request,
+            request: request.into(),
+            read_priority: None,
             deadline,
         });
+    }
+
+    /// Reads a key. With a priority, the read does not pass an undecided intent.
+    fn read(&mut self, tag: usize, key: &Bytes, priority: Option<Hlc>, deadline: Mono) {
+        self.actions.calls.push(Call {
+            tag,
+            key: key.clone(),
+            request: ProposerRequest::Read,
+            read_priority: priority,
+            deadline,
+        });
+    }
+
+    fn acceptors(&self, key: &Bytes) -> Vec<NodeId> {
+        let key = self.cx.record_key(self.header.bucket, key.clone());
+        self.cx.acceptors(&key).nodes().to_vec()
+    }
+
+    fn default_ttl_ms(&self) -> Option<u64> {
+        self.cx
+            .topo
+            .view
+            .as_ref()?
+            .bucket(self.header.bucket)?
+            .ttl_ms
+    }
+
+    fn mark_contended(&mut self, key: &[u8]) {
+        self.contended
+            .insert(self.header.bucket, key, self.cx.now.mono);
     }
 
     fn event(&mut self, event: TxnEvent) {
@@ -147,13 +229,16 @@ impl TaskCx<'_, '_> {
 }
 
 impl Task {
-    pub(super) fn transact(
-        cx: &OpCx<'_>,
-        header: OpHeader,
-        transaction: &Transaction,
-    ) -> Box<Self> {
-        let transact = Transact::new(transaction, cx.now.mono, header.request.deadline);
-        Self::new(header, None, Procedure::Transact(transact))
+    pub(super) fn on_failover(&mut self) {
+        self.calls.has_failed_over = true;
+    }
+
+    /// Returns a request that the task serves, to which its slow replicas are attributed.
+    pub(super) fn first_member(&self) -> Option<OpId> {
+        match &self.procedure {
+            Procedure::Group(group) => group.first_member(),
+            Procedure::Settle(_) => None,
+        }
     }
 
     fn settle(
@@ -163,19 +248,24 @@ impl Task {
         settle: Settle,
         waiter: Option<OpId>,
     ) -> Box<Self> {
+        Self::new(cx, bucket, trace, waiter, Procedure::Settle(settle))
+    }
+
+    fn new(
+        cx: &mut OpCx<'_>,
+        bucket: BucketId,
+        trace: Bytes,
+        waiter: Option<OpId>,
+        procedure: Procedure,
+    ) -> Box<Self> {
         let request = RequestHeader {
             op: cx.fx.new_op(),
             ring: cx.topo.ring_version(),
             deadline: cx.now.mono,
             trace,
         };
-        let header = OpHeader::internal(request, bucket, cx.now.mono);
-        Self::new(header, waiter, Procedure::Settle(settle))
-    }
-
-    fn new(header: OpHeader, waiter: Option<OpId>, procedure: Procedure) -> Box<Self> {
         Box::new(Self {
-            header,
+            header: OpHeader::internal(request, bucket, cx.now.mono),
             calls: Calls::default(),
             waiter,
             procedure,
@@ -201,15 +291,12 @@ impl Coordinator {
         self.add_task(cx, task);
     }
 
-    pub(super) fn add_task(&mut self, cx: &mut OpCx<'_>, task: Box<Task>) {
+    fn add_task(&mut self, cx: &mut OpCx<'_>, task: Box<Task>) {
         let id = task.header.request.op;
-        match task.procedure {
-            Procedure::Transact(_) => self.open += 1,
-            Procedure::Settle(_) => self.transactions.settling += 1,
-        }
+        self.transactions.settling += usize::from(matches!(task.procedure, Procedure::Settle(_)));
         self.ops.insert(id, Op::Task(task));
         self.update_task(cx, id, |procedure, task| match procedure {
-            Procedure::Transact(transact) => transact.start(task),
+            Procedure::Group(group) => group.start(task),
             Procedure::Settle(settle) => settle.start(task),
         });
     }
@@ -217,42 +304,77 @@ impl Coordinator {
     pub(super) fn on_task_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.update_task(cx, id, |procedure, task| {
             task.header.wake = None;
-            if let Procedure::Transact(transact) = procedure {
-                transact.on_timer(task);
+            if let Procedure::Group(group) = procedure {
+                group.on_timer(task);
+            }
+        });
+    }
+
+    pub(crate) fn on_evaluated(&mut self, cx: &mut OpCx<'_>, evaluation: Evaluation) {
+        self.update_task(cx, evaluation.task, |procedure, task| {
+            if let Procedure::Group(group) = procedure {
+                group.on_evaluated(task, evaluation);
+            }
+        });
+    }
+
+    pub(crate) fn on_abandoned(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        self.update_task(cx, id, |procedure, task| {
+            if let Procedure::Group(group) = procedure {
+                group.on_abandoned(task);
             }
         });
     }
 
     pub(super) fn on_call(&mut self, cx: &mut OpCx<'_>, id: OpId, call: OpId, result: CallResult) {
-        let Some(Op::Task(task)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        if let Some(tag) = task
-            .calls
-            .finish(call, result.as_ref().map_or(0, Response::value_bytes))
+        self.end_calls(cx, id, VecDeque::from([(call, result)]));
+    }
+
+    /// Passes results to a task, and then those of the calls that are refused in turn.
+    fn end_calls(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: OpId,
+        mut results: VecDeque<(OpId, CallResult)>,
+    ) {
+        while let Some((call, result)) = results.pop_front()
+            && let Some(Op::Task(task)) = self.ops.get_mut(&id)
         {
-            self.update_task(cx, id, |procedure, task| match procedure {
-                Procedure::Transact(transact) => transact.on_result(task, tag, result),
-                Procedure::Settle(settle) => settle.on_result(task, result),
-            });
+            if let Some(tag) = task.calls.finish(call, &result) {
+                results.extend(self.step_task(cx, id, |procedure, task| match procedure {
+                    Procedure::Group(group) => group.on_result(task, tag, result),
+                    Procedure::Settle(settle) => settle.on_result(task, result),
+                }));
+            }
         }
     }
 
-    /// Runs one step of a task, and carries out what it asks for.
     fn update_task(
         &mut self,
         cx: &mut OpCx<'_>,
         id: OpId,
         step: impl FnOnce(&mut Procedure, &mut TaskCx<'_, '_>),
     ) {
+        let refused = self.step_task(cx, id, step);
+        self.end_calls(cx, id, refused);
+    }
+
+    /// Runs one step of a task, and carries out what it asks for. Returns the calls that were refused.
+    fn step_task(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: OpId,
+        step: impl FnOnce(&mut Procedure, &mut TaskCx<'_, '_>),
+    ) -> VecDeque<(OpId, CallResult)> {
         let Some(Op::Task(task)) = self.ops.get_mut(&id) else {
-            return;
+            return VecDeque::new();
         };
-        let had_client = task.header.has_client();
         let mut borrowed = TaskCx {
             cx,
             header: &mut task.header,
             open_attempts: &mut self.transactions.open_attempts,
+            changing: &mut self.transactions.changing,
+            contended: &mut self.transactions.contended,
             calls: &task.calls,
             actions: Actions::default(),
         };
@@ -272,25 +394,39 @@ impl Coordinator {
             self.remove(cx, call);
         }
         if actions.is_done {
-            self.open -= usize::from(had_client);
             self.remove(cx, id);
         }
         if let Some(settle) = actions.settle {
             self.start_settle(cx, bucket, trace.clone(), settle, None);
         }
-        let mut refused = Vec::new();
+        let (mut refused, mut holding) = (VecDeque::new(), BTreeSet::<NodeId>::new());
         for (op, call) in calls {
             match start_call(cx, id, op, bucket, &trace, call) {
-                Ok(started) => self.insert(cx, op, Op::Register(started)),
-                Err(error) => refused.push((op, error)),
+                Ok(started) => {
+                    holding.extend(started.holding_nodes());
+                    self.insert(cx, op, Op::Register(started));
+                }
+                Err(error) => refused.push_back((op, Err(error))),
             }
         }
+        if !holding.is_empty()
+            && let Some(Op::Task(task)) = self.ops.get_mut(&id)
+        {
+            task.calls.holding_nodes.extend(holding);
+        }
+        for group in actions.groups {
+            let task = Task::new(cx, bucket, trace.clone(), None, Procedure::Group(group));
+            self.add_task(cx, task);
+        }
+        self.report_members(cx, &actions.resumed, Event::Resumed);
+        self.report_members(cx, actions.preparing.as_slice(), |it| {
+            Event::Preparing(it, id)
+        });
+        self.finish_members(cx, actions.members);
         if let Some((waiter, verdict)) = verdict {
             self.update_register(cx, waiter, |op, cx| op.on_verdict(cx, verdict));
         }
-        for (op, error) in refused {
-            self.on_call(cx, id, op, Err(error));
-        }
+        refused
     }
 }
 
@@ -319,9 +455,19 @@ fn start_call(
     };
     let mut header = OpHeader::internal(request, bucket, cx.now.mono);
     let (key, destination) = (cx.record_key(bucket, call.key), ReadRecipient::Task(task));
-    let Some(request) = call.request else {
-        return RegisterOp::read(cx, header, key, destination);
-    };
-    header.caller.op = "transact";
-    RegisterOp::transaction(cx, header, key, destination, request)
+    // A hold returns a value too, and is shed like a read.
+    if !matches!(
+        call.request,
+        ProposerRequest::Read | ProposerRequest::Hold { .. }
+    ) {
+        header.caller.op = "transact";
+    }
+    RegisterOp::call(
+        cx,
+        header,
+        key,
+        destination,
+        call.request,
+        call.read_priority,
+    )
 }

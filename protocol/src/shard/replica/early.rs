@@ -95,6 +95,7 @@ fn weight(request: &Request) -> usize {
         | RequestKind::List { .. }
         | RequestKind::Scan(_)
         | RequestKind::Quiesce(_)
+        | RequestKind::Renew(_)
         | RequestKind::ReadLog(_)
         | RequestKind::AwaitLog(_)
         | RequestKind::WatchRange { .. } => 0,

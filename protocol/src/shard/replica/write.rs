@@ -142,6 +142,7 @@ impl Replica {
         fsync: bool,
         floor: Hlc,
     ) {
+        let is_same = |open: &Commit| open.digest == commit.digest && open.key == commit.key;
         // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
         let request = (commit.from.node, commit.from.op);
         let open = self
@@ -151,10 +152,14 @@ impl Replica {
         if open.is_some_and(|open| {
             open.purpose != WritePurpose::Repair
                 && open.from.ring == commit.from.ring
-                && open.digest == commit.digest
-                && open.key == commit.key
+                && is_same(open)
         }) {
             return;
+        }
+        // A slow replica also gets hints for writes that it is still committing. The next delivery finds them stored.
+        if commit.purpose == WritePurpose::Hint && self.commits.values().any(is_same) {
+            let name = purpose_name(commit.purpose);
+            return refuse(cx, &commit.from, name, Refusal::Overloaded);
         }
         let fsync = fsync && !cx.topo.has(Mutant::FsyncUnheard);
         let sync = if fsync { Sync::Fsync } else { Sync::Policy };

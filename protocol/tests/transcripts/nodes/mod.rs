@@ -413,6 +413,10 @@ impl Cluster {
         while let Some(output) = self.node(id).shard.next_output() {
             match output {
                 Output::Step(step, request) => self.steps.push_back((id, step, *request)),
+                Output::Evaluate(mut evaluation) => {
+                    evaluation.run();
+                    self.input(id, Input::Evaluated(evaluation));
+                }
                 Output::Reply(request, reply) => {
                     if let Some(step) = self.running_steps.remove(&request) {
                         self.input(id, Input::StepDone(step, reply));

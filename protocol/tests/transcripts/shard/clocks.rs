@@ -76,6 +76,21 @@ fn expired_bound_still_serves_waiting_writes() {
 }
 
 #[test]
+fn write_is_refused_if_its_bound_leaves_too_little_time() {
+    let mut cluster = Cluster::new(3);
+    cluster.advance(60 * SECOND);
+    cluster.hold_commits(&[A, B]);
+    let write = cluster.client(A, put(KEY, b"v"));
+    cluster.advance(1_900 * MS);
+    assert_eq!(cluster.commit(A, Ok(())), Some(Sync::Fsync), "the bound");
+    cluster.advance(SECOND);
+    assert_eq!(
+        cluster.reply(write),
+        Some(ClientReply::Failed(ClientError::Overloaded))
+    );
+}
+
+#[test]
 fn writes_proceed_when_commits_outlast_the_bound() {
     let mut cluster = Cluster::new(3);
     cluster.advance(60 * SECOND);

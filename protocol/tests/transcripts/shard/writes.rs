@@ -58,6 +58,21 @@ fn retransmitted_write_is_committed_once() {
 }
 
 #[test]
+fn hint_for_an_open_commit_is_not_written_again() {
+    let mut cluster = Cluster::new(3);
+    cluster.hold_commits(&[C]);
+    cluster.client(A, put(KEY, b"v"));
+    cluster.advance(10 * SECOND);
+    assert_eq!(cluster.hints_waiting(A), 1);
+    let writes = cluster.waiting_writes(C);
+    let merges = writes.iter().filter(|it| matches!(it, Write::Merge { .. }));
+    assert_eq!(merges.count(), 1);
+    cluster.release_commits(C);
+    cluster.advance(30 * SECOND);
+    assert_eq!(cluster.hints_waiting(A), 0);
+}
+
+#[test]
 fn fails_fast_with_too_few_live_replicas() {
     let mut cluster = Cluster::new(3);
     cluster.believe_dead(A, &[C]);

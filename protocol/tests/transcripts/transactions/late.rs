@@ -7,6 +7,7 @@ use torc_protocol::register::{RegisterReply, TxnReply};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{TxnEvent, TxnOutcome};
 
+use super::queues::{hold_of_a_dead_coordinator_expires, read_waits_for_a_validated_transaction};
 use super::{Bed, asks_for, delete, get, incr, is_committed, is_decide, put, step, transact};
 
 /// Waits until no replica has a record of the key.
@@ -141,4 +142,6 @@ exposes! {
     snapshot_notices_a_collected_write: AbsentIgnoresFloor,
     older_transaction_keeps_its_locks: EverybodyAborts,
     not_written_stops_an_earlier_decide: FenceIgnored,
+    read_waits_for_a_validated_transaction: ReadPassesValidation,
+    hold_of_a_dead_coordinator_expires: LeaseNeverExpires,
 }

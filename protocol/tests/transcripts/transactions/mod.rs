@@ -8,15 +8,19 @@ use torc_protocol::shard::ShardSettings;
 use torc_protocol::shard_io::{Event, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{Transaction, TxnAction, TxnEvent, TxnOp, TxnOutcome, TxnResult};
-use torc_ring::{BucketId, ClusterVersion, ConflictMode, NodeId, PartitionId};
+use torc_ring::{BucketId, ClusterVersion, ConflictMode, Feature, NodeId, PartitionId};
 
 use crate::nodes::{Cluster, Tune};
 
+mod conditions;
 mod expiry;
+mod groups;
 mod late;
 mod operations;
+mod queues;
 mod recovery;
 mod retries;
+mod wide;
 mod windows;
 
 struct Bed {
@@ -100,6 +104,48 @@ impl Bed {
             .sum()
     }
 
+    /// Returns the number of rounds in which a register was written.
+    fn accepts(&self) -> usize {
+        let events = self
+            .replicas
+            .iter()
+            .flat_map(|&node| self.cluster.events(node));
+        events
+            .filter(|it| **it == Event::Consensus { step: "accept" })
+            .count()
+    }
+
+    /// Has each client repeat its request for this long, and returns how many each has completed. None may fail.
+    fn repeat(&mut self, clients: &[(NodeId, &dyn Fn() -> ClientOp)], micros: u64) -> Vec<usize> {
+        self.cluster.delay = MS / 2;
+        let mut running: Vec<_> = clients
+            .iter()
+            .map(|(node, op)| Some(self.cluster.client(*node, op())))
+            .collect();
+        let (mut counts, end) = (vec![0; clients.len()], self.cluster.now.mono.plus(micros));
+        while running.iter().any(Option::is_some) {
+            self.cluster.advance(MS / 2);
+            for ((request, count), (node, op)) in running.iter_mut().zip(&mut counts).zip(clients) {
+                if let Some(reply) = request.and_then(|it| self.cluster.reply(it)) {
+                    assert!(
+                        !matches!(
+                            reply,
+                            ClientReply::Failed(_)
+                                | ClientReply::Transacted(TxnOutcome::NotWritten(_))
+                        ),
+                        "{reply:?}"
+                    );
+                    *count += 1;
+                    *request =
+                        (self.cluster.now.mono < end).then(|| self.cluster.client(*node, op()));
+                }
+            }
+        }
+        self.cluster.advance(50 * MS);
+        self.cluster.delay = 0;
+        counts
+    }
+
     fn count(&self, node: NodeId, event: TxnEvent) -> usize {
         let events = self.cluster.events(node).iter();
         events
@@ -113,6 +159,18 @@ fn transact(ops: &[TxnOp], idempotency_key: Option<u64>) -> ClientOp {
         ops: ops.to_vec(),
         idempotency_key,
     }))
+}
+
+fn increment(key: &str) -> ClientOp {
+    ClientOp::Update {
+        key: Bytes::copy_from_slice(key.as_bytes()),
+        update: Box::new(Update::new(Action::Increment(1))),
+    }
+}
+
+/// Returns the last cluster version without `feature`.
+fn before(feature: Feature) -> ClusterVersion {
+    ClusterVersion(feature.version().0 - 1)
 }
 
 fn op(key: &str, action: TxnAction) -> TxnOp {

@@ -6,7 +6,7 @@ use torc_protocol::register::{Action, Condition, Expiry, Tags, TxnRequest, Updat
 use torc_protocol::shard_io::Event;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{
-    FailureCause, InvalidTransaction, TxnAction, TxnEvent, TxnFailure, TxnOp, TxnOutcome,
+    FailureCause, TxnAction, TxnEvent, TxnFailure, TxnOp, TxnOutcome,
 };
 
 use super::{
@@ -151,7 +151,7 @@ fn locked_value_expires_only_after_its_transaction() {
     };
     bed.commit(&[op("lease", TxnAction::Write(lease))]);
     bed.lose(is_decide);
-    let request = bed.start(&[incr("a"), get("lease")]);
+    let request = bed.start(&[incr("a"), incr("lease")]);
     bed.cluster.advance(300 * MS);
     let read = bed
         .cluster
@@ -193,21 +193,16 @@ fn sixteen_clients_in_opposite_orders_all_commit() {
 }
 
 #[test]
-fn largest_transactions_commit_while_commit_records_pile_up() {
+fn large_transactions_commit_while_commit_records_pile_up() {
     let mut bed = Bed::new();
-    let keys: Vec<_> = (0..=256).map(|number| format!("{number:0256}")).collect();
+    let keys: Vec<_> = (0..256).map(|number| format!("{number:0256}")).collect();
     let ops: Vec<_> = keys.iter().map(|key| incr(key)).collect();
-    let error = ClientError::InvalidTransaction(InvalidTransaction::TooManyKeys);
-    assert_eq!(
-        bed.run(transact(&ops, None)),
-        Some(ClientReply::Failed(error))
-    );
     bed.lose(is_forget);
     for _ in 0..3 {
-        let request = bed.start(&ops[..256]);
+        let request = bed.start(&ops);
         assert!(is_committed(bed.cluster.reply(request).as_ref()));
     }
-    bed.commit(&ops[..256]);
+    bed.commit(&ops);
     assert_eq!(bed.count(bed.replicas[1], TxnEvent::Waited), 1);
     assert_eq!(bed.values([&keys[0], &keys[255]]), ["4", "4"]);
     bed.cluster.advance(5 * SECOND);

@@ -3,7 +3,7 @@
 use torc_protocol::client::RequestId;
 use torc_protocol::shard_io::Event;
 use torc_protocol::time::{MS, SECOND};
-use torc_protocol::transaction::{TXN_KEYS_MAX, TxnEvent};
+use torc_protocol::transaction::{NARROW_KEYS_MAX, TxnEvent};
 
 use super::{Bed, incr, is_committed, is_decide, transact};
 
@@ -39,17 +39,19 @@ fn restarted_replicas_rediscover_intents() {
     });
 }
 
-/// Locks as many keys as a transaction can, and kills its coordinator. Also returns the messages that the locks took.
+/// Locks as many keys as one window has, and kills its coordinator. Also returns the messages that the locks took.
 fn abandon_large_attempt() -> (Bed, usize) {
     let mut bed = Bed::new();
     bed.cluster.delay = MS;
     bed.lose(is_decide);
-    let ops: Vec<_> = (0..TXN_KEYS_MAX).map(|at| incr(&at.to_string())).collect();
+    let ops: Vec<_> = (0..NARROW_KEYS_MAX)
+        .map(|at| incr(&at.to_string()))
+        .collect();
     let before = bed.cluster.sent;
     bed.start(&ops);
     bed.cluster.restart(bed.coordinator);
     // A record and a marker on each replica.
-    assert_eq!(bed.unsettled(), 2 * 3 * (TXN_KEYS_MAX - 1));
+    assert_eq!(bed.unsettled(), 2 * 3 * (NARROW_KEYS_MAX - 1));
     let locking = bed.cluster.sent - before;
     (bed, locking)
 }

@@ -257,7 +257,7 @@ impl History {
         }
         let deletes_one = |tags: &Tags| match tags {
             Tags::OneOf(digests) => digests.iter().any(|&it| revisions.contains(&revision(it))),
-            Tags::Any => false,
+            Tags::Any | Tags::Equal(..) => false,
         };
         let mut conditions = self
             .unknown(Action::Delete, by)

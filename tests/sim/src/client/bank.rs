@@ -2,7 +2,7 @@
 //! learned: every snapshot has the right total, no balance is negative, and each transfer applies once.
 //!
 //! An absent account has the opening balance, and one that returns to it is deleted. Each transfer also increments
-//! its client's counter.
+//! its client's counter. It is either a snapshot and a conditional transaction, or one program.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +11,12 @@ use torc_protocol::register::{Action, Condition, Expiry, Tags, Update};
 use torc_protocol::transaction::{Transaction, TxnAction, TxnOp, TxnOutcome, TxnResult};
 
 use super::OpKind;
+use super::programs::{self, Balances, Counted};
 use super::transactions::{not_written, number_in};
 use crate::check::{Invariant, Violation};
 use crate::world::World;
 
-const OPENING_BALANCE: i64 = 2;
+pub(super) const OPENING_BALANCE: i64 = 2;
 /// The key numbers of the first account and of the first client's counter, beyond those of other clients.
 const ACCOUNTS: u64 = 1_000;
 const COUNTERS: u64 = 2_000;
@@ -56,6 +57,8 @@ pub(super) enum BankRequest {
         since: u64,
     },
     Transfer,
+    /// A program of `programs`.
+    Program,
 }
 
 fn balance(result: &TxnResult) -> i64 {
@@ -93,6 +96,8 @@ impl World {
             self.ask(Some(client), node, op, OpKind::Bank(BankRequest::Transfer));
         } else if self.rng.chance(300) {
             self.audit(Some(client), node);
+        } else if self.rng.chance(500) {
+            self.run_program(client, node);
         } else {
             let from = self.rng.below(self.plan.keys);
             let to = (from + self.rng.between(1, self.plan.keys.max(2) - 1)) % self.plan.keys;
@@ -103,6 +108,55 @@ impl World {
                 &accounts,
                 BankRequest::Balances(accounts),
             );
+        }
+    }
+
+    /// Sends a program that reads all accounts, only counts, or transfers.
+    fn run_program(&mut self, client: usize, node: usize) {
+        let key = |number| self.record_key(number).key;
+        let accounts: Vec<_> = (ACCOUNTS..ACCOUNTS + self.plan.keys).map(key).collect();
+        let counter = key(COUNTERS + client as u64);
+        let [from, to] =
+            [(); 2].map(|()| accounts[self.rng.below(self.plan.keys) as usize].clone());
+        let program = match self.rng.below(6) {
+            0 => programs::audit(accounts),
+            1 => programs::count(counter),
+            _ => programs::transfer(from, to, counter),
+        };
+        self.customer(client).in_doubt += 1;
+        self.ask(
+            Some(client),
+            node,
+            ClientOp::Execute(program),
+            OpKind::Bank(BankRequest::Program),
+        );
+    }
+
+    fn on_executed(&mut self, client: usize, reply: &ClientReply) -> bool {
+        let customer = self.customer(client);
+        let output = match reply {
+            ClientReply::Failed(error) => {
+                customer.in_doubt -= i64::from(!error.may_have_applied());
+                return true;
+            }
+            ClientReply::Executed(output) => output,
+            _ => return false,
+        };
+        customer.in_doubt -= 1;
+        match (output.get(), output.get()) {
+            (Some(&Counted(Some(count))), _) => {
+                customer.committed += 1;
+                (customer.committed..=customer.committed + customer.in_doubt).contains(&count)
+            }
+            (Some(Counted(None)), _) => {
+                self.count("rare: program failed");
+                true
+            }
+            (_, Some(Balances(all))) => {
+                all.iter().all(|&it| it >= 0)
+                    && all.iter().map(|it| it - OPENING_BALANCE).sum::<i64>() == 0
+            }
+            _ => false,
         }
     }
 
@@ -147,7 +201,13 @@ impl World {
         request: &BankRequest,
         reply: &ClientReply,
     ) {
+        if let ClientReply::Failed(error) | ClientReply::Transacted(TxnOutcome::NotWritten(error)) =
+            reply
+        {
+            self.on_transaction_error(*error);
+        }
         let holds = match (request, client, reply) {
+            (BankRequest::Program, Some(client), _) => self.on_executed(client, reply),
             (BankRequest::Transfer, Some(client), _) => self.on_transferred(client, reply),
             (_, _, ClientReply::Failed(error)) => !error.may_have_applied(),
             (

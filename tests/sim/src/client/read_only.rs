@@ -8,6 +8,8 @@ use torc_protocol::time::SECOND;
 use torc_protocol::transaction::TxnOutcome;
 use torc_ring::{Config, ConfigVersion};
 
+use super::bank::BankRequest;
+use super::programs::Counted;
 use super::{Op, OpKind};
 use crate::check::{Invariant, Violation};
 use crate::world::{BUCKET, World};
@@ -109,7 +111,7 @@ impl World {
                 | ClientReply::Prepared { .. }
                 | ClientReply::Updated(Outcome::Counted(..))
                 | ClientReply::Transacted(TxnOutcome::Committed(_))
-        );
+        ) || matches!(reply, ClientReply::Executed(output) if matches!(output.get(), Some(Counted(Some(_)))));
         let Some(frozen) = self.frozen().filter(|_| is_written) else {
             return;
         };
@@ -120,6 +122,7 @@ impl World {
             // A retry may learn of an earlier update, and so may a coordinator that was not waited for.
             OpKind::Register(attempt) => !attempt.is_retry && op.begun > frozen.since,
             OpKind::Transaction(index) => self.is_first_write(*index) && op.begun > frozen.since,
+            OpKind::Bank(BankRequest::Program) => op.begun > frozen.since,
             _ => false,
         };
         if is_new {

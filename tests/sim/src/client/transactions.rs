@@ -255,10 +255,9 @@ impl World {
         self.note_expiries();
     }
 
-    /// Checks that, without faults, only contention fails a transaction, and that its outcome is known.
-    fn on_transaction_error(&mut self, error: ClientError) {
-        let maybe_applied = false;
-        if self.plan.is_contended() && error != (ClientError::Contended { maybe_applied }) {
+    /// Checks that no transaction or program fails without faults, however busy its keys are.
+    pub(super) fn on_transaction_error(&mut self, error: ClientError) {
+        if self.plan.is_contended() {
             let what = format!("a transaction fails without any fault: {error:?}");
             self.fail(Violation::new(Invariant::Progress, what));
         }

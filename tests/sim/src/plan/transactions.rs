@@ -8,7 +8,7 @@ use super::{Faults, Formation, Plan};
 use crate::rng::Rng;
 
 /// The seeds that draw transactions. Of every eight, three have transfers between accounts, two have scans and
-/// multi-step operations, and one has sixteen clients on two keys and no faults.
+/// multi-step operations, and one has sixteen clients on two keys and no faults. Every other one of those has accounts too.
 pub const TRANSACTION_SEEDS: Range<u64> = 20_000_000_000_000..21_000_000_000_000;
 
 impl Plan {
@@ -46,7 +46,8 @@ impl Plan {
     /// Returns whether clients also transfer money between accounts.
     #[must_use]
     pub fn has_accounts(&self) -> bool {
-        self.has_transactions() && self.seed % 8 < 3
+        self.has_transactions()
+            && (self.seed % 8 < 3 || (self.is_contended() && self.seed % 16 == 15))
     }
 
     pub(super) fn scans_among_transactions(&self) -> bool {

@@ -28,7 +28,9 @@ fn is_transaction_step(message: &PeerMessage) -> bool {
     matches!(
         kind,
         RequestKind::Proposer {
-            request: ProposerRequest::Transaction(_),
+            request: ProposerRequest::Transaction(_)
+                | ProposerRequest::HeldUpdate(..)
+                | ProposerRequest::Hold { .. },
             ..
         }
     )
@@ -104,10 +106,24 @@ impl World {
         }
     }
 
+    /// Ends a hold as soon as it is taken. Holds hide most races, but no safety rule may rely on them.
+    fn maybe_lose_hold(&mut self, mut message: PeerMessage) -> PeerMessage {
+        if let PeerBody::Request(Request { kind, .. }) = &mut message.body
+            && let RequestKind::Proposer { request, .. } = kind
+            && let ProposerRequest::Hold { lease, .. } = request
+            && self.faults.late_steps > 0
+            && self.rng.chance(2 * self.faults.late_steps)
+        {
+            self.count("fault: hold lost");
+            lease.for_us = 1;
+        }
+        message
+    }
+
     pub(super) fn deliver(&mut self, from: NodeId, to: NodeId, frame: &Bytes) {
         self.mix_bytes(frame);
         let message = match wire::decode(frame) {
-            Ok(message) => message,
+            Ok(message) => self.maybe_lose_hold(message),
             Err(error) => {
                 self.fail(Violation::new(
                     Invariant::Genuine,

@@ -113,6 +113,14 @@ impl World {
         match output {
             Output::Reply(request, reply) => self.on_reply(at, request, &reply),
             Output::Step(step, request) => self.start_step(at, step, *request),
+            Output::Evaluate(mut evaluation) => {
+                evaluation.run();
+                if evaluation.program_count() > 1 {
+                    self.count("rare: programs grouped");
+                }
+                let (input, after) = (Input::Evaluated(evaluation), self.rng.pick(&[0, 0, 2_000]));
+                self.schedule(after, Ev::Mail { at, input });
+            }
             Output::Send(to, message) => {
                 self.observe_sent(at, to, &message);
                 self.send(at.node, to, &message);
@@ -334,8 +342,8 @@ impl World {
 fn transaction_path(event: TxnEvent) -> &'static str {
     match event {
         TxnEvent::Committed => "rare: transaction committed",
-        TxnEvent::Snapshot { locked: false } => "rare: snapshot without locks",
-        TxnEvent::Snapshot { locked: true } => "rare: snapshot with locks",
+        TxnEvent::Snapshot { locked: false } => "rare: snapshot without holds",
+        TxnEvent::Snapshot { locked: true } => "rare: snapshot with holds",
         TxnEvent::Replayed => "rare: transaction replayed",
         TxnEvent::Aborted { cause: "conflict" } => "rare: attempt aborted in a conflict",
         TxnEvent::Aborted { .. } => "rare: transaction not written",

@@ -7,7 +7,9 @@ use torc_sim::swarm::{Summary, swarm};
 use torc_sim::{Plan, run};
 
 /// Together these seeds reach every state in [`goals`]. If they no longer do, the test searches for more.
-const SHORT_SEEDS: &[u64] = &[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 18, 26, 36, 39];
+const SHORT_SEEDS: &[u64] = &[
+    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 17, 18, 26, 36, 39, 161, 267,
+];
 /// Operations per seed.
 const SHORT_OPS: u64 = 1_000;
 const LONG_SEEDS: u64 = 2_000;

@@ -10,8 +10,10 @@ mod aside {
         let states = [
             "rare: transfer committed",
             "rare: accounts audited",
-            "rare: snapshot without locks",
-            "rare: snapshot with locks",
+            "rare: snapshot without holds",
+            "rare: snapshot with holds",
+            "rare: programs grouped",
+            "rare: program failed",
             "rare: transaction replayed",
             "rare: attempt aborted in a conflict",
             "rare: transaction with an unknown outcome",

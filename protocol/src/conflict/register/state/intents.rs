@@ -14,7 +14,7 @@ use crate::types::hlc::Hlc;
 use crate::types::record::{Record, TransactionSection, VALUE_LEN_MAX};
 use crate::types::version::Digest;
 
-/// Maximum [weight](CommitRecord::weight) of a register's commit records. The largest single one fits.
+/// Maximum [weight](CommitRecord::weight) of a register's commit records. A single one may exceed it.
 const COMMIT_BYTES_MAX: usize = 256 << 10;
 
 /// A register's intent and commit records. Either prevents its collection.
@@ -112,8 +112,18 @@ impl State {
         self.unsettled.commits.iter().map(|commit| commit.id)
     }
 
-    fn is_held_by(&self, id: UpdateId) -> bool {
+    pub(crate) fn is_held_by(&self, id: UpdateId) -> bool {
         self.holder().is_some_and(|it| it.id.version == id.version)
+    }
+
+    /// Returns the value or tombstone that the register will have, if this request resolves its intent.
+    #[allow(clippy::option_option, reason = "the key may have neither")]
+    pub(crate) fn after_resolve(&self, request: &TxnRequest) -> Option<Option<&Record>> {
+        let &TxnRequest::Resolve { id, commit } = request else {
+            return None;
+        };
+        let staged = self.unsettled.staged.as_ref().filter(|_| commit);
+        self.is_held_by(id).then(|| staged.or(self.current()))
     }
 
     /// Returns why a single-key update cannot be applied yet.
@@ -136,18 +146,12 @@ impl State {
 
     /// Returns the reply to a request that leaves the state as it is, where that is cheap to tell.
     pub(crate) fn peek(&self, request: &TxnRequest) -> Option<TxnReply> {
-        let (id, waits) = match request {
+        let id = match request {
             TxnRequest::Status(id) => return Some(self.status(*id)),
-            TxnRequest::Lock(attempt, _) => (attempt.id, true),
             TxnRequest::Expire(_) => return self.holder().cloned().map(TxnReply::Blocked),
-            TxnRequest::Decide(decide) | TxnRequest::DecideWith(decide, _) => (
-                decide.attempt.id,
-                !decide.ops.is_empty() && decide.failure.is_none(),
-            ),
-            _ => return None,
+            _ => request.contender()?.id,
         };
-        self.blocks_update(id)
-            .filter(|_| waits && !self.is_held_by(id))
+        self.blocks_update(id).filter(|_| !self.is_held_by(id))
     }
 
     /// Applies a request other than [`TxnRequest::ReadStored`], which [`State::blocks_read`] answers.

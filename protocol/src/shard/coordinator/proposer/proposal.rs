@@ -4,9 +4,11 @@
 //! request arrived. A ballot carries one proposal; after any failure the next round prepares again.
 
 use bytes::Bytes;
-use torc_ring::{Feature, NodeId};
+use torc_ring::NodeId;
 
 use super::cache::Chosen;
+use super::leases::LeaseId;
+use super::queue::{Holds, WAITER_BYTES, Waiter};
 use super::stragglers::Round;
 use super::{mutants, replies};
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
@@ -22,7 +24,7 @@ use crate::types::rng::Rng;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Version;
 use crate::wire::message::{OpId, RecordKey, Refusal, Reply, ReplyKind, RequestKind};
-use crate::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
+use crate::wire::register::{AcceptorRequest, RegisterReply};
 
 /// Silent acceptors get the request again after this many microseconds.
 const RESEND: u64 = 250 * MS;
@@ -32,26 +34,17 @@ const RESEND_BYTES: usize = 256 << 10;
 const ACCEPTOR_TIMEOUT: u64 = 2 * SECOND;
 /// Maximum number of times that the backoff after a conflict doubles, starting from one millisecond.
 const BACKOFF_DOUBLINGS: u32 = 8;
-/// Memory of a waiting request besides its payload, in bytes.
-const WAITER_BYTES: usize = 4 << 10;
-
-/// A forwarded request.
-#[derive(Debug)]
-pub(super) struct Waiter {
-    node: NodeId,
-    op: OpId,
-    deadline: Mono,
-    request: ProposerRequest,
-    /// The reply if the current round succeeds; `None` if the request must wait for the next one.
-    reply: Option<RegisterReply>,
-}
+/// A request counts as queued for this many microseconds after it was last passed over.
+const QUEUED_FOR: u64 = 250 * MS;
 
 #[derive(Debug)]
 enum Phase {
     Idle,
     Backoff,
+    /// All requests wait for an intent or a hold, or only holds remain.
+    Parked,
     /// Waits for the size of the register, or for its turn. The proposer has yet to see to that while `is_new`.
-    Held {
+    Deferred {
         is_new: bool,
     },
     /// Waits for a majority to grant this request.
@@ -59,7 +52,7 @@ enum Phase {
 }
 
 /// The reason that a round has not started.
-pub(super) enum Hold {
+pub(super) enum Deferral {
     Size,
     Turn,
 }
@@ -68,6 +61,7 @@ pub(super) enum Hold {
 pub(super) struct Proposal {
     key: RecordKey,
     waiters: Vec<Waiter>,
+    holds: Holds,
     queued_bytes: usize,
     chosen: Option<Chosen>,
     /// The next ballot must be above this.
@@ -96,30 +90,6 @@ pub(super) struct Proposal {
     wake: Option<Mono>,
 }
 
-impl Waiter {
-    pub(super) fn new(node: NodeId, op: OpId, deadline: Mono, request: ProposerRequest) -> Self {
-        Self {
-            node,
-            op,
-            deadline,
-            request,
-            reply: None,
-        }
-    }
-
-    fn weight(&self) -> usize {
-        WAITER_BYTES + self.request.weight()
-    }
-
-    fn idempotency_key(&self) -> Option<u64> {
-        match &self.request {
-            ProposerRequest::Update(_, update) => update.idempotency_key,
-            ProposerRequest::Transaction(request) => request.idempotency_key(),
-            ProposerRequest::Read | ProposerRequest::Probe => None,
-        }
-    }
-}
-
 impl Proposal {
     pub(super) fn new(
         cx: &OpCx<'_>,
@@ -135,6 +105,7 @@ impl Proposal {
             turn_bytes: 0,
             key: key.detached(),
             waiters: Vec::new(),
+            holds: Holds::default(),
             queued_bytes: 0,
             chosen,
             highest_ballot: Hlc(0),
@@ -167,7 +138,11 @@ impl Proposal {
     }
 
     pub(super) fn queued_bytes(&self) -> usize {
-        self.queued_bytes
+        let parked = self
+            .chosen
+            .as_ref()
+            .filter(|_| matches!(self.phase, Phase::Parked));
+        self.queued_bytes + self.holds.weight() + parked.map_or(0, |chosen| chosen.record.len())
     }
 
     pub(super) fn take_chosen(&mut self) -> Option<Chosen> {
@@ -180,16 +155,30 @@ impl Proposal {
         self.outbid = self.outbid.max(Some(rival));
     }
 
-    pub(super) fn serves(&self, node: NodeId, op: OpId) -> bool {
+    pub(super) fn waiter(&self, node: NodeId, op: OpId) -> Option<&Waiter> {
         self.waiters
             .iter()
-            .any(|waiter| waiter.op == op && waiter.node == node)
+            .find(|waiter| waiter.op == op && waiter.node == node)
+    }
+
+    /// Returns whether a request waits for an intent or a hold, and not for a round that may be stuck.
+    pub(super) fn is_queued(&self, waiter: &Waiter, now: Mono) -> bool {
+        let is_current = |at| matches!(self.phase, Phase::Parked) || now.since(at) < QUEUED_FOR;
+        waiter.queued_at.is_some_and(is_current)
+    }
+
+    /// Ends the hold of a lease, if it has one.
+    pub(super) fn release(&mut self, cx: &mut OpCx<'_>, lease: LeaseId) {
+        if self.holds.remove(lease) && matches!(self.phase, Phase::Parked) {
+            self.start_round(cx);
+        }
     }
 
     pub(super) fn enqueue(&mut self, cx: &mut OpCx<'_>, waiter: Waiter) {
         self.queued_bytes += waiter.weight();
+        self.holds.add(&waiter);
         self.waiters.push(waiter);
-        if matches!(self.phase, Phase::Idle) {
+        if matches!(self.phase, Phase::Idle | Phase::Parked) {
             self.start_round(cx);
         }
     }
@@ -200,20 +189,23 @@ impl Proposal {
         self.register_bytes.unwrap_or(0) + payload
     }
 
-    pub(super) fn is_held(&self) -> bool {
-        matches!(self.phase, Phase::Held { .. })
+    pub(super) fn is_deferred(&self) -> bool {
+        matches!(self.phase, Phase::Deferred { .. })
     }
 
-    /// Returns, once, what a proposal that was held back waits for.
-    pub(super) fn take_hold(&mut self) -> Option<Hold> {
-        let Phase::Held {
+    /// Returns, once, what a proposal that was deferred waits for.
+    pub(super) fn take_deferral(&mut self) -> Option<Deferral> {
+        let Phase::Deferred {
             is_new: is_new @ true,
         } = &mut self.phase
         else {
             return None;
         };
         *is_new = false;
-        Some(self.register_bytes.map_or(Hold::Size, |_| Hold::Turn))
+        Some(
+            self.register_bytes
+                .map_or(Deferral::Size, |_| Deferral::Turn),
+        )
     }
 
     pub(super) fn on_size(&mut self, cx: &mut OpCx<'_>, bytes: usize) {
@@ -239,31 +231,68 @@ impl Proposal {
     fn has_waiters(&mut self, cx: &mut OpCx<'_>) -> bool {
         self.waiters.retain(|waiter| waiter.deadline > cx.now.mono);
         self.queued_bytes = self.waiters.iter().map(Waiter::weight).sum();
-        if self.waiters.is_empty() {
+        if self.waiters.is_empty() && self.holds.is_empty() {
             self.phase = Phase::Idle;
             self.set_timer(cx, None);
+        } else if self.waiters.is_empty() {
+            self.park(cx, None);
         }
         !self.waiters.is_empty()
+    }
+
+    fn park(&mut self, cx: &mut OpCx<'_>, until: Option<Mono>) {
+        if !matches!(self.phase, Phase::Parked) {
+            self.set_timer(cx, None);
+            (self.header.op, self.phase) = (cx.fx.new_op(), Phase::Parked);
+        }
+        self.has_turn = false;
+        self.set_timer(cx, until);
+    }
+
+    /// Grants the holds whose turn has come. Returns whether any request needs a round, and parks if none does.
+    fn needs_round(&mut self, cx: &mut OpCx<'_>, state: Option<&State>) -> bool {
+        let count = self.waiters.len();
+        let limit = self.holds.limit_snapshots(cx.now.mono, &self.waiters);
+        let granted = self.holds.grant(cx, &mut self.waiters, state);
+        let mut wake = limit.into_iter().chain(granted).min();
+        if self.waiters.len() < count && !self.has_waiters(cx) {
+            return false;
+        }
+        for waiter in &mut self.waiters {
+            let Some(until) = self.holds.delay(cx, waiter, state) else {
+                return true;
+            };
+            wake = Some(wake.map_or(until, |wake| wake.min(until)));
+        }
+        self.park(cx, wake);
+        false
     }
 
     fn start_round(&mut self, cx: &mut OpCx<'_>) {
         if !self.has_waiters(cx) {
             return;
         }
+        self.chosen = self.take_chosen();
+        let state = self
+            .chosen
+            .as_ref()
+            .and_then(|it| State::decode(&it.record));
+        if !self.needs_round(cx, state.as_ref()) {
+            return;
+        }
         let is_large = self.round_bytes() > cx.topo.settings.large_round_bytes;
         if self.register_bytes.is_none() || (is_large && !self.has_turn) {
             self.set_timer(cx, None);
-            (self.header.op, self.phase) = (cx.fx.new_op(), Phase::Held { is_new: true });
+            (self.header.op, self.phase) = (cx.fx.new_op(), Phase::Deferred { is_new: true });
             return;
         }
-        if let Some(chosen) = self.take_chosen()
-            && let Some(state) = State::decode(&chosen.record)
-        {
+        if let Some((chosen, state)) = self.chosen.take().zip(state) {
             let ballot = chosen.record.version();
             self.acceptors = chosen.acceptors.clone();
             let changes_nothing = self.waiters.iter_mut().all(|waiter| {
-                waiter.reply = replies::peek(cx.topo, &state, &waiter.request);
-                waiter.reply.is_some()
+                let waits = self.holds.delay(cx, waiter, Some(&state)).is_some();
+                waiter.reply = replies::peek(cx.topo, &state, &waiter.request).filter(|_| !waits);
+                waits || waiter.reply.is_some()
             });
             if changes_nothing {
                 self.chosen = Some(chosen);
@@ -301,8 +330,8 @@ impl Proposal {
     /// Proposes a successor of `state`, after a visit to the archive if its idempotency keys need one.
     fn continue_from(&mut self, cx: &mut OpCx<'_>, ballot: Version, state: State, is_chosen: bool) {
         let keys = self.waiters.iter().filter_map(Waiter::idempotency_key);
-        let request =
-            inline_receipts_max(cx).and_then(|max| state.archive_request(keys, is_chosen, max));
+        let request = replies::inline_receipts_max(cx)
+            .and_then(|max| state.archive_request(keys, is_chosen, max));
         let Some(request) = request else {
             return self.propose(cx, ballot, state);
         };
@@ -343,24 +372,7 @@ impl Proposal {
         if cx.topo.is_read_only(self.key.bucket) && !cx.topo.has(Mutant::ProposerIgnoresReadOnly) {
             state.refuse_writes();
         }
-        let is_transaction = |it: &Waiter| matches!(it.request, ProposerRequest::Transaction(_));
-        if self.waiters.iter().any(is_transaction) {
-            // Intents are resolved first, and then the oldest request gets the key.
-            self.waiters.sort_by_key(|waiter| waiter.request.priority());
-        }
-        let inline_max = inline_receipts_max(cx);
-        for waiter in &mut self.waiters {
-            if let Some((key, max)) = waiter.idempotency_key().zip(inline_max)
-                && !state.can_apply(key, max)
-            {
-                waiter.reply = None;
-            } else {
-                waiter.reply = replies::apply(cx.topo, &mut state, &waiter.request, &context);
-            }
-        }
-        for waiter in self.waiters.iter_mut().filter(|it| it.request.is_read()) {
-            waiter.reply = Some(replies::read(cx.topo, &state, &waiter.request));
-        }
+        replies::apply_all(cx, &mut state, &mut self.waiters, &mut self.holds, &context);
         let record = state.to_record_with(ballot, cx.topo.has(Mutant::CollectsUnsettled));
         self.broadcast(cx, "accept", AcceptorRequest::Accept { record, clock });
     }
@@ -545,7 +557,7 @@ impl Proposal {
 
     pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) {
         self.wake = None;
-        if matches!(self.phase, Phase::Backoff) {
+        if matches!(self.phase, Phase::Backoff | Phase::Parked) {
             self.start_round(cx);
         } else if self.has_waiters(cx) {
             for relay in self
@@ -585,13 +597,6 @@ impl Proposal {
             at,
         );
     }
-}
-
-/// Returns the number of receipts beyond which a register archives them; `None` if the cluster cannot yet.
-fn inline_receipts_max(cx: &OpCx<'_>) -> Option<usize> {
-    let view = cx.topo.view.as_ref()?;
-    let is_supported = view.config.supports(Feature::ReceiptArchive);
-    is_supported.then_some(cx.topo.settings.inline_receipts_max)
 }
 
 /// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest

@@ -1,11 +1,11 @@
 //! What a request does when it meets another transaction's intent: it asks that transaction's primary, has the
 //! intent resolved if it is decided, and tries again.
 //!
-//! It aborts a younger holder at once, and an older one only after a timeout. So waits form no cycle, and the
-//! oldest transaction keeps its locks. Source: Rosenkrantz, Stearns and Lewis, "System Level Concurrency Control
+//! It aborts a younger holder at once, and an older one only after a timeout, and only if that makes no progress. So waits
+//! form no cycle, and the oldest transaction keeps its locks. Source: Rosenkrantz, Stearns and Lewis, "System Level Concurrency Control
 //! for Distributed Database Systems" (1978): wound-wait.
 
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::{Phase, Progress, RegisterOp, WAIT};
 use crate::conflict::register::{Attempt, TxnReply, TxnRequest};
@@ -13,7 +13,7 @@ use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
-use crate::shard::coordinator::transaction::{Settle, Verdict, backoff};
+use crate::shard::coordinator::transaction::{Abort, Response, Settle, Verdict, backoff};
 use crate::shard::effects::Step;
 use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};
@@ -46,7 +46,7 @@ impl RegisterOp {
             TxnReply::Blocked(holder) => (holder, None),
             TxnReply::Staged(holder, staged) => (holder, Some(staged)),
             reply => {
-                self.result = Some(reply);
+                self.result = Some(Response::Reply(reply, self.was_blocked()));
                 return (Step::Done, None);
             }
         };
@@ -67,14 +67,21 @@ impl RegisterOp {
         let is_older = self
             .request
             .priority()
+            .or(self.read_priority)
             .is_some_and(|own| own <= holder.priority || cx.topo.has(Mutant::EverybodyAborts));
         let nodes = self.acceptors.nodes().iter();
         let responsive = nodes.filter(|&&node| !cx.latency.is_silent(node));
         let round_trip = responsive.map(|&node| cx.latency.mean(node)).max();
         let timeout = (HOLDER_ROUND_TRIPS * round_trip.unwrap_or(0))
             .clamp(HOLDER_TIMEOUT, 2 * HOLDER_TIMEOUT);
-        let aborts = is_older || now.since(since) >= timeout;
-        self.settle = Some(Box::new(Settle::intent(&holder, &self.key.key, aborts)));
+        let abort = if is_older {
+            Abort::Always
+        } else if now.since(since) >= timeout {
+            Abort::IfIdle(holder.priority)
+        } else {
+            Abort::Never
+        };
+        self.settle = Some(Box::new(Settle::intent(&holder, &self.key.key, abort)));
         self.wait = Some(Box::new(Wait {
             holder,
             since,
@@ -94,22 +101,29 @@ impl RegisterOp {
         cx: &mut OpCx<'_>,
         verdict: Option<Verdict>,
     ) -> Progress {
+        if verdict == Some(Verdict::Withdrawn) {
+            return self.on_withdrawn(cx);
+        }
         let (Phase::Settling, Some(wait)) = (&self.phase, &mut self.wait) else {
             return WAIT;
         };
         let rounds = wait.rounds;
+        let passes = verdict == Some(Verdict::Ended)
+            || (verdict == Some(Verdict::Undecided) && self.read_priority.is_none());
         match (wait.staged.take(), verdict) {
             (Some(staged), Some(Verdict::Committed)) => return self.found(cx, Some(staged)),
-            // Either the holder had not committed, or its intent is resolved by now. Any other intent is newer
+            // Either the holder had no place in the serial order yet, or its intent is resolved by now. Any other intent is newer
             // than this read, and so is the moment at which the value under it was current.
-            (Some(_), Some(_)) => {
-                self.request = ProposerRequest::Transaction(Box::new(TxnRequest::ReadStored));
+            (Some(_), _) if passes => {
+                self.request = TxnRequest::ReadStored.into();
                 self.begin(cx);
             }
             (None, Some(Verdict::Committed | Verdict::Ended)) if rounds == 0 => self.begin(cx),
             _ => {
                 self.phase = Phase::Paused;
-                let pause = backoff(self.header.request.op, rounds);
+                // A write waits at the proposer too.
+                let is_queued = !self.request.is_read() && cx.topo.supports(Feature::BusyKeys);
+                let pause = backoff(self.header.request.op, if is_queued { 0 } else { rounds });
                 self.arm(cx, cx.now.mono.plus(pause));
             }
         }

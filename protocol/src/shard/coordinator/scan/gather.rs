@@ -75,7 +75,10 @@ impl Gather {
     fn back_off(&mut self, cx: &OpCx<'_>, header: &RequestHeader) {
         self.fanout.back_off(cx, ROUND_TRIPS);
         let left = header.deadline.since(cx.now.mono);
-        let wait = cx.latency.page_overdue_after().min(left / 2);
+        let wait = cx
+            .latency
+            .page_overdue_after(self.fanout.query.bucket, cx.now.mono)
+            .min(left / 2);
         self.fanout.hedge_at = self.fanout.hedge_at.max(cx.now.mono.plus(wait));
     }
 
@@ -125,7 +128,12 @@ impl Gather {
         };
         match kind {
             ReplyKind::Scanned(page) => {
-                cx.latency.observe_page(from, cx.now.mono.since(asked_at));
+                cx.latency.observe_page(
+                    from,
+                    self.fanout.query.bucket,
+                    cx.now.mono,
+                    cx.now.mono.since(asked_at),
+                );
                 self.fanout.on_response(from, ());
                 self.pages.push((from, page));
             }

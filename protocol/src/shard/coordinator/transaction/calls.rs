@@ -1,48 +1,67 @@
-//! The calls of one task. Of those that return a value, only a window is in flight.
+//! The calls of one task. Only a window of them is in flight.
 //!
-//! Each value may have the maximum size. So the window starts small, and doubles with each round trip while
-//! the values are small. Delaying a call is always safe, because the network may delay it too.
+//! Each value that a call returns may have the maximum size. So the window for those calls starts small, and doubles with
+//! each round trip while the values are small. Delaying a call is always safe, because the network may delay it too.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::BucketId;
+use torc_ring::{BucketId, NodeId};
 
+use super::{CallResult, Response};
 use crate::conflict::register::{TxnAction, TxnRequest};
 use crate::shard::coordinator::OpCx;
+use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::message::OpId;
+use crate::wire::register::ProposerRequest;
 
 /// The window grows until it would hold this many bytes of the largest value so far.
 const WINDOW_BYTES: usize = 4 << 20;
+/// Maximum number of calls in flight, so that a wide task does not delay all other requests.
+const WINDOW_MAX: usize = 256;
+/// The same across regions, where round trips are slow.
+const REMOTE_WINDOW_MAX: usize = 2_048;
 
 /// A call that has not started.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) tag: usize,
     pub(super) key: Bytes,
-    /// `None` for a read.
-    pub(super) request: Option<TxnRequest>,
+    pub(super) request: ProposerRequest,
+    /// See [`super::TaskCx::read`].
+    pub(super) read_priority: Option<Hlc>,
     pub(super) deadline: Mono,
 }
 
 impl Call {
     fn returns_value(&self) -> bool {
         match &self.request {
-            None => true,
-            Some(TxnRequest::Lock(_, ops)) => {
-                ops.iter().any(|(_, it)| matches!(it, TxnAction::Get(_)))
-            }
-            Some(_) => false,
+            ProposerRequest::Read | ProposerRequest::Hold { .. } => true,
+            ProposerRequest::Transaction(request) => match &**request {
+                TxnRequest::Lock(_, ops) => {
+                    ops.iter().any(|(_, it)| matches!(it, TxnAction::Get(_)))
+                }
+                _ => false,
+            },
+            _ => false,
         }
     }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    /// The tag of each call in flight.
-    in_flight: BTreeMap<OpId, usize>,
-    waiting: VecDeque<Call>,
+    /// The tag and the key of each call in flight.
+    in_flight: BTreeMap<OpId, (usize, Bytes)>,
+    /// The key of the last call, if that has failed.
+    pub(super) failed_key: Option<Bytes>,
+    /// The calls that have not started: those that return a value, and the others.
+    waiting: [VecDeque<Call>; 2],
+    is_remote: bool,
+    /// The nodes that may keep holds of the task.
+    pub(super) holding_nodes: BTreeSet<NodeId>,
+    /// Its calls on one key may have gone to different proposers.
+    pub(super) has_failed_over: bool,
     /// The window grows by one with each call that ends.
     growth: usize,
     /// The most bytes that a call has returned.
@@ -50,7 +69,7 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    /// Queues the new calls that return a value, and returns all that start now, each with its operation id.
+    /// Queues the new calls, and returns all that start now, each with its operation id.
     pub(super) fn start(
         &mut self,
         cx: &mut OpCx<'_>,
@@ -62,17 +81,29 @@ impl Calls {
             let acceptors = cx.acceptors(&cx.record_key(bucket, first.key.clone()));
             // Round trips between regions are too slow to wait for the window's growth.
             if acceptors.nodes().iter().any(|&it| cx.topo.is_remote(it)) {
-                self.growth = new.len();
+                (self.growth, self.is_remote) = (new.len(), true);
             }
         }
-        let (reads, others): (Vec<_>, Vec<_>) = new.into_iter().partition(Call::returns_value);
-        self.waiting.extend(reads);
+        let [reads, others] = &mut self.waiting;
+        for call in new {
+            if call.returns_value() {
+                reads.push_back(call);
+            } else {
+                others.push_back(call);
+            }
+        }
+        let window_max = if self.is_remote {
+            REMOTE_WINDOW_MAX
+        } else {
+            WINDOW_MAX
+        };
         let window = (window_min + self.growth).min(WINDOW_BYTES / self.largest.max(1));
-        let free = window.max(window_min).saturating_sub(self.in_flight.len());
-        let reads = self.waiting.drain(..free.min(self.waiting.len()));
+        let free = |window: usize| window.min(window_max).saturating_sub(self.in_flight.len());
+        let others = others.drain(..free(window_max).min(others.len()));
+        let reads = reads.drain(..free(window.max(window_min)).min(reads.len()));
         let start = |call: Call| {
             let op = cx.fx.new_op();
-            self.in_flight.insert(op, call.tag);
+            self.in_flight.insert(op, (call.tag, call.key.clone()));
             (op, call)
         };
         reads.chain(others).map(start).collect()
@@ -80,18 +111,20 @@ impl Calls {
 
     /// Returns the keys of the calls that have not started.
     pub(super) fn waiting_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.waiting.iter().map(|call| &call.key)
+        self.waiting.iter().flatten().map(|call| &call.key)
     }
 
     /// Drops all calls, and returns those in flight.
     pub(super) fn cancel(&mut self) -> Vec<OpId> {
-        self.waiting.clear();
+        self.waiting = Default::default();
         std::mem::take(&mut self.in_flight).into_keys().collect()
     }
 
-    /// Returns the tag of a call that has returned `bytes` of values, unless it was cancelled.
-    pub(super) fn finish(&mut self, op: OpId, bytes: usize) -> Option<usize> {
-        let tag = self.in_flight.remove(&op)?;
+    /// Returns the tag of a call that has ended, unless it was cancelled.
+    pub(super) fn finish(&mut self, op: OpId, result: &CallResult) -> Option<usize> {
+        let (tag, key) = self.in_flight.remove(&op)?;
+        let bytes = result.as_ref().map_or(0, Response::value_bytes);
+        self.failed_key = result.is_err().then_some(key);
         self.growth += 1;
         self.largest = self.largest.max(bytes);
         Some(tag)

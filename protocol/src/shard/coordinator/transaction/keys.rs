@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::conflict::register::{
-    Expiry, FailureCause, IndexedAction, KeptResults, Lifetime, TXN_READ_BYTES_MAX, TxnAction,
-    TxnFailure, TxnResult,
+    Expiry, FailureCause, IndexedAction, KEPT_RESULTS_MAX, KeptResults, Lifetime,
+    TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
 };
 use crate::io::transaction::Transaction;
 
 /// The operations on one key.
 #[derive(Debug)]
-pub(super) struct Group {
+pub(super) struct KeyOps {
     pub(super) key: Bytes,
     pub(super) ops: Vec<IndexedAction>,
     /// As it was last read or locked.
@@ -38,7 +38,7 @@ impl TtlOrigin {
     }
 }
 
-impl Group {
+impl KeyOps {
     /// Returns the operations to send.
     pub(super) fn ops_from(&self, origin: Option<TtlOrigin>) -> Vec<IndexedAction> {
         let mut ops = self.ops.clone();
@@ -55,21 +55,24 @@ impl Group {
 
 #[derive(Debug)]
 pub(super) struct Keys {
-    /// In order of first use, so the primary comes first.
-    pub(super) groups: Vec<Group>,
+    /// The primary, and then the keys to lock.
+    pub(super) groups: Vec<KeyOps>,
+    /// The keys that are only read, and validated instead of locked.
+    pub(super) validated: Vec<KeyOps>,
     results: BTreeMap<u16, TxnResult>,
     read_bytes: usize,
 }
 
 impl Keys {
-    /// Groups the operations of a valid transaction.
-    pub(super) fn new(transaction: &Transaction) -> Self {
-        let (mut groups, mut positions) = (Vec::<Group>::new(), BTreeMap::new());
+    /// Groups the operations of a valid transaction. Unless it `validates`, the first key is the primary and all others
+    /// are locked.
+    pub(super) fn new(transaction: &Transaction, validates: bool) -> Self {
+        let (mut groups, mut positions) = (Vec::<KeyOps>::new(), BTreeMap::new());
         for (index, op) in (0..).zip(&transaction.ops) {
             let at = *positions.entry(&op.key).or_insert(groups.len());
             if at == groups.len() {
                 let (key, ops) = (op.key.clone(), Vec::new());
-                groups.push(Group {
+                groups.push(KeyOps {
                     key,
                     ops,
                     lifetime: None,
@@ -77,22 +80,38 @@ impl Keys {
             }
             groups[at].ops.push((index, op.action.clone()));
         }
+        let mut validated = Vec::new();
+        if validates {
+            // Retries look for the idempotency key in the first key.
+            let first = usize::from(transaction.idempotency_key.is_some());
+            let is_read =
+                |group: &mut KeyOps| group.ops.iter().all(|(_, it)| it.update().is_none());
+            validated = groups.extract_if(first.., is_read).collect();
+        }
         Self {
             groups,
+            validated,
             results: BTreeMap::new(),
             read_bytes: 0,
         }
     }
 
-    pub(super) fn primary(&self) -> &Group {
+    pub(super) fn primary(&self) -> &KeyOps {
         &self.groups[0]
     }
 
-    /// Returns the index of the first key to lock. A commit record holds no values, so a primary with a get is
-    /// locked too.
+    /// Returns the index of the first key to lock. The primary is locked too before a validation, and if a commit record
+    /// cannot hold its results.
     pub(super) fn first_locked(&self) -> usize {
-        let mut actions = self.primary().ops.iter().map(|(_, action)| action);
-        usize::from(!actions.any(|action| matches!(action, TxnAction::Get(_))))
+        let ops = &self.primary().ops;
+        let has_get = ops
+            .iter()
+            .any(|(_, action)| matches!(action, TxnAction::Get(_)));
+        usize::from(!has_get && ops.len() <= KEPT_RESULTS_MAX && self.validated.is_empty())
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &KeyOps> {
+        self.groups.iter().chain(&self.validated)
     }
 
     /// Returns the keys from the one with this index on.
@@ -102,12 +121,12 @@ impl Keys {
     }
 
     pub(super) fn op_count(&self) -> usize {
-        self.groups.iter().map(|group| group.ops.len()).sum()
+        self.all().map(|group| group.ops.len()).sum()
     }
 
     /// Returns whether several keys get a TTL. A single one is better left to the clock that enforces it.
     pub(super) fn need_origin(&self, origin: TtlOrigin) -> bool {
-        let has_ttl = |group: &&Group| {
+        let has_ttl = |group: &&KeyOps| {
             group
                 .ops
                 .iter()
@@ -117,13 +136,7 @@ impl Keys {
     }
 
     pub(super) fn lifetimes(&self) -> BTreeSet<Lifetime> {
-        self.groups.iter().filter_map(|it| it.lifetime).collect()
-    }
-
-    /// Returns an expiry that only some of the keys with it have reached.
-    pub(super) fn partly_expired(&self) -> Option<u64> {
-        let all = self.lifetimes();
-        all.iter().find_map(|it| it.conflict(all.iter().copied()))
+        self.all().filter_map(|it| it.lifetime).collect()
     }
 
     /// Encodes the results so far for a receipt. A mutant reverses them.
@@ -137,13 +150,17 @@ impl Keys {
         kept
     }
 
-    /// Stores the results of the operations on one key. Fails once the values exceed their limit.
+    /// Stores the results of the operations on the key at this position in [`Self::all`]. Fails once the values exceed their limit.
     pub(super) fn add_results(
         &mut self,
         group: usize,
         results: Vec<TxnResult>,
     ) -> Result<(), TxnFailure> {
-        for (&(index, _), result) in self.groups[group].ops.iter().zip(results) {
+        let group = self
+            .groups
+            .get(group)
+            .unwrap_or_else(|| &self.validated[group - self.groups.len()]);
+        for (&(index, _), result) in group.ops.iter().zip(results) {
             let value = result.value.as_ref();
             self.read_bytes += value.map_or(0, |value| value.value_bytes().len());
             if value.is_some() && self.read_bytes > TXN_READ_BYTES_MAX {
@@ -159,7 +176,7 @@ impl Keys {
     pub(super) fn take_results(&mut self) -> Option<Vec<TxnResult>> {
         self.read_bytes = 0;
         let results = std::mem::take(&mut self.results);
-        for group in &mut self.groups {
+        for group in self.groups.iter_mut().chain(&mut self.validated) {
             group.lifetime = None;
         }
         (results.len() == self.op_count()).then(|| results.into_values().collect())

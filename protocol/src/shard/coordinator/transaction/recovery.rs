@@ -8,7 +8,7 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 use torc_ring::BucketId;
 
-use super::{Procedure, Settle, Task};
+use super::{Abort, Procedure, Settle, Task};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::shard::coordinator::op::Op;
@@ -31,7 +31,10 @@ impl Coordinator {
     /// Queues an intent or a commit record that this replica has held for too long.
     pub(crate) fn recover(&mut self, key: &RecordKey, leftover: &Leftover) {
         let (id, settle) = match leftover {
-            Leftover::Intent(holder) => (holder.id, Settle::intent(holder, &key.key, true)),
+            Leftover::Intent(holder) => {
+                let abort = Abort::IfIdle(holder.priority);
+                (holder.id, Settle::intent(holder, &key.key, abort))
+            }
             Leftover::CommitRecord(id) => (*id, Settle::unknown(*id, key.key.clone(), Vec::new())),
         };
         let attempt = (key.bucket, id.version);
@@ -75,7 +78,7 @@ impl Coordinator {
         };
         match &task.procedure {
             Procedure::Settle(settle) => Some(settle),
-            Procedure::Transact(_) => None,
+            Procedure::Group(_) => None,
         }
     }
 }

@@ -4,10 +4,26 @@
 //! Invariant: a commit record is removed only after every Resolve is chosen.
 
 use bytes::Bytes;
+use torc_ring::Feature;
 
 use super::{CallResult, Response, SETTLE_TIMEOUT, TaskCx};
-use crate::conflict::register::{Attempt, TxnReply, TxnRequest, UpdateId};
+use crate::conflict::register::{Attempt, Decision, TxnReply, TxnRequest, UpdateId};
 use crate::mutant::Mutant;
+use crate::types::hlc::Hlc;
+use crate::types::time::MS;
+use crate::wire::register::ProposerRequest;
+
+/// The time that each key adds to the timeout of the Resolves, in microseconds.
+const TIME_PER_KEY: u64 = 2 * MS;
+
+/// Whether to abort an attempt that is undecided.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::shard::coordinator) enum Abort {
+    Never,
+    /// Unless its coordinator renews a lease with this priority.
+    IfIdle(Hlc),
+    Always,
+}
 
 /// What a primary says about an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,13 +32,18 @@ pub(in crate::shard::coordinator) enum Verdict {
     /// It was aborted, or all its intents are resolved. Either way, an intent that remains may be dropped.
     Ended,
     Undecided,
+    /// It is undecided, but reads must not pass its intents.
+    Validating,
+    /// The waiting update itself is aborted.
+    Withdrawn,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    Asking { aborts: bool },
+    Asking(Abort),
     Resolving { commit: bool },
     Forgetting,
+    Withdrawing,
 }
 
 #[derive(Debug)]
@@ -43,11 +64,11 @@ impl Settle {
     pub(in crate::shard::coordinator) fn intent(
         holder: &Attempt,
         key: &Bytes,
-        aborts: bool,
+        abort: Abort,
     ) -> Self {
         Self {
             forgets: holder.primary == *key,
-            phase: Phase::Asking { aborts },
+            phase: Phase::Asking(abort),
             ..Self::unknown(holder.id, holder.primary.clone().into(), vec![key.clone()])
         }
     }
@@ -59,8 +80,16 @@ impl Settle {
             primary,
             keys,
             forgets: true,
-            phase: Phase::Asking { aborts: true },
+            phase: Phase::Asking(Abort::Always),
             in_flight: 0,
+        }
+    }
+
+    /// Aborts a single-key update unless it has been applied. Its waiter gets a verdict only if that succeeds.
+    pub(in crate::shard::coordinator) fn withdrawal(id: UpdateId, key: Bytes) -> Self {
+        Self {
+            phase: Phase::Withdrawing,
+            ..Self::unknown(id, key, Vec::new())
         }
     }
 
@@ -92,15 +121,21 @@ impl Settle {
     pub(super) fn start(&mut self, task: &mut TaskCx<'_, '_>) {
         let (id, deadline) = (self.id, task.cx.now.mono.plus(SETTLE_TIMEOUT));
         let request = match self.phase {
-            Phase::Asking { aborts: true } if !task.cx.topo.has(Mutant::NobodyAborts) => {
-                TxnRequest::Abort(id)
-            }
-            Phase::Asking { .. } => TxnRequest::Status(id),
-            Phase::Forgetting => TxnRequest::Forget(id),
+            Phase::Asking(abort) => match abort {
+                _ if task.cx.topo.has(Mutant::NobodyAborts) => TxnRequest::Status(id).into(),
+                Abort::Never => TxnRequest::Status(id).into(),
+                Abort::IfIdle(priority) if task.cx.topo.supports(Feature::BusyKeys) => {
+                    ProposerRequest::AbortIfIdle(id, priority)
+                }
+                Abort::IfIdle(_) | Abort::Always => TxnRequest::Abort(id).into(),
+            },
+            Phase::Forgetting => TxnRequest::Forget(id).into(),
+            Phase::Withdrawing => TxnRequest::Abort(id).into(),
             Phase::Resolving { commit } => {
+                let deadline = deadline.plus(TIME_PER_KEY * self.keys.len() as u64);
                 self.in_flight = self.keys.len();
                 for key in &self.keys {
-                    task.call(0, key, Some(TxnRequest::Resolve { id, commit }), deadline);
+                    task.call(0, key, TxnRequest::Resolve { id, commit }, deadline);
                 }
                 if self.keys.is_empty() || (commit && task.cx.topo.has(Mutant::ForgetBeforeResolve))
                 {
@@ -110,13 +145,13 @@ impl Settle {
             }
         };
         self.in_flight += 1;
-        task.call(0, &self.primary, Some(request), deadline);
+        task.call(0, &self.primary, request, deadline);
     }
 
     pub(super) fn on_result(&mut self, task: &mut TaskCx<'_, '_>, result: CallResult) {
         self.in_flight -= 1;
         match self.phase {
-            Phase::Asking { .. } => self.on_status(task, result),
+            Phase::Asking(_) => self.on_status(task, result),
             Phase::Resolving { commit } => {
                 self.forgets &= matches!(result, Ok(Response::Reply(TxnReply::Removed { .. }, _)));
                 if self.in_flight == 0 {
@@ -124,6 +159,12 @@ impl Settle {
                 }
             }
             Phase::Forgetting => task.actions.is_done = self.in_flight == 0,
+            Phase::Withdrawing => {
+                if let Ok(Response::Reply(TxnReply::Ended(Some(Decision::Aborted)), _)) = result {
+                    task.actions.verdict = Some(Some(Verdict::Withdrawn));
+                }
+                task.actions.is_done = true;
+            }
         }
     }
 
@@ -137,10 +178,14 @@ impl Settle {
             }
             Ok(Response::Reply(TxnReply::Ended(_), _)) => Some(Verdict::Ended),
             Ok(Response::Reply(TxnReply::Undecided, _)) => Some(Verdict::Undecided),
+            Ok(Response::Reply(TxnReply::Validating, _)) => Some(Verdict::Validating),
             _ => None,
         };
         task.actions.verdict = Some(verdict);
-        if matches!(verdict, None | Some(Verdict::Undecided)) {
+        if matches!(
+            verdict,
+            None | Some(Verdict::Undecided | Verdict::Validating)
+        ) {
             task.actions.is_done = true;
             return;
         }

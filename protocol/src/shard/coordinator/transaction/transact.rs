@@ -1,41 +1,78 @@
-//! Coordinates a client's transaction: locks the other keys, commits on the primary, and retries after a conflict.
+//! Commits a transaction: locks the other keys, decides on the primary, and retries after a conflict.
 //!
 //! Invariant: once a Decide is sent, intents are dropped and the client is told of a failure only on the
 //! primary's answer. Without one, the outcome is reported as unknown. Under an idempotency key, only the primary
 //! can tell that nothing was written, because an earlier request may have committed.
 
-use std::collections::BTreeSet;
+mod outcome;
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use torc_ring::{Feature, NodeId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::keys::{Keys, TtlOrigin};
-use super::snapshot::{Progress, Snapshot};
-use super::{CallResult, Response, Settle, TaskCx, backoff};
+use super::reads::Reads;
+use super::{CallResult, IdSpace, Response, TaskCx, backoff};
 use crate::conflict::register::{
-    Attempt, Decide, DecideExtras, Decision, Lifetime, TxnFailure, TxnReply, TxnRequest, TxnResult,
-    UpdateId, fingerprint,
+    Attempt, Decide, DecideExtras, FailureCause, KEPT_RESULTS_MAX, Lifetime, Outcome, TxnFailure,
+    TxnReply, TxnRequest, TxnResult, UpdateId, fingerprint,
 };
 use crate::io::client::{ClientError, ClientReply};
-use crate::io::transaction::{Transaction, TxnEvent, TxnOutcome};
+use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
 use crate::shard::effects::Notice;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
+use crate::wire::register::ProposerRequest;
 
 /// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
 const ABORT_TIME_MAX: u64 = 500 * MS;
 
+/// The times by which the steps of a transaction must end. The rest of its time is for learning the outcome.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::shard::coordinator) struct Deadlines {
+    /// For everything before the Decide.
+    pub(super) prepare: Mono,
+    pub(in crate::shard::coordinator) decide: Mono,
+}
+
+impl Deadlines {
+    pub(in crate::shard::coordinator) fn new(now: Mono, deadline: Mono) -> Self {
+        let time = deadline.since(now);
+        let decide = now.plus(time - ABORT_TIME_MAX.min(time / 5));
+        Self {
+            prepare: decide,
+            decide,
+        }
+    }
+}
+
+/// How a transaction commits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Method {
+    LockAll,
+    /// Validates the keys that it only reads. Needs [`Feature::BusyKeys`].
+    Validate,
+    /// As one update of its only key. It has no results.
+    Update,
+    /// It has failed already, and only records that under its idempotency key.
+    Record(TxnFailure),
+}
+
 #[derive(Debug)]
 enum Phase {
-    Reading(Snapshot),
-    /// Waits for the timer to start the next attempt.
-    Backoff,
+    /// Waits until this time to start the next attempt.
+    Backoff(Mono),
     Locking {
         missing: usize,
+        /// The primary is to be locked after these keys.
+        then_primary: bool,
     },
+    /// All locks are held, and the caller is to read the validated keys again.
+    Validating,
     Deciding,
     /// The Decide failed with this error. An Abort finds out whether it took effect.
     Aborting(ClientError),
@@ -56,15 +93,16 @@ pub(super) struct Transact {
     keys: Keys,
     is_read_only: bool,
     idempotency: Option<(u64, u32)>,
-    /// The deadline of Locks and Decides.
-    work_deadline: Mono,
-    /// That of the first attempt.
+    method: Method,
+    deadlines: Deadlines,
+    /// The same for all attempts. The first one sets it, unless the caller has.
     priority: Option<Hlc>,
     pauses: u32,
     /// It has waited for another transaction, or was aborted by one.
     has_conflicted: bool,
     attempt: Option<Attempt>,
-    /// The bucket was read-only when the attempt began. Its Decide is empty, and only asks for an earlier outcome.
+    id_space: IdSpace,
+    /// The attempt cannot commit, because it has failed or the bucket was read-only when it began. Its Decide is empty.
     lacks_locks: bool,
     /// The key whose Lock failed in this attempt.
     unlocked: Option<Bytes>,
@@ -72,55 +110,98 @@ pub(super) struct Transact {
     /// The last fence that an attempt has met.
     fence: u64,
     phase: Phase,
+    /// The response, once it has ended.
+    outcome: Option<(TxnEvent, ClientReply)>,
 }
 
 impl Transact {
-    pub(super) fn new(transaction: &Transaction, now: Mono, deadline: Mono) -> Self {
+    pub(super) fn new(
+        transaction: &Transaction,
+        method: Method,
+        priority: Option<Hlc>,
+        deadlines: Deadlines,
+    ) -> Self {
         let is_read_only = transaction.is_read_only();
         let ops = transaction.ops.iter().map(|op| (&op.key[..], &op.action));
         let idempotency_key = transaction.idempotency_key.filter(|_| !is_read_only);
-        let time = deadline.since(now);
         Self {
-            keys: Keys::new(transaction),
+            keys: Keys::new(transaction, method == Method::Validate),
             is_read_only,
             idempotency: idempotency_key.map(|key| (key, fingerprint(ops))),
-            work_deadline: now.plus(time - ABORT_TIME_MAX.min(time / 5)),
-            priority: None,
+            method,
+            deadlines,
+            priority,
             pauses: 0,
             has_conflicted: false,
             attempt: None,
+            id_space: IdSpace::Narrow,
             lacks_locks: false,
             unlocked: None,
             ttl_origin: None,
             fence: 0,
-            phase: Phase::Backoff,
+            phase: Phase::Backoff(Mono(0)),
+            outcome: None,
         }
     }
 
-    pub(super) fn open_attempt(&self) -> Option<Hlc> {
-        self.attempt.as_ref().map(|attempt| attempt.id.version.hlc)
+    pub(super) fn open_attempt(&self) -> Option<(IdSpace, Hlc)> {
+        Some((self.id_space, self.attempt.as_ref()?.id.version.hlc))
     }
 
     fn attempt(&self) -> &Attempt {
         self.attempt.as_ref().expect("this phase has an attempt")
     }
 
-    pub(super) fn start(&mut self, task: &mut TaskCx<'_, '_>) {
-        if self.is_read_only {
-            self.phase = Phase::Reading(Snapshot::start(task, &self.keys));
-        } else {
-            self.begin_attempt(task);
+    pub(super) fn primary(&self) -> &Bytes {
+        &self.keys.primary().key
+    }
+
+    /// Returns when [`Self::begin_attempt`] is to be called. Every call ends by its deadline, so only a backoff needs a timer.
+    pub(super) fn resume_at(&self) -> Option<Mono> {
+        match self.phase {
+            Phase::Backoff(at) => Some(at),
+            _ => None,
         }
     }
 
-    /// Every call ends by the client's deadline, so only a backoff needs the timer.
-    pub(super) fn on_timer(&mut self, task: &mut TaskCx<'_, '_>) {
-        if matches!(self.phase, Phase::Backoff) {
-            self.begin_attempt(task);
-        }
+    /// Returns the keys to read again, once all locks are held. [`Self::on_validated`] or [`Self::cancel`] must follow.
+    pub(super) fn keys_to_validate(&self) -> Option<impl Iterator<Item = &Bytes>> {
+        let keys = self.keys.validated.iter().map(|group| &group.key);
+        matches!(self.phase, Phase::Validating).then_some(keys)
     }
 
-    fn begin_attempt(&mut self, task: &mut TaskCx<'_, '_>) {
+    /// Returns whether an attempt has ended in a conflict.
+    pub(super) fn has_lost(&self) -> bool {
+        self.has_conflicted && self.pauses > 0
+    }
+
+    /// Returns whether [`Self::cancel`] is still allowed.
+    pub(super) fn is_preparing(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Backoff(_) | Phase::Locking { .. } | Phase::Validating
+        )
+    }
+
+    /// Returns the response once it has ended.
+    pub(super) fn take_outcome(
+        &mut self,
+        task: &mut TaskCx<'_, '_>,
+    ) -> Option<(TxnEvent, ClientReply)> {
+        let outcome = self.outcome.take()?;
+        if let Some(attempt) = self.open_attempt() {
+            task.open_attempts.remove(&attempt);
+        }
+        task.actions.cancels_calls = true;
+        Some(outcome)
+    }
+
+    /// Ends a transaction that has not sent its Decide.
+    pub(super) fn cancel(mut self, task: &mut TaskCx<'_, '_>) {
+        self.release(task, 0);
+    }
+
+    pub(super) fn begin_attempt(&mut self, task: &mut TaskCx<'_, '_>) {
         if let Err(error) = self.check_startable(task) {
             return self.fail(task, error);
         }
@@ -129,58 +210,115 @@ impl Transact {
             cx.fx.notify(Notice::ClockBoundNeeded);
             return self.pause(task);
         };
-        task.open_attempts.insert(hlc);
-        // Receipts are dropped per coordinator, and each shard knows only its own open attempts.
-        let shard = cx.topo.settings.index * u8::from(!cx.topo.has(Mutant::ShardsShareIds));
-        let node = NodeId(xxh3_64_with_seed(&[shard], cx.topo.node().0));
         let attempt = Attempt {
-            id: UpdateId {
-                version: Version { hlc, node },
-                oldest_open: task.open_attempts.first().copied().unwrap_or(hlc),
-            },
+            id: self.open_id(task, hlc),
             priority: *self.priority.get_or_insert(hlc),
             primary: self.keys.primary().key.to_vec(),
         };
+        let cx = &*task.cx;
         // New intents would keep a change to read-only from completing.
         self.lacks_locks = !self.is_read_only && cx.topo.is_read_only(task.header.bucket);
-        let view = cx.topo.view.as_ref();
-        let bucket = view.and_then(|view| view.bucket(task.header.bucket));
         let origin = TtlOrigin {
             // As in `lww` buckets. The HLC is not behind the peers' clocks, so a slow coordinator shortens no TTL.
             now_ms: hlc
                 .micros()
                 .saturating_sub(cx.topo.clock_offset())
                 .div_ceil(MS),
-            default_ttl_ms: bucket.and_then(|bucket| bucket.ttl_ms),
+            default_ttl_ms: task.default_ttl_ms(),
             can_keep: cx.topo.supports(Feature::TransactionReplay),
         };
         self.ttl_origin = self.keys.need_origin(origin).then_some(origin);
-        let groups = self
-            .keys
-            .groups
-            .iter()
-            .enumerate()
-            .filter(|_| !self.lacks_locks);
-        for (tag, group) in groups.skip(self.keys.first_locked()) {
-            let lock = TxnRequest::Lock(attempt.clone(), group.ops_from(self.ttl_origin));
-            task.call(tag, &group.key, Some(lock), self.work_deadline);
-        }
         (self.attempt, self.unlocked) = (Some(attempt), None);
         self.keys.take_results();
-        match task.actions.calls.len() {
-            0 => self.decide(task, None),
-            missing => self.phase = Phase::Locking { missing },
+        let (first, count) = (self.keys.first_locked(), self.keys.groups.len());
+        match self.method {
+            Method::Record(failure) => {
+                self.lacks_locks = true;
+                self.decide(task, Some(failure));
+            }
+            _ if self.lacks_locks => self.decide(task, None),
+            Method::Update => self.update(task),
+            _ if first == count => self.decide(task, None),
+            // Reads wait once the primary is locked, so that must be the last lock.
+            Method::Validate if first == 0 && count > 1 => self.lock(task, 1..count, true),
+            _ => self.lock(task, first..count, false),
         }
+    }
+
+    /// Returns the id of a new attempt. Receipts are dropped per coordinator, and each shard knows only its own attempts.
+    fn open_id(&mut self, task: &mut TaskCx<'_, '_>, hlc: Hlc) -> UpdateId {
+        let cx = &*task.cx;
+        let shard = cx.topo.settings.index * u8::from(!cx.topo.has(Mutant::ShardsShareIds));
+        let token = || {
+            cx.record_key(task.header.bucket, self.primary().clone())
+                .token
+        };
+        let (space, name) = match self.method {
+            Method::Update => (IdSpace::Updates(token()), &[shard, 2][..]),
+            _ if self.keys.all().count() > NARROW_KEYS_MAX => (IdSpace::Wide, &[shard, 1][..]),
+            _ => (IdSpace::Narrow, &[shard][..]),
+        };
+        let node = NodeId(xxh3_64_with_seed(name, cx.topo.node().0));
+        self.id_space = space;
+        task.open_attempts.insert((space, hlc));
+        let oldest = task.open_attempts.range((space, Hlc(0))..).next();
+        UpdateId {
+            version: Version { hlc, node },
+            oldest_open: oldest.map_or(hlc, |&(_, oldest)| oldest),
+        }
+    }
+
+    fn lock(&mut self, task: &mut TaskCx<'_, '_>, tags: Range<usize>, then_primary: bool) {
+        let missing = tags.len();
+        for tag in tags {
+            let group = &self.keys.groups[tag];
+            let lock = TxnRequest::Lock(self.attempt().clone(), group.ops_from(self.ttl_origin));
+            task.call(tag, &group.key, lock, self.deadlines.prepare);
+        }
+        self.phase = Phase::Locking {
+            missing,
+            then_primary,
+        };
+    }
+
+    /// Sends the only operation as an update. It has the attempt's id, so an Abort fences it like a Decide.
+    fn update(&mut self, task: &mut TaskCx<'_, '_>) {
+        let (attempt, primary) = (self.attempt(), self.keys.primary());
+        let update = primary.ops[0]
+            .1
+            .update()
+            .expect("this method needs a write");
+        let request = if task.cx.topo.supports(Feature::BusyKeys) {
+            ProposerRequest::HeldUpdate(attempt.priority, attempt.id, Box::new(update.clone()))
+        } else {
+            ProposerRequest::Update(attempt.id, Box::new(update.clone()))
+        };
+        task.call(0, &primary.key, request, self.deadlines.decide);
+        self.phase = Phase::Deciding;
+    }
+
+    fn on_updated(&mut self, task: &mut TaskCx<'_, '_>, outcome: Outcome) {
+        let cause = match outcome {
+            Outcome::Written(_) => {
+                let reply = ClientReply::Transacted(TxnOutcome::Committed(Vec::new()));
+                return self.respond(TxnEvent::Committed, reply);
+            }
+            Outcome::ReadOnly => return self.report_error(ClientError::ReadOnly),
+            Outcome::ConditionFailed(digest) => FailureCause::ConditionFailed(digest),
+            Outcome::Absent => FailureCause::Absent,
+            _ => return self.report_unknown(task),
+        };
+        self.report_failure(TxnFailure { index: 0, cause });
     }
 
     /// Checks that an attempt could commit, so that it does not lock keys in vain.
     fn check_startable(&self, task: &TaskCx<'_, '_>) -> Result<(), ClientError> {
         let cx = &*task.cx;
-        if cx.now.mono >= self.work_deadline {
+        if cx.now.mono >= self.deadlines.prepare {
             let maybe_applied = false;
             let contended = self
-                .priority
-                .map(|_| ClientError::Contended { maybe_applied });
+                .has_conflicted
+                .then_some(ClientError::Contended { maybe_applied });
             return Err(contended.unwrap_or(ClientError::Overloaded));
         }
         if !cx.topo.clock_fit {
@@ -192,18 +330,17 @@ impl Transact {
         })
     }
 
-    fn pause(&mut self, task: &mut TaskCx<'_, '_>) {
+    fn pause(&mut self, task: &TaskCx<'_, '_>) {
         // A longer pause would cost an old transaction the advantage of its priority.
         let pause = backoff(task.header.request.op, self.pauses.min(4));
-        let at = task.cx.now.mono.plus(pause).min(self.work_deadline);
-        (self.phase, self.pauses) = (Phase::Backoff, self.pauses + 1);
-        task.header.arm(task.cx, at);
+        let at = task.cx.now.mono.plus(pause).min(self.deadlines.prepare);
+        (self.phase, self.pauses) = (Phase::Backoff(at), self.pauses + 1);
     }
 
     pub(super) fn on_result(&mut self, task: &mut TaskCx<'_, '_>, tag: usize, result: CallResult) {
         self.has_conflicted |= matches!(result, Ok(Response::Reply(_, true)));
         // After a conflict, a call may start with too little time left.
-        let is_late = self.has_conflicted && task.cx.now.mono >= self.work_deadline;
+        let is_late = self.has_conflicted && task.cx.now.mono >= self.deadlines.prepare;
         let result = result.map_err(|error| match error {
             ClientError::Quorum { maybe_applied, .. } if is_late => {
                 ClientError::Contended { maybe_applied }
@@ -212,18 +349,8 @@ impl Transact {
         });
         let is_deciding = matches!(self.phase, Phase::Deciding);
         match (&mut self.phase, result) {
-            (Phase::Reading(snapshot), Ok(Response::Value(record, absence))) => {
-                match snapshot.on_read(task, &mut self.keys, tag, record.as_ref(), absence) {
-                    Progress::Pending => {}
-                    Progress::Complete => self.succeed(task),
-                    Progress::Failed(failure) => report_failure(task, failure),
-                    Progress::Changed => {
-                        task.actions.cancels_calls = true;
-                        self.begin_attempt(task);
-                    }
-                }
-            }
-            (Phase::Reading(_) | Phase::Expiring { .. }, Err(error)) => self.fail(task, error),
+            (Phase::Expiring { .. }, Err(error)) => self.fail(task, error),
+            (Phase::Deciding, Ok(Response::Outcome(outcome))) => self.on_updated(task, outcome),
             (Phase::Locking { .. }, Ok(Response::Reply(TxnReply::Locked(results), _))) => {
                 self.on_locked(task, tag, results, None);
             }
@@ -252,7 +379,7 @@ impl Transact {
             }
             (Phase::Deciding, Err(error)) if !task.cx.topo.has(Mutant::TimeoutReleases) => {
                 self.phase = Phase::Aborting(error);
-                let abort = Some(TxnRequest::Abort(self.attempt().id));
+                let abort = TxnRequest::Abort(self.attempt().id);
                 task.call(
                     0,
                     &self.keys.primary().key,
@@ -289,10 +416,41 @@ impl Transact {
             self.on_lock_failed(task, failure);
         } else if let Phase::Locking {
             missing: missing @ 2..,
+            ..
         } = &mut self.phase
         {
             *missing -= 1;
-        } else if let Some(at) = self.keys.partly_expired() {
+        } else if let Phase::Locking {
+            then_primary: true, ..
+        } = self.phase
+        {
+            self.lock(task, 0..1, false);
+        } else if self.keys.validated.is_empty() {
+            self.on_prepared(task);
+        } else {
+            self.phase = Phase::Validating;
+        }
+    }
+
+    /// Continues after a pass has found the validated keys as they are in `reads`.
+    pub(super) fn on_validated(&mut self, task: &mut TaskCx<'_, '_>, reads: &Reads) {
+        for at in 0..self.keys.validated.len() {
+            let group = &mut self.keys.validated[at];
+            group.lifetime = reads.lifetime(&group.key);
+            let results = group
+                .ops
+                .iter()
+                .map(|(_, action)| reads.result(&group.key, action));
+            let results = results.collect();
+            if let Err(failure) = self.keys.add_results(self.keys.groups.len() + at, results) {
+                return self.on_lock_failed(task, failure);
+            }
+        }
+        self.on_prepared(task);
+    }
+
+    fn on_prepared(&mut self, task: &mut TaskCx<'_, '_>) {
+        if let Some(at) = Lifetime::partly_expired(&self.keys.lifetimes()) {
             self.release(task, 0);
             self.expire(task, at);
         } else {
@@ -302,10 +460,14 @@ impl Transact {
 
     /// Expires the remaining keys with the expiry `at`. The primary may be one, since it need not have been locked.
     fn expire(&mut self, task: &mut TaskCx<'_, '_>, at: u64) {
-        for (tag, group) in self.keys.groups.iter().enumerate() {
+        for (tag, group) in self.keys.all().enumerate() {
             if tag == 0 || group.lifetime == Some(Lifetime::Expires(at)) {
-                let request = Some(TxnRequest::Expire(at));
-                task.call(tag, &group.key, request, self.work_deadline);
+                task.call(
+                    tag,
+                    &group.key,
+                    TxnRequest::Expire(at),
+                    self.deadlines.prepare,
+                );
             }
         }
         let missing = task.actions.calls.len();
@@ -318,7 +480,7 @@ impl Transact {
             return self.decide(task, Some(failure));
         }
         self.release(task, 0);
-        report_failure(task, failure);
+        self.report_failure(failure);
     }
 
     fn decide(&mut self, task: &mut TaskCx<'_, '_>, failure: Option<TxnFailure>) {
@@ -345,7 +507,7 @@ impl Transact {
         };
         if failure.is_none() {
             extras.lifetimes.extend(self.keys.lifetimes());
-            if self.idempotency.is_some() {
+            if self.idempotency.is_some() && self.keys.op_count() <= KEPT_RESULTS_MAX {
                 let reverses = task.cx.topo.has(Mutant::KeptResultsMisplaced);
                 extras.results = self.keys.kept_results(reverses);
             }
@@ -355,207 +517,14 @@ impl Transact {
         } else {
             TxnRequest::Decide(decide)
         };
-        task.call(0, &primary.key, Some(request), self.work_deadline);
-    }
-
-    fn on_decided(&mut self, task: &mut TaskCx<'_, '_>, reply: TxnReply) {
-        let (id, others) = (self.attempt().id, self.keys.starting_at(1));
-        let decision = match reply {
-            TxnReply::Committed { results, .. } => {
-                let primary = self.keys.primary().key.clone();
-                task.actions.settle = Some(Settle::known(id, primary, others, true));
-                let added = self.keys.add_results(0, results);
-                return match added {
-                    Ok(()) => self.succeed(task),
-                    Err(_) => self.report_unknown(task),
-                };
-            }
-            TxnReply::Replayed(_) => {
-                self.release(task, 1);
-                return self.report_earlier(task, &reply);
-            }
-            TxnReply::Ended(Some(decision)) => decision,
-            TxnReply::Ended(None) if task.cx.topo.has(Mutant::RetryWhenTooOld) => Decision::Aborted,
-            TxnReply::Ended(None) if !others.is_empty() => {
-                let (missing, commit) = (others.len(), false);
-                self.phase = Phase::Probing { missing };
-                for key in &others {
-                    let request = Some(TxnRequest::Resolve { id, commit });
-                    task.call(0, key, request, task.header.request.deadline);
-                }
-                return;
-            }
-            _ => return self.report_unknown(task),
-        };
-        if decision != Decision::Committed {
-            self.release(task, 1);
-        }
-        let maybe_applied = false;
-        match (decision, &self.phase) {
-            // Another node has settled it already.
-            (Decision::Committed, _) => self.succeed(task),
-            (
-                Decision::Aborted | Decision::Fenced(_) | Decision::PartlyExpired(_),
-                &Phase::Aborting(error),
-            ) => self.fail(task, error),
-            // The reply to an Abort has no results.
-            (Decision::Replayed(None), &Phase::Aborting(error)) if self.can_look_up(task) => {
-                self.fail(task, error);
-            }
-            (Decision::ReadOnly, _) => report_error(task, ClientError::ReadOnly),
-            (Decision::Aborted, _) => self.retry(task),
-            // A later request with this key has been told that nothing was written.
-            (Decision::Fenced(at), _) if self.priority.is_some_and(|began| began.micros() < at) => {
-                self.fail(task, ClientError::Contended { maybe_applied });
-            }
-            (Decision::Fenced(at), _) => {
-                self.fence = at;
-                self.pause(task);
-            }
-            (Decision::PartlyExpired(at), _) => self.expire(task, at),
-            (Decision::Failed(failure), _) => report_failure(task, failure),
-            _ => self.report_earlier(task, &reply),
-        }
-    }
-
-    /// Reports what the primary has recorded under the idempotency key.
-    fn report_earlier(&mut self, task: &mut TaskCx<'_, '_>, reply: &TxnReply) {
-        let outcome = match *reply {
-            TxnReply::Replayed(ref kept) => TxnOutcome::Replayed(kept.unpack(self.keys.op_count())),
-            TxnReply::Ended(Some(Decision::Replayed(None))) => TxnOutcome::Replayed(None),
-            TxnReply::Ended(Some(Decision::Replayed(Some(failure)))) => {
-                let replayed = true;
-                TxnOutcome::Failed { failure, replayed }
-            }
-            TxnReply::Ended(Some(Decision::KeyReused)) => TxnOutcome::KeyReused,
-            TxnReply::Ended(Some(Decision::TooManyKeys)) => TxnOutcome::TooManyKeys,
-            _ => return self.report_unknown(task),
-        };
-        let cause = "idempotency_key";
-        let event = match outcome {
-            TxnOutcome::KeyReused | TxnOutcome::TooManyKeys => TxnEvent::Aborted { cause },
-            _ => TxnEvent::Replayed,
-        };
-        respond(task, event, ClientReply::Transacted(outcome));
-    }
-
-    fn can_look_up(&self, task: &TaskCx<'_, '_>) -> bool {
-        self.idempotency.is_some() && task.cx.topo.supports(Feature::TransactionReplay)
-    }
-
-    /// Ends a request that has written nothing itself. An earlier one with its idempotency key may have.
-    fn fail(&mut self, task: &mut TaskCx<'_, '_>, error: ClientError) {
-        let Some((key, fingerprint)) = self.idempotency.filter(|_| self.can_look_up(task)) else {
-            return report_error(task, error);
-        };
-        if task.cx.topo.has(Mutant::RefusalSkipsReceipt) {
-            return report_not_written(task, error);
-        }
-        (task.actions.cancels_calls, self.phase) = (true, Phase::LookingUp(error));
-        let request = Some(TxnRequest::LookUp { key, fingerprint });
-        let deadline = task.header.request.deadline;
-        task.call(0, &self.keys.primary().key, request, deadline);
-    }
-
-    fn on_looked_up(&mut self, task: &mut TaskCx<'_, '_>, error: ClientError, result: CallResult) {
-        match result {
-            Ok(Response::Reply(TxnReply::Ended(Some(Decision::Fenced(_))), _)) => {
-                report_not_written(task, error);
-            }
-            Ok(Response::Reply(reply, _)) => self.report_earlier(task, &reply),
-            _ => report_error(task, error),
-        }
-    }
-
-    /// Ends an attempt that cannot commit, and drops its intents in the keys from index `first` on.
-    fn release(&mut self, task: &mut TaskCx<'_, '_>, first: usize) {
-        let Some(attempt) = self.attempt.take() else {
-            return;
-        };
-        task.open_attempts.remove(&attempt.id.version.hlc);
-        let mut keys = self.keys.starting_at(first.max(self.keys.first_locked()));
-        keys.retain(|key| !self.lacks_locks && Some(key) != self.unlocked.as_ref());
-        if matches!(self.phase, Phase::Locking { .. }) {
-            let never_locked: BTreeSet<_> = task.calls.waiting_keys().collect();
-            keys.retain(|key| !never_locked.contains(key));
-        }
-        task.actions.cancels_calls = true;
-        task.actions.settle = Some(Settle::known(
-            attempt.id,
-            attempt.primary.into(),
-            keys,
-            false,
-        ));
-    }
-
-    fn retry(&mut self, task: &mut TaskCx<'_, '_>) {
-        task.event(TxnEvent::Aborted { cause: "conflict" });
-        self.has_conflicted = true;
-        self.pause(task);
-    }
-
-    fn succeed(&mut self, task: &mut TaskCx<'_, '_>) {
-        // The primary's results are gone if another node has removed the commit record.
-        let Some(results) = self.keys.take_results() else {
-            return self.report_unknown(task);
-        };
-        let event = if self.is_read_only {
-            let locked = self.attempt.is_some();
-            TxnEvent::Snapshot { locked }
-        } else {
-            TxnEvent::Committed
-        };
-        respond(
-            task,
-            event,
-            ClientReply::Transacted(TxnOutcome::Committed(results)),
-        );
-    }
-
-    /// Gives up without the primary's answer, and leaves the attempt to a task that keeps asking.
-    fn report_unknown(&self, task: &mut TaskCx<'_, '_>) {
-        if let Some(attempt) = self
-            .attempt
-            .as_ref()
-            .filter(|_| task.actions.settle.is_none())
-        {
-            let (primary, others) = (self.keys.primary().key.clone(), self.keys.starting_at(1));
-            task.actions.settle = Some(Settle::unknown(attempt.id, primary, others));
-        }
-        let maybe_applied = !self.is_read_only;
-        let cause = match self.phase {
-            Phase::Aborting(error) => with_effect(error, maybe_applied),
-            _ => None,
-        };
-        let error = cause.unwrap_or(ClientError::Quorum {
-            required: 1,
-            received: 0,
-            maybe_applied,
-        });
-        respond(task, TxnEvent::Unknown, ClientReply::Failed(error));
+        task.call(0, &primary.key, request, self.deadlines.decide);
     }
 }
 
-fn report_failure(task: &mut TaskCx<'_, '_>, failure: TxnFailure) {
-    let (cause, replayed) = ("condition", false);
-    let outcome = TxnOutcome::Failed { failure, replayed };
-    respond(
-        task,
-        TxnEvent::Aborted { cause },
-        ClientReply::Transacted(outcome),
-    );
-}
-
-/// Reports an error after which this request has written nothing.
-fn report_error(task: &mut TaskCx<'_, '_>, error: ClientError) {
+/// Returns the response to a request that has written nothing because of a call's error.
+pub(super) fn not_applied(error: ClientError) -> (TxnEvent, ClientReply) {
     let error = with_effect(error, false).unwrap_or(error);
-    respond(task, abort_event(error), ClientReply::Failed(error));
-}
-
-/// Reports an error after which no request with the idempotency key has written anything.
-fn report_not_written(task: &mut TaskCx<'_, '_>, error: ClientError) {
-    let outcome = TxnOutcome::NotWritten(with_effect(error, false).unwrap_or(error));
-    respond(task, abort_event(error), ClientReply::Transacted(outcome));
+    (abort_event(error), ClientReply::Failed(error))
 }
 
 fn abort_event(error: ClientError) -> TxnEvent {
@@ -564,12 +533,6 @@ fn abort_event(error: ClientError) -> TxnEvent {
         _ => "unavailable",
     };
     TxnEvent::Aborted { cause }
-}
-
-fn respond(task: &mut TaskCx<'_, '_>, event: TxnEvent, reply: ClientReply) {
-    task.event(event);
-    task.header.answer(task.cx, 0, reply);
-    task.actions.is_done = true;
 }
 
 /// Returns a call's error as that of the whole transaction; `None` for one that never leaves an effect.

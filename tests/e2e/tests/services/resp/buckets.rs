@@ -120,7 +120,7 @@ fn comparisons_and_watches_guard_writes() {
         EXEC => *-1
         MULTI => +OK
         SET k 1 => +QUEUED
-        SELECT 1 => -ERR Command not allowed inside a transaction
+        SELECT 1 => -ERR a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT...
         WATCH lock never => +OK
         MULTI => +OK

@@ -204,9 +204,7 @@ impl Run {
             ]),
             (_, false) => return self.sequence(client_index),
         };
-        if is_queuing || !self.is_lenient_increment(client_index, &command) {
-            self.send(client_index, &[command]);
-        }
+        self.send(client_index, &[command]);
     }
 
     fn sequence(&mut self, client_index: usize) {
@@ -267,20 +265,6 @@ impl Run {
                 self.send(client_index, &pipeline);
             }
         }
-    }
-
-    /// Returns whether the command increments a value that only torc parses as a number, such as `007`.
-    fn is_lenient_increment(&mut self, client_index: usize, command: &Command) -> bool {
-        let name = command[0].to_lowercase();
-        if !["incr", "decr", "incrby", "decrby"].contains(&&name[..]) || command.len() < 2 {
-            return false;
-        }
-        let value = self.pairs[client_index]
-            .redis
-            .call(&["get", &command[1]])
-            .text();
-        let number = value.trim().parse::<i64>();
-        number.is_ok_and(|number| number.to_string() != value)
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::READY_MAX;
+use torc_e2e::http::{self, Request};
 use torc_e2e::wait;
 
 use super::Nodes;
@@ -42,6 +43,55 @@ fn revoked_token_ends_its_command() {
     admin(node, "DELETE", "/tokens/app", &root, &Value::Null);
     let reply = client.receive().expect("a reply").text();
     assert!(reply.starts_with("-NOAUTH"), "{reply}");
+}
+
+#[test]
+fn wide_transactions_end_with_their_token() {
+    // The slow gossip keeps the paused node from being marked down, so the requests wait for it.
+    let config = "deadline = \"5m\"\ndeadline_max = \"10m\"\n[gossip]\ninterval = \"5s\"";
+    let nodes = Nodes::start(2, config);
+    let node = &nodes.cluster.nodes[0];
+    let mut clients = [nodes.client(), nodes.client()];
+    let root = require_tokens(node);
+    let settings = json!({"name": "app", "role": "write", "expires": "8s"});
+    let app = create_token(node, &root, &settings);
+    nodes.cluster.nodes[1].pause();
+    let keys = || (0..300).map(|number| format!("k{number}"));
+    for (client, name) in clients.iter_mut().zip(["MGET", "DEL"]) {
+        client.expect(&format!("AUTH {app} => +OK"));
+        let command: Vec<_> = [name.to_owned()].into_iter().chain(keys()).collect();
+        client.send(&encode(&command)).expect("send");
+    }
+    let transact = |op: &str| {
+        let ops: Vec<_> = keys().map(|key| json!({"op": op, "key": key})).collect();
+        let request = Request::new("POST", "/kv/atomic/_txn")
+            .header("authorization", &format!("Bearer {app}"))
+            .header("content-type", "application/json")
+            .body(json!({"ops": ops}).to_string());
+        http::Client::new(node.http, READY_MAX)
+            .send(&request)
+            .expect("a response")
+    };
+    let (read, write) = thread::scope(|scope| {
+        let read = scope.spawn(|| transact("get"));
+        let write = transact("incr");
+        (read.join().expect("a reader"), write)
+    });
+    assert_eq!(read.status, 401, "{}", read.text());
+    assert_eq!(
+        write.json()["type"],
+        "urn:torc:problem:stopped",
+        "{}",
+        write.text()
+    );
+    assert_eq!(
+        (write.status, &write.json()["outcome"]),
+        (503, &json!("unknown"))
+    );
+    for (client, code) in clients.iter_mut().zip(["-NOAUTH", "-UNKNOWN"]) {
+        let reply = client.receive().expect("a reply").text();
+        assert!(reply.starts_with(code), "{reply}");
+    }
 }
 
 #[test]

@@ -74,7 +74,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
 
     // An endless transaction, by count and by size.
     for (command, count) in [
-        (encode(&["PING"]), 10_001),
+        (encode(&["PING"]), 20_001),
         (encode(&["SET", "k", &"v".repeat(MIB)]), 16),
     ] {
         let mut client = connect(true);
@@ -126,17 +126,20 @@ fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
     let nodes = Nodes::start(1, "[limits]\nconnections = 4");
     let mut client = nodes.client();
     let (key, value) = ("k".repeat(1_025), "v".repeat(MIB));
-    let many: Vec<_> = (0..257).map(|number| format!("k{number} v")).collect();
+    let pairs = (0..=10_000).flat_map(|number| [format!("k{number}"), "v".into()]);
+    let many: Vec<_> = std::iter::once("MSET".into()).chain(pairs).collect();
+    assert_eq!(
+        client.call(&many).text(),
+        "-ERR a transaction may use at most 10000 distinct keys"
+    );
     client.expect(&format!(
         "GET \"\" => -ERR torc does not store the empty key
         MSET a 1 \"\" 2 => -ERR torc does not store the empty key
         SET {key} v => -ERR the key has 1025 bytes; the limit is 1024
         SET {} v => +OK
         KEYS {key}{key} => []
-        MSET {} => -ERR a transaction may use at most 256 distinct keys
         EXISTS a k0 => :0",
         &key[1..],
-        many.join(" "),
     ));
     let too_large = "-ERR the value exceeds 1048576 bytes (limits.value_bytes)";
     assert_eq!(

@@ -2,6 +2,7 @@
 
 mod access;
 mod buckets;
+mod busy;
 mod client;
 mod clients;
 mod differential;

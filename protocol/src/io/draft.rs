@@ -1,0 +1,412 @@
+//! A private copy of some keys, on which [programs](crate::io::program) run before their writes are committed.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::conflict::register::{Action, Condition, Expiry, Tags, TxnAction, TxnResult, Update};
+use crate::io::transaction::{TXN_READ_BYTES_MAX, TxnOp};
+use crate::types::record::{Kind, Record};
+use crate::types::version::Digest;
+
+/// A key as it was read.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Stored {
+    /// The digest of its value or tombstone.
+    pub(crate) digest: Option<Digest>,
+    pub(crate) is_live: bool,
+    /// In microseconds since 1970.
+    pub(crate) expiry: Option<u64>,
+    /// The length of the value in bytes.
+    pub(crate) len: usize,
+    /// The value, if it is needed.
+    pub(crate) value: Option<Record>,
+}
+
+/// A live value.
+#[derive(Clone, Debug)]
+pub struct Entry {
+    /// Empty if only the key's metadata was read.
+    pub value: Bytes,
+    /// In milliseconds since 1970.
+    pub expires_ms: Option<u64>,
+    content_type: Bytes,
+    /// The expiry as it is written. A TTL stays relative, so that it counts by the clock that enforces it.
+    expiry: Expiry,
+    /// The value is the one that is stored under this key.
+    is_stored: bool,
+}
+
+/// A limit that a program's write exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DraftError {
+    /// One value exceeds this many bytes.
+    #[error("a value may have at most {0} bytes")]
+    ValueTooLarge(usize),
+    /// The values together are too large, including those that the program has replaced.
+    #[error("the values are too large")]
+    ValuesTooLarge,
+}
+
+/// Keys as they were read, with the changes made since. Keys that were not read count as absent.
+#[derive(Debug)]
+pub struct Draft {
+    slots: BTreeMap<Bytes, Slot>,
+    /// The keys that the running program has changed, as they were before.
+    undo: BTreeMap<Bytes, Slot>,
+    now_ms: u64,
+    default_ttl_ms: Option<u64>,
+    value_bytes_max: usize,
+    /// The total length of the values that the running program has put.
+    put_bytes: usize,
+    /// The total length of the values that a commit would write.
+    written_bytes: usize,
+    written_keys: usize,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Slot {
+    stored: Option<Stored>,
+    entry: Option<Entry>,
+    is_written: bool,
+}
+
+impl Stored {
+    /// Takes a register's value or tombstone, as a read returned it.
+    pub(crate) fn new(record: Option<Record>, keeps_value: bool) -> Self {
+        let digest = record.as_ref().map(Record::digest);
+        let value = record.filter(|record| record.kind() == Kind::Value);
+        Self {
+            digest,
+            is_live: value.is_some(),
+            expiry: value.as_ref().and_then(Record::expiry),
+            len: value.as_ref().map_or(0, |value| value.value_bytes().len()),
+            value: value.filter(|_| keeps_value),
+        }
+    }
+
+    pub(crate) fn live_digest(&self) -> Option<Digest> {
+        self.digest.filter(|_| self.is_live)
+    }
+
+    /// Returns the condition that the key still has this value, or still none.
+    pub(crate) fn unchanged(&self) -> Condition {
+        Condition {
+            if_match: self.live_digest().map(|digest| Tags::OneOf(vec![digest])),
+            if_none_match: (!self.is_live).then_some(Tags::Any),
+        }
+    }
+
+    /// Returns the result of a get or a check whose condition holds.
+    pub(crate) fn result(&self, action: &TxnAction) -> TxnResult {
+        let is_get = matches!(action, TxnAction::Get(_));
+        TxnResult {
+            existed: self.is_live,
+            digest: self.live_digest(),
+            expiry: self.expiry,
+            number: None,
+            value: self.value.as_ref().filter(|_| is_get).cloned(),
+        }
+    }
+}
+
+impl Entry {
+    fn stored(record: Option<&Record>, expiry_micros: Option<u64>) -> Self {
+        let expires_ms = expiry_micros.map(|micros| (micros / 1_000).max(1));
+        let content_type = |it: &Record| it.as_bytes().slice_ref(it.content_type());
+        Self {
+            value: record.map(Record::value_bytes).unwrap_or_default(),
+            expires_ms,
+            content_type: record.map(content_type).unwrap_or_default(),
+            expiry: Expiry::At(expires_ms.unwrap_or(0)),
+            is_stored: true,
+        }
+    }
+}
+
+impl From<&Record> for Entry {
+    fn from(value: &Record) -> Self {
+        Self::stored(Some(value), value.expiry())
+    }
+}
+
+impl Slot {
+    /// Returns the value that a commit would put.
+    fn new_value(&self) -> Option<&Bytes> {
+        let entry = self.entry.as_ref().filter(|entry| !entry.is_stored);
+        entry.map(|entry| &entry.value)
+    }
+
+    fn into_op(self, key: Bytes, is_checked: bool) -> Option<TxnOp> {
+        let condition = self
+            .stored
+            .as_ref()
+            .filter(|_| is_checked)
+            .map(Stored::unchanged);
+        let update = match self.entry {
+            _ if !self.is_written => {
+                let action = TxnAction::Check(condition?);
+                return Some(TxnOp { key, action });
+            }
+            None => Update::new(Action::Delete),
+            Some(Entry {
+                expiry,
+                is_stored: true,
+                ..
+            }) => Update {
+                expiry,
+                ..Update::new(Action::Expire)
+            },
+            Some(entry) => Update {
+                value: entry.value,
+                content_type: entry.content_type,
+                expiry: entry.expiry,
+                ..Update::new(Action::Put)
+            },
+        };
+        let condition = condition.unwrap_or_default();
+        let action = TxnAction::Write(Update {
+            condition,
+            ..update
+        });
+        Some(TxnOp { key, action })
+    }
+}
+
+impl Draft {
+    pub(crate) fn new<'a>(
+        read: impl Iterator<Item = (&'a Bytes, &'a Stored)>,
+        now_ms: u64,
+        default_ttl_ms: Option<u64>,
+    ) -> Self {
+        let slot = |stored: &Stored| Slot {
+            entry: stored
+                .is_live
+                .then(|| Entry::stored(stored.value.as_ref(), stored.expiry)),
+            stored: Some(stored.clone()),
+            is_written: false,
+        };
+        Self {
+            slots: read
+                .map(|(key, stored)| (key.clone(), slot(stored)))
+                .collect(),
+            undo: BTreeMap::new(),
+            now_ms,
+            default_ttl_ms,
+            value_bytes_max: 0,
+            put_bytes: 0,
+            written_bytes: 0,
+            written_keys: 0,
+        }
+    }
+
+    /// Begins the changes of the next program.
+    pub(crate) fn begin(&mut self, value_bytes_max: usize) {
+        self.undo.clear();
+        (self.value_bytes_max, self.put_bytes) = (value_bytes_max, 0);
+    }
+
+    /// Undoes the changes of the running program.
+    pub(crate) fn roll_back(&mut self) {
+        for (key, slot) in std::mem::take(&mut self.undo) {
+            self.replace(key, slot);
+        }
+    }
+
+    /// Returns the number of keys that a commit would write, and the total length of their values.
+    pub(crate) fn written(&self) -> (usize, usize) {
+        (self.written_keys, self.written_bytes)
+    }
+
+    pub(crate) fn longest_value(&self) -> usize {
+        let entries = self.slots.values().filter_map(|slot| slot.entry.as_ref());
+        entries.map(|entry| entry.value.len()).max().unwrap_or(0)
+    }
+
+    /// Returns the operations that commit the changes. With `is_checked`, they fail if a key that was read has changed.
+    pub(crate) fn into_ops(self, is_checked: bool) -> Vec<TxnOp> {
+        let (written, read): (Vec<_>, Vec<_>) = self
+            .slots
+            .into_iter()
+            .partition(|(_, slot)| slot.is_written);
+        let all = written.into_iter().chain(read);
+        all.filter_map(|(key, slot)| slot.into_op(key, is_checked))
+            .collect()
+    }
+
+    /// Returns the time of the evaluation, in milliseconds since 1970.
+    #[must_use]
+    pub fn now_ms(&self) -> u64 {
+        self.now_ms
+    }
+
+    /// Returns the total length of the values that the running program has put, including those that it has replaced.
+    #[must_use]
+    pub fn put_bytes(&self) -> usize {
+        self.put_bytes
+    }
+
+    /// Returns whether the running program has put a value that is longer than the stored one and than `free_bytes`, or
+    /// where none is stored.
+    #[must_use]
+    pub fn has_grown(&self, free_bytes: usize) -> bool {
+        let mut changed = self.undo.keys().filter_map(|key| self.slots.get(key));
+        let grows = |slot: &Slot| {
+            let stored = slot.stored.as_ref().filter(|stored| stored.is_live);
+            let is_longer =
+                |new: &Bytes| stored.is_none_or(|old| new.len() > old.len.max(free_bytes));
+            slot.new_value().is_some_and(is_longer)
+        };
+        self.put_bytes > 0 && changed.any(grows)
+    }
+
+    /// Returns whether a key that was read has been written since it had the value or tombstone with this digest.
+    #[must_use]
+    pub fn has_changed(&self, key: &[u8], digest: Option<Digest>, was_live: bool) -> bool {
+        let Some(Slot {
+            stored: Some(stored),
+            is_written: false,
+            ..
+        }) = self.slots.get(key)
+        else {
+            return true;
+        };
+        // A tombstone that has disappeared was collected.
+        stored.digest != digest && (was_live || stored.digest.is_some())
+    }
+
+    /// Returns a key's value.
+    #[must_use]
+    pub fn get(&self, key: &[u8]) -> Option<&Entry> {
+        self.slots.get(key)?.entry.as_ref()
+    }
+
+    /// Replaces a key's value. An expiry in the past deletes the key.
+    ///
+    /// # Errors
+    /// If the value exceeds a limit. Nothing changes then.
+    pub fn put(&mut self, key: &Bytes, value: Bytes, expiry: Expiry) -> Result<(), DraftError> {
+        self.put_typed(key, value, Bytes::new(), expiry)
+    }
+
+    /// Replaces a key's value, and keeps its expiry and content type. A new key gets `content_type`.
+    ///
+    /// # Errors
+    /// Like [`Self::put`].
+    pub fn update(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        content_type: &'static str,
+    ) -> Result<(), DraftError> {
+        let kept = self.get(key).map(|entry| entry.content_type.clone());
+        self.put_typed(
+            key,
+            value,
+            kept.unwrap_or(content_type.into()),
+            Expiry::Keep(None),
+        )
+    }
+
+    fn put_typed(
+        &mut self,
+        key: &Bytes,
+        value: Bytes,
+        content_type: Bytes,
+        expiry: Expiry,
+    ) -> Result<(), DraftError> {
+        if value.len() > self.value_bytes_max {
+            return Err(DraftError::ValueTooLarge(self.value_bytes_max));
+        }
+        // An empty value counts too, so that `put_bytes` shows whether there was any.
+        self.put_bytes += value.len().max(1);
+        if self.put_bytes > TXN_READ_BYTES_MAX.max(self.value_bytes_max) {
+            return Err(DraftError::ValuesTooLarge);
+        }
+        let expiry = match expiry {
+            Expiry::Keep(ttl_ms) => {
+                let of_new_key = ttl_ms.map_or(Expiry::Default, Expiry::After);
+                self.get(key).map_or(of_new_key, |entry| entry.expiry)
+            }
+            given => given,
+        };
+        let entry = Entry {
+            value,
+            expires_ms: None,
+            content_type,
+            expiry,
+            is_stored: false,
+        };
+        self.store(key, entry);
+        Ok(())
+    }
+
+    /// Changes the expiry of a key that was read. An expiry in the past deletes the key.
+    pub fn set_expiry(&mut self, key: &Bytes, expiry: Expiry) {
+        if let Some(entry) = self.get(key).cloned() {
+            self.store(key, Entry { expiry, ..entry });
+        }
+    }
+
+    /// Moves a key whose value was read, with its content type and expiry.
+    pub fn rename(&mut self, from: &Bytes, to: &Bytes) {
+        if let Some(entry) = self.delete(from) {
+            self.write(
+                to,
+                Some(Entry {
+                    is_stored: false,
+                    ..entry
+                }),
+            );
+        }
+    }
+
+    /// Deletes a key that was read, and returns its value.
+    pub fn delete(&mut self, key: &Bytes) -> Option<Entry> {
+        let entry = self.get(key)?.clone();
+        self.write(key, None);
+        Some(entry)
+    }
+
+    /// Returns when a value with this expiry expires, in milliseconds since 1970.
+    #[must_use]
+    pub fn expires_ms(&self, expiry: Expiry) -> Option<u64> {
+        let ttl_ms = match expiry {
+            Expiry::At(at) | Expiry::KeepOrAt(at) => return (at != 0).then_some(at),
+            Expiry::After(ttl_ms) => Some(ttl_ms),
+            Expiry::Default | Expiry::Keep(_) => self.default_ttl_ms,
+        };
+        ttl_ms.map(|ttl_ms| self.now_ms.saturating_add(ttl_ms))
+    }
+
+    fn store(&mut self, key: &Bytes, mut entry: Entry) {
+        entry.expires_ms = self.expires_ms(entry.expiry);
+        // An expiry that is kept is left to the clock that enforces it.
+        let is_kept = self.get(key).is_some_and(|old| old.expiry == entry.expiry);
+        let is_live = is_kept || entry.expires_ms.is_none_or(|at| at > self.now_ms);
+        let is_absent = |slot: &Slot| slot.stored.is_some() && slot.entry.is_none();
+        if is_live || !self.slots.get(key).is_some_and(is_absent) {
+            self.write(key, is_live.then_some(entry));
+        }
+    }
+
+    fn write(&mut self, key: &Bytes, entry: Option<Entry>) {
+        let slot = Slot {
+            stored: self.slots.get(key).and_then(|slot| slot.stored.clone()),
+            entry,
+            is_written: true,
+        };
+        let before = self.replace(key.clone(), slot);
+        self.undo.entry(key.clone()).or_insert(before);
+    }
+
+    fn replace(&mut self, key: Bytes, slot: Slot) -> Slot {
+        let len = |slot: &Slot| slot.new_value().map_or(0, Bytes::len);
+        self.written_bytes += len(&slot);
+        self.written_keys += usize::from(slot.is_written);
+        let before = self.slots.insert(key, slot).unwrap_or_default();
+        self.written_bytes -= len(&before);
+        self.written_keys -= usize::from(before.is_written);
+        before
+    }
+}

@@ -1,0 +1,45 @@
+//! Aborts a client's update that still waits for a lock or a hold near its deadline, so that its outcome is known.
+//!
+//! Invariant: the client is told that nothing was written only after the register has chosen a receipt for the abort.
+//! Until then the update goes on, and may still succeed.
+
+use super::{Progress, RegisterOp, WAIT};
+use crate::conflict::register::{Decision, Outcome};
+use crate::io::client::{ClientError, ClientReply};
+use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::transaction::{Deadlines, Settle};
+use crate::shard::effects::Step;
+use crate::types::time::Mono;
+use crate::wire::register::ProposerRequest;
+
+/// The outcome of an update that arrives after its abort.
+pub(super) const WITHDRAWN: Outcome = Outcome::Transaction(Decision::Aborted);
+
+impl RegisterOp {
+    pub(super) fn withdraw_at(&self) -> Option<Mono> {
+        let ProposerRequest::Update(_, update) = &self.request else {
+            return None;
+        };
+        let header = &self.header;
+        // Under an idempotency key, an earlier request may have been applied, and a retry is safe.
+        let is_wanted = header.has_client() && update.idempotency_key.is_none();
+        (is_wanted && self.was_blocked() && !self.is_withdrawing)
+            .then(|| Deadlines::new(header.caller.started, header.request.deadline).decide)
+    }
+
+    pub(super) fn withdraw(&mut self, cx: &mut OpCx<'_>) -> Progress {
+        if let ProposerRequest::Update(id, _) = self.request {
+            self.settle = Some(Box::new(Settle::withdrawal(id, self.key.key.clone())));
+        }
+        self.is_withdrawing = true;
+        self.arm(cx, self.due);
+        WAIT
+    }
+
+    pub(super) fn on_withdrawn(&mut self, cx: &mut OpCx<'_>) -> Progress {
+        let maybe_applied = false;
+        let error = ClientError::Contended { maybe_applied };
+        self.answer(cx, ClientReply::Failed(error));
+        (Step::Done, Some(Err(error)))
+    }
+}

@@ -1,0 +1,331 @@
+//! Lets a shard's transactions and programs wait for the earlier ones on their keys, and then run as one group.
+//!
+//! Lines only avoid conflicts and share work. Safety comes from each group's commit, so other shards and nodes may use the
+//! same keys at any time.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use torc_ring::{BucketId, Feature};
+
+use super::group::Group;
+use super::work::{Job, Work};
+use super::{Procedure, Task};
+use crate::io::client::{ClientReply, RequestId};
+use crate::io::shard::Event;
+use crate::io::transaction::NARROW_KEYS_MAX;
+use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::types::hlc::Hlc;
+use crate::types::time::{MS, SECOND};
+use crate::wire::message::OpId;
+
+/// Requests with up to this many keys never wait for or share a group with wider ones.
+const SMALL_KEYS_MAX: usize = 32;
+/// Maximum number of keys in a group. A wider request runs alone.
+const KEYS_MAX: usize = 1_024;
+/// Maximum number of steps in a group that writes. A longer request runs alone.
+const STEPS_MAX: usize = 8_192;
+/// The same until the cluster supports [`Feature::BusyKeys`].
+const NARROW_STEPS_MAX: usize = 512;
+/// Steps that only read are this many times cheaper.
+const READ_STEPS_PER_STEP: usize = 8;
+/// A group takes no further request once its arguments have this many bytes.
+const BYTES_MAX: usize = 2 << 20;
+/// A request starts after this many microseconds even if an earlier one is still running, which may be stuck on another key.
+const WAIT_MAX: u64 = 250 * MS;
+
+/// Only requests of one line wait for each other. So readers never delay writers here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Line {
+    bucket: BucketId,
+    is_program: bool,
+    is_read_only: bool,
+    is_small: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    /// The latest request on each key.
+    last: BTreeMap<(Line, Bytes), OpId>,
+    /// In order of arrival.
+    waiting: BTreeMap<Line, Vec<OpId>>,
+}
+
+/// A client's request, from its arrival until its response.
+#[derive(Debug)]
+pub(in crate::shard::coordinator) struct Member {
+    pub(in crate::shard::coordinator) header: OpHeader,
+    work: Work,
+    priority: Option<Hlc>,
+    /// `None` if it runs alone.
+    line: Option<Line>,
+    /// The requests that it waits for.
+    after: BTreeSet<OpId>,
+    has_followers: bool,
+}
+
+/// The members of a group that is being formed.
+#[derive(Default)]
+struct Selection {
+    members: Vec<OpId>,
+    keys: BTreeSet<Bytes>,
+    steps: usize,
+    bytes: usize,
+    /// The first member's remaining time, in microseconds.
+    time: u64,
+}
+
+impl Member {
+    pub(in crate::shard::coordinator) fn new(header: OpHeader, work: Work) -> Box<Self> {
+        let keys = work.uses().count();
+        let line = Line {
+            bucket: header.bucket,
+            is_program: matches!(work, Work::Program(_)),
+            is_read_only: work.is_read_only(),
+            is_small: keys <= SMALL_KEYS_MAX,
+        };
+        let can_share = work.can_share() && keys <= KEYS_MAX && work.size().0 <= STEPS_MAX / 2;
+        Box::new(Self {
+            header,
+            work,
+            priority: None,
+            line: can_share.then_some(line),
+            after: BTreeSet::new(),
+            has_followers: false,
+        })
+    }
+
+    /// Returns the keys on which it takes a place. Writers that only read the same key do not conflict.
+    fn places(&self) -> impl Iterator<Item = (Line, Bytes)> {
+        self.line.into_iter().flat_map(|line| {
+            let uses = self
+                .work
+                .uses()
+                .filter(move |(_, it)| it.writes || line.is_read_only);
+            uses.map(move |(key, _)| (line, key.clone()))
+        })
+    }
+}
+
+impl Lines {
+    pub(super) fn remove(&mut self, member: &Member) {
+        let id = member.header.request.op;
+        for place in member.places() {
+            if self.last.get(&place) == Some(&id) {
+                self.last.remove(&place);
+            }
+        }
+        // Only the deletion of its bucket removes a member that waits.
+        if let Some(line) = member.line.filter(|_| !member.after.is_empty()) {
+            self.waiting.remove(&line);
+        }
+    }
+}
+
+impl Selection {
+    /// Adds a member and returns true, unless it exceeds a bound. The first one always fits.
+    fn admit(&mut self, cx: &OpCx<'_>, line: Line, member: &Member) -> bool {
+        let (keys_max, steps_max) = match (cx.topo.supports(Feature::BusyKeys), line.is_small) {
+            (false, _) => (NARROW_KEYS_MAX, NARROW_STEPS_MAX),
+            (true, true) => (NARROW_KEYS_MAX, STEPS_MAX),
+            (true, false) => (KEYS_MAX, STEPS_MAX),
+        };
+        let (mut steps, bytes) = member.work.size();
+        if line.is_read_only {
+            steps = steps.div_ceil(READ_STEPS_PER_STEP);
+        }
+        let keys = member.work.uses().map(|(key, _)| key);
+        let new: Vec<_> = keys
+            .filter(|key| !self.keys.contains(*key))
+            .cloned()
+            .collect();
+        // A group has the deadline of its most urgent member, which must not cost the others their time.
+        let time = member
+            .header
+            .request
+            .deadline
+            .since(cx.now.mono)
+            .min(SECOND);
+        if self.members.is_empty() {
+            self.time = time;
+        } else if self.keys.len() + new.len() > keys_max
+            || self.steps + steps > steps_max
+            || self.bytes + bytes > BYTES_MAX
+            || time.max(self.time) > 2 * time.min(self.time)
+        {
+            return false;
+        }
+        self.members.push(member.header.request.op);
+        self.keys.extend(new);
+        (self.steps, self.bytes) = (self.steps + steps, self.bytes + bytes);
+        true
+    }
+}
+
+impl Coordinator {
+    fn member(&mut self, id: OpId) -> Option<&mut Member> {
+        match self.ops.get_mut(&id) {
+            Some(Op::Member(member)) => Some(member),
+            _ => None,
+        }
+    }
+
+    /// Starts a request, or has it wait for the earlier ones on its keys.
+    pub(in crate::shard::coordinator) fn add_member(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        mut member: Box<Member>,
+    ) {
+        let (id, now) = (member.header.request.op, cx.now.mono);
+        if cx.topo.clock_fit && !member.work.is_read_only() {
+            member.priority = cx.fx.clock.mint(cx.now.wall).ok();
+        }
+        let last = &mut self.transactions.lines.last;
+        let earlier = member.places().filter_map(|place| last.insert(place, id));
+        member.after = earlier.filter(|&earlier| earlier != id).collect();
+        for &earlier in &member.after {
+            if let Some(earlier) = self.member(earlier) {
+                earlier.has_followers = true;
+            }
+        }
+        let line = member.line.filter(|_| !member.after.is_empty());
+        if let Some(line) = line {
+            let wait = WAIT_MAX.min(member.header.request.deadline.since(now) / 4);
+            member.header.arm(cx, now.plus(wait));
+            self.transactions
+                .lines
+                .waiting
+                .entry(line)
+                .or_default()
+                .push(id);
+        }
+        self.open += 1;
+        self.ops.insert(id, Op::Member(member));
+        if line.is_none() {
+            self.start_group(cx, &[id]);
+        }
+    }
+
+    pub(in crate::shard::coordinator) fn on_member_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+        if let Some(member) = self.member(id) {
+            member.header.wake = None;
+            if let Some(line) = member.line {
+                self.advance(cx, line);
+            }
+        }
+    }
+
+    pub(super) fn report_members(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        members: &[OpId],
+        event: impl Fn(RequestId) -> Event,
+    ) {
+        for &id in members {
+            if let Some(request) = self.member(id).and_then(|it| it.header.caller.request) {
+                cx.fx.event(event(request));
+            }
+        }
+    }
+
+    /// Sends the responses of a group's members, or starts them again alone. Then their followers start.
+    pub(super) fn finish_members(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        members: Vec<(OpId, Option<ClientReply>)>,
+    ) {
+        let (mut line, mut alone) = (None, Vec::new());
+        for (id, reply) in members {
+            let Some(member) = self.member(id) else {
+                continue;
+            };
+            let Some(reply) = reply else {
+                alone.push(id);
+                continue;
+            };
+            line = line.or(member.line.filter(|_| member.has_followers));
+            member.header.answer(cx, 0, reply);
+            self.open -= 1;
+            self.remove(cx, id);
+        }
+        for id in alone {
+            self.start_group(cx, &[id]);
+        }
+        if let Some(line) = line {
+            self.advance(cx, line);
+        }
+    }
+
+    /// Starts the requests of a line that wait no longer, as one group. Those that do not fit wait for that group.
+    fn advance(&mut self, cx: &mut OpCx<'_>, line: Line) {
+        let Some(mut waiting) = self.transactions.lines.waiting.remove(&line) else {
+            return;
+        };
+        let (mut selection, mut free) = (Selection::default(), BTreeSet::new());
+        let (mut left_out, mut overdue) = (Vec::new(), Vec::new());
+        waiting.retain(|&id| {
+            let Some(Op::Member(member)) = self.ops.get(&id) else {
+                return false;
+            };
+            let is_done =
+                |earlier: &OpId| free.contains(earlier) || !self.ops.contains_key(earlier);
+            let is_overdue = member.header.wake.is_none();
+            if !is_overdue && !member.after.iter().all(is_done) {
+                return true;
+            }
+            free.insert(id);
+            if selection.admit(cx, line, member) {
+                return false;
+            }
+            if is_overdue {
+                overdue.push(id);
+            } else {
+                left_out.push(id);
+            }
+            !is_overdue
+        });
+        if !waiting.is_empty() {
+            self.transactions.lines.waiting.insert(line, waiting);
+        }
+        let Some(&first) = selection.members.first() else {
+            return;
+        };
+        for id in left_out {
+            if let Some(member) = self.member(id) {
+                member.after = [first].into();
+            }
+        }
+        if let Some(member) = self.member(first) {
+            member.has_followers = true;
+        }
+        for id in overdue {
+            self.start_group(cx, &[id]);
+        }
+        self.start_group(cx, &selection.members);
+    }
+
+    fn start_group(&mut self, cx: &mut OpCx<'_>, members: &[OpId]) {
+        let (mut jobs, mut origin) = (Vec::new(), None);
+        for &id in members {
+            let Some(member) = self.member(id) else {
+                continue;
+            };
+            member.header.disarm(cx);
+            member.after.clear();
+            origin
+                .get_or_insert_with(|| (member.header.bucket, member.header.request.trace.clone()));
+            let deadline = member.header.request.deadline;
+            jobs.push(Job {
+                member: id,
+                deadline,
+                priority: member.priority,
+                work: member.work.clone(),
+            });
+        }
+        if let Some((bucket, trace)) = origin {
+            let task = Task::new(cx, bucket, trace, None, Procedure::Group(Group::new(jobs)));
+            self.add_task(cx, task);
+        }
+    }
+}

@@ -1,0 +1,327 @@
+//! The keys of a group, as it last saw them. They are read in passes, without locking or writing.
+//!
+//! Invariant: a pass starts after all earlier reads have ended. If it finds no key changed, all had those values when it
+//! started. Source: Afek et al., "Atomic Snapshots of Shared Memory" (1993): double collect.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{Response, TaskCx};
+use crate::conflict::register::{
+    Condition, Lifetime, TXN_READ_BYTES_MAX, TxnAction, TxnRequest, TxnResult, lifetime,
+};
+use crate::io::draft::Stored;
+use crate::io::program::{KeyUse, Need};
+use crate::io::transaction::{Transaction, TxnOp};
+use crate::mutant::Mutant;
+use crate::shard::coordinator::register::Absence;
+use crate::types::hlc::Hlc;
+use crate::types::record::Record;
+use crate::types::time::Mono;
+use crate::wire::register::{HoldKind, Lease, ProposerRequest};
+
+/// What a pass has found, from best to worst.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Pass {
+    #[default]
+    Same,
+    /// A key is still absent, but may have had a value in between.
+    Unsure,
+    Changed,
+}
+
+#[derive(Debug)]
+struct Slot {
+    key: Bytes,
+    key_use: KeyUse,
+    seen: Option<Seen>,
+    /// The value in a hold's reply may be outdated, so it is taken only once.
+    was_held: bool,
+}
+
+#[derive(Debug)]
+struct Seen {
+    stored: Stored,
+    /// Identifies the state of a key without a value or tombstone, if that is known.
+    absence: Option<Absence>,
+    lifetime: Option<Lifetime>,
+    /// It comes from a read, and so was current at some moment of the request.
+    is_fresh: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Reads {
+    /// In order of their keys.
+    slots: Vec<Slot>,
+    /// The total length of the values that are kept.
+    bytes: usize,
+    in_flight: usize,
+    pass: Pass,
+}
+
+impl Seen {
+    fn compare(&self, later: &Self) -> Pass {
+        // No state returns after a write.
+        let is_identified = self.stored.digest.is_some() || self.absence.is_some();
+        if is_identified
+            && (self.stored.digest, self.absence) == (later.stored.digest, later.absence)
+        {
+            Pass::Same
+        } else if self.stored.is_live || later.stored.is_live {
+            Pass::Changed
+        } else {
+            Pass::Unsure
+        }
+    }
+}
+
+impl Slot {
+    fn bytes(&self) -> usize {
+        let kept = self
+            .seen
+            .as_ref()
+            .filter(|seen| seen.stored.value.is_some());
+        kept.map_or(0, |seen| seen.stored.len)
+    }
+
+    fn is_needed(&self) -> bool {
+        self.key_use.need != Need::Nothing
+    }
+}
+
+impl Reads {
+    pub(super) fn new(uses: BTreeMap<Bytes, KeyUse>) -> Self {
+        let slot = |(key, key_use)| Slot {
+            key,
+            key_use,
+            seen: None,
+            was_held: false,
+        };
+        Self {
+            slots: uses.into_iter().map(slot).collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(super) fn key(&self, tag: usize) -> &Bytes {
+        &self.slots[tag].key
+    }
+
+    pub(super) fn needs_any(&self) -> bool {
+        self.slots.iter().any(Slot::is_needed)
+    }
+
+    /// Returns the distinct tags of some of its keys.
+    pub(super) fn tags<'a>(&self, keys: impl Iterator<Item = &'a Bytes>) -> BTreeSet<usize> {
+        keys.filter_map(|key| self.tag(key)).collect()
+    }
+
+    fn tag(&self, key: &Bytes) -> Option<usize> {
+        self.slots.binary_search_by(|slot| slot.key.cmp(key)).ok()
+    }
+
+    /// Returns the tags of the keys that must be read, and have not been.
+    pub(super) fn unread(&self) -> Vec<usize> {
+        let is_unread =
+            |tag: &usize| self.slots[*tag].is_needed() && self.slots[*tag].seen.is_none();
+        (0..self.len()).filter(is_unread).collect()
+    }
+
+    fn seen(&self, key: &Bytes) -> Option<&Seen> {
+        self.slots[self.tag(key)?].seen.as_ref()
+    }
+
+    pub(super) fn stored(&self, key: &Bytes) -> Option<&Stored> {
+        Some(&self.seen(key)?.stored)
+    }
+
+    pub(super) fn all_stored(&self) -> impl Iterator<Item = (&Bytes, &Stored)> {
+        self.slots
+            .iter()
+            .filter_map(|slot| Some((&slot.key, &slot.seen.as_ref()?.stored)))
+    }
+
+    pub(super) fn lifetime(&self, key: &Bytes) -> Option<Lifetime> {
+        self.seen(key)?.lifetime
+    }
+
+    /// Returns the result of a get or a check whose condition holds.
+    pub(super) fn result(&self, key: &Bytes, action: &TxnAction) -> TxnResult {
+        self.stored(key)
+            .expect("every key that is not written is read")
+            .result(action)
+    }
+
+    pub(super) fn is_fresh(&self, tag: usize) -> bool {
+        self.slots[tag]
+            .seen
+            .as_ref()
+            .is_some_and(|seen| seen.is_fresh)
+    }
+
+    pub(super) fn is_too_large(&self) -> bool {
+        // A single value may be larger.
+        self.bytes > TXN_READ_BYTES_MAX && self.len() > 1
+    }
+
+    /// Forgets what was read.
+    pub(super) fn clear(&mut self) {
+        for slot in &mut self.slots {
+            slot.seen = None;
+        }
+        self.bytes = 0;
+    }
+
+    /// Starts a pass over some keys. With a priority, it does not pass undecided intents.
+    pub(super) fn read(
+        &mut self,
+        task: &mut TaskCx<'_, '_>,
+        tags: impl IntoIterator<Item = usize>,
+        priority: Option<Hlc>,
+        deadline: Mono,
+    ) {
+        (self.in_flight, self.pass) = (0, Pass::Same);
+        for tag in tags {
+            let slot = &self.slots[tag];
+            // An absence under an intent cannot be identified, so this read waits for the intent to end.
+            let is_vague = |seen: &Seen| seen.stored.digest.is_none() && seen.absence.is_none();
+            let lowest = slot
+                .seen
+                .as_ref()
+                .is_some_and(is_vague)
+                .then_some(Hlc(u64::MAX));
+            task.read(tag, &slot.key, priority.or(lowest), deadline);
+            self.in_flight += 1;
+        }
+    }
+
+    /// Asks for holds on all keys.
+    pub(super) fn hold(&mut self, task: &mut TaskCx<'_, '_>, lease: Lease, deadline: Mono) {
+        let is_snapshot = self.slots.iter().all(|slot| !slot.key_use.writes);
+        (self.in_flight, self.pass) = (self.len(), Pass::Same);
+        for (tag, slot) in self.slots.iter().enumerate() {
+            let kind = match (is_snapshot, slot.key_use.writes) {
+                (true, _) => HoldKind::Snapshot,
+                (false, false) => HoldKind::Shared,
+                (false, true) => HoldKind::Exclusive,
+            };
+            task.call(
+                tag,
+                &slot.key,
+                ProposerRequest::Hold { lease, kind },
+                deadline,
+            );
+        }
+    }
+
+    /// Deletes the values whose expiry another key has reached. Returns false if there are none.
+    pub(super) fn expire(&mut self, task: &mut TaskCx<'_, '_>, deadline: Mono) -> bool {
+        let lifetime = |slot: &Slot| slot.seen.as_ref()?.lifetime;
+        let Some(at) = Lifetime::partly_expired(&self.slots.iter().filter_map(lifetime).collect())
+        else {
+            return false;
+        };
+        (self.in_flight, self.pass) = (0, Pass::Changed);
+        for (tag, slot) in self.slots.iter().enumerate() {
+            if lifetime(slot) == Some(Lifetime::Expires(at)) {
+                task.call(tag, &slot.key, TxnRequest::Expire(at), deadline);
+                self.in_flight += 1;
+            }
+        }
+        true
+    }
+
+    /// Handles the response to one of its calls. Returns the result of the pass after the last.
+    pub(super) fn on_response(
+        &mut self,
+        task: &TaskCx<'_, '_>,
+        tag: usize,
+        response: Response,
+    ) -> Option<Pass> {
+        let slot = &mut self.slots[tag];
+        match response {
+            Response::Value(record, absence) => {
+                let is_absent = record.is_none();
+                let pass = self.set(tag, record, absence, true);
+                let is_excused = pass == Pass::Unsure
+                    && is_absent
+                    && task.cx.topo.has(Mutant::AbsentIgnoresFloor);
+                self.pass = self.pass.max(if is_excused { Pass::Same } else { pass });
+            }
+            Response::Held(record @ Some(_), _) if slot.is_needed() && !slot.was_held => {
+                slot.was_held = true;
+                self.set(tag, record, None, false);
+            }
+            _ => {}
+        }
+        self.in_flight -= 1;
+        (self.in_flight == 0).then_some(self.pass)
+    }
+
+    fn set(
+        &mut self,
+        tag: usize,
+        record: Option<Record>,
+        absence: Option<Absence>,
+        is_fresh: bool,
+    ) -> Pass {
+        let slot = &mut self.slots[tag];
+        let seen = Seen {
+            lifetime: record.as_ref().and_then(lifetime),
+            stored: Stored::new(record, slot.key_use.need == Need::Value),
+            absence,
+            is_fresh,
+        };
+        let pass = slot
+            .seen
+            .as_ref()
+            .map_or(Pass::Changed, |earlier| earlier.compare(&seen));
+        self.bytes -= slot.bytes();
+        slot.seen = Some(seen);
+        self.bytes += slot.bytes();
+        pass
+    }
+
+    /// Returns the transaction that reads all keys under locks, for a cluster without holds.
+    pub(super) fn locking_read(&self) -> Transaction {
+        let op = |slot: &Slot| TxnOp {
+            key: slot.key.clone(),
+            action: match slot.key_use.need {
+                Need::Value => TxnAction::Get(Condition::default()),
+                _ => TxnAction::Check(Condition::default()),
+            },
+        };
+        Transaction {
+            ops: self.slots.iter().map(op).collect(),
+            idempotency_key: None,
+        }
+    }
+
+    /// Takes the results of [`Self::locking_read`].
+    pub(super) fn on_locking_read(&mut self, results: Vec<TxnResult>) {
+        for (seen, result) in self
+            .slots
+            .iter_mut()
+            .map(|slot| &mut slot.seen)
+            .zip(results)
+        {
+            // The results do not show tombstones, so one that is known stays.
+            if let Some(seen) = seen
+                .as_mut()
+                .filter(|seen| seen.stored.is_live || result.existed)
+            {
+                seen.stored = Stored {
+                    digest: result.digest,
+                    is_live: result.existed,
+                    expiry: result.expiry,
+                    ..Stored::new(result.value, true)
+                };
+            }
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! A client's transaction or program, as lines and groups see it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::conflict::register::Addition;
+use crate::conflict::register::{Action, Condition, Expiry, TxnAction};
+use crate::io::program::{KeyUse, Need, Program};
+use crate::io::transaction::Transaction;
+use crate::types::hlc::Hlc;
+use crate::types::time::Mono;
+use crate::wire::message::OpId;
+
+#[derive(Clone, Debug)]
+pub(in crate::shard::coordinator) enum Work {
+    Transaction(Arc<Transaction>),
+    Program(Arc<Program>),
+}
+
+/// A member of a group.
+#[derive(Debug)]
+pub(super) struct Job {
+    pub(super) member: OpId,
+    pub(super) deadline: Mono,
+    /// The time of a writer's arrival, if the clock could give one.
+    pub(super) priority: Option<Hlc>,
+    pub(super) work: Work,
+}
+
+impl Work {
+    pub(super) fn is_read_only(&self) -> bool {
+        match self {
+            Self::Transaction(transaction) => transaction.is_read_only(),
+            Self::Program(program) => program.is_read_only(),
+        }
+    }
+
+    /// Returns its keys, possibly several times, with what must be read to predict its outcome.
+    pub(super) fn uses(&self) -> Box<dyn Iterator<Item = (&Bytes, KeyUse)> + '_> {
+        match self {
+            Self::Transaction(it) => {
+                Box::new(it.ops.iter().map(|op| (&op.key, use_of(&op.action))))
+            }
+            Self::Program(it) => Box::new(it.keys.iter().map(|(key, key_use)| (key, *key_use))),
+        }
+    }
+
+    /// Returns the number of its steps, and the size of its arguments in bytes.
+    pub(super) fn size(&self) -> (usize, usize) {
+        match self {
+            Self::Transaction(it) => (
+                it.ops.len(),
+                it.ops.iter().map(|op| op.action.weight()).sum(),
+            ),
+            Self::Program(it) => (it.steps, it.bytes),
+        }
+    }
+
+    /// Returns whether it can share a commit. An idempotency key needs its own primary. And a transaction sees its own
+    /// put even if that has expired, which later ones must not.
+    pub(super) fn can_share(&self) -> bool {
+        let Self::Transaction(transaction) = self else {
+            return true;
+        };
+        let mut updates = transaction.ops.iter().filter_map(|op| op.action.update());
+        transaction.is_read_only()
+            || (transaction.idempotency_key.is_none()
+                && !updates.any(|it| matches!(it.expiry, Expiry::At(1..))))
+    }
+}
+
+fn use_of(action: &TxnAction) -> KeyUse {
+    let of_action = match action {
+        TxnAction::Get(_) => Need::Value,
+        TxnAction::Check(_) => Need::Metadata,
+        TxnAction::Write(update) => match update.action {
+            Action::Increment(_) | Action::Add(_) => Need::Value,
+            Action::Expire => Need::Metadata,
+            Action::Put | Action::Delete => Need::Nothing,
+        },
+    };
+    let of_condition = match action.condition() {
+        condition if condition.needs_value() => Need::Value,
+        condition if *condition == Condition::default() => Need::Nothing,
+        _ => Need::Metadata,
+    };
+    KeyUse {
+        need: of_action.max(of_condition),
+        writes: action.update().is_some(),
+    }
+}
+
+/// Returns the keys of a group, with what it must read of each.
+pub(super) fn uses_of(jobs: &[Job]) -> BTreeMap<Bytes, KeyUse> {
+    let mut all = BTreeMap::<Bytes, KeyUse>::new();
+    for (key, key_use) in jobs.iter().flat_map(|job| job.work.uses()) {
+        match all.get_mut(key) {
+            Some(known) => known.merge(key_use),
+            None => _ = all.insert(key.clone(), key_use),
+        }
+    }
+    // The registers evaluate a transaction that is alone. It reads a written key only to test a condition early.
+    if let [
+        Job {
+            work: Work::Transaction(transaction),
+            ..
+        },
+    ] = jobs
+    {
+        let is_bounded = |action: &TxnAction| {
+            let addition = action.update().and_then(|update| update.action.addition());
+            addition.is_some_and(Addition::is_bounded)
+        };
+        let conditional = transaction
+            .ops
+            .iter()
+            .filter(|op| *op.action.condition() != Condition::default() || is_bounded(&op.action));
+        let conditional: BTreeSet<_> = conditional.map(|op| &op.key).collect();
+        for (key, key_use) in &mut all {
+            if key_use.writes && !conditional.contains(key) {
+                key_use.need = Need::Nothing;
+            }
+        }
+    }
+    all
+}

@@ -175,6 +175,37 @@ impl BatchLine {
         }
     }
 
+    /// Requires the key to have exactly this value.
+    pub fn if_value(mut self, value: impl AsRef<[u8]>) -> Self {
+        let value = value.as_ref();
+        if let (None, Ok(text)) = (self.member("encoding"), str::from_utf8(value)) {
+            return self.with("if_value", text);
+        }
+        // One `encoding` covers all three fields.
+        for name in ["key", "value"] {
+            if let Some(bytes) = self.bytes(name) {
+                self = self.with(name, Text::base64(&bytes).text);
+            }
+        }
+        self.with("encoding", "base64")
+            .with("if_value", Text::base64(value).text)
+    }
+
+    /// Returns a condition for a transaction: the key has exactly this value.
+    pub fn check_value(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        Self::new("check", key.as_ref(), None).if_value(value)
+    }
+
+    /// Requires the sum of an increment to be at least `min`.
+    pub fn min(self, min: i64) -> Self {
+        self.with("min", min)
+    }
+
+    /// Requires the sum of an increment to be at most `max`.
+    pub fn max(self, max: i64) -> Self {
+        self.with("max", max)
+    }
+
     /// Sets the replicas that an operation of a batch waits for: `r` of a get, and otherwise `w`.
     pub fn quorum(self, quorum: Quorum) -> Self {
         let name = if self.op() == "get" { "r" } else { "w" };
@@ -351,6 +382,18 @@ mod tests {
         assert_eq!(
             BatchOp::Delete { key: "k".into() }.line(),
             r#"{"key":"k","op":"delete"}"#
+        );
+    }
+
+    #[test]
+    fn binary_if_value_encodes_the_whole_line() {
+        assert_eq!(
+            BatchLine::put("k", "v").if_value([255]).text(),
+            r#"{"encoding":"base64","if_value":"/w==","key":"aw==","op":"put","value":"dg=="}"#
+        );
+        assert_eq!(
+            BatchLine::check_value([255], "v").text(),
+            r#"{"encoding":"base64","if_value":"dg==","key":"/w==","op":"check"}"#
         );
     }
 

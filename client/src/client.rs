@@ -34,6 +34,8 @@ pub struct Client {
     inner: Arc<Inner>,
     /// Only in a [`Client::sticky`] client: the node that responded last.
     last_node: Option<Arc<Mutex<Option<Responder>>>>,
+    /// Only inside a [`crate::Conditional`].
+    pub(crate) value_condition: Option<Box<crate::ValueCondition>>,
 }
 
 #[derive(Clone)]
@@ -139,6 +141,7 @@ impl Client {
                 routes: Mutex::default(),
             }),
             last_node: None,
+            value_condition: None,
         })
     }
 
@@ -149,6 +152,7 @@ impl Client {
         Self {
             inner: Arc::clone(&self.inner),
             last_node: Some(Arc::default()),
+            value_condition: None,
         }
     }
 

@@ -53,6 +53,7 @@ mod text;
 mod tokens;
 mod transaction;
 mod transport;
+mod value_condition;
 
 pub use admin::{Admin, Agreement};
 pub use batch::{BATCH_OPERATIONS_MAX, BatchLine, BatchOp, BatchReply};
@@ -79,3 +80,4 @@ pub use status::{ChangeStatus, NodeStatus, Status, StatusReport, Verdict};
 pub use text::{Text, plural};
 pub use torc_ring::{Quorum, Replicas};
 pub use transaction::{TransactOptions, TransactResponse, Transacted, Transaction};
+pub use value_condition::{Conditional, ValueCondition};

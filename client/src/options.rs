@@ -100,8 +100,8 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    pub(crate) fn push(&mut self, name: &'static str, value: String) {
-        self.pairs.push((name, value.into_bytes()));
+    pub(crate) fn push(&mut self, name: &'static str, value: impl Into<Vec<u8>>) {
+        self.pairs.push((name, value.into()));
     }
 
     /// Adds a parameter unless it is empty.

@@ -285,6 +285,9 @@ impl Client {
     ) -> Result<Response, Error> {
         // `retry_unknown` would count twice, or report a failed condition for the write's own success.
         operation.retry = Retry::IfNotWritten;
+        if let Some(condition) = &self.value_condition {
+            condition.add_to(&mut operation.query);
+        }
         let headers = &mut operation.call.headers;
         match &options.condition {
             Condition::Always => None,

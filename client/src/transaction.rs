@@ -18,10 +18,15 @@ use crate::register::IDEMPOTENCY_KEY;
 use crate::text::{Text, encode};
 use crate::transport::{Call, Response};
 
+/// A transaction gets the default deadline for every so many operations.
+const OPERATIONS_PER_DEADLINE: u32 = 500;
+/// The last retry must end within the window of its idempotency key.
+const SCALED_DEADLINE_MAX: Duration = Duration::from_secs(25);
+
 /// Options of [`Client::transact`].
 #[derive(Clone, Debug, Default)]
 pub struct TransactOptions {
-    /// The timeout of the request; the client's default otherwise.
+    /// The timeout of the request. Otherwise it is the client's default for every 500 operations, extended to 25 s at most.
     pub deadline: Option<Duration>,
     /// A unique name for this transaction. With it the client retries after an unknown outcome, for up to 30 s and
     /// on other nodes, and the transaction takes effect at most once. The deadline then applies to each attempt.
@@ -48,7 +53,7 @@ pub struct TransactResponse {
     /// False if a replay lacks values or results.
     pub is_complete: bool,
     /// One for each operation, in order. A get whose value was not kept has status 410. Empty in a replay of a
-    /// transaction that committed before the upgrade from 0.3.0 was finalized.
+    /// transaction that has more than 1,024 operations, or committed before the upgrade from 0.3.0 was finalized.
     pub results: Vec<BatchReply>,
 }
 
@@ -98,7 +103,7 @@ impl Head {
 }
 
 impl Client {
-    /// Runs `operations` in order, on up to 256 keys, as one strictly serializable step. Put the busiest key first.
+    /// Runs `operations` in order, on up to 10,000 keys, as one strictly serializable step.
     /// Gets alone read a consistent snapshot.
     ///
     /// ```no_run
@@ -184,7 +189,10 @@ impl Client {
         };
         let writes = heads.iter().any(Head::writes);
         let mut operation = self.operation(call, Retry::IfNotWritten);
-        operation.deadline = options.deadline.unwrap_or(operation.deadline);
+        let scaled =
+            operation.deadline.saturating_mul(lines.len() as u32) / OPERATIONS_PER_DEADLINE;
+        let default = operation.deadline.max(scaled.min(SCALED_DEADLINE_MAX));
+        operation.deadline = options.deadline.unwrap_or(default);
         // A replica of the first key saves a hop at the commit point.
         let first = heads.first().and_then(Head::key);
         let routing_key = first.as_deref().map(|key| (bucket, key));
@@ -195,7 +203,9 @@ impl Client {
             self.run_once(&operation, routing_key).await?
         } else {
             operation.retry = Retry::Always;
-            operation.hedge_after = self.config().hedge_after;
+            // A wide snapshot is slow by itself, and a second one would only slow it further.
+            let is_narrow = lines.len() <= OPERATIONS_PER_DEADLINE as usize;
+            operation.hedge_after = self.config().hedge_after.filter(|_| is_narrow);
             require_found(self.run(&operation, routing_key).await?)?
         };
         parse_response(&response, lines.len())

@@ -62,7 +62,8 @@ pub(crate) async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
         let failed = || format!("cannot delete `{}`", key.to_string_lossy());
         if args.atomic.is_set() {
             client
-                .delete_if(
+                .only_if(args.atomic.value_condition())
+                .delete(
                     &args.data.bucket,
                     key.as_bytes(),
                     &args.atomic.options(options.clone()),

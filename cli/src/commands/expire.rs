@@ -45,6 +45,7 @@ pub(crate) async fn run(args: ExpireArgs) -> anyhow::Result<ExitCode> {
     let client = connect::data(&args.data)?;
     let options = args.atomic.options(WriteOptions::default());
     let committed = client
+        .only_if(args.atomic.value_condition())
         .expire(&args.data.bucket, args.key.as_bytes(), args.ttl.0, &options)
         .await?;
     if args.output == Output::Json {

@@ -20,6 +20,12 @@ pub(crate) struct IncrArgs {
     /// The number to add
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
+    /// Write only if the sum is at least this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    min: Option<i64>,
+    /// Write only if the sum is at most this
+    #[arg(long, value_name = "N", allow_negative_numbers = true)]
+    max: Option<i64>,
     /// Set the counter to expire after this time [default: keep its expiry]
     #[arg(long, value_name = "TIME", value_parser = time_to_live)]
     ttl: Option<Duration>,
@@ -36,7 +42,14 @@ pub(crate) struct IncrArgs {
 }
 
 pub(crate) async fn run(args: IncrArgs) -> anyhow::Result<ExitCode> {
-    let client = connect::data(&args.data)?;
+    let mut condition = args.atomic.value_condition();
+    if let Some(min) = args.min {
+        condition = condition.min(min);
+    }
+    if let Some(max) = args.max {
+        condition = condition.max(max);
+    }
+    let client = connect::data(&args.data)?.only_if(condition);
     let options = args.atomic.options(WriteOptions {
         ttl: args.ttl,
         ..WriteOptions::default()

@@ -67,10 +67,11 @@ pub(crate) async fn run(args: PutArgs) -> anyhow::Result<ExitCode> {
     if args.atomic.is_set() || args.keep_ttl {
         let (bucket, key) = (&args.data.bucket, args.key.as_bytes());
         let options = args.atomic.options(options);
+        let client = client.only_if(args.atomic.value_condition());
         let committed = if args.keep_ttl {
             client.put_keep_ttl(bucket, key, value, &options).await?
         } else {
-            client.put_if(bucket, key, value, &options).await?
+            client.put(bucket, key, value, &options).await?
         };
         if args.output == Output::Json {
             output::json(&committed_json(&args.key, &committed))?;

@@ -44,7 +44,7 @@ pub(crate) async fn run(args: TxnArgs) -> anyhow::Result<ExitCode> {
         _ => read(io::stdin()).context("cannot read the operations")?,
     };
     let options = TransactOptions {
-        deadline: None,
+        deadline: args.data.deadline,
         idempotency_key: args.idempotency_key,
     };
     let running = client.transact_detailed(&args.data.bucket, &operations, &options);

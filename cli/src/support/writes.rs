@@ -1,11 +1,13 @@
 //! Flags and results of the commands that write keys.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
 use clap::Args;
 use serde_json::json;
-use torc_client::{AtomicOptions, Committed, Condition, Quorum, Text, WriteOptions, Written};
+use torc_client::{
+    AtomicOptions, Committed, Condition, Quorum, Text, ValueCondition, WriteOptions, Written,
+};
 
 use crate::support::args::DataArgs;
 use crate::support::output;
@@ -36,6 +38,14 @@ pub(crate) struct AtomicArgs {
     /// Write only if the key does not exist (linearizable buckets)
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
+    /// Write only if the key has exactly this value (linearizable buckets)
+    #[arg(
+        long,
+        value_name = "VALUE",
+        conflicts_with = "if_absent",
+        allow_negative_numbers = true
+    )]
+    if_value: Option<OsString>,
     /// A unique name for this write, which makes it safe to repeat for 60 s (linearizable buckets)
     #[arg(long, value_name = "NAME")]
     idempotency_key: Option<String>,
@@ -44,7 +54,18 @@ pub(crate) struct AtomicArgs {
 impl AtomicArgs {
     /// Returns whether any of the flags was given.
     pub(crate) fn is_set(&self) -> bool {
-        self.if_match.is_some() || self.if_absent || self.idempotency_key.is_some()
+        self.if_match.is_some()
+            || self.if_absent
+            || self.if_value.is_some()
+            || self.idempotency_key.is_some()
+    }
+
+    pub(crate) fn value_condition(&self) -> ValueCondition {
+        let always = ValueCondition::new();
+        match &self.if_value {
+            Some(value) => always.equals(value.as_bytes()),
+            None => always,
+        }
     }
 
     pub(crate) fn options(&self, write: WriteOptions) -> AtomicOptions {

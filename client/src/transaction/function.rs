@@ -33,6 +33,8 @@ struct Log {
     requests: usize,
     has_failed_read: bool,
     writes: Vec<(Bytes, BatchLine)>,
+    /// The positions in `writes` of each key's.
+    positions: BTreeMap<Bytes, Vec<usize>>,
 }
 
 impl Transaction {
@@ -57,7 +59,7 @@ impl Transaction {
         Ok(std::array::from_fn(|_| values.next().flatten()))
     }
 
-    /// Like [`Self::get_many`], for any number of keys up to 256.
+    /// Like [`Self::get_many`], for any number of keys up to 10,000.
     ///
     /// # Errors
     /// Like [`Client::transact`].
@@ -99,7 +101,12 @@ impl Transaction {
     /// Adds any operation to the commit, such as a put with a TTL.
     pub fn write(&self, operation: BatchLine) {
         let key = operation.bytes("key").unwrap_or_default();
-        self.log.lock().writes.push((key, operation));
+        let log = &mut *self.log.lock();
+        log.positions
+            .entry(key.clone())
+            .or_default()
+            .push(log.writes.len());
+        log.writes.push((key, operation));
     }
 
     async fn read(&self, keys: &[Bytes]) -> Result<Vec<(Condition, Option<Bytes>)>, Error> {
@@ -124,8 +131,8 @@ impl Transaction {
 
 impl Log {
     fn writes_to<'a>(&'a self, key: &'a Bytes) -> impl Iterator<Item = &'a BatchLine> {
-        let writes = self.writes.iter().filter(move |(of, _)| of == key);
-        writes.map(|(_, line)| line)
+        let positions = self.positions.get(key).into_iter().flatten();
+        positions.map(|&at| &self.writes[at].1)
     }
 
     /// Returns those of `keys` whose value depends on a read that has not been made.

@@ -25,3 +25,4 @@ mod security;
 mod siblings;
 mod tenants;
 mod transactions;
+mod value_conditions;

@@ -22,7 +22,7 @@ def batch_line(operation: Operation | Check, r: Quorum | None = None, w: Quorum 
         case Delete():
             line = {"op": "delete", "context": operation.context}
         case Incr():
-            line = {"op": "incr", "by": operation.by}
+            line = {"op": "incr", "by": operation.by, "min": operation.min, "max": operation.max}
         case Expire():
             line = {"op": "expire", "ttl": duration(operation.ttl) or "never"}
         case Check():
@@ -35,6 +35,8 @@ def batch_line(operation: Operation | Check, r: Quorum | None = None, w: Quorum 
         line["ttl"] = duration(operation.ttl)
         line["keep_ttl"] = True if operation.keep_ttl else None
         line["if_none_match"] = "*" if operation.if_absent else None
+    if not isinstance(operation, Get) and operation.if_value is not None:
+        line["if_value"] = b64encode(as_bytes(operation.if_value)).decode()
     if not isinstance(operation, Get | Check):
         line.update(if_match=operation.if_match, idempotency_key=operation.idempotency_key, w=w)
     return json.dumps({name: value for name, value in line.items() if value is not None})

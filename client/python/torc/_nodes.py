@@ -26,6 +26,7 @@ IDEMPOTENCY_WINDOW = 60
 ABSENT = "no-such-key"
 # Seconds after which an urgent read tries the next node.
 PROBE_TIMEOUT = 1
+OPERATIONS_PER_TIMEOUT = 1_000
 
 
 def duration(seconds: float | None) -> str | None:
@@ -105,6 +106,15 @@ class Nodes:
         nodes.rounds = 2
         if len(self.nodes) > 1:
             nodes.first_read_timeout = min(nodes.timeout, PROBE_TIMEOUT)
+        return nodes
+
+    def for_operations(self, count: int) -> Self:
+        """Returns a copy with one timeout for every 1,000 operations of a transaction, if it has more."""
+        if count <= OPERATIONS_PER_TIMEOUT:
+            return self
+        nodes = copy.copy(self)
+        scaled = min(self.timeout * count / OPERATIONS_PER_TIMEOUT, IDEMPOTENCY_WINDOW / 2)
+        nodes.timeout = nodes.first_read_timeout = max(self.timeout, scaled)
         return nodes
 
     def send(

@@ -209,11 +209,17 @@ class Operations:
             "If-None-Match": "*" if options.get("if_absent") else None,
             "Idempotency-Key": options.get("idempotency_key"),
         }
+        path = f"{self.path}/{escape(key)}"
+        if "if_value" in options:
+            if options["if_value"] is None:
+                raise ValueError("if_value needs a value; use if_absent for a new key")
+            path += f"?if_value={escape(as_bytes(options['if_value']))}"
         # Buckets that ignore idempotency keys refuse these requests, so only both together make a retry safe.
-        is_atomic = method == "POST" or headers["If-Match"] or headers["If-None-Match"] or query.get("keep_ttl")
+        has_condition = headers["If-Match"] or headers["If-None-Match"] or "if_value" in options
+        is_atomic = method == "POST" or has_condition or query.get("keep_ttl")
         return self.nodes.send(
             method,
-            f"{self.path}/{escape(key)}",
+            path,
             query={"w": options.get("w"), **query},
             headers=headers,
             body=body,
@@ -229,13 +235,20 @@ class Operations:
         ttl: float | None = None,
         idempotency_key: str | None = None,
         keep_ttl: bool = False,
+        min: int | None = None,
+        max: int | None = None,
+        if_value: Data | None = None,
     ) -> Steps[int]:
         """Adds to a counter in a linearizable bucket, and returns the new number.
 
-        `ttl` restarts the counter's expiry; with `keep_ttl` it applies only to a new counter.
+        `ttl` restarts the counter's expiry; with `keep_ttl` it applies only to a new counter. A sum below `min` or
+        above `max` raises `ConditionFailed`, and writes nothing.
         """
         query = {"incr": str(by), "ttl": duration(ttl), "keep_ttl": flag(keep_ttl)}
+        query |= {name: str(bound) for name, bound in (("min", min), ("max", max)) if bound is not None}
         options: WriteOptions = {} if idempotency_key is None else {"idempotency_key": idempotency_key}
+        if if_value is not None:
+            options["if_value"] = if_value
         return int((yield from self.write("POST", key, query, options)).body)
 
     def batch(
@@ -264,7 +277,7 @@ class Operations:
     def transact(
         self, operations: Iterable[Operation | Check], *, idempotency_key: str | None = None, partial: bool = False
     ) -> Steps[list[Result] | None]:
-        """Runs operations on up to 256 keys of a linearizable bucket, so that all take effect or none.
+        """Runs operations on up to 10,000 keys of a linearizable bucket, so that all take effect or none.
 
         Gets alone read a consistent snapshot. With an `idempotency_key` an unknown outcome is retried, and a replay
         returns the first results. If they were not all kept, it returns None, or with `partial` the results in which
@@ -284,7 +297,7 @@ class Operations:
         if not operations:
             return []
         writes = not all(isinstance(operation, Get | Check) for operation in operations)
-        response = yield from self.nodes.send(
+        response = yield from self.nodes.for_operations(len(operations)).send(
             "POST",
             f"{self.path}/_txn",
             headers={"Content-Type": "application/json", "Idempotency-Key": idempotency_key},

@@ -42,6 +42,7 @@ class Run:
         self.operations = operations
         self.reads: dict[bytes, Value | None] = {}
         self.writes: list[Write] = []
+        self.writes_by_key: dict[bytes, list[Write]] = {}
         # The requests that made the reads. One request reads a snapshot.
         self.requests = 0
         self.has_failed_read = False
@@ -52,14 +53,15 @@ class Run:
             raise RuntimeError("the transaction's function has already returned")
 
     def writes_to(self, key: bytes) -> list[Write]:
-        return [write for write in self.writes if as_bytes(write.key) == key]
+        return self.writes_by_key.get(key, [])
 
     def read(self, given: Iterable[Data]) -> Steps[Values]:
         self.check_open()
         if isinstance(given, str | bytes):
             raise TypeError("expected several keys; use get() for one")
         keys = [as_bytes(key) for key in given]
-        replaced = {as_bytes(it.key) for it in self.writes if isinstance(it, Put | Delete) and not keeps_ttl(it)}
+        earlier = ((key, write) for key in keys for write in self.writes_to(key))
+        replaced = {key for key, write in earlier if isinstance(write, Put | Delete) and not keeps_ttl(write)}
         if unread := [key for key in dict.fromkeys(keys) if key not in self.reads and key not in replaced]:
             try:
                 found = yield from self.fetch(unread)
@@ -158,6 +160,7 @@ class Runs:
         if conflict is None:
             return True
         if time.monotonic() >= self.deadline:
+            conflict.args = (f"the transaction had conflicts until its timeout; the last was {conflict}",)
             raise conflict
         yield next(self.pauses)
         return False
@@ -185,9 +188,12 @@ class Writes:
         """Deletes the key, whether or not it exists."""
         self.write(Delete(key))
 
-    def incr(self, key: Data, by: int = 1) -> None:
-        """Adds to a counter. It does not read the key, so concurrent increments do not conflict."""
-        self.write(Incr(key, by))
+    def incr(self, key: Data, by: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+        """Adds to a counter. It does not read the key, so concurrent increments do not conflict.
+
+        A sum below `min` or above `max` makes the transaction raise `ConditionFailed`.
+        """
+        self.write(Incr(key, by, min=min, max=max))
 
     def write(self, operation: Write) -> None:
         """Adds any write or check to the commit."""
@@ -196,7 +202,10 @@ class Writes:
         operation = replace(operation, key=as_bytes(operation.key))
         if isinstance(operation, Put) and not isinstance(operation.value, str):
             operation = replace(operation, value=as_bytes(operation.value))
+        if operation.if_value is not None:
+            operation = replace(operation, if_value=as_bytes(operation.if_value))
         self._state.writes.append(operation)
+        self._state.writes_by_key.setdefault(as_bytes(operation.key), []).append(operation)
 
 
 class Transaction(Writes):
@@ -214,7 +223,7 @@ class Transaction(Writes):
         return self.get_many([key])[0]
 
     def get_many(self, keys: Iterable[Data]) -> Values:
-        """Like `get`, for up to 256 keys in one request."""
+        """Like `get`, for up to 10,000 keys in one request."""
         return self._execute(self._state.read(keys))
 
 
@@ -230,5 +239,5 @@ class AsyncTransaction(Writes):
         return (await self.get_many([key]))[0]
 
     async def get_many(self, keys: Iterable[Data]) -> Values:
-        """Like `get`, for up to 256 keys in one request."""
+        """Like `get`, for up to 10,000 keys in one request."""
         return await self._execute(self._state.read(keys))

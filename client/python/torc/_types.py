@@ -18,11 +18,12 @@ def default_type(value: Data) -> str:
 
 
 class WriteOptions(TypedDict, total=False):
-    """Options of `put`, `delete` and `expire`. The last three need a linearizable bucket."""
+    """Options of `put`, `delete` and `expire`. The last four need a linearizable bucket."""
 
     w: Quorum
     context: str | None
     if_match: str
+    if_value: Data
     if_absent: bool
     idempotency_key: str
 
@@ -104,6 +105,7 @@ class Put:
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
+    if_value: Data | None = None
 
 
 @dataclass(frozen=True)
@@ -115,11 +117,15 @@ class Delete:
     _: KW_ONLY
     if_match: str | None = None
     idempotency_key: str | None = None
+    if_value: Data | None = None
 
 
 @dataclass(frozen=True)
 class Incr:
-    """An addition to a counter in a batch. The result's only value is the new number."""
+    """An addition to a counter in a batch. The result's only value is the new number.
+
+    A sum below `min` or above `max` is a failed condition.
+    """
 
     key: Data
     by: int = 1
@@ -129,6 +135,9 @@ class Incr:
     if_match: str | None = None
     if_absent: bool = False
     idempotency_key: str | None = None
+    if_value: Data | None = None
+    min: int | None = None
+    max: int | None = None
 
 
 @dataclass(frozen=True)
@@ -140,16 +149,21 @@ class Expire:
     _: KW_ONLY
     if_match: str | None = None
     idempotency_key: str | None = None
+    if_value: Data | None = None
 
 
 @dataclass(frozen=True)
 class Check:
-    """A condition in a transaction: the key has this ETag, or any value for "*", or with `if_absent` none."""
+    """A condition in a transaction: the key has this ETag, or any value for "*", or with `if_absent` none.
+
+    With `if_value`, it has exactly that value.
+    """
 
     key: Data
     _: KW_ONLY
     if_match: str | None = None
     if_absent: bool = False
+    if_value: Data | None = None
 
 
 Operation = Get | Put | Delete | Incr | Expire

@@ -479,6 +479,23 @@ class TestClient:
             assert (raised.value.kind, raised.value.index) == (kind, 1)
         assert do(atomic.get(key)).text == "5"
 
+    def test_value_conditions(self, torc, do, key):
+        atomic, other = do.bucket("atomic"), key + "2"
+        assert do(atomic.incr(key, 30, max=30)) == 30
+        do(atomic.put(other, b"\xff +"))
+        for failing in [
+            lambda: atomic.incr(key, -31, min=0),
+            lambda: atomic.incr(key, if_value="3"),
+            lambda: atomic.delete(other, if_value=""),
+            lambda: atomic.transact([torc.Delete(other), torc.Incr(key, -31, min=0)]),
+            lambda: atomic.transact([torc.Check(key, if_value="3"), torc.Delete(other)]),
+        ]:
+            with pytest.raises(torc.ConditionFailed):
+                do(failing())
+        do(atomic.put(other, "", if_value=b"\xff +"))
+        results = do(atomic.batch([torc.Delete(other, if_value=""), torc.Incr(key, 1, max=30)]))
+        assert [result.status for result in results] == [204, 412]
+
     def test_transaction(self, torc, do, atomic, key):
         bucket, other, seen = do.bucket("atomic"), key + "2", []
 

@@ -230,6 +230,7 @@ class Cluster(ABC):
 class Torc(Cluster):
     target = "torc"
     serves_resp = False
+    resp_buckets = BUCKET
 
     def create(self) -> None:
         first = self.nodes[0]
@@ -251,7 +252,7 @@ class Torc(Cluster):
             command += ["--bootstrap"] if node is first else ["--join", f"{HOST}:{first.peer_port}"]
             command += ["--replace", node.name] if node.replaces_itself else []
         if self.serves_resp:
-            command += ["--resp", f"{HOST}:{node.resp_port}", "--resp-buckets", BUCKET]
+            command += ["--resp", f"{HOST}:{node.resp_port}", "--resp-buckets", self.resp_buckets]
         for name, value in self.server.settings.items():
             command += ["--set", f"{name}={value}"]
         # The nodes share the cores, as in `torc demo`.

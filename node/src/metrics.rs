@@ -208,8 +208,8 @@ metrics! {
 
     "torc_transaction_aborts_total",
     "Attempts of transactions that ended without a commit; the node retries after a conflict"
-    transaction_aborts: ByLabel<Counter, 6> =
-        ByLabel::new("cause", ["condition", "conflict", "timeout", "unavailable", "idempotency_key", "other"]);
+    transaction_aborts: ByLabel<Counter, 7> =
+        ByLabel::new("cause", ["condition", "conflict", "timeout", "unavailable", "idempotency_key", "withdrawn", "other"]);
 
     "torc_transaction_waits_total", "Times that a request waited for a key that a transaction had locked or held"
     transaction_waits: Counter = Counter::default();
@@ -438,7 +438,6 @@ impl Metrics {
             | Event::ReplicaRefused(..)
             | Event::Overdue(..)
             | Event::Resumed(_)
-            | Event::Preparing(..)
             | Event::Repaired { .. } => {}
         }
     }

@@ -269,6 +269,8 @@ mutants! {
     LeaseNeverExpires = 179,
     /// A queue gives its key to the youngest request.
     QueueServesYoungest = 180,
+    /// A withdrawn request is told that it wrote nothing while its Decide is open.
+    WithdrawalIgnoresDecide = 181,
     /// Records from anti-entropy get no change log entry.
     RepairNotLogged = 200,
     /// Records from a transfer get no change log entry.

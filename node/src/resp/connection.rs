@@ -262,10 +262,6 @@ impl Connection {
     /// Runs a command that may take long, unless its client leaves.
     async fn execute_long(&mut self, args: Vec<Bytes>, access: Access) -> Result<Reply, End> {
         let bytes_max = self.command_bytes_max();
-        let (caller, keys) = (self.session.caller.clone(), self.session.keys().clone());
-        // Commands that take several steps check the token before each.
-        let is_atomic = self.session.is_linearizable()
-            && !Command::find(&args[0]).is_some_and(|it| matches!(it.kind, Kind::Keyspace(_)));
         let abandoned = async {
             // A client may close its side and still wait for the reply, or not care for the reply of a write.
             sleep(ABANDON_AFTER).await;
@@ -278,7 +274,6 @@ impl Connection {
             biased;
             reply = self.session.execute(&args) => Ok(reply),
             end = abandoned => end,
-            denial = caller.revoked(&keys), if is_atomic => Err(End::Refused(Error::revoked(denial, access))),
         };
         if args.len() > ARGS_INLINE_MAX {
             tokio::task::spawn_blocking(move || drop(args));

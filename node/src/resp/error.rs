@@ -92,16 +92,6 @@ impl Error {
         }
     }
 
-    /// Ends an atomic command whose token is no longer valid.
-    pub(super) fn revoked(denial: Denial, access: Access) -> Self {
-        match access {
-            Access::Read => denial.into(),
-            Access::Write => Self::unknown(
-                "the command was stopped, because its token was revoked or has expired",
-            ),
-        }
-    }
-
     /// Returns whether the command was refused, and a client may repeat it at once.
     pub(super) fn invites_retry(&self) -> bool {
         self.text.starts_with("TRYAGAIN")

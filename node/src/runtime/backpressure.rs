@@ -285,8 +285,9 @@ impl Drop for Queued<'_> {
 }
 
 impl Signals {
-    pub(super) fn is_abandoned(&self) -> bool {
-        self.is_abandoned.load(Ordering::Relaxed)
+    /// Returns true once, after the client has left.
+    pub(super) fn take_abandoned(&self) -> bool {
+        self.is_abandoned.swap(false, Ordering::Relaxed)
     }
 }
 

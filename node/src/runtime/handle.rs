@@ -18,6 +18,7 @@ use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
 use super::tenants::{Tenant, Tenants};
+use super::tokens::Grant;
 use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
@@ -41,6 +42,7 @@ pub struct Submission {
     /// When the request arrived, before any backpressure.
     pub received: Mono,
     pub(super) signals: Option<Arc<Signals>>,
+    pub(super) grant: Option<Arc<Grant>>,
 }
 
 /// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
@@ -261,7 +263,13 @@ impl RuntimeHandle {
     }
 
     /// Admits the request for `tenant`, sends it to the shard that owns its partition, and waits for the response.
-    pub(crate) async fn dispatch(&self, tenant: &Tenant, request: ClientRequest) -> ClientReply {
+    /// The request is withdrawn if `grant` ends meanwhile.
+    pub(crate) async fn dispatch(
+        &self,
+        tenant: &Tenant,
+        request: ClientRequest,
+        grant: Option<Arc<Grant>>,
+    ) -> ClientReply {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
@@ -298,6 +306,7 @@ impl RuntimeHandle {
             reply,
             received,
             signals: permit.as_ref().and_then(Permit::signals),
+            grant,
         };
         if queue.try_send(submission).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
@@ -340,6 +349,7 @@ impl RuntimeHandle {
                 reply,
                 received,
                 signals: None,
+                grant: None,
             });
             answer
         };

@@ -4,6 +4,7 @@
 //! Inputs with large values go last, a few in each turn, so that they hold up neither small ones nor the thread.
 //! Client requests and peer messages are bounded by their queues; read and commit results by the work requested.
 
+mod endings;
 mod events;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -28,6 +29,7 @@ use torc_storage::{Committer, Outcome, Store};
 use tracing::warn;
 
 use super::backpressure::Signals;
+use super::tokens::Grant;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::SMALL;
 use crate::monitor::slow_log::Stopwatch;
@@ -43,8 +45,6 @@ const BLOCKING_READS_MAX: usize = 64;
 /// A read of a record counts as one for each MiB of `limits.value_bytes`, up to this many, because its value is outside
 /// the memory budget until the shard gets it.
 const READ_WEIGHT_MAX: usize = 8;
-/// Interval between checks for disconnected clients, in microseconds.
-const POLL_INTERVAL: u64 = 250_000;
 /// Maximum inline commit rounds per turn, each caused by the previous one. The committer thread does the rest.
 const COMMITS_MAX: usize = 4;
 /// Capacity of a shard's queue of client requests.
@@ -182,7 +182,7 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         if alarm.is_elapsed() {
             task.handle(now, Input::Tick);
         }
-        task.cancel_disconnected(now);
+        task.end_unwanted(now);
         // Must follow everything that can submit a batch, which would otherwise wait until the next turn.
         task.commit_all(now);
         task.finish_drains();
@@ -249,6 +249,8 @@ struct Waiting {
     refusals: Refusals,
     stopwatch: Option<Stopwatch>,
     signals: Option<Arc<Signals>>,
+    /// The request is withdrawn when this ends.
+    grant: Option<Arc<Grant>>,
 }
 
 struct Task {
@@ -323,7 +325,12 @@ impl Task {
                 input if value_len(&input) > SMALL => self.large_inputs.push_back((input, permit)),
                 input => self.handle(now, input),
             },
-            Mail::Control(input) => self.handle(now, input),
+            Mail::Control(input) => {
+                if matches!(input, Input::Config(_)) {
+                    self.withdraw_revoked(now);
+                }
+                self.handle(now, input);
+            }
             Mail::Drain(done) => {
                 self.handle(now, Input::Stop);
                 self.drains.push(done);
@@ -355,6 +362,18 @@ impl Task {
     }
 
     fn on_submission(&mut self, now: Now, submission: Submission) {
+        // The token may have ended while the request waited for admission.
+        if submission
+            .grant
+            .as_ref()
+            .is_some_and(|it| it.has_ended(now.wall))
+        {
+            let withdrawn = ClientError::Contended {
+                maybe_applied: false,
+            };
+            let _ = submission.reply.send(ClientReply::Failed(withdrawn));
+            return;
+        }
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let is_write = match &submission.request.op {
@@ -367,6 +386,7 @@ impl Task {
             Waiting {
                 reply: submission.reply,
                 signals: submission.signals,
+                grant: submission.grant,
                 is_write,
                 refusals: Refusals::default(),
                 stopwatch: self
@@ -490,11 +510,6 @@ impl Task {
                     signals.resumed.get_or_init(Instant::now);
                 }
             }
-            Output::Event(Event::Preparing(id, task)) => {
-                if self.signals(id).is_some_and(Signals::is_abandoned) {
-                    self.shard.handle(now, Input::Abandoned(task));
-                }
-            }
             Output::Event(Event::Clock(fault)) => {
                 self.tools.handle.set_clock_fault(index, fault);
                 if let Some(ClockFault::IssuedAhead(hlc)) = fault {
@@ -591,24 +606,6 @@ impl Task {
             let result = result.unwrap_or(Err(StoreError::Failed));
             let _ = mail.send(Mail::Read(id, result, permit));
         });
-    }
-
-    /// Cancels the requests of disconnected clients. Runs only periodically, because only watches and prefix
-    /// deletes last long enough for it to matter.
-    fn cancel_disconnected(&mut self, now: Now) {
-        if now.mono.since(self.looked) < POLL_INTERVAL {
-            return;
-        }
-        self.looked = now.mono;
-        let closed = self
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| waiting.reply.is_closed());
-        let gone: Vec<RequestId> = closed.map(|(&id, _)| id).collect();
-        for id in gone {
-            self.waiting.remove(&id);
-            self.handle(now, Input::Cancel(id));
-        }
     }
 
     fn finish_drains(&mut self) {

@@ -5,8 +5,10 @@
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use torc_protocol::cluster::Freshness;
+use torc_protocol::time::Wall;
 use torc_ring::auth::ApiToken;
 use torc_ring::{Config, ConfigVersion};
 
@@ -17,6 +19,14 @@ use super::rate_limiter::Limiter;
 pub(crate) struct Grant {
     pub(crate) token: ApiToken,
     pub(crate) limiter: Option<Limiter>,
+    is_revoked: AtomicBool,
+}
+
+impl Grant {
+    /// Returns whether the token has been revoked or has expired.
+    pub(super) fn has_ended(&self, now: Wall) -> bool {
+        self.is_revoked.load(Ordering::Relaxed) || self.token.is_expired(now.0 / 1_000)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -40,20 +50,30 @@ impl TokenIndex {
         let auth = &config.extensions.auth;
         let grants = auth.tokens().iter().map(|token| {
             let hash = blake3::Hash::from_bytes(token.hash.0);
-            let kept = self.grants.remove(&hash).filter(|old| old.token == *token);
+            let kept = self
+                .grants
+                .get(&hash)
+                .filter(|old| old.token == *token)
+                .cloned();
             let new = || {
                 Arc::new(Grant {
                     token: token.clone(),
                     limiter: rate.map(Limiter::new),
+                    is_revoked: AtomicBool::new(false),
                 })
             };
             (hash, kept.unwrap_or_else(new))
         });
+        let grants: HashMap<_, _> = grants.collect();
+        for (hash, old) in &self.grants {
+            old.is_revoked
+                .store(!grants.contains_key(hash), Ordering::Relaxed);
+        }
         *self = Self {
             version: Some(config.version),
             freshness: self.freshness,
             enabled: auth.is_enabled(),
-            grants: grants.collect(),
+            grants,
         };
     }
 }

@@ -123,16 +123,6 @@ impl Caller {
         Self::new(keys, self.hash, self.exposed)
     }
 
-    /// Resolves once the token is revoked or has expired, but not within the first second, so that quick requests finish.
-    pub(crate) async fn revoked(&self, keys: &Keys) -> Denial {
-        loop {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-            if let Err(denial) = self.refreshed(keys).authenticate() {
-                return denial;
-            }
-        }
-    }
-
     /// Runs a long request only for as long as `check` accepts the caller by the current tokens.
     pub(crate) async fn while_authorized<T, E>(
         &self,

@@ -195,7 +195,7 @@ impl Keys {
 
     /// Sends a request to the core, past the cache.
     fn dispatch(&self, request: ClientRequest) -> impl Future<Output = ClientReply> {
-        self.runtime().dispatch(self.tenant(), request)
+        self.runtime().dispatch(self.tenant(), request, None)
     }
 
     pub(super) fn runtime(&self) -> &RuntimeHandle {
@@ -406,6 +406,28 @@ impl Keys {
     async fn run(&self, request: Request<'_>, bucket: BucketId, op: ClientOp) -> ClientReply {
         let request = self.request(request, bucket, op);
         self.submit_with(request, false).await.0
+    }
+
+    /// Like [`Self::run`], for an update, transaction or program. These can wait long for a busy key, so they are withdrawn
+    /// if the caller's token ends meanwhile.
+    async fn run_atomic(
+        &self,
+        request: Request<'_>,
+        bucket: BucketId,
+        op: ClientOp,
+    ) -> Result<ClientReply, KeyError> {
+        let (caller, runtime) = (request.caller, self.runtime());
+        let grant = caller.authenticate().ok().flatten().cloned();
+        let request = self.request(request, bucket, op);
+        runtime.count_keys(&request);
+        let reply = runtime.dispatch(self.tenant(), request, grant).await;
+        if let ClientReply::Failed(ClientError::Contended {
+            maybe_applied: false,
+        }) = reply
+        {
+            caller.refreshed(self).authenticate()?;
+        }
+        Ok(reply)
     }
 
     fn found(&self, reply: ClientReply, is_cached: bool) -> Result<Found, KeyError> {

@@ -103,7 +103,7 @@ async fn resolve(handle: &RuntimeHandle, change: Change) -> Result<Change, Clien
         op: MultiStepOp::ResolveChange(change.clone()).into(),
     };
     let tenant = handle.tenant_of(Some(request.bucket));
-    match handle.dispatch(&tenant, request).await {
+    match handle.dispatch(&tenant, request, None).await {
         ClientReply::Resolved(resolved) => Ok(*resolved),
         ClientReply::Failed(ClientError::NoBucket) => Ok(change),
         ClientReply::Failed(error) => Err(error),

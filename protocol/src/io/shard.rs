@@ -1,5 +1,6 @@
 //! Inputs and outputs of a [`crate::shard::Shard`].
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +12,7 @@ use crate::io::gc::FloorStatus;
 use crate::io::program::Evaluation;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError};
 use crate::io::transaction::{IntentStatus, TxnEvent};
-use crate::wire::message::{OpId, PeerMessage, RecordKey, WritePurpose};
+use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
 use crate::wire::register::is_internal_name;
 
 /// A config and its ring, computed once and shared by all shards of a node.
@@ -84,8 +85,10 @@ pub enum Input {
     StepDone(StepId, ClientReply),
     /// The response to [`Output::Evaluate`].
     Evaluated(Box<Evaluation>),
-    /// The client of the task in an [`Event::Preparing`] has left. The task stops, unless it may have committed.
-    Abandoned(OpId),
+    /// These updates, transactions and programs are to stop. Each fails as contended, unless it is too late for that.
+    Withdraw(BTreeSet<RequestId>),
+    /// The clients of these requests have left. Wide transactions and programs among them are withdrawn.
+    Abandoned(BTreeSet<RequestId>),
     /// A peer's request or reply. `from` is authenticated.
     Peer(NodeId, PeerMessage),
     /// The answer to [`Output::Read`].
@@ -186,8 +189,6 @@ pub enum Event {
     Overdue(RequestId, Vec<NodeId>),
     /// A snapshot has waited for its turn to hold its keys. Its latency so far says nothing about the load.
     Resumed(RequestId),
-    /// A wide transaction, which runs as this task, could still be stopped with [`Input::Abandoned`]. It is repeated.
-    Preparing(RequestId, OpId),
     /// A coordinated operation ended. Pairs with each [`Input::Client`], and directly precedes its [`Output::Reply`].
     Coordinated {
         /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `list`.

@@ -40,6 +40,7 @@ mod start;
 mod transaction;
 mod verify;
 mod watch;
+mod withdrawal;
 
 pub(crate) use self::header::{Caller, OpHeader};
 pub(crate) use self::latency::Latencies;

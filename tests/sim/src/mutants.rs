@@ -157,6 +157,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ValidationSkipped
         | Mutant::ReadPassesValidation
         | Mutant::HeldValueTrusted
+        | Mutant::WithdrawalIgnoresDecide
         | Mutant::FailureSkipsPrimary => &[I::Serializable, I::Order, I::Asserted],
         Mutant::RepairNotLogged
         | Mutant::TransferNotLogged
@@ -224,7 +225,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::CopyVotesUnsynced
         | Mutant::UndecidedDeletionUnindexed
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
-        _ if (Mutant::AbortWithoutReceipt..=Mutant::QueueServesYoungest).contains(&mutant) => {
+        _ if (Mutant::AbortWithoutReceipt..=Mutant::WithdrawalIgnoresDecide).contains(&mutant) => {
             crate::plan::TRANSACTION_SEEDS.start
         }
         _ if (Mutant::RepairNotLogged..=Mutant::LogOutlivesSetting).contains(&mutant) => {

@@ -10,7 +10,7 @@ use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
 use tokio::time::Instant;
 use torc_protocol::register::Condition;
-use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX, TXN_OPS_MAX, TxnResult};
+use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
 
 use crate::http::context::Call;
@@ -76,16 +76,8 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         request.timeout += keys.extra_time(operations.len());
     }
     let request = keys.pace(request, further).await?;
-    let is_wide = operations.len() > NARROW_KEYS_MAX;
     let running = keys.transact(request, &bucket, operations, idempotency_key);
-    let result = tokio::select! {
-        biased;
-        result = running => result,
-        denial = caller.revoked(keys), if is_wide => {
-            return Err(if is_snapshot { denial.into() } else { Box::new(Problem::stopped_with_token()) });
-        }
-    };
-    match result {
+    match running.await {
         Ok(Transacted::Committed(committed)) => {
             Ok(respond(bucket, labels, committed, r#"{"results":["#))
         }

@@ -175,8 +175,8 @@ impl Keys {
             function: Box::new(function),
         };
         match self
-            .run(request, bucket.id(), ClientOp::Execute(Arc::new(program)))
-            .await
+            .run_atomic(request, bucket.id(), ClientOp::Execute(Arc::new(program)))
+            .await?
         {
             ClientReply::Executed(output) => {
                 let run = output.get::<Run<T>>().and_then(|run| run.lock().take());

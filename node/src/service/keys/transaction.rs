@@ -136,7 +136,7 @@ impl Keys {
         };
         let share = self.reserve_for_gets(&transaction, access)?;
         let op = ClientOp::Transact(Box::new(transaction));
-        let outcome = match self.run(request, bucket.id(), op).await {
+        let outcome = match self.run_atomic(request, bucket.id(), op).await? {
             ClientReply::Transacted(outcome) => outcome,
             other => return Err(self.failure(&other, access)),
         };

@@ -245,20 +245,21 @@ impl Keys {
         }
         let request = self.check_quota(request, bucket, [&write]).await?;
         let Write { key, plan, .. } = write;
-        let each = match &plan {
-            Plan::Blind(_, options) => bucket.partition_if_each(Access::Write, options.w, &key),
-            Plan::Consensus(_) => None,
-        };
-        let op = match plan {
-            Plan::Consensus(update) => ClientOp::Update { key, update },
+        let (value, options) = match plan {
+            Plan::Consensus(update) => {
+                let op = ClientOp::Update { key, update };
+                return self.written(self.run_atomic(request, bucket.id(), op).await?);
+            }
             Plan::Blind(value, options)
                 if options.delivery != Delivery::Direct && self.side().queue.is_some() =>
             {
                 // Boxed, so that this future's size does not affect direct writes.
                 return Box::pin(self.enqueue(request, bucket, key, value, options)).await;
             }
-            Plan::Blind(value, options) => put_op(key, value, options),
+            Plan::Blind(value, options) => (value, options),
         };
+        let each = bucket.partition_if_each(Access::Write, options.w, &key);
+        let op = put_op(key, value, options);
         self.written(self.run(request, bucket.id(), op).await)
             .map_err(|error| self.name_regions(error, bucket, each))
     }

@@ -10,7 +10,7 @@ use torc_ring::{Bucket, ConflictMode, NodeId, Quorum, Token};
 use self::blocked::Wait;
 pub(super) use self::votes::Absence;
 use self::votes::{Count, Votes};
-use self::withdrawal::WITHDRAWN;
+use self::withdrawal::{WITHDRAWN, Withdrawal};
 use crate::conflict::register::{Outcome, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
@@ -99,7 +99,7 @@ pub(crate) struct RegisterOp {
     wait: Option<Box<Wait>>,
     /// It has waited in a proposer's queue.
     was_queued: bool,
-    is_withdrawing: bool,
+    withdrawal: Withdrawal,
     /// When the current phase needs the timer.
     due: Mono,
     /// Set for a read that does not pass an undecided intent, but competes with it like a write.
@@ -183,7 +183,7 @@ impl RegisterOp {
             failure: None,
             wait: None,
             was_queued: false,
-            is_withdrawing: false,
+            withdrawal: Withdrawal::NearDeadline,
             due: Mono(0),
             read_priority: None,
             settle: None,
@@ -331,7 +331,7 @@ impl RegisterOp {
                 (Step::Done, None)
             }
             (ReplyKind::Register(RegisterReply::Outcome(Some(WITHDRAWN))), _)
-                if self.is_withdrawing =>
+                if self.withdrawal == Withdrawal::Sent =>
             {
                 self.on_withdrawn(cx)
             }

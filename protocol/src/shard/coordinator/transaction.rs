@@ -160,8 +160,6 @@ struct Actions {
     members: Vec<(OpId, Option<ClientReply>)>,
     /// The members whose snapshot has waited for its turn.
     resumed: Vec<OpId>,
-    /// The member of a wide transaction that can still be stopped.
-    preparing: Option<OpId>,
     is_done: bool,
 }
 
@@ -318,10 +316,15 @@ impl Coordinator {
         });
     }
 
-    pub(crate) fn on_abandoned(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+    pub(super) fn withdraw_members(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        id: OpId,
+        members: &BTreeSet<OpId>,
+    ) {
         self.update_task(cx, id, |procedure, task| {
             if let Procedure::Group(group) = procedure {
-                group.on_abandoned(task);
+                group.withdraw(task, members);
             }
         });
     }
@@ -418,10 +421,7 @@ impl Coordinator {
             let task = Task::new(cx, bucket, trace.clone(), None, Procedure::Group(group));
             self.add_task(cx, task);
         }
-        self.report_members(cx, &actions.resumed, Event::Resumed);
-        self.report_members(cx, actions.preparing.as_slice(), |it| {
-            Event::Preparing(it, id)
-        });
+        self.report_resumed(cx, &actions.resumed);
         self.finish_members(cx, actions.members);
         if let Some((waiter, verdict)) = verdict {
             self.update_register(cx, waiter, |op, cx| op.on_verdict(cx, verdict));

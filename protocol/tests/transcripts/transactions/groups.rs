@@ -44,7 +44,7 @@ fn append_to(draft: &mut Draft, key: &'static str, suffix: &str) -> usize {
     new.len()
 }
 
-fn append(suffix: &'static str) -> ClientOp {
+pub(super) fn append(suffix: &'static str) -> ClientOp {
     program(&["a"], move |draft| Ok(append_to(draft, "a", suffix)))
 }
 

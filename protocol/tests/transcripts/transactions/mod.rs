@@ -22,6 +22,7 @@ mod recovery;
 mod retries;
 mod wide;
 mod windows;
+mod withdrawal;
 
 struct Bed {
     cluster: Cluster,

@@ -2,7 +2,6 @@
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
 use torc_protocol::io::shard::{Event, Input};
-use torc_protocol::message::OpId;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{
     InvalidTransaction, NARROW_KEYS_MAX, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX, TxnEvent, TxnOp,
@@ -11,9 +10,7 @@ use torc_protocol::transaction::{
 use torc_ring::Feature;
 
 use super::queues::is_lock;
-use super::{
-    Bed, before, collect_quickly, get, incr, increment, is_committed, is_decide, results, transact,
-};
+use super::{Bed, before, collect_quickly, get, incr, increment, is_committed, results, transact};
 
 fn on_keys(count: usize, op: impl Fn(&str) -> TxnOp) -> Vec<TxnOp> {
     (0..count).map(|number| op(&number.to_string())).collect()
@@ -118,30 +115,27 @@ fn transaction_that_makes_progress_is_not_aborted_for_its_age() {
 }
 
 #[test]
-fn abandoned_transaction_stops_unless_it_has_sent_its_decide() {
-    for is_deciding in [false, true] {
+fn abandoned_transaction_stops_if_it_is_wide_and_has_no_idempotency_key() {
+    for (keys, idempotency_key, stops) in [
+        (NARROW_KEYS_MAX + 1, None, true),
+        (NARROW_KEYS_MAX + 1, Some(1), false),
+        (NARROW_KEYS_MAX, None, false),
+    ] {
         let mut bed = Bed::new();
-        let is_late = if is_deciding { is_decide } else { is_lock };
-        bed.cluster.timeout = 60 * SECOND;
-        bed.cluster.delay = 60 * MS;
-        bed.lose(is_late);
-        let ops = on_keys(NARROW_KEYS_MAX + 1, incr);
-        let request = bed.cluster.client(bed.coordinator, transact(&ops, None));
-        bed.cluster.advance(260 * MS);
-        bed.cluster.delay = 0;
-        bed.cluster.advance(400 * MS);
-        let task = task_of(&bed, request);
-        bed.cluster.input(bed.coordinator, Input::Abandoned(task));
+        bed.lose(is_lock);
+        let op = transact(&on_keys(keys, incr), idempotency_key);
+        let request = bed.cluster.client(bed.coordinator, op);
+        bed.cluster.advance(20 * MS);
+        bed.cluster
+            .input(bed.coordinator, Input::Abandoned([request].into()));
         bed.cluster.lose = None;
-        bed.cluster.deliver_lost(is_late);
+        bed.cluster.deliver_lost(is_lock);
         bed.cluster.advance(6 * SECOND);
         let reply = bed.cluster.reply(request);
-        assert_eq!(is_committed(reply.as_ref()), is_deciding, "{reply:?}");
-        assert!(
-            is_deciding || matches!(reply, Some(ClientReply::Failed(it)) if !it.may_have_applied())
-        );
-        let expected = if is_deciding { "1" } else { "" };
-        assert_eq!(bed.values(["0", "99", "256"]), [expected; 3]);
+        assert_eq!(is_committed(reply.as_ref()), !stops, "{reply:?}");
+        assert!(!stops || matches!(reply, Some(ClientReply::Failed(it)) if !it.may_have_applied()));
+        let expected = if stops { "" } else { "1" };
+        assert_eq!(bed.values(["0", "99", "255"]), [expected; 3]);
     }
 }
 
@@ -188,8 +182,8 @@ fn snapshot_delays_a_write_for_at_most_half_its_time() {
 fn abandoned_snapshot_releases_its_holds() {
     let mut bed = Bed::new();
     let snapshot = start_slow_snapshot(&mut bed);
-    let task = task_of(&bed, snapshot);
-    bed.cluster.input(bed.coordinator, Input::Abandoned(task));
+    bed.cluster
+        .input(bed.coordinator, Input::Abandoned([snapshot].into()));
     bed.cluster.advance(40 * MS);
     assert!(matches!(
         bed.cluster.reply(snapshot),
@@ -200,13 +194,4 @@ fn abandoned_snapshot_releases_its_holds() {
         bed.run(increment("1")),
         Some(ClientReply::Updated(_))
     ));
-}
-
-fn task_of(bed: &Bed, request: RequestId) -> OpId {
-    let mut events = bed.cluster.events(bed.coordinator).iter();
-    let task = events.find_map(|event| match *event {
-        Event::Preparing(it, task) if it == request => Some(task),
-        _ => None,
-    });
-    task.unwrap()
 }

@@ -50,6 +50,12 @@ impl Plan {
             && (self.seed % 8 < 3 || (self.is_contended() && self.seed % 16 == 15))
     }
 
+    /// Returns whether some requests are withdrawn while they run, as after the revocation of a token.
+    #[must_use]
+    pub fn withdraws(&self) -> bool {
+        TRANSACTION_SEEDS.contains(&self.seed) && self.seed % 10 == 9 && !self.is_contended()
+    }
+
     pub(super) fn scans_among_transactions(&self) -> bool {
         self.has_transactions() && matches!(self.seed % 8, 3 | 4)
     }

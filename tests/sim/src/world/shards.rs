@@ -327,6 +327,10 @@ impl World {
             shard: shard as u8,
         };
         self.input_if_alive(at, Input::Client(id, request));
+        if self.plan.withdraws() && self.rng.chance(300) {
+            let (input, after) = (Input::Withdraw([id].into()), self.rng.tailed(2 * MS));
+            self.schedule(after, Ev::Mail { at, input });
+        }
         // Multi-step operations and the change stream have limits of their own.
         let maximum =
             (3 + u64::from(self.plan.has_multi_steps()) + u64::from(self.plan.follows_changes()))
@@ -346,6 +350,7 @@ fn transaction_path(event: TxnEvent) -> &'static str {
         TxnEvent::Snapshot { locked: true } => "rare: snapshot with holds",
         TxnEvent::Replayed => "rare: transaction replayed",
         TxnEvent::Aborted { cause: "conflict" } => "rare: attempt aborted in a conflict",
+        TxnEvent::Aborted { cause: "withdrawn" } => "rare: transaction withdrawn",
         TxnEvent::Aborted { .. } => "rare: transaction not written",
         TxnEvent::Unknown => "rare: transaction with an unknown outcome",
         TxnEvent::Waited => "rare: request waited for an intent",

@@ -39,6 +39,7 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::DigestOfVersion => plan.faults.twins > 0,
         Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,
         Mutant::ShardsShareIds => plan.is_contended(),
+        Mutant::WithdrawalIgnoresDecide => plan.withdraws(),
         Mutant::LockAppliedTwice => plan.faults.late_steps > 0,
         Mutant::StreamReadUnrepaired => {
             plan.conflict == ConflictMode::Lww && plan.repair != ReadRepair::Blocking

@@ -15,6 +15,7 @@ mod aside {
             "rare: programs grouped",
             "rare: program failed",
             "rare: transaction replayed",
+            "rare: transaction withdrawn",
             "rare: attempt aborted in a conflict",
             "rare: transaction with an unknown outcome",
             "rare: transaction settled by a replica",

@@ -94,18 +94,6 @@ impl Problem {
         }
     }
 
-    /// A 401 would tell clients that this attempt had no effect.
-    pub(crate) fn stopped_with_token() -> Self {
-        let detail = "its token was revoked or has expired; the outcome is unknown: the write may still take effect";
-        Self::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "stopped",
-            "Transaction stopped",
-            detail,
-        )
-        .with("outcome", "unknown")
-    }
-
     pub(super) fn contended(maybe_applied: bool) -> Self {
         let effect = if maybe_applied {
             "the outcome is unknown: the write may still take effect"

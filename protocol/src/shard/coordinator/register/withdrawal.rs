@@ -1,4 +1,5 @@
-//! Aborts a client's update that still waits for a lock or a hold near its deadline, so that its outcome is known.
+//! Aborts a client's update that waits for a lock or a hold: when it is withdrawn, or near its deadline, so that its
+//! outcome is known.
 //!
 //! Invariant: the client is told that nothing was written only after the register has chosen a receipt for the abort.
 //! Until then the update goes on, and may still succeed.
@@ -15,29 +16,54 @@ use crate::wire::register::ProposerRequest;
 /// The outcome of an update that arrives after its abort.
 pub(super) const WITHDRAWN: Outcome = Outcome::Transaction(Decision::Aborted);
 
+/// When a blocked update is aborted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Withdrawal {
+    NearDeadline,
+    WhenBlocked,
+    Sent,
+}
+
 impl RegisterOp {
     pub(super) fn withdraw_at(&self) -> Option<Mono> {
         let ProposerRequest::Update(_, update) = &self.request else {
             return None;
         };
         let header = &self.header;
-        // Under an idempotency key, an earlier request may have been applied, and a retry is safe.
-        let is_wanted = header.has_client() && update.idempotency_key.is_none();
-        (is_wanted && self.was_blocked() && !self.is_withdrawing)
-            .then(|| Deadlines::new(header.caller.started, header.request.deadline).decide)
+        match self.withdrawal {
+            _ if !header.has_client() || !self.was_blocked() => None,
+            // Under an idempotency key, an earlier request may have been applied, and a retry is safe.
+            Withdrawal::NearDeadline if update.idempotency_key.is_none() => {
+                Some(Deadlines::new(header.caller.started, header.request.deadline).decide)
+            }
+            Withdrawal::WhenBlocked => Some(header.caller.started),
+            Withdrawal::NearDeadline | Withdrawal::Sent => None,
+        }
+    }
+
+    pub(in crate::shard::coordinator) fn withdraw_when_blocked(
+        &mut self,
+        cx: &mut OpCx<'_>,
+    ) -> Progress {
+        if self.withdrawal == Withdrawal::NearDeadline {
+            self.withdrawal = Withdrawal::WhenBlocked;
+            self.arm(cx, self.due);
+        }
+        WAIT
     }
 
     pub(super) fn withdraw(&mut self, cx: &mut OpCx<'_>) -> Progress {
         if let ProposerRequest::Update(id, _) = self.request {
             self.settle = Some(Box::new(Settle::withdrawal(id, self.key.key.clone())));
         }
-        self.is_withdrawing = true;
+        self.withdrawal = Withdrawal::Sent;
         self.arm(cx, self.due);
         WAIT
     }
 
     pub(super) fn on_withdrawn(&mut self, cx: &mut OpCx<'_>) -> Progress {
-        let maybe_applied = false;
+        let maybe_applied =
+            matches!(&self.request, ProposerRequest::Update(_, it) if it.idempotency_key.is_some());
         let error = ClientError::Contended { maybe_applied };
         self.answer(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))

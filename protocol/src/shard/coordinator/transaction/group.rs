@@ -7,6 +7,7 @@
 //! commit fails without any effect, its members run again, apart from those that may be the cause.
 
 mod outcome;
+mod withdrawal;
 
 use std::sync::Arc;
 
@@ -134,7 +135,15 @@ impl Group {
             .filter(|it| it.idempotency_key.is_some() && !self.is_read_only)
     }
 
+    /// Returns whether it has so few keys that its holds cost the others little.
+    fn is_narrow(&self) -> bool {
+        self.reads.len() <= NARROW_KEYS_MAX
+    }
+
     pub(super) fn start(&mut self, task: &mut TaskCx<'_, '_>) {
+        if self.end_if_withdrawn(task) {
+            return;
+        }
         let now = task.cx.now.mono;
         let deadline = self
             .jobs
@@ -152,8 +161,9 @@ impl Group {
         }
         (self.reads, self.progress_at) = (Reads::new(uses_of(&self.jobs)), now);
         if self.is_read_only {
-            let is_narrow = self.reads.len() <= NARROW_KEYS_MAX;
-            self.read_priority = is_narrow.then(|| task.cx.fx.clock.peek(task.cx.now.wall));
+            self.read_priority = self
+                .is_narrow()
+                .then(|| task.cx.fx.clock.peek(task.cx.now.wall));
             let known = task
                 .changing
                 .pass_time(task.header.bucket, self.reads.key(0), now);
@@ -206,7 +216,6 @@ impl Group {
                 self.commit.as_ref().map(Transact::primary),
                 progress_at,
             );
-            task.actions.preparing = self.first_member().filter(|_| self.can_stop());
         }
         match (self.phase, &mut self.commit) {
             (Phase::Paused(at), _) if at <= now && self.is_read_only => self.hold_for_reading(task),
@@ -221,21 +230,6 @@ impl Group {
             _ => {}
         }
         self.arm(task);
-    }
-
-    /// Returns whether it is one wide transaction without a Decide. One with an idempotency key goes on, for its retry.
-    fn can_stop(&self) -> bool {
-        self.jobs.len() == 1
-            && self.reads.len() > NARROW_KEYS_MAX
-            && self.keyed_transaction().is_none()
-            && self.commit.as_ref().is_none_or(Transact::is_preparing)
-    }
-
-    pub(super) fn on_abandoned(&mut self, task: &mut TaskCx<'_, '_>) {
-        if self.can_stop() {
-            let maybe_applied = false;
-            self.fail(task, ClientError::Contended { maybe_applied });
-        }
     }
 
     pub(super) fn on_result(&mut self, task: &mut TaskCx<'_, '_>, tag: usize, result: CallResult) {
@@ -339,16 +333,14 @@ impl Group {
 
     fn expects_rivals(&self, task: &TaskCx<'_, '_>) -> bool {
         let (bucket, now) = (task.header.bucket, task.cx.now.mono);
-        let is_narrow = self.reads.len() <= NARROW_KEYS_MAX;
         self.jobs.len() > 1
-            || (is_narrow && task.contended.contains(bucket, self.reads.key(0), now))
+            || (self.is_narrow() && task.contended.contains(bucket, self.reads.key(0), now))
     }
 
     fn hold_for_reading(&mut self, task: &mut TaskCx<'_, '_>) {
         if self.is_late(task) {
             return self.time_out(task);
         }
-        task.actions.preparing = self.first_member().filter(|_| self.can_stop());
         task.actions.resumed = self.jobs.iter().map(|job| job.member).collect();
         let lease = reader_lease(self.pass_time, self.retries - 1);
         let holder = Holder::for_reader(task, self.read_priority, lease);
@@ -455,6 +447,9 @@ impl Group {
 
     /// Starts a writer again, with its priority, after a key has changed.
     fn retry(&mut self, task: &mut TaskCx<'_, '_>) {
+        if self.end_if_withdrawn(task) {
+            return;
+        }
         if let Some(commit) = self.commit.take() {
             commit.cancel(task);
         }
@@ -615,6 +610,7 @@ impl Group {
         }
         let Some((event, reply)) = commit.take_outcome(task) else {
             match commit.keys_to_validate().map(|keys| self.reads.tags(keys)) {
+                None if commit.resume_at().is_some() => _ = self.end_if_withdrawn(task),
                 Some(_) if task.cx.topo.has(Mutant::ValidationSkipped) => self.on_validated(task),
                 Some(tags) => self.begin_pass(task, Phase::Validating, tags),
                 None => {}

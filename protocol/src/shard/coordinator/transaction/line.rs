@@ -11,7 +11,7 @@ use torc_ring::{BucketId, Feature};
 use super::group::Group;
 use super::work::{Job, Work};
 use super::{Procedure, Task};
-use crate::io::client::{ClientReply, RequestId};
+use crate::io::client::ClientReply;
 use crate::io::shard::Event;
 use crate::io::transaction::NARROW_KEYS_MAX;
 use crate::shard::coordinator::op::Op;
@@ -56,7 +56,8 @@ pub(super) struct Lines {
 #[derive(Debug)]
 pub(in crate::shard::coordinator) struct Member {
     pub(in crate::shard::coordinator) header: OpHeader,
-    work: Work,
+    pub(in crate::shard::coordinator) work: Work,
+    pub(in crate::shard::coordinator) is_withdrawn: bool,
     priority: Option<Hlc>,
     /// `None` if it runs alone.
     line: Option<Line>,
@@ -89,6 +90,7 @@ impl Member {
         Box::new(Self {
             header,
             work,
+            is_withdrawn: false,
             priority: None,
             line: can_share.then_some(line),
             after: BTreeSet::new(),
@@ -216,15 +218,10 @@ impl Coordinator {
         }
     }
 
-    pub(super) fn report_members(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        members: &[OpId],
-        event: impl Fn(RequestId) -> Event,
-    ) {
+    pub(super) fn report_resumed(&mut self, cx: &mut OpCx<'_>, members: &[OpId]) {
         for &id in members {
             if let Some(request) = self.member(id).and_then(|it| it.header.caller.request) {
-                cx.fx.event(event(request));
+                cx.fx.event(Event::Resumed(request));
             }
         }
     }
@@ -321,6 +318,7 @@ impl Coordinator {
                 deadline,
                 priority: member.priority,
                 work: member.work.clone(),
+                is_withdrawn: member.is_withdrawn,
             });
         }
         if let Some((bucket, trace)) = origin {

@@ -85,7 +85,7 @@ impl Settle {
         }
     }
 
-    /// Aborts a single-key update unless it has been applied. Its waiter gets a verdict only if that succeeds.
+    /// Aborts an update or a Decide unless it has been applied. Its waiter gets a verdict only if that succeeds.
     pub(in crate::shard::coordinator) fn withdrawal(id: UpdateId, key: Bytes) -> Self {
         Self {
             phase: Phase::Withdrawing,

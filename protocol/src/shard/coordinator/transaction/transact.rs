@@ -14,10 +14,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::keys::{Keys, TtlOrigin};
 use super::reads::Reads;
-use super::{CallResult, IdSpace, Response, TaskCx, backoff};
+use super::{CallResult, IdSpace, Response, Settle, TaskCx, backoff};
 use crate::conflict::register::{
-    Attempt, Decide, DecideExtras, FailureCause, KEPT_RESULTS_MAX, Lifetime, Outcome, TxnFailure,
-    TxnReply, TxnRequest, TxnResult, UpdateId, fingerprint,
+    Attempt, Decide, DecideExtras, Decision, FailureCause, KEPT_RESULTS_MAX, Lifetime, Outcome,
+    TxnFailure, TxnReply, TxnRequest, TxnResult, UpdateId, fingerprint,
 };
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
@@ -201,6 +201,14 @@ impl Transact {
         self.release(task, 0);
     }
 
+    /// Asks the primary to abort an attempt whose Decide is open, as a rival would. The Decide still brings the outcome.
+    pub(super) fn abort(&self, task: &mut TaskCx<'_, '_>) {
+        if matches!(self.phase, Phase::Deciding) {
+            let (id, primary) = (self.attempt().id, self.primary().clone());
+            task.actions.settle = Some(Settle::withdrawal(id, primary));
+        }
+    }
+
     pub(super) fn begin_attempt(&mut self, task: &mut TaskCx<'_, '_>) {
         if let Err(error) = self.check_startable(task) {
             return self.fail(task, error);
@@ -304,6 +312,10 @@ impl Transact {
                 return self.respond(TxnEvent::Committed, reply);
             }
             Outcome::ReadOnly => return self.report_error(ClientError::ReadOnly),
+            Outcome::Transaction(Decision::Aborted) => {
+                self.release(task, 1);
+                return self.retry(task);
+            }
             Outcome::ConditionFailed(digest) => FailureCause::ConditionFailed(digest),
             Outcome::Absent => FailureCause::Absent,
             _ => return self.report_unknown(task),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::conflict::register::Addition;
 use crate::conflict::register::{Action, Condition, Expiry, TxnAction};
 use crate::io::program::{KeyUse, Need, Program};
-use crate::io::transaction::Transaction;
+use crate::io::transaction::{NARROW_KEYS_MAX, Transaction};
 use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::message::OpId;
@@ -27,6 +27,7 @@ pub(super) struct Job {
     /// The time of a writer's arrival, if the clock could give one.
     pub(super) priority: Option<Hlc>,
     pub(super) work: Work,
+    pub(super) is_withdrawn: bool,
 }
 
 impl Work {
@@ -56,6 +57,13 @@ impl Work {
             ),
             Self::Program(it) => (it.steps, it.bytes),
         }
+    }
+
+    /// Returns whether it stops when its client leaves, because it is wide. With an idempotency key it goes on, for its retry.
+    pub(in crate::shard::coordinator) fn needs_client(&self) -> bool {
+        let is_keyed = matches!(self, Self::Transaction(it) if it.idempotency_key.is_some() && !it.is_read_only());
+        let keys: BTreeSet<_> = self.uses().map(|(key, _)| key).collect();
+        !is_keyed && keys.len() > NARROW_KEYS_MAX
     }
 
     /// Returns whether it can share a commit. An idempotency key needs its own primary. And a transaction sees its own

@@ -81,9 +81,7 @@ fn commands_take_ten_thousand_keys() {
 
 #[test]
 fn wide_transaction_stops_when_its_client_leaves() {
-    // The slow gossip keeps the paused node from being marked down, which would end the transaction too.
-    let config = "deadline = \"5m\"\ndeadline_max = \"10m\"\n[gossip]\ninterval = \"5s\"";
-    let nodes = Nodes::start(2, config);
+    let nodes = Nodes::start(2, super::PATIENT);
     let mut client = nodes.client();
     let increments = (0..1_000).map(|number| format!("INCR k{number}"));
     let lines: Vec<_> = std::iter::once("MULTI".to_owned())
@@ -102,7 +100,7 @@ fn wide_transaction_stops_when_its_client_leaves() {
     assert!(reply.contains("the command was stopped"), "{reply}");
     coordinator.wait_metric(
         "torc_transaction_aborts_total",
-        &[("cause", "timeout")],
+        &[("cause", "withdrawn")],
         |count| count > 0.0,
     );
     other.resume();

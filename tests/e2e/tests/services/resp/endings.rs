@@ -46,52 +46,56 @@ fn revoked_token_ends_its_command() {
 }
 
 #[test]
-fn wide_transactions_end_with_their_token() {
-    // The slow gossip keeps the paused node from being marked down, so the requests wait for it.
-    let config = "deadline = \"5m\"\ndeadline_max = \"10m\"\n[gossip]\ninterval = \"5s\"";
-    let nodes = Nodes::start(2, config);
-    let node = &nodes.cluster.nodes[0];
+fn waiting_transactions_end_with_their_token() {
+    let nodes = Nodes::with_buckets(3, super::PATIENT, "pair");
+    let (node, paused) = (&nodes.cluster.nodes[0], &nodes.cluster.nodes[2]);
+    // Some keys need the paused node, and the revocation does not.
+    node.assert_command("bucket create pair --conflict linearizable -n 2", 0, "");
     let mut clients = [nodes.client(), nodes.client()];
     let root = require_tokens(node);
-    let settings = json!({"name": "app", "role": "write", "expires": "8s"});
-    let app = create_token(node, &root, &settings);
-    nodes.cluster.nodes[1].pause();
-    let keys = || (0..300).map(|number| format!("k{number}"));
+    let revoked = create_token(node, &root, &json!({"name": "revoked", "role": "write"}));
+    let settings = json!({"name": "expiring", "role": "write", "expires": "8s"});
+    let expiring = create_token(node, &root, &settings);
+    paused.pause();
+    let keys = |count| (0..count).map(|number| format!("k{number}"));
     for (client, name) in clients.iter_mut().zip(["MGET", "DEL"]) {
-        client.expect(&format!("AUTH {app} => +OK"));
-        let command: Vec<_> = [name.to_owned()].into_iter().chain(keys()).collect();
+        client.expect(&format!("AUTH {expiring} => +OK"));
+        let command: Vec<_> = [name.to_owned()].into_iter().chain(keys(300)).collect();
         client.send(&encode(&command)).expect("send");
     }
-    let transact = |op: &str| {
-        let ops: Vec<_> = keys().map(|key| json!({"op": op, "key": key})).collect();
-        let request = Request::new("POST", "/kv/atomic/_txn")
-            .header("authorization", &format!("Bearer {app}"))
+    let transact = |token: &str, op: &str, count| {
+        let ops: Vec<_> = keys(count)
+            .map(|key| json!({"op": op, "key": key}))
+            .collect();
+        let request = Request::new("POST", "/kv/pair/_txn")
+            .header("authorization", &format!("Bearer {token}"))
             .header("content-type", "application/json")
             .body(json!({"ops": ops}).to_string());
-        http::Client::new(node.http, READY_MAX)
-            .send(&request)
-            .expect("a response")
+        let response = http::Client::new(node.http, READY_MAX).send(&request);
+        response.expect("a response")
     };
-    let (read, write) = thread::scope(|scope| {
-        let read = scope.spawn(|| transact("get"));
-        let write = transact("incr");
-        (read.join().expect("a reader"), write)
+    thread::scope(|scope| {
+        let (transact, revoked) = (&transact, &revoked);
+        let requests = [("get", 300), ("incr", 300), ("incr", 100)]
+            .map(|(op, count)| scope.spawn(move || transact(revoked, op, count)));
+        // The result is the same if the revocation arrives first.
+        thread::sleep(Duration::from_secs(1));
+        admin(node, "DELETE", "/tokens/revoked", &root, &Value::Null);
+        for response in requests.map(|it| it.join().expect("a client")) {
+            assert_eq!(response.status, 401, "{}", response.text());
+        }
     });
-    assert_eq!(read.status, 401, "{}", read.text());
-    assert_eq!(
-        write.json()["type"],
-        "urn:torc:problem:stopped",
-        "{}",
-        write.text()
-    );
-    assert_eq!(
-        (write.status, &write.json()["outcome"]),
-        (503, &json!("unknown"))
-    );
-    for (client, code) in clients.iter_mut().zip(["-NOAUTH", "-UNKNOWN"]) {
+    for client in &mut clients {
         let reply = client.receive().expect("a reply").text();
-        assert!(reply.starts_with(code), "{reply}");
+        assert!(reply.starts_with("-NOAUTH"), "{reply}");
     }
+    paused.resume();
+    let results = wait::until("a snapshot", READY_MAX, || {
+        let response = transact(&root, "get", 300);
+        let results = response.json()["results"].as_array().cloned();
+        results.ok_or(response.text())
+    });
+    assert!(results.iter().all(|it| it["status"] == 404), "{results:?}");
 }
 
 #[test]

@@ -22,6 +22,9 @@ use torc_e2e::ports;
 
 use self::client::Client;
 
+/// Settings under which requests keep waiting for a paused node, because it is not marked down.
+const PATIENT: &str = "deadline = \"5m\"\ndeadline_max = \"10m\"\n[gossip]\ninterval = \"5s\"";
+
 /// Nodes that serve the Redis protocol. Database 0 is the `linearizable` bucket `atomic`, and database 1 the `lww`
 /// bucket `default`. The buckets `second` and `third` are for a test to create.
 struct Nodes {

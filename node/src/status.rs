@@ -254,7 +254,7 @@ pub enum NotReady {
         members: usize,
     },
     /// One of its shards is stalled.
-    #[error("an internal task has been stalled for {seconds} s: check this node's disk")]
+    #[error("an internal task has been stalled for {seconds} s: check this node's CPU and disk")]
     Stalled {
         /// Duration of the stall.
         seconds: u64,

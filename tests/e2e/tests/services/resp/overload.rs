@@ -108,7 +108,7 @@ mod heavy {
                                 || requests::OVERLOAD.contains(&it.as_str())
                         };
                         assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
-                        late.fetch_add(tally.late, Ordering::Relaxed);
+                        late.fetch_add(tally.late + tally.disconnected, Ordering::Relaxed);
                     });
                 }
                 quiet.extend(quiet_requests(
@@ -134,7 +134,7 @@ mod heavy {
         }
         let refused = quiet.iter().filter(|&&status| status == 429).count();
         assert_eq!(refused, 0);
-        // Beside other tests, requests are late and time out whatever the node does.
+        // Beside other tests, requests are late, time out and find their node not ready, whatever it does.
         if is_long {
             assert_eq!(late.load(Ordering::Relaxed), 0);
             assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());

@@ -15,6 +15,8 @@ use crate::resp::client::{Client, Reply};
 
 /// How long after its deadline a response may come, because the node waits for a busy machine's CPU.
 const SLACK: Duration = Duration::from_secs(1);
+/// The outcome of a Redis command whose connection was refused, or closed without a reply.
+const DISCONNECTED: &str = "disconnected";
 
 pub(super) struct Crowd<'a> {
     pub(super) nodes: &'a Nodes,
@@ -30,6 +32,8 @@ pub(super) struct Tally {
     pub(super) outcomes: BTreeMap<String, usize>,
     /// The requests that had no response by their deadline.
     pub(super) late: usize,
+    /// The Redis commands that were turned away because their node was not ready.
+    pub(super) disconnected: usize,
 }
 
 struct Exchange {
@@ -54,6 +58,8 @@ impl Crowd<'_> {
             }
             results
         };
+        let node = &self.nodes.cluster.nodes[self.node];
+        let open_since = node.log().rfind("accepting Redis connections again");
         let mut tally = Tally::default();
         thread::scope(|scope| {
             let clients: Vec<_> = (0..clients)
@@ -67,6 +73,16 @@ impl Crowd<'_> {
                 tally.late += usize::from(is_late);
             }
         });
+        tally.disconnected = tally.outcomes.remove(DISCONNECTED).unwrap_or(0);
+        // A node that gets no CPU for seconds is not ready, and closes its Redis port. Nothing else may end a connection.
+        assert!(
+            tally.disconnected == 0
+                || node
+                    .log_since(open_since.unwrap_or(0))
+                    .contains("refusing Redis connections"),
+            "{}: no response: {tally:?}",
+            self.load.name
+        );
         tally
     }
 
@@ -76,14 +92,12 @@ impl Crowd<'_> {
             Protocol::Http => self.send_http(bytes, is_slowed),
             Protocol::Redis { replies } => self.send_redis(bytes, replies),
         };
-        let outcome = exchange.outcome.unwrap_or_else(|error| {
-            assert!(
-                !exchange.is_sent,
-                "{}: no response: {error}",
-                self.load.name
-            );
-            "closed".to_owned()
-        });
+        let outcome = match (exchange.outcome, self.load.protocol) {
+            (Ok(outcome), _) => outcome,
+            (Err(_), _) if !exchange.is_sent => "closed".to_owned(),
+            (Err(_), Protocol::Redis { .. }) => DISCONNECTED.to_owned(),
+            (Err(error), Protocol::Http) => panic!("{}: no response: {error}", self.load.name),
+        };
         (outcome, exchange.is_late)
     }
 
@@ -109,7 +123,14 @@ impl Crowd<'_> {
 
     /// Each reply must begin in time.
     fn send_redis(&self, bytes: &[u8], replies: usize) -> Exchange {
-        let mut client = Client::connect(self.nodes.resp[self.node]);
+        let Ok(mut client) = Client::try_connect(self.nodes.resp[self.node]) else {
+            thread::sleep(Duration::from_millis(50));
+            return Exchange {
+                is_sent: false,
+                outcome: Ok(DISCONNECTED.to_owned()),
+                is_late: false,
+            };
+        };
         let (is_sent, limit) = (client.send(bytes).is_ok(), self.load.deadline + SLACK);
         let (mut outcome, mut is_late) = (Ok("ok".to_owned()), false);
         for _ in 0..replies {

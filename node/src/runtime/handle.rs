@@ -18,7 +18,6 @@ use super::cluster_task::ClusterMail;
 use super::published::Published;
 use super::shard_task::Mail;
 use super::tenants::{Tenant, Tenants};
-use super::tokens::Grant;
 use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
@@ -42,7 +41,7 @@ pub struct Submission {
     /// When the request arrived, before any backpressure.
     pub received: Mono,
     pub(super) signals: Option<Arc<Signals>>,
-    pub(super) grant: Option<Arc<Grant>>,
+    pub(super) token: Option<blake3::Hash>,
 }
 
 /// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
@@ -263,12 +262,12 @@ impl RuntimeHandle {
     }
 
     /// Admits the request for `tenant`, sends it to the shard that owns its partition, and waits for the response.
-    /// The request is withdrawn if `grant` ends meanwhile.
+    /// The request is withdrawn if the token with the hash `token` ends meanwhile.
     pub(crate) async fn dispatch(
         &self,
         tenant: &Tenant,
         request: ClientRequest,
-        grant: Option<Arc<Grant>>,
+        token: Option<blake3::Hash>,
     ) -> ClientReply {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
@@ -306,7 +305,7 @@ impl RuntimeHandle {
             reply,
             received,
             signals: permit.as_ref().and_then(Permit::signals),
-            grant,
+            token,
         };
         if queue.try_send(submission).is_err() {
             return ClientReply::Failed(ClientError::Overloaded);
@@ -349,7 +348,7 @@ impl RuntimeHandle {
                 reply,
                 received,
                 signals: None,
-                grant: None,
+                token: None,
             });
             answer
         };

@@ -29,7 +29,6 @@ use torc_storage::{Committer, Outcome, Store};
 use tracing::warn;
 
 use super::backpressure::Signals;
-use super::tokens::Grant;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::SMALL;
 use crate::monitor::slow_log::Stopwatch;
@@ -249,8 +248,8 @@ struct Waiting {
     refusals: Refusals,
     stopwatch: Option<Stopwatch>,
     signals: Option<Arc<Signals>>,
-    /// The request is withdrawn when this ends.
-    grant: Option<Arc<Grant>>,
+    /// The request is withdrawn when the token with this hash ends.
+    token: Option<blake3::Hash>,
 }
 
 struct Task {
@@ -363,10 +362,8 @@ impl Task {
 
     fn on_submission(&mut self, now: Now, submission: Submission) {
         // The token may have ended while the request waited for admission.
-        if submission
-            .grant
-            .as_ref()
-            .is_some_and(|it| it.has_ended(now.wall))
+        if let Some(token) = &submission.token
+            && self.tools.handle.tokens().has_ended(token, now.wall)
         {
             let withdrawn = ClientError::Contended {
                 maybe_applied: false,
@@ -386,7 +383,7 @@ impl Task {
             Waiting {
                 reply: submission.reply,
                 signals: submission.signals,
-                grant: submission.grant,
+                token: submission.token,
                 is_write,
                 refusals: Refusals::default(),
                 stopwatch: self

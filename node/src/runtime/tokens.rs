@@ -5,7 +5,6 @@
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use torc_protocol::cluster::Freshness;
 use torc_protocol::time::Wall;
@@ -19,14 +18,6 @@ use super::rate_limiter::Limiter;
 pub(crate) struct Grant {
     pub(crate) token: ApiToken,
     pub(crate) limiter: Option<Limiter>,
-    is_revoked: AtomicBool,
-}
-
-impl Grant {
-    /// Returns whether the token has been revoked or has expired.
-    pub(super) fn has_ended(&self, now: Wall) -> bool {
-        self.is_revoked.load(Ordering::Relaxed) || self.token.is_expired(now.0 / 1_000)
-    }
 }
 
 #[derive(Debug, Default)]
@@ -42,6 +33,12 @@ pub(crate) struct TokenIndex {
 }
 
 impl TokenIndex {
+    /// Returns whether the token whose secret has this hash was revoked or has expired.
+    pub(super) fn has_ended(&self, hash: &blake3::Hash, now: Wall) -> bool {
+        let grant = self.grants.get(hash);
+        grant.is_none_or(|it| it.token.is_expired(now.0 / 1_000))
+    }
+
     /// Loads the tokens of a newer config. Unchanged tokens keep their rate limiters.
     pub(super) fn update(&mut self, config: &Config, rate: Option<NonZeroU32>) {
         if self.version >= Some(config.version) {
@@ -50,30 +47,20 @@ impl TokenIndex {
         let auth = &config.extensions.auth;
         let grants = auth.tokens().iter().map(|token| {
             let hash = blake3::Hash::from_bytes(token.hash.0);
-            let kept = self
-                .grants
-                .get(&hash)
-                .filter(|old| old.token == *token)
-                .cloned();
+            let kept = self.grants.remove(&hash).filter(|old| old.token == *token);
             let new = || {
                 Arc::new(Grant {
                     token: token.clone(),
                     limiter: rate.map(Limiter::new),
-                    is_revoked: AtomicBool::new(false),
                 })
             };
             (hash, kept.unwrap_or_else(new))
         });
-        let grants: HashMap<_, _> = grants.collect();
-        for (hash, old) in &self.grants {
-            old.is_revoked
-                .store(!grants.contains_key(hash), Ordering::Relaxed);
-        }
         *self = Self {
             version: Some(config.version),
             freshness: self.freshness,
             enabled: auth.is_enabled(),
-            grants,
+            grants: grants.collect(),
         };
     }
 }

@@ -68,7 +68,7 @@ impl From<AccessError> for Denial {
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
     /// The hash of the presented secret.
-    hash: Option<blake3::Hash>,
+    pub(super) hash: Option<blake3::Hash>,
     /// Whether the listener requires a token even while the cluster does not.
     exposed: bool,
     pub(crate) enforced: bool,

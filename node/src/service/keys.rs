@@ -417,10 +417,10 @@ impl Keys {
         op: ClientOp,
     ) -> Result<ClientReply, KeyError> {
         let (caller, runtime) = (request.caller, self.runtime());
-        let grant = caller.authenticate().ok().flatten().cloned();
+        let token = caller.hash.filter(|_| caller.enforced);
         let request = self.request(request, bucket, op);
         runtime.count_keys(&request);
-        let reply = runtime.dispatch(self.tenant(), request, grant).await;
+        let reply = runtime.dispatch(self.tenant(), request, token).await;
         if let ClientReply::Failed(ClientError::Contended {
             maybe_applied: false,
         }) = reply

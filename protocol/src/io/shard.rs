@@ -86,6 +86,7 @@ pub enum Input {
     /// The response to [`Output::Evaluate`].
     Evaluated(Box<Evaluation>),
     /// These updates, transactions and programs are to stop. Each fails as contended, unless it is too late for that.
+    /// Repeat it for those that go on waiting: an abort without a majority is not retried.
     Withdraw(BTreeSet<RequestId>),
     /// The clients of these requests have left. Wide transactions and programs among them are withdrawn.
     Abandoned(BTreeSet<RequestId>),

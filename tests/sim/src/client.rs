@@ -502,7 +502,7 @@ impl World {
             bucket,
             op,
         };
-        self.hand_over(node, partition, id, request);
+        self.hand_over(node, partition, id, request, client.is_some());
         id
     }
 

@@ -32,13 +32,16 @@ impl Task {
         self.withdraw_revoked(now);
     }
 
+    /// A request is withdrawn again at each check, because its abort may have found no majority.
     pub(super) fn withdraw_revoked(&mut self, now: Now) {
-        let mut revoked = BTreeSet::new();
-        for (&id, waiting) in &mut self.waiting {
-            if waiting.grant.take_if(|it| it.has_ended(now.wall)).is_some() {
-                revoked.insert(id);
-            }
-        }
+        let tokens = self.tools.handle.tokens();
+        let revoked: BTreeSet<_> = self
+            .waiting
+            .iter()
+            .filter(|(_, it)| it.token.is_some_and(|it| tokens.has_ended(&it, now.wall)))
+            .map(|(&id, _)| id)
+            .collect();
+        drop(tokens);
         if !revoked.is_empty() {
             self.handle(now, Input::Withdraw(revoked));
         }

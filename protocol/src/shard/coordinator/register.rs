@@ -331,7 +331,7 @@ impl RegisterOp {
                 (Step::Done, None)
             }
             (ReplyKind::Register(RegisterReply::Outcome(Some(WITHDRAWN))), _)
-                if self.withdrawal == Withdrawal::Sent =>
+                if self.withdrawal != Withdrawal::NearDeadline =>
             {
                 self.on_withdrawn(cx)
             }

@@ -12,9 +12,9 @@ use super::{
     Bed, asks_for, get, incr, increment, is_committed, is_decide, results, step, transact,
 };
 
-fn contended(maybe_applied: bool) -> ClientReply {
-    ClientReply::Failed(ClientError::Contended { maybe_applied })
-}
+const WITHDRAWN: ClientReply = ClientReply::Failed(ClientError::Contended {
+    maybe_applied: false,
+});
 
 fn keyed_increment() -> ClientOp {
     let mut op = increment("a");
@@ -44,20 +44,21 @@ impl Bed {
     }
 }
 
+const WRITES: [fn() -> ClientOp; 7] = [
+    || increment("a"),
+    keyed_increment,
+    || append("0"),
+    || transact(&[incr("a"), incr("b")], None),
+    || transact(&[incr("b"), incr("a")], None),
+    || transact(&[incr("a"), incr("b")], Some(7)),
+    || transact(&[incr("b"), incr("a")], Some(7)),
+];
+
 #[test]
 fn withdrawn_write_never_commits() {
-    let writes: [(fn() -> ClientOp, bool); 7] = [
-        (|| increment("a"), false),
-        (keyed_increment, true),
-        (|| append("0"), false),
-        (|| transact(&[incr("a"), incr("b")], None), false),
-        (|| transact(&[incr("b"), incr("a")], None), false),
-        (|| transact(&[incr("a"), incr("b")], Some(7)), false),
-        (|| transact(&[incr("b"), incr("a")], Some(7)), false),
-    ];
     let (locking, holding) = ([incr("slow"), incr("a")], [get("a"), incr("slow")]);
     for (ops, expected) in [(locking, "1"), (holding, "")] {
-        for (number, (write, is_unknown)) in writes.iter().enumerate() {
+        for (number, write) in WRITES.iter().enumerate() {
             for wait in [0, 50 * MS, 300 * MS] {
                 let mut bed = Bed::new();
                 let holder = bed.block(&ops);
@@ -67,7 +68,7 @@ fn withdrawn_write_never_commits() {
                 bed.cluster.advance(200 * MS);
                 bed.unblock(holder);
                 let reply = bed.cluster.reply(request);
-                assert_eq!(reply, Some(contended(*is_unknown)), "{number} {wait}");
+                assert_eq!(reply, Some(WITHDRAWN), "{number} {wait}");
                 assert_eq!(bed.values(["a", "b"]), [expected, ""], "{number} {wait}");
             }
         }
@@ -89,7 +90,7 @@ fn group_commits_without_its_withdrawn_member() {
         bed.cluster.advance(100 * MS);
         bed.unblock(holder);
         let replies = requests.map(|it| bed.cluster.reply(it));
-        assert_eq!(replies[2], Some(contended(false)));
+        assert_eq!(replies[2], Some(WITHDRAWN));
         let committed = replies.each_ref().map(|it| is_committed(it.as_ref()));
         assert_eq!(committed, [true, true, false, true]);
         assert_eq!(bed.values(["a", "c", "d", "e"]), ["4", "1", "", "1"]);
@@ -116,7 +117,27 @@ fn withdrawal_during_the_decide_reports_which_came_first() {
         bed.cluster.advance(SECOND);
         let reply = bed.cluster.reply(request);
         assert_eq!(is_committed(reply.as_ref()), commits, "{reply:?}");
-        assert!(commits || reply == Some(contended(false)), "{reply:?}");
+        assert!(commits || reply == Some(WITHDRAWN), "{reply:?}");
         assert_eq!(bed.values(["a", "b"]), [if commits { "1" } else { "" }; 2]);
+    }
+}
+
+#[test]
+fn repeated_withdrawal_replaces_an_abort_without_a_majority() {
+    for (number, write) in WRITES.iter().enumerate() {
+        let mut bed = Bed::new();
+        let holder = bed.block(&[incr("slow"), incr("a")]);
+        let request = bed.cluster.client(bed.replicas[1], write());
+        bed.cluster.advance(300 * MS);
+        let [first, node, last] = bed.replicas;
+        bed.cluster.believe_dead(node, &[first, last]);
+        bed.withdraw(request);
+        bed.cluster.advance(MS);
+        bed.cluster.believe_dead(node, &[]);
+        bed.withdraw(request);
+        bed.cluster.advance(200 * MS);
+        bed.unblock(holder);
+        assert_eq!(bed.cluster.reply(request), Some(WITHDRAWN), "{number}");
+        assert_eq!(bed.values(["a", "b"]), ["1", ""], "{number}");
     }
 }

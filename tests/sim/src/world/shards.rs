@@ -318,6 +318,7 @@ impl World {
         partition: u16,
         id: RequestId,
         request: ClientRequest,
+        has_client: bool,
     ) {
         let this = &self.nodes[node];
         let shard = usize::from(partition) % this.slots.len().max(1);
@@ -327,7 +328,8 @@ impl World {
             shard: shard as u8,
         };
         self.input_if_alive(at, Input::Client(id, request));
-        if self.plan.withdraws() && self.rng.chance(300) {
+        // The checkers' own requests have no client, and must finish.
+        while self.plan.withdraws() && has_client && self.rng.chance(300) {
             let (input, after) = (Input::Withdraw([id].into()), self.rng.tailed(2 * MS));
             self.schedule(after, Ev::Mail { at, input });
         }

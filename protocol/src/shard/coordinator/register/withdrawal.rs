@@ -1,7 +1,7 @@
 //! Aborts a client's update that waits for a lock or a hold: when it is withdrawn, or near its deadline, so that its
 //! outcome is known.
 //!
-//! Invariant: the client is told that nothing was written only after the register has chosen a receipt for the abort.
+//! Invariant: the client is told that this request wrote nothing only after the register has chosen a receipt for the abort.
 //! Until then the update goes on, and may still succeed.
 
 use super::{Progress, RegisterOp, WAIT};
@@ -45,10 +45,8 @@ impl RegisterOp {
         &mut self,
         cx: &mut OpCx<'_>,
     ) -> Progress {
-        if self.withdrawal == Withdrawal::NearDeadline {
-            self.withdrawal = Withdrawal::WhenBlocked;
-            self.arm(cx, self.due);
-        }
+        self.withdrawal = Withdrawal::WhenBlocked;
+        self.arm(cx, self.due);
         WAIT
     }
 
@@ -62,8 +60,7 @@ impl RegisterOp {
     }
 
     pub(super) fn on_withdrawn(&mut self, cx: &mut OpCx<'_>) -> Progress {
-        let maybe_applied =
-            matches!(&self.request, ProposerRequest::Update(_, it) if it.idempotency_key.is_some());
+        let maybe_applied = false;
         let error = ClientError::Contended { maybe_applied };
         self.answer(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))

@@ -54,7 +54,7 @@ fn waiting_transactions_end_with_their_token() {
     let mut clients = [nodes.client(), nodes.client()];
     let root = require_tokens(node);
     let revoked = create_token(node, &root, &json!({"name": "revoked", "role": "write"}));
-    let settings = json!({"name": "expiring", "role": "write", "expires": "8s"});
+    let settings = json!({"name": "expiring", "role": "write", "expires": "1h"});
     let expiring = create_token(node, &root, &settings);
     paused.pause();
     let keys = |count| (0..count).map(|number| format!("k{number}"));
@@ -80,6 +80,9 @@ fn waiting_transactions_end_with_their_token() {
             .map(|(op, count)| scope.spawn(move || transact(revoked, op, count)));
         // The result is the same if the revocation arrives first.
         thread::sleep(Duration::from_secs(1));
+        for (name, expires) in [("/tokens/revoked", "1h"), ("/tokens/expiring", "3s")] {
+            admin(node, "PUT", name, &root, &json!({"expires": expires}));
+        }
         admin(node, "DELETE", "/tokens/revoked", &root, &Value::Null);
         for response in requests.map(|it| it.join().expect("a client")) {
             assert_eq!(response.status, 401, "{}", response.text());

@@ -179,6 +179,10 @@ impl Streamed {
         }
     }
 
+    pub(crate) fn reauthenticate(&self) -> Result<(), Denial> {
+        self.caller.refreshed(&self.keys).authenticate().map(drop)
+    }
+
     pub(crate) fn is_past_deadline(&self) -> bool {
         self.until.is_some_and(|until| until <= Instant::now())
     }

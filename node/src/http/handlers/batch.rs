@@ -136,7 +136,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
         _memory: (text.clone(), share),
     };
     let chunks = common::chunks(run(Arc::new(worker), planned));
-    let mut response = Response::new(Body::stream(chunks));
+    let mut response = Response::new(Body::results(chunks));
     response
         .headers_mut()
         .insert(CONTENT_TYPE, HeaderValue::from_static(media));
@@ -171,6 +171,16 @@ enum Pacing {
 }
 
 impl Worker {
+    /// Waits until another line may run, and refuses it if the token has ended by then.
+    async fn admit(&self) -> Result<(), KeyError> {
+        self.stream.reauthenticate()?;
+        if let Some(pacing) = &self.pacing {
+            Box::pin(self.pace(pacing)).await?;
+            self.stream.reauthenticate()?;
+        }
+        Ok(())
+    }
+
     /// Waits until the rate limits allow another line.
     async fn pace(&self, pacing: &Mutex<Pacing>) -> Result<(), KeyError> {
         let mut pacing = pacing.lock().await;
@@ -269,9 +279,7 @@ async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {
     };
     let (stream, key) = (&worker.stream, operation.key().clone());
     let is_keyed = operation.has_idempotency_key();
-    if let Some(pacing) = &worker.pacing
-        && let Err(error) = Box::pin(worker.pace(pacing)).await
-    {
+    if let Err(error) = worker.admit().await {
         return Completed::Failed(key, with_outcome(error.into(), is_keyed));
     }
     let (keys, bucket, request) = (&stream.keys, &stream.bucket, stream.request());

@@ -181,7 +181,7 @@ fn respond(
     let body = loop {
         if head.len() > SMALL {
             let chunks = std::iter::once(head.into()).chain(rest);
-            break Body::stream(stream::iter(chunks));
+            break Body::results(stream::iter(chunks));
         }
         match rest.next() {
             Some(chunk) => head.extend_from_slice(&chunk),

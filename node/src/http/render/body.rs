@@ -18,6 +18,8 @@ use crate::memory_budget;
 /// request's guard until hyper has consumed its last byte.
 pub(crate) struct Body {
     content: Content,
+    /// A stream ends with an error line once the request's token has ended.
+    needs_token: bool,
     guard: Option<Guard>,
     /// HTTP/2 only.
     progress: Option<Arc<SendProgress>>,
@@ -30,35 +32,39 @@ enum Content {
 }
 
 impl Body {
-    pub(crate) fn empty() -> Self {
+    fn new(content: Content) -> Self {
         Self {
-            content: Content::Empty,
+            content,
+            needs_token: false,
             guard: None,
             progress: None,
         }
+    }
+
+    pub(crate) fn empty() -> Self {
+        Self::new(Content::Empty)
     }
 
     pub(crate) fn full(bytes: impl Into<Bytes>) -> Self {
         let bytes = bytes.into();
-        let content = if bytes.is_empty() {
+        Self::new(if bytes.is_empty() {
             Content::Empty
         } else {
             Content::Full(bytes)
-        };
+        })
+    }
+
+    /// Creates a streamed body that ends with the request's token. The stream must encode any other errors in its own chunks.
+    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
         Self {
-            content,
-            guard: None,
-            progress: None,
+            needs_token: true,
+            ..Self::results(chunks)
         }
     }
 
-    /// Creates a streamed body. The stream must encode any errors in its own chunks.
-    pub(crate) fn stream(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
-        Self {
-            content: Content::Stream(Box::pin(chunks)),
-            guard: None,
-            progress: None,
-        }
+    /// Creates a streamed body that outlasts the request's token, because the client must learn which writes took effect.
+    pub(crate) fn results(chunks: impl Stream<Item = Bytes> + Send + 'static) -> Self {
+        Self::new(Content::Stream(Box::pin(chunks)))
     }
 
     /// Length in bytes where it is known.
@@ -124,8 +130,9 @@ impl http_body::Body for Body {
             }
             Content::Full(bytes) => Poll::Ready(Some(bytes)),
             Content::Stream(mut chunks) => {
-                if let Some(Err(denial)) = this.guard.as_ref().map(Guard::reauthenticate) {
-                    // Streams are NDJSON, in chunks of whole lines.
+                let guard = this.guard.as_ref().filter(|_| this.needs_token);
+                if let Some(Err(denial)) = guard.map(Guard::reauthenticate) {
+                    // These streams are NDJSON, in chunks of whole lines.
                     let line = serde_json::json!({"error": Refused::from(denial).to_json()});
                     return Poll::Ready(Some(Ok(Frame::data(format!("{line}\n").into()))));
                 }

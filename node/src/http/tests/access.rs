@@ -382,7 +382,7 @@ async fn revocation_ends_a_running_batch() {
         ("authorization", "Bearer read"),
         ("content-type", "application/x-ndjson"),
     ];
-    let lines = "{\"op\":\"get\",\"key\":\"held\"}\n".repeat(2);
+    let lines = "{\"op\":\"get\",\"key\":\"held\"}\n".repeat(3);
     let mut client = facade.client().await;
     client
         .send(request(
@@ -396,7 +396,10 @@ async fn revocation_ends_a_running_batch() {
     tokio::task::yield_now().await;
     edit(&facade, |auth| auth.revoke("read", 2).unwrap());
     facade.backend.release();
-    assert_eq!(client.answer(false).await.json()["error"]["status"], 401);
+    let lines = super::lists::lines(client.answer(false).await.text().as_ref());
+    let statuses: Vec<_> = lines.iter().map(|line| &line["status"]).collect();
+    assert_eq!(statuses, [404, 401, 401]);
+    assert_eq!(lines[2]["error"]["outcome"], "not-written");
     assert_eq!(facade.backend.count(), 1);
 }
 

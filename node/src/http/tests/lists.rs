@@ -179,7 +179,7 @@ async fn a_stream_has_a_line_for_each_key() {
     assert_eq!((failed.status, failed.problem().as_str()), (503, "quorum"));
 }
 
-fn lines(text: &str) -> Vec<Value> {
+pub(super) fn lines(text: &str) -> Vec<Value> {
     text.lines()
         .map(|line| serde_json::from_str(line).expect("a line of JSON"))
         .collect()

@@ -123,6 +123,11 @@ impl Caller {
         Self::new(keys, self.hash, self.exposed)
     }
 
+    /// Checks that the token is still valid.
+    pub(crate) fn reauthenticate(&self, keys: &Keys) -> Result<(), Denial> {
+        self.refreshed(keys).authenticate().map(drop)
+    }
+
     /// Runs a long request only for as long as `check` accepts the caller by the current tokens.
     pub(crate) async fn while_authorized<T, E>(
         &self,

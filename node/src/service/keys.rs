@@ -425,7 +425,7 @@ impl Keys {
             maybe_applied: false,
         }) = reply
         {
-            caller.refreshed(self).authenticate()?;
+            caller.reauthenticate(self)?;
         }
         Ok(reply)
     }

@@ -72,7 +72,7 @@ impl Guard {
 
     /// Checks that the token is still valid, during a slow upload or a streamed response.
     pub(crate) fn reauthenticate(&self) -> Result<(), Denial> {
-        self.caller.refreshed(self.keys()).authenticate().map(drop)
+        self.caller.reauthenticate(self.keys())
     }
 }
 
@@ -180,7 +180,7 @@ impl Streamed {
     }
 
     pub(crate) fn reauthenticate(&self) -> Result<(), Denial> {
-        self.caller.refreshed(&self.keys).authenticate().map(drop)
+        self.caller.reauthenticate(&self.keys)
     }
 
     pub(crate) fn is_past_deadline(&self) -> bool {

@@ -896,6 +896,8 @@ fn quietly(commits: &Commits, shard: usize, number: u64, batch: Batch) {
 fn a_caller_commits_what_it_submitted(place: &impl Place) {
     let (disk, _) = place.open();
     let commits = Commits::of(&disk);
+    // The committer thread takes whatever is queued when it starts, so let it fall asleep first.
+    std::thread::sleep(std::time::Duration::from_secs(1));
     let at = |number| key(1, number, b"k");
     for (shard, number) in [(0, 1), (1, 2), (0, 3)] {
         let one = batch(vec![merge(&at(number), &value(1, b"v"))]);

@@ -63,7 +63,14 @@ exit_if_failed
 case "$profile $*" in
   "default --workspace" | "default --locked --workspace") phase "doc tests" "$cargo" test --doc --no-fail-fast "$@" ;;
 esac
-phase tests "$cargo" nextest run --profile "$profile" "$@"
+# Linux shares the CPU between sessions first, and counts all containers together as one. Outside any session, as under
+# some CI runners, each thread of the tests would get as much as all containers, and a broker would not boot.
+own_session=()
+if autogroup=$(cat /proc/self/autogroup 2>/dev/null) && [ -z "$autogroup" ]; then
+  echo "Running the tests in a session of their own, to share the CPU with containers."
+  own_session=(setsid --wait)
+fi
+phase tests ${own_session[@]+"${own_session[@]}"} "$cargo" nextest run --profile "$profile" "$@"
 python3 scripts/summarize_tests.py "$reports" || failed+=("no tests ran")
 exit_if_failed
 echo "Passed in $SECONDS s."

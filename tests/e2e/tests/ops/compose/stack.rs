@@ -202,7 +202,8 @@ impl Stack {
             .arg(profile)
             .env("TORC_OFFLINE", "1")
             .env("TORC_BIN", binary::torc())
-            .env("TORC_HEALTHY_SECONDS_MAX", "900");
+            // Where the other tests starve the containers, the brokers boot only after those tests have ended.
+            .env("TORC_HEALTHY_SECONDS_MAX", "2400");
         succeed(&mut command)
     }
 

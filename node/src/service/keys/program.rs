@@ -18,6 +18,7 @@ use super::quota::NUMBER_BYTES_MAX;
 use super::{Access, KeyError, Keys, OpenBucket, Request};
 use crate::memory_budget::{SMALL, Share};
 use crate::runtime::shard_task::Evaluator;
+use crate::service::auth::Caller;
 
 /// The keys of an operation, and how it uses each.
 #[derive(Debug, Default)]
@@ -112,15 +113,16 @@ impl Keys {
     ) -> Result<Vec<Observed>, KeyError> {
         bucket.require_transactions()?;
         let mut observed = Vec::new();
-        self.get_each(request, bucket, keys, |key, found| {
+        let read = self.get_each(request, bucket, keys, |key, found| {
             observed.push(Observed {
                 key,
                 digest: found.record.as_ref().map(Record::digest),
                 is_live: found.live().is_some(),
             });
             Ok(())
-        })
-        .await?;
+        });
+        let check = |caller: &Caller| Ok(caller.authenticate().map(drop)?);
+        request.caller.while_authorized(self, check, read).await?;
         Ok(observed)
     }
 

@@ -51,14 +51,14 @@ fn waiting_transactions_end_with_their_token() {
     let (node, paused) = (&nodes.cluster.nodes[0], &nodes.cluster.nodes[2]);
     // Some keys need the paused node, and the revocation does not.
     node.assert_command("bucket create pair --conflict linearizable -n 2", 0, "");
-    let mut clients = [nodes.client(), nodes.client()];
+    let mut clients = [nodes.client(), nodes.client(), nodes.client()];
     let root = require_tokens(node);
     let revoked = create_token(node, &root, &json!({"name": "revoked", "role": "write"}));
     let settings = json!({"name": "expiring", "role": "write", "expires": "1h"});
     let expiring = create_token(node, &root, &settings);
     paused.pause();
     let keys = |count| (0..count).map(|number| format!("k{number}"));
-    for (client, name) in clients.iter_mut().zip(["MGET", "DEL"]) {
+    for (client, name) in clients.iter_mut().zip(["MGET", "DEL", "WATCH"]) {
         client.expect(&format!("AUTH {expiring} => +OK"));
         let command: Vec<_> = [name.to_owned()].into_iter().chain(keys(300)).collect();
         client.send(&encode(&command)).expect("send");

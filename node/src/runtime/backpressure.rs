@@ -285,9 +285,9 @@ impl Drop for Queued<'_> {
 }
 
 impl Signals {
-    /// Returns true once, after the client has left.
-    pub(super) fn take_abandoned(&self) -> bool {
-        self.is_abandoned.swap(false, Ordering::Relaxed)
+    /// Returns whether the client has left.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_abandoned.load(Ordering::Relaxed)
     }
 }
 

@@ -1,4 +1,6 @@
 //! Ends the requests whose client has left, or whose token was revoked or has expired.
+//!
+//! A request is withdrawn again at each check, because its abort may have found no majority.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +25,7 @@ impl Task {
         let abandoned: BTreeSet<_> = self
             .waiting
             .iter()
-            .filter(|(_, it)| it.signals.as_ref().is_some_and(|it| it.take_abandoned()))
+            .filter(|(_, it)| it.signals.as_ref().is_some_and(|it| it.is_abandoned()))
             .map(|(&id, _)| id)
             .collect();
         if !abandoned.is_empty() {
@@ -32,7 +34,6 @@ impl Task {
         self.withdraw_revoked(now);
     }
 
-    /// A request is withdrawn again at each check, because its abort may have found no majority.
     pub(super) fn withdraw_revoked(&mut self, now: Now) {
         let tokens = self.tools.handle.tokens();
         let revoked: BTreeSet<_> = self

@@ -26,60 +26,6 @@ fn on_keys(name: &str, count: usize, value: Option<&str>) -> Vec<String> {
 }
 
 #[test]
-fn multi_never_fails_beside_other_clients() {
-    const TURNS: usize = 40;
-    let nodes = Nodes::start(3, CONFIG);
-    let scripts: [&[&str]; 3] = [
-        &["MULTI", "INCR n", "EXPIRE n 600", "EXEC"],
-        &["MULTI", "INCR other", "INCR n", "EXEC"],
-        &["INCR n"],
-    ];
-    thread::scope(|scope| {
-        for number in 0..18 {
-            let (mut client, script) = (
-                Client::connect(nodes.resp[number % 3]),
-                scripts[number / 3 % 3],
-            );
-            scope.spawn(move || {
-                for _ in 0..TURNS {
-                    let reply = pipeline(&mut client, script).pop().expect("a reply");
-                    assert!(reply.starts_with("[:") || reply.starts_with(':'), "{reply}");
-                }
-            });
-        }
-    });
-    nodes.client().expect(&format!(
-        "GET n => {}\nGET other => {}",
-        18 * TURNS,
-        6 * TURNS
-    ));
-}
-
-#[test]
-fn commands_take_ten_thousand_keys() {
-    let nodes = Nodes::start(1, "");
-    let mut client = nodes.client();
-    assert_eq!(
-        client.call(&on_keys("MSET", 9_000, Some("v"))).text(),
-        "+OK"
-    );
-    let values = client.call(&on_keys("MGET", 10_000, None));
-    assert_eq!(
-        values.items().iter().filter(|it| it.text() == "v").count(),
-        9_000
-    );
-    assert_eq!(
-        client.call(&on_keys("EXISTS", 10_000, None)).text(),
-        ":9000"
-    );
-    assert_eq!(
-        client.call(&on_keys("UNLINK", 10_000, None)).text(),
-        ":9000"
-    );
-    client.expect("DBSIZE => :0");
-}
-
-#[test]
 fn wide_transaction_stops_when_its_client_leaves() {
     let nodes = Nodes::start(2, super::PATIENT);
     let mut client = nodes.client();
@@ -178,4 +124,62 @@ fn multi_has_the_numbers_and_the_database_of_its_connection() {
         SELECT 1 => -ERR a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT Transaction discarded because of previous errors.",
     );
+}
+
+mod heavy {
+    use super::*;
+
+    #[test]
+    fn multi_never_fails_beside_other_clients() {
+        const TURNS: usize = 40;
+        let nodes = Nodes::start(3, CONFIG);
+        let scripts: [&[&str]; 3] = [
+            &["MULTI", "INCR n", "EXPIRE n 600", "EXEC"],
+            &["MULTI", "INCR other", "INCR n", "EXEC"],
+            &["INCR n"],
+        ];
+        thread::scope(|scope| {
+            for number in 0..18 {
+                let (mut client, script) = (
+                    Client::connect(nodes.resp[number % 3]),
+                    scripts[number / 3 % 3],
+                );
+                scope.spawn(move || {
+                    for _ in 0..TURNS {
+                        let reply = pipeline(&mut client, script).pop().expect("a reply");
+                        assert!(reply.starts_with("[:") || reply.starts_with(':'), "{reply}");
+                    }
+                });
+            }
+        });
+        nodes.client().expect(&format!(
+            "GET n => {}\nGET other => {}",
+            18 * TURNS,
+            6 * TURNS
+        ));
+    }
+
+    #[test]
+    fn commands_take_ten_thousand_keys() {
+        let nodes = Nodes::start(1, "");
+        let mut client = nodes.client();
+        assert_eq!(
+            client.call(&on_keys("MSET", 9_000, Some("v"))).text(),
+            "+OK"
+        );
+        let values = client.call(&on_keys("MGET", 10_000, None));
+        assert_eq!(
+            values.items().iter().filter(|it| it.text() == "v").count(),
+            9_000
+        );
+        assert_eq!(
+            client.call(&on_keys("EXISTS", 10_000, None)).text(),
+            ":9000"
+        );
+        assert_eq!(
+            client.call(&on_keys("UNLINK", 10_000, None)).text(),
+            ":9000"
+        );
+        client.expect("DBSIZE => :0");
+    }
 }

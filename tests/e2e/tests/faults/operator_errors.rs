@@ -60,7 +60,13 @@ fn node_without_a_zone_is_named_in_plan_log_and_status() {
 
 #[test]
 fn ring_change_shows_in_metrics_without_the_default_bucket() {
-    let mut cluster = Cluster::start(3, Options::default());
+    // The first write waits for the fsync of the bucket's deletion, which other tests can delay by seconds.
+    let options = Options {
+        config: Some("deadline = \"20s\"".to_owned()),
+        request_max: READY_MAX,
+        ..Options::default()
+    };
+    let mut cluster = Cluster::start(3, options);
     let node = &cluster.nodes[0];
     node.assert_command("bucket create other", 0, "other");
     node.assert_command("bucket delete default --yes", 0, "default");

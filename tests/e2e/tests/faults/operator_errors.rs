@@ -60,7 +60,7 @@ fn node_without_a_zone_is_named_in_plan_log_and_status() {
 
 #[test]
 fn ring_change_shows_in_metrics_without_the_default_bucket() {
-    // The first write waits for the fsync of the bucket's deletion, which other tests can delay by seconds.
+    // The first write waits until the bucket's deletion is committed, which can take seconds beside other tests.
     let options = Options {
         config: Some("deadline = \"20s\"".to_owned()),
         request_max: READY_MAX,

@@ -127,6 +127,8 @@ fn multi_has_the_numbers_and_the_database_of_its_connection() {
 }
 
 mod heavy {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -163,6 +165,11 @@ mod heavy {
     fn commands_take_ten_thousand_keys() {
         let nodes = Nodes::start(1, "");
         let mut client = nodes.client();
+        // A wide command may take `deadline_max`, which is 60 s.
+        let stream = client.drained_stream().unwrap();
+        stream
+            .set_read_timeout(Some(Duration::from_secs(90)))
+            .unwrap();
         assert_eq!(
             client.call(&on_keys("MSET", 9_000, Some("v"))).text(),
             "+OK"

@@ -2,10 +2,8 @@
 
 use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
 
-/// Longer than the default `deadline_max`, which a wide command may use.
-const TIMEOUT: Duration = Duration::from_secs(90);
+use torc_e2e::cluster::READY_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reply {
@@ -53,8 +51,8 @@ impl Client {
     pub(super) fn try_connect(address: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(TIMEOUT))?;
-        stream.set_write_timeout(Some(TIMEOUT))?;
+        stream.set_read_timeout(Some(READY_MAX))?;
+        stream.set_write_timeout(Some(READY_MAX))?;
         Ok(Self(BufReader::new(stream)))
     }
 

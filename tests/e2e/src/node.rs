@@ -235,19 +235,10 @@ impl Node {
         http::send(self.admin, request, REQUEST_MAX).map_err(|error| error.to_string())
     }
 
-    /// Puts a value; the write must be acknowledged. Other tests can stall the disk, so it is repeated once if it was
-    /// refused after waiting for that. An overloaded node refuses sooner.
+    /// Puts a value; the write must be acknowledged.
     #[track_caller]
     pub fn put(&self, target: &str, value: impl Into<Vec<u8>>) -> Response {
-        /// A write that cannot start within three quarters of the default deadline is refused.
-        const START_MAX: Duration = Duration::from_millis(1_500);
-        let (request, began) = (Request::put(target, value), Instant::now());
-        let mut result = self.ask(&request);
-        let is_refusal = |it: &Response| it.text().contains("urn:torc:problem:overloaded");
-        if began.elapsed() >= START_MAX && result.as_ref().is_ok_and(is_refusal) {
-            result = self.ask(&request);
-        }
-        match result {
+        match self.ask(&Request::put(target, value)) {
             Ok(response) if response.status == 204 => response,
             other => panic!("PUT {target} on {}: {}", self.name, shown(other)),
         }

@@ -34,7 +34,7 @@ LAYERS = {
     ),
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"
-        " replica handoff unconfirmed repair gc indexer sweeper coordinator self lag peer"
+        " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self lag peer"
     ),
     "cli/src": "support commands main self",
     "cli/src/support": (
@@ -43,7 +43,7 @@ LAYERS = {
     ),
     "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",
     "cli/src/commands/bench": "args nodes buckets report watch run compare sweep self",
-    "cli/src/commands/demo": "args load text remote show self",
+    "cli/src/commands/demo": "args load text remote show undo self",
     "cli/src/commands/lock": "descendants guard self",
     "cli/src/commands/ring": "show recover self",
 }

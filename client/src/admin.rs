@@ -46,7 +46,7 @@ pub struct Agreement {
 /// A client of one or more admin listeners.
 #[derive(Clone, Debug)]
 pub struct Admin {
-    client: Client,
+    pub(crate) client: Client,
 }
 
 impl Admin {

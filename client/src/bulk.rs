@@ -23,6 +23,9 @@ use crate::transport::Call;
 /// Request size above which lines go into another batch. Nodes accept at least 16 MiB.
 const REQUEST_BYTES: usize = 4 << 20;
 
+/// The maximum number of [`PageRequest::slots`].
+pub const SLOTS_MAX: usize = 256;
+
 /// The state of a key, independent of the cluster that stores it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
@@ -37,7 +40,7 @@ pub struct Entry {
 pub struct EntryValue {
     /// The value.
     pub bytes: Bytes,
-    /// The content type; empty for none.
+    /// The content type, as [`crate::content_type::to_text`] writes it; empty for none.
     pub content_type: String,
     /// When the value expires. Reads return [`Expiry::Never`] or [`Expiry::At`].
     pub expiry: Expiry,
@@ -106,6 +109,9 @@ pub struct PageRequest {
     pub limit: Option<usize>,
     /// Replicas to read; the bucket's default otherwise.
     pub r: Option<Quorum>,
+    /// Unless it is empty, only the keys in these slots: up to [`SLOTS_MAX`], in ascending order. Needs
+    /// [`Client::at_snapshot`].
+    pub slots: Vec<u32>,
 }
 
 impl Entry {
@@ -288,6 +294,8 @@ impl Client {
         query.push_some("cursor", request.cursor.as_ref());
         query.push_some("limit", request.limit);
         query.push_some("r", request.r);
+        let slots: Vec<String> = request.slots.iter().map(u32::to_string).collect();
+        query.push_bytes("slots", slots.join(".").as_bytes());
         query.push("order", "token".to_owned());
         require_found(self.run(&operation, None).await?)?.json("a list of keys")
     }
@@ -400,6 +408,28 @@ impl Client {
         let results = vec![Ok(Stored::default()); entries.len()];
         self.send_writes(bucket, &lines, entry_of_line, results)
             .await
+    }
+
+    /// Writes entries into an `lww` bucket, and replaces no value: a key that has one fails with status 412, and a
+    /// concurrent write wins. Returns a result for each entry, in order.
+    ///
+    /// # Errors
+    /// When a request fails as a whole, as it does on a node older than 0.4.0. Some entries may have been written.
+    pub async fn put_missing_entries(
+        &self,
+        bucket: &str,
+        entries: &[Entry],
+        w: Option<Quorum>,
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
+        let client = self.with_parameter("if_missing", "true");
+        client.put_entries(bucket, entries, false, w).await
+    }
+
+    /// Returns a client whose batches fail with status 404 unless their bucket has this [id](BucketIdentity::id). Nodes
+    /// refuse its other requests for keys, and those older than 0.4.0 refuse all.
+    #[must_use]
+    pub fn for_bucket_id(&self, id: u32) -> Self {
+        self.with_parameter("bucket_id", &id.to_string())
     }
 
     /// Sends lines, and records each failure in the result of the line's entry.

@@ -41,6 +41,8 @@ pub(crate) enum Retry {
 pub(crate) struct Operation {
     pub(crate) call: Call,
     pub(crate) query: Query,
+    /// The client's own query parameters.
+    pub(crate) parameters: Option<Arc<Query>>,
     pub(crate) deadline: Duration,
     /// The time that a long poll waits, in addition to the deadline.
     pub(crate) long_poll: Duration,
@@ -170,7 +172,11 @@ impl Operation {
     async fn attempt(&self, transport: &Transport, node: Arc<Node>, began: Instant) -> Attempt {
         let left = self.deadline.saturating_sub(began.elapsed());
         let mut call = Call {
-            target: format!("{}{}", self.call.target, self.query.write()),
+            target: format!(
+                "{}{}",
+                self.call.target,
+                self.query.write_with(self.parameters.as_deref())
+            ),
             ..self.call.clone()
         };
         if let Ok(deadline) = HeaderValue::try_from(millis(left)) {

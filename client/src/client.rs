@@ -36,6 +36,8 @@ pub struct Client {
     last_node: Option<Arc<Mutex<Option<Responder>>>>,
     /// Only inside a [`crate::Conditional`].
     pub(crate) value_condition: Option<Box<crate::ValueCondition>>,
+    /// Query parameters that it adds to every request for keys.
+    parameters: Option<Arc<Query>>,
 }
 
 #[derive(Clone)]
@@ -142,6 +144,7 @@ impl Client {
             }),
             last_node: None,
             value_condition: None,
+            parameters: None,
         })
     }
 
@@ -153,6 +156,17 @@ impl Client {
             inner: Arc::clone(&self.inner),
             last_node: Some(Arc::default()),
             value_condition: None,
+            parameters: self.parameters.clone(),
+        }
+    }
+
+    /// Returns a client that adds a query parameter to every request for keys.
+    pub(crate) fn with_parameter(&self, name: &'static str, value: &str) -> Self {
+        let mut parameters = self.parameters.as_deref().cloned().unwrap_or_default();
+        parameters.set(name, value);
+        Self {
+            parameters: Some(Arc::new(parameters)),
+            ..self.clone()
         }
     }
 
@@ -328,6 +342,10 @@ impl Client {
     pub(crate) fn operation(&self, call: Call, retry: Retry) -> Operation {
         let hedge_after = self.inner.config.hedge_after;
         Operation {
+            parameters: self
+                .parameters
+                .clone()
+                .filter(|_| call.target.starts_with("/kv/")),
             call,
             query: Query::default(),
             deadline: self.inner.config.deadline,

@@ -12,6 +12,7 @@ use http::{HeaderValue, Method};
 use crate::bulk::{EntryValue, Expiry};
 use crate::call::Retry;
 use crate::client::{Client, require_found};
+use crate::content_type;
 use crate::error::Error;
 use crate::text::encode;
 use crate::transport::Call;
@@ -47,6 +48,8 @@ impl Client {
         call.headers.insert(CONTENT_TYPE, media);
         let mut operation = self.operation(call, Retry::Always);
         operation.hedge_after = None;
+        // An ETag names the same value in every snapshot.
+        operation.parameters = None;
         let response = require_found(self.run(&operation, None).await?)?;
         items::decode(response.body, versions.len()).ok_or(Error::Malformed {
             node: response.node,

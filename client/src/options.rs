@@ -117,9 +117,20 @@ impl Query {
         }
     }
 
-    pub(crate) fn write(&self) -> String {
+    /// Adds a parameter, replacing an earlier one.
+    pub(crate) fn set(&mut self, name: &'static str, value: &str) {
+        self.pairs.retain(|(known, _)| *known != name);
+        self.push(name, value);
+    }
+
+    /// Writes these parameters, followed by `others`.
+    pub(crate) fn write_with(&self, others: Option<&Self>) -> String {
         let mut text = String::new();
-        for (name, value) in &self.pairs {
+        for (name, value) in self
+            .pairs
+            .iter()
+            .chain(others.iter().flat_map(|it| &it.pairs))
+        {
             text.push(if text.is_empty() { '?' } else { '&' });
             text.push_str(name);
             text.push('=');
@@ -172,10 +183,10 @@ mod tests {
             ..WriteOptions::default()
         };
         assert_eq!(
-            options.query().write(),
+            options.query().write_with(None),
             "?w=2&ttl=30000ms&sloppy=true&durability=fsync"
         );
-        assert_eq!(ReadOptions::default().query().write(), "");
+        assert_eq!(ReadOptions::default().query().write_with(None), "");
         assert_eq!(millis(Duration::from_micros(10)), "1ms");
     }
 }

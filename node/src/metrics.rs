@@ -26,6 +26,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use torc_protocol::shard_io::Event;
 use torc_ring::{NodeId, ReadRepair};
 
+pub(crate) use self::backups::Point;
 pub(crate) use self::process::process_text;
 pub use self::scrape::Scrape;
 pub(crate) use self::series::RouteCounts;

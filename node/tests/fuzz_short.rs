@@ -23,6 +23,7 @@ mod targets;
 mod transaction;
 
 use torc_client::bulk::{EntryValue, Expiry};
+use torc_client::content_type;
 use torc_node::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };

@@ -323,4 +323,18 @@ mutants! {
     RingChangeForgetsLag = 261,
     /// An acceptor that misses a chosen state does not count as behind.
     StragglersForgotten = 262,
+    /// A node pins its state for a snapshot without holding its writes.
+    SnapshotWithoutHold = 280,
+    /// A hold that has ended by itself still counts.
+    LapsedHoldCounts = 281,
+    /// A snapshot needs no majority.
+    SnapshotOfMinority = 282,
+    /// A read of a snapshot takes the first record that it gets.
+    SnapshotReadsOneReplica = 283,
+    /// A read of a snapshot merges whichever quorum responds first.
+    SnapshotReadsAnyQuorum = 284,
+    /// A snapshot shows no intent, even if its transaction has committed.
+    SnapshotIgnoresIntents = 285,
+    /// A snapshot shows every intent, even if its transaction has not committed.
+    SnapshotAppliesIntents = 286,
 }

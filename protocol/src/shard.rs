@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
+use crate::io::client::ClientOp;
 use crate::io::gc::FloorStatus;
 use crate::io::shard::{Input, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
@@ -25,6 +26,7 @@ use crate::shard::local::unsettled::Unsettled;
 use crate::shard::repair::Repair;
 use crate::shard::replica::Replica;
 use crate::shard::replica::early::EarlyRequests;
+use crate::shard::snapshots::{Holder, Snapshots};
 use crate::shard::sweeper::Sweeper;
 use crate::shard::topology::Topology;
 use crate::shard::unconfirmed::Unconfirmed;
@@ -82,6 +84,7 @@ mod peer;
 mod repair;
 mod replica;
 mod settings;
+mod snapshots;
 mod sweeper;
 pub(crate) mod topology;
 mod unconfirmed;
@@ -117,6 +120,8 @@ pub struct Shard {
     sweeper: Sweeper,
     coordinator: Coordinator,
     proposer: Proposer,
+    holder: Holder,
+    snapshots: Snapshots,
     /// Ring version for which [`Output::Drained`] has yet to be emitted.
     drain: Option<RingVersion>,
     /// When the regions' lag was last reported.
@@ -151,6 +156,8 @@ impl Shard {
             sweeper: Sweeper::default(),
             coordinator: Coordinator::new(settings.lingering_max),
             proposer: Proposer::new(settings),
+            holder: Holder::default(),
+            snapshots: Snapshots::new(settings.seed),
             drain: None,
             lag_reported: now.mono,
             topo,
@@ -192,6 +199,10 @@ impl Shard {
     pub fn handle(&mut self, now: Now, input: Input) {
         self.set_time(now);
         match input {
+            Input::Client(id, request) if matches!(request.op, ClientOp::Snapshot(_)) => {
+                self.snapshots
+                    .on_client(op!(self), &self.holder, id, &request);
+            }
             Input::Client(id, request) => {
                 self.coordinator.on_client(op!(self), id, request, now.mono);
             }
@@ -215,7 +226,11 @@ impl Shard {
                 self.repair.on_liveness(local!(self), &before);
                 self.hints.housekeeping(cx!(self));
             }
-            Input::SpareSpace(bytes) => self.hints.on_spare_space(&self.topo.settings, bytes),
+            Input::SpareSpace(bytes) => {
+                self.hints.on_spare_space(&self.topo.settings, bytes);
+                self.holder.on_spare_space(local!(self), bytes);
+            }
+            Input::EndSnapshots => self.holder.end_all(local!(self)),
             Input::ClockTrusted(trusted) => {
                 self.clock.set_trusted(trusted);
                 self.set_time(now);
@@ -267,11 +282,16 @@ impl Shard {
     #[must_use]
     pub fn bucket_of(&self, input: &Input) -> Option<BucketId> {
         match input {
-            Input::Read(id, _) => self.replica.bucket_of(*id),
+            Input::Read(id, _) => self
+                .replica
+                .bucket_of(*id)
+                .or_else(|| self.holder.bucket_of(*id)),
             Input::Peer(_, message) => match &message.body {
                 PeerBody::Reply(reply) => {
                     let bucket = self.coordinator.bucket_of(reply.op);
-                    bucket.or_else(|| self.proposer.bucket_of(reply.op))
+                    bucket
+                        .or_else(|| self.proposer.bucket_of(reply.op))
+                        .or_else(|| self.snapshots.bucket_of(reply.op))
                 }
                 _ => None,
             },
@@ -285,6 +305,9 @@ impl Shard {
 
     /// Processes the notices, due timers and loopback messages that follow an input.
     fn finish(&mut self) {
+        if self.holder.is_holding() {
+            self.holder.advance(local!(self));
+        }
         self.route_notices();
         while let Some(timer) = self.fx.next_due(self.now.mono) {
             self.on_timer(timer);
@@ -323,7 +346,7 @@ impl Shard {
     /// Returns the number of pending client requests, for limits and metrics.
     #[must_use]
     pub fn open_requests(&self) -> usize {
-        self.coordinator.open_requests()
+        self.coordinator.open_requests() + self.snapshots.open_requests()
     }
 
     /// Returns this shard's pending tombstone collection and its causes, as in [`crate::io::shard::Event::Floors`].
@@ -348,12 +371,15 @@ impl Shard {
             Some(Owner::Sweeper) => self.sweeper.on_read(local!(self), id, result),
             Some(Owner::ChangeLog) => self.replica.logs.on_read(local!(self), id, result),
             Some(Owner::Proposer) => self.proposer.on_read(op!(self), id, &result),
+            Some(Owner::Snapshots) => self.holder.on_read(local!(self), id, result),
             Some(Owner::Clock | Owner::Coordinator) | None => {}
         }
     }
 
     fn on_committed(&mut self, id: CommitId, result: Result<(), StoreError>) {
         let ok = result.is_ok();
+        self.fx.gate.on_committed();
+        self.holder.on_committed(local!(self), id);
         self.newest.on_committed(id, ok);
         self.unsettled.on_committed(id, ok);
         self.replica.scanner.on_committed(local!(self), id, ok);
@@ -386,13 +412,22 @@ impl Shard {
             }
             Some(Owner::Indexer) => self.indexer.on_committed(local!(self), ok),
             Some(Owner::ChangeLog) => self.replica.logs.on_committed(local!(self), id, ok),
-            Some(Owner::Coordinator | Owner::Proposer | Owner::Scanner | Owner::Sweeper) | None => {
-            }
+            Some(
+                Owner::Coordinator
+                | Owner::Proposer
+                | Owner::Scanner
+                | Owner::Sweeper
+                | Owner::Snapshots,
+            )
+            | None => {}
         }
     }
 
     fn on_timer(&mut self, timer: Timer) {
         match timer {
+            Timer::Op(id, Owner::Coordinator) if self.snapshots.awaits(id) => {
+                self.snapshots.on_timer(op!(self), id);
+            }
             Timer::Op(id, Owner::Coordinator) => self.coordinator.on_timer(op!(self), id),
             Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
             Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
@@ -407,11 +442,13 @@ impl Shard {
                 | Owner::Scanner
                 | Owner::Sweeper
                 | Owner::Indexer
-                | Owner::ChangeLog,
+                | Owner::ChangeLog
+                | Owner::Snapshots,
             ) => {}
             Timer::Housekeeping => self.housekeeping(),
             Timer::Trees => self.repair.on_pump(local!(self)),
             Timer::Index => self.indexer.advance(local!(self)),
+            Timer::Snapshots => self.holder.advance(local!(self)),
             Timer::Hints => self.hints.housekeeping(cx!(self)),
         }
     }
@@ -460,6 +497,8 @@ impl Shard {
         };
         self.sweeper.housekeeping(local!(self), recovering);
         self.replica.logs.fit_to_config(local!(self));
+        self.holder.expire(local!(self));
+        self.snapshots.housekeeping(self.now.mono);
         self.coordinator.housekeeping();
         self.proposer.housekeeping(op!(self));
         self.route_notices();

@@ -10,5 +10,6 @@ pub mod quorum;
 pub mod record;
 pub mod rng;
 pub mod siblings;
+pub mod snapshot_id;
 pub mod time;
 pub mod version;

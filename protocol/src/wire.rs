@@ -21,6 +21,7 @@ pub mod floor;
 pub mod message;
 pub mod register;
 pub mod scan;
+pub mod snapshot;
 pub mod sync;
 
 /// Version of this format; a peer that speaks another one is refused.

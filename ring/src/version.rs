@@ -87,6 +87,7 @@ features! {
     ProposerTurns => "waiting for a proposer that is busy with large values",
     ValueConditions => "`if_value`, `min` and `max`",
     BusyKeys => "queues at busy keys, and transactions of more than 256 keys",
+    Snapshots => "snapshots",
 }
 
 impl Feature {

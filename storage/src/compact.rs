@@ -119,6 +119,10 @@ impl Inner {
         if self.write(tombstones, synced, true).is_err() {
             return;
         }
+        // Deleting files ignores snapshots. One that is taken from now on sees the tombstones.
+        if self.oldest_pin().is_some() {
+            return;
+        }
         self.reclaimer.note_uncounted_blobs();
         for [first, last] in &ranges {
             if let Err(error) = self.db.delete_file_in_range_cf(records, first, last) {

@@ -11,6 +11,7 @@ use torc_ring::BucketId;
 
 pub(crate) use self::gaps::Gaps;
 use self::reader::Reader;
+pub(crate) use self::reader::seek;
 use crate::read::{KEYS_CHUNK, ReadFailure, corrupt, uncached_options};
 use crate::rocks::Inner;
 use crate::schema::{self, Arena, INDEX};
@@ -21,7 +22,7 @@ mod reader;
 /// A scan is short if it asks for at most this many keys, or its range has no more.
 const SHORT_LIMIT: u32 = 64;
 
-fn current_entry(
+pub(crate) fn current_entry(
     inner: &Inner,
     entries: &DBRawIterator<'_>,
     arena: &mut Arena,

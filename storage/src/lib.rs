@@ -37,6 +37,7 @@ mod open;
 mod options;
 mod pace;
 mod pending;
+mod pins;
 mod place;
 mod properties;
 mod read;

@@ -156,6 +156,8 @@ impl Inner {
         match query {
             Query::Record(key) => self.cached_record(key).map(Found::Record),
             Query::Scan(request) => self.scan(request),
+            // `Store` owns the pins.
+            Query::Pinned(..) => Err(StoreError::Failed),
             Query::Log(request) => self.log_page(request).map(Found::Log),
             Query::IndexKeys {
                 bucket,
@@ -189,29 +191,7 @@ impl Inner {
                 })?;
                 Ok(Found::List { entries, reached })
             }
-            Query::Page {
-                bucket,
-                first,
-                last,
-                after,
-                bytes,
-            } => {
-                let listing = Listing {
-                    bucket: *bucket,
-                    first: *first,
-                    last: *last,
-                    after: after.as_ref(),
-                    prefix: &[],
-                    limit: QUERY_KEYS_MAX,
-                    bytes: (*bytes).min(QUERY_BYTES_MAX),
-                };
-                let options = uncached_options();
-                let (entries, reached) =
-                    self.page(&listing, options, RECORDS_CHUNK, |arena, value| {
-                        Record::parse(arena.copy(value))
-                    })?;
-                Ok(Found::Records { entries, reached })
-            }
+            Query::Page { .. } => self.record_page(query, uncached_options()),
             Query::Digests {
                 bucket,
                 first,
@@ -236,6 +216,37 @@ impl Inner {
                 limit,
             } => self.hints(*target, *slot, *after, *limit),
         }
+    }
+
+    /// Runs a [`Query::Page`].
+    pub(crate) fn record_page(
+        &self,
+        query: &Query,
+        options: ReadOptions,
+    ) -> Result<Found, StoreError> {
+        let Query::Page {
+            bucket,
+            first,
+            last,
+            after,
+            bytes,
+        } = query
+        else {
+            return Err(StoreError::Failed);
+        };
+        let listing = Listing {
+            bucket: *bucket,
+            first: *first,
+            last: *last,
+            after: after.as_ref(),
+            prefix: &[],
+            limit: QUERY_KEYS_MAX,
+            bytes: (*bytes).min(QUERY_BYTES_MAX),
+        };
+        let (entries, reached) = self.page(&listing, options, RECORDS_CHUNK, |arena, value| {
+            Record::parse(arena.copy(value))
+        })?;
+        Ok(Found::Records { entries, reached })
     }
 
     /// Reads a record through the record cache.
@@ -272,7 +283,7 @@ impl Inner {
         Ok(found)
     }
 
-    fn record(
+    pub(crate) fn record(
         &self,
         key: &RecordKey,
         options: &ReadOptions,
@@ -449,10 +460,18 @@ impl Inner {
     }
 
     pub(crate) fn state(&self, key: StateKey) -> Result<Option<Bytes>, StorageError> {
+        self.state_with(key, &self.anywhere)
+    }
+
+    pub(crate) fn state_with(
+        &self,
+        key: StateKey,
+        options: &ReadOptions,
+    ) -> Result<Option<Bytes>, StorageError> {
         let (family, at) = schema::state_key(key);
         let found = self
             .db
-            .get_pinned_cf(self.family(family), &at)
+            .get_pinned_cf_opt(self.family(family), &at, options)
             .map_err(StorageError::rocks("read node state", &self.options.path))?;
         found
             .map(|bytes| {

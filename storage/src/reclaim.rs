@@ -1,7 +1,7 @@
 //! The thread that frees disk space: it compacts after bulk removals, and when an operator asks.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::{Condvar, Mutex};
 use torc_protocol::store::Write;
@@ -113,15 +113,21 @@ impl Reclaimer {
 
     pub(crate) fn run(&self, inner: &Inner) {
         let mut retry_at = None;
+        // The scopes that became due while a pin kept their garbage, and when.
+        let mut pinned: BTreeMap<Scope, SystemTime> = BTreeMap::new();
         while self.pause(TICK) {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
-            let mut due = Vec::new();
+            let (mut due, oldest_pin) = (Vec::new(), inner.oldest_pin());
             for (scope, garbage) in &mut self.state.lock().garbage {
                 let is_urgent = hints_crowd && *scope == Scope::Family(HINTS);
-                if garbage.take_due(now) || retry || is_urgent {
-                    due.push((*scope, *garbage));
+                if garbage.take_due(now) || retry || is_urgent || pinned.contains_key(scope) {
+                    let since = *pinned.entry(*scope).or_insert_with(SystemTime::now);
+                    if oldest_pin.is_none_or(|pin| pin > since) {
+                        pinned.remove(scope);
+                        due.push((*scope, *garbage));
+                    }
                 }
             }
             for (scope, garbage) in due {

@@ -30,6 +30,7 @@ use crate::open;
 use crate::options::{Durability, Options};
 use crate::pace::Pace;
 use crate::pending::PendingWrites;
+use crate::pins::Pins;
 use crate::place::DataDir;
 use crate::properties::Properties;
 use crate::recent::{Lookup, RecordCache};
@@ -47,6 +48,7 @@ use crate::writer::Writer;
 pub struct Store {
     // Dropped first, so that the threads exit before the database closes.
     threads: Arc<Threads>,
+    pins: Arc<Pins>,
     inner: Arc<Inner>,
 }
 
@@ -189,7 +191,15 @@ impl Store {
             .spawn(move || shared.reclaimer.run(&shared))
             .map_err(StorageError::io("start a thread for", inner.place.path()))?;
         *threads.reclaimer.lock() = Some((Arc::downgrade(&inner), thread));
-        Ok((Self { threads, inner }, opened))
+        let pins = Arc::new(Pins::new(Arc::clone(&inner)));
+        Ok((
+            Self {
+                threads,
+                pins,
+                inner,
+            },
+            opened,
+        ))
     }
 
     pub(crate) fn inner(&self) -> &Inner {
@@ -298,11 +308,12 @@ impl Store {
         self.inner.leftovers(bits, limit, keeps)
     }
 
-    /// Runs a query if memory alone can serve it: [`Query::Record`], or [`Query::Log`] at the log's end.
+    /// Runs a query if memory alone can serve it: [`Query::Record`], [`Query::Log`] at the log's end, or a change of pins.
     pub fn query_cached(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
             Query::Record(key) => self.inner.record_in_memory(key),
             Query::Log(request) => self.inner.logs.empty_page(request).map(Found::Log).map(Ok),
+            Query::Pinned(id, query) => self.pins.change(*id, query).map(Ok),
             Query::List { .. }
             | Query::Digests { .. }
             | Query::Page { .. }
@@ -323,16 +334,16 @@ impl Store {
     }
 
     /// Runs a query for a thread that should not block: from memory, or from the disk if no recent read has
-    /// blocked. Only [`Query::Record`] and a short [`Query::Scan`] read the disk. An occasional read may still block.
+    /// blocked. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         if let Query::Scan(request) = query {
             return self.inner.short_scan(request).map(Ok);
         }
         let cached = self.query_cached(query);
-        if cached.is_some() || !matches!(query, Query::Record(_)) {
+        if cached.is_some() || !query.is_for_one_record() {
             return cached;
         }
-        self.inner.pace.read(|| self.inner.query(query))
+        self.inner.pace.read(|| self.query(query))
     }
 
     /// Runs a query. May block on the disk.
@@ -340,7 +351,10 @@ impl Store {
     /// # Errors
     /// The error to report to the core; the details are logged.
     pub fn query(&self, query: &Query) -> Result<Found, StoreError> {
-        self.inner.query(query)
+        match query {
+            Query::Pinned(id, query) => self.pins.query(*id, query),
+            _ => self.inner.query(query),
+        }
     }
 
     /// Whether client writes are refused for lack of disk space.
@@ -365,7 +379,9 @@ impl Store {
     }
 
     /// Starts compacting one bucket, or everything. Returns false if the last request has not finished.
+    /// It drops all pins, since they would keep deleted values.
     pub fn compact(&self, bucket: Option<BucketId>) -> bool {
+        self.pins.clear();
         self.inner.reclaimer.request(bucket)
     }
 

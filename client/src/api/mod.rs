@@ -18,6 +18,7 @@ mod regions;
 mod replication;
 mod ring;
 mod scans;
+mod snapshots;
 mod storage;
 mod sync;
 
@@ -35,5 +36,6 @@ pub use self::regions::*;
 pub use self::replication::*;
 pub use self::ring::*;
 pub use self::scans::*;
+pub use self::snapshots::*;
 pub use self::storage::*;
 pub use self::sync::*;

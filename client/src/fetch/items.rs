@@ -2,7 +2,7 @@
 
 use bytes::{Buf as _, Bytes};
 
-use super::{EntryValue, Expiry};
+use super::{EntryValue, Expiry, content_type};
 
 /// Returns `None` unless `body` consists of exactly `count` items.
 pub(crate) fn decode(mut body: Bytes, count: usize) -> Option<Vec<Option<EntryValue>>> {
@@ -22,7 +22,7 @@ fn take_value(body: &mut Bytes) -> Option<EntryValue> {
         0 => Expiry::Never,
         at => Expiry::At(at),
     };
-    let content_type = String::from_utf8_lossy(&take_bytes(body)?).into_owned();
+    let content_type = content_type::to_text(&take_bytes(body)?).into_owned();
     Some(EntryValue {
         bytes: take_bytes(body)?,
         content_type,
@@ -44,7 +44,7 @@ mod tests {
         let body = Bytes::from_static(b"\0\x01\0\0\0\0\0\0\0\x09\0\0\0\x02t\xff\0\0\0\x03tea");
         let value = EntryValue {
             bytes: "tea".into(),
-            content_type: "t\u{fffd}".to_owned(),
+            content_type: "t\u{10ffff}".to_owned(),
             expiry: Expiry::At(9),
         };
         assert_eq!(decode(body.clone(), 2), Some(vec![None, Some(value)]));

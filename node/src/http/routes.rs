@@ -18,7 +18,7 @@ use self::route::{IntoReply, Route, routes};
 use super::context::Call;
 use super::handlers::{
     backup, batch, buckets, changes, cluster, compat, console, fetch, health, keys, lifecycle,
-    list, monitor, ring_change, storage, tokens, transaction, writes,
+    list, monitor, ring_change, snapshots, storage, tokens, transaction, writes,
 };
 use super::render::body::Body;
 use super::render::browser::{self, VALUE_POLICY};
@@ -36,6 +36,9 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Read(Handler) => transaction::serve(call, body).await;
         Both, Read(Handler) => changes::serve(call, body).await;
         Both, Read(Handler) => writes::status(call).await;
+        Both, Read(Handler) => snapshots::create_temporary(call).await;
+        Both, Read(Handler) => snapshots::renew_temporary(call).await;
+        Both, Read(Handler) => snapshots::delete_temporary(call).await;
         Data, Write(Handler) => writes::apply(call, body).await;
 
         Data, Read(Handler) => compat::get(call).await;
@@ -61,6 +64,11 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => backup::restores(call).await;
         Admin, Administer => backup::report_restore(call, body).await;
         Both, AnyToken => backup::limits(call);
+        Admin, Administer => snapshots::create(call, body).await;
+        Admin, Monitor => snapshots::list(call).await;
+        Admin, Administer => snapshots::renew(call, body).await;
+        Admin, Administer => snapshots::delete(call).await;
+        Admin, Administer => snapshots::changes(call).await;
         Admin, Monitor => storage::usage(call).await;
         Admin, Monitor => storage::compaction(call);
         Admin, Administer => storage::compact(call);

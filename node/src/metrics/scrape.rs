@@ -35,6 +35,8 @@ pub struct Scrape {
     pub(crate) floors: FloorStatus,
     pub(crate) intents: IntentStatus,
     pub(crate) backups: BTreeMap<u32, u64>,
+    /// The newest snapshot that was backed up, by bucket id.
+    pub(crate) points: BTreeMap<u32, super::Point>,
     pub(crate) change_logs: Vec<LogSize>,
     pub(crate) bucket_sizes: BTreeMap<torc_ring::BucketId, u64>,
     pub(crate) ready: bool,
@@ -395,6 +397,7 @@ impl Collector for Scrape {
         self.agreement(&mut out)?;
         self.floors(&mut out)?;
         self.backups(&mut out)?;
+        self.points(&mut out)?;
         self.change_logs(&mut out)?;
         self.quotas(&mut out)?;
         self.membership(&mut out)?;

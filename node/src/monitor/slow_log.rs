@@ -64,7 +64,9 @@ impl Stopwatch {
             ClientOp::Execute(program) => program.keys.keys().next(),
             ClientOp::List { .. } | ClientOp::Scan(_) => None,
             ClientOp::MultiStep(op) => match &**op {
-                MultiStepOp::DeleteSiblings { key, .. } => Some(key),
+                MultiStepOp::DeleteSiblings { key, .. } | MultiStepOp::PutIfMissing { key, .. } => {
+                    Some(key)
+                }
                 MultiStepOp::ListLive { .. } | MultiStepOp::DeleteRange { .. } => None,
                 MultiStepOp::ResolveChange(_) => return None,
             },
@@ -72,6 +74,7 @@ impl Stopwatch {
             | ClientOp::WatchRange(_)
             | ClientOp::Changes(_)
             | ClientOp::Quiesce { .. }
+            | ClientOp::Snapshot(_)
             | ClientOp::Verify { .. } => return None,
         };
         Some(Self {

@@ -178,6 +178,14 @@ impl RuntimeHandle {
         }
     }
 
+    /// Makes the shards end this node's snapshots.
+    pub(crate) fn end_snapshots(&self) {
+        for inlet in &self.0.mailboxes.shard_control {
+            // A shard exits only when the node stops.
+            let _ = inlet.send(Mail::Control(Input::EndSnapshots));
+        }
+    }
+
     /// Tells the shards how many bytes the disk has free beyond its reserve.
     pub(crate) fn set_spare_space(&self, bytes: u64) {
         for inlet in &self.0.mailboxes.shard_control {
@@ -389,6 +397,7 @@ impl RuntimeHandle {
             | ClientOp::WatchRange(_)
             | ClientOp::MultiStep(_)
             | ClientOp::Changes(_)
+            | ClientOp::Snapshot(_)
             | ClientOp::Quiesce { .. } => PartitionId(self.0.scans.fetch_add(1, Ordering::Relaxed)),
             ClientOp::List { partition, .. } => *partition,
         })

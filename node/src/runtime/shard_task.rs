@@ -20,6 +20,7 @@ use torc_protocol::cluster_admin::Progress;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::program::Evaluation;
 use torc_protocol::io::refusals::Refusals;
+use torc_protocol::record::Record;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
 use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync, Write};
@@ -235,7 +236,7 @@ fn drain(
 /// Returns the bytes of values that a read or a peer's message brings.
 fn value_len(input: &Input) -> usize {
     match input {
-        Input::Read(_, Ok(Found::Record(Some(record)))) => record.len(),
+        Input::Read(_, Ok(found)) => found.record().map_or(0, Record::len),
         Input::Peer(_, message) => payload_len(message),
         _ => 0,
     }
@@ -573,6 +574,7 @@ impl Task {
                 let cached = self.tools.store.small_cached_record(key);
                 cached.map(|record| Ok(Found::Record(Some(record))))
             }
+            _ if has_large_values && query.is_for_one_record() => None,
             _ => self.tools.store.query_here(&query),
         };
         if let Some(result) = inline {
@@ -591,10 +593,10 @@ impl Task {
             .limits
             .value_bytes
             .div_ceil(1 << 20);
-        let weight = match query {
-            Query::Record(_) if has_large_values => READ_WEIGHT_MAX as u32,
-            Query::Record(_) => value_mib.min(READ_WEIGHT_MAX) as u32,
-            _ => 1,
+        let weight = match (query.is_for_one_record(), has_large_values) {
+            (true, true) => READ_WEIGHT_MAX as u32,
+            (true, false) => value_mib.min(READ_WEIGHT_MAX) as u32,
+            (false, _) => 1,
         };
         tokio::spawn(async move {
             // The semaphore is never closed.

@@ -10,7 +10,6 @@ use torc_protocol::message::PeerBody;
 use torc_protocol::record::Record;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::Input;
-use torc_protocol::store::Found;
 use torc_protocol::version::Digest;
 
 use super::RuntimeHandle;
@@ -64,7 +63,7 @@ impl RuntimeHandle {
 
 fn value_of(input: &mut Input) -> Option<&mut Record> {
     match input {
-        Input::Read(_, Ok(Found::Record(record))) => record.as_mut(),
+        Input::Read(_, Ok(found)) => found.record_mut(),
         Input::Peer(_, message) => match &mut message.body {
             PeerBody::Reply(reply) => reply.kind.value_mut(),
             _ => None,

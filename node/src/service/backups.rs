@@ -16,7 +16,9 @@ use torc_ring::{BucketId, Config, Feature, Section as _};
 use super::admin::{self, Failure};
 use super::config_update::update_extensions_by;
 use super::{Handle, Requester};
+use crate::metrics::Point;
 
+const POINTS_FILE: &str = "backup-points.json";
 const HOUR_SECONDS: u64 = 3_600;
 /// Reports in one hour after which a node changes the config only for times older than an hour. A
 /// stopped member can miss only a limited number of config changes.
@@ -27,6 +29,8 @@ pub(crate) struct BackupTimes {
     path: PathBuf,
     /// Seconds since 1970, by bucket id.
     times: Mutex<BTreeMap<u32, u64>>,
+    /// The newest snapshot that was backed up, by bucket id.
+    points: Mutex<BTreeMap<u32, Point>>,
     /// The current hour and its number of reports. Held while the file is written.
     reports: tokio::sync::Mutex<(u64, u32)>,
 }
@@ -36,8 +40,10 @@ impl BackupTimes {
     pub(crate) fn load(data: &Path) -> Self {
         let path = data.join("backups.json");
         let saved = std::fs::read(&path).unwrap_or_default();
+        let points = std::fs::read(path.with_file_name(POINTS_FILE)).unwrap_or_default();
         Self {
             path,
+            points: Mutex::new(serde_json::from_slice(&points).unwrap_or_default()),
             times: Mutex::new(serde_json::from_slice(&saved).unwrap_or_default()),
             reports: tokio::sync::Mutex::default(),
         }
@@ -45,6 +51,37 @@ impl BackupTimes {
 
     pub(crate) fn snapshot(&self) -> BTreeMap<u32, u64> {
         self.times.lock().clone()
+    }
+
+    pub(crate) fn points(&self) -> BTreeMap<u32, Point> {
+        self.points.lock().clone()
+    }
+
+    /// Persists the time of a backup's snapshot.
+    async fn record_point(
+        &self,
+        config: &Config,
+        buckets: &[BucketId],
+        taken_ms: u64,
+        every_ms: Option<u64>,
+    ) {
+        let _writing = self.reports.lock().await;
+        let mut points = self.points();
+        points.retain(|&id, _| config.bucket_by_id(BucketId(id)).is_some());
+        for bucket in buckets {
+            let point = points.entry(bucket.0).or_default();
+            // A long backup can finish after a later one.
+            point.taken_ms = point.taken_ms.max(taken_ms);
+            point.followed = every_ms.map(|every| (taken_ms, every)).or(point.followed);
+        }
+        let (text, path) = (
+            serde_json::json!(points).to_string(),
+            self.path.with_file_name(POINTS_FILE),
+        );
+        *self.points.lock() = points;
+        if let Err(error) = tokio::fs::write(&path, text).await {
+            tracing::warn!(%error, path = %path.display(), "failed to persist backup times");
+        }
     }
 
     /// Returns when the bucket's last backup completed, in milliseconds since 1970.
@@ -77,11 +114,18 @@ pub(crate) async fn record_backup(
     handle: &Handle,
     client: Requester,
     config: &Config,
-    buckets: &[String],
+    report: &api::PointReport,
 ) -> Result<(), Failure> {
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    let known = buckets.iter().filter_map(|name| config.bucket(name));
+    let known = report.buckets.iter().filter_map(|name| config.bucket(name));
     let ids: Vec<BucketId> = known.map(|bucket| bucket.id).collect();
+    if let Some(taken_ms) = report.point_ms {
+        let taken_ms = taken_ms.min(handle.keys().now_ms());
+        handle
+            .backups()
+            .record_point(config, &ids, taken_ms, report.every_ms)
+            .await;
+    }
     let reports = handle.backups().record(config, &ids, now).await;
     let is_due = |id: &BucketId| {
         let shared = config.extensions.backups.completed.get(id);

@@ -235,6 +235,7 @@ async fn run(mut submissions: mpsc::Receiver<Submission>, shared: Arc<Shared>, h
             | ClientOp::WatchRange(_)
             | ClientOp::MultiStep(_)
             | ClientOp::Changes(_)
+            | ClientOp::Snapshot(_)
             | ClientOp::Quiesce { .. }
             | ClientOp::Verify { .. } => false,
         };
@@ -351,6 +352,7 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
         | ClientOp::WatchRange(_)
         | ClientOp::MultiStep(_)
         | ClientOp::Changes(_)
+        | ClientOp::Snapshot(_)
         | ClientOp::Quiesce { .. } => ClientReply::Failed(ClientError::NotOrdered),
         ClientOp::Verify { key } => {
             let at = (bucket, Token::of(SEED, bucket, &key), key);

@@ -136,6 +136,7 @@ impl Scrape {
             floors: handle.floors(),
             intents: handle.keys().runtime().intents(),
             backups: handle.backups().snapshot(),
+            points: handle.backups().points(),
             change_logs: parts.map_or_else(Vec::new, |parts| parts.store.change_logs()),
             bucket_sizes: handle
                 .keys()

@@ -19,6 +19,7 @@ mod quota;
 mod range_watch;
 pub(crate) mod scan;
 mod sealed_cursor;
+mod snapshots;
 #[cfg(test)]
 mod tests;
 mod token_scan;
@@ -54,6 +55,7 @@ pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
 pub(crate) use self::quota::{QuotaExceeded, Total};
 use self::range_watch::RangeWatches;
+pub(crate) use self::snapshots::NewSnapshot;
 pub(crate) use self::token_scan::TokenScan;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
 pub(crate) use self::write::{Change, Delivery, Precondition, Write, WriteOptions, Written};
@@ -85,6 +87,8 @@ struct Inner {
     cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
     sizes: Sizes,
+    /// The earliest time for the next temporary snapshot. It is locked while one is taken.
+    next_temporary: tokio::sync::Mutex<tokio::time::Instant>,
     /// Signing keys, derived on first use from the cluster secret, which never changes.
     context_key: OnceLock<ContextKey>,
     queue_key: OnceLock<QueueKey>,
@@ -168,6 +172,7 @@ impl Keys {
             cursors: Mutex::default(),
             range_watches: RangeWatches::default(),
             sizes: Sizes::default(),
+            next_temporary: tokio::time::Instant::now().into(),
             context_key: OnceLock::new(),
             queue_key: OnceLock::new(),
         };
@@ -333,7 +338,11 @@ impl Keys {
             }),
         };
         let each = bucket.partition_if_each(Access::Read, r, &key);
-        let request = self.request(request, bucket.id(), ClientOp::Get { key, r });
+        let request = self.request(
+            request,
+            bucket.id(),
+            ClientOp::Get { key, r }.at(bucket.snapshot),
+        );
         let prefers_cache = matches!(from, ReadFrom::Cache);
         let (reply, is_cached) = self.submit_with(request, prefers_cache).await;
         self.found(reply, is_cached)

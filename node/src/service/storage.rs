@@ -15,6 +15,12 @@ pub(crate) fn store(handle: &Handle) -> Option<Store> {
     handle.parts().map(|parts| parts.store.clone())
 }
 
+/// Starts a compaction, unless one is running. It ends this node's snapshots, which keep deleted values.
+pub(crate) fn compact(handle: &Handle, store: &Store, bucket: Option<torc_ring::BucketId>) -> bool {
+    handle.keys().runtime().end_snapshots();
+    store.compact(bucket)
+}
+
 /// Estimates each bucket's size in the cluster from the partitions that `node` owns. Blocks.
 pub(crate) fn usage(
     store: &Store,

@@ -601,6 +601,7 @@ impl Written {
             | ClientOp::MultiStep(_)
             | ClientOp::Changes(_)
             | ClientOp::Quiesce { .. }
+            | ClientOp::Snapshot(_)
             | ClientOp::List { .. } => return None,
         };
         Some(Self {

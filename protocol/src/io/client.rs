@@ -9,6 +9,7 @@ use crate::conflict::Summary;
 use crate::conflict::register::{Action, Expiry, Outcome, Update};
 use crate::io::changes::Change;
 use crate::io::program::{Program, ProgramOutput};
+use crate::io::snapshot::{SnapshotOp, SnapshotResult};
 use crate::io::stream::{ChangePage, ChangesOp};
 use crate::io::transaction::{InvalidTransaction, Transaction, TxnOutcome};
 use crate::types::hlc::Hlc;
@@ -18,6 +19,7 @@ use crate::types::siblings::Causal;
 use crate::types::time::Mono;
 use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, OpId, Refusal};
+use crate::wire::snapshot::SnapshotError;
 
 /// Identifies a client request for the front end that submitted it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -151,6 +153,8 @@ pub enum ClientOp {
     /// Run a program on a `linearizable` bucket. Answered by [`ClientReply::Executed`], or like a transaction that has
     /// failed. Any shard serves it.
     Execute(Arc<Program>),
+    /// Take, read or end a snapshot.
+    Snapshot(Box<SnapshotOp>),
 }
 
 /// An operation that consists of other client operations, each emitted as [`crate::io::shard::Output::Step`].
@@ -197,6 +201,16 @@ pub enum MultiStepOp {
     /// stored register may never have been chosen, so the event describes the chosen state. For siblings it
     /// describes the merged set, because a delete may have left concurrent values. Other entries stay as they are.
     ResolveChange(Change),
+    /// Write a key of an `lww` bucket unless it has a value, with a version that loses to every concurrent write.
+    /// Answered like [`ClientOp::Store`], or like an update whose condition has failed.
+    PutIfMissing {
+        /// 1..=1024 bytes.
+        key: Bytes,
+        /// The value.
+        value: Value,
+        /// Replicas to wait for; the bucket's default otherwise.
+        w: Option<Quorum>,
+    },
 }
 
 impl MultiStepOp {
@@ -208,6 +222,7 @@ impl MultiStepOp {
             Self::DeleteSiblings { .. } => "delete_siblings",
             Self::DeleteRange { .. } => "delete_range",
             Self::ResolveChange(_) => "resolve_change",
+            Self::PutIfMissing { .. } => "put_if_missing",
         }
     }
 }
@@ -293,7 +308,9 @@ impl ClientOp {
             Self::Execute(program) => !program.is_read_only(),
             Self::MultiStep(op) => matches!(
                 **op,
-                MultiStepOp::DeleteSiblings { .. } | MultiStepOp::DeleteRange { .. }
+                MultiStepOp::DeleteSiblings { .. }
+                    | MultiStepOp::DeleteRange { .. }
+                    | MultiStepOp::PutIfMissing { .. }
             ),
             Self::Get { .. }
             | Self::Watch { .. }
@@ -302,6 +319,7 @@ impl ClientOp {
             | Self::Scan(_)
             | Self::WatchRange(_)
             | Self::Changes(_)
+            | Self::Snapshot(_)
             | Self::Quiesce { .. } => false,
         }
     }
@@ -472,6 +490,8 @@ pub enum ClientReply {
     Changes(Box<ChangePage>),
     /// A program has taken effect, with this output.
     Executed(ProgramOutput),
+    /// The result of an operation on snapshots.
+    Snapshot(Box<SnapshotResult>),
 }
 
 /// One replica's state of a key.
@@ -635,6 +655,9 @@ pub enum ClientError {
     /// Changes since the cursor may be missing from the logs. The consumer must start again without a cursor.
     #[error("the changes since this cursor are no longer complete")]
     CursorGap,
+    /// A snapshot cannot be taken or read.
+    #[error(transparent)]
+    Snapshot(SnapshotError),
 }
 
 impl ClientError {

@@ -3,6 +3,7 @@
 //! The simulator's disks and `torc_storage::MemStore` both keep their data in [`Tables`], so the storage contract
 //! suite tests the code that is simulated. Durability, latency and faults are left to those two.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
@@ -11,9 +12,11 @@ use torc_ring::{BucketId, Token};
 
 use crate::io::change_log::MemoryLog;
 use crate::io::index::{self, IndexReader};
+use crate::io::pinned::{PinQuery, Pinned};
 use crate::io::store::{Found, Hint, HintKey, Query, StateKey, StoreError, Write};
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
+use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::RecordKey;
 
 /// Maximum number of keys that any store examines for one query.
@@ -63,6 +66,8 @@ pub struct Tables {
     pub logs: BTreeMap<BucketId, MemoryLog>,
     /// Keys that received records of incompatible kinds. Reading them fails.
     corrupt: BTreeSet<RecordKey>,
+    /// The pinned states. A query makes and drops them.
+    pins: RefCell<BTreeMap<SnapshotId, Tables>>,
 }
 
 impl Tables {
@@ -197,7 +202,50 @@ impl Tables {
                 let log = self.logs.get(&request.bucket).unwrap_or(&empty);
                 Ok(Found::Log(log.page(request, limits.digests)))
             }
+            Query::Pinned(id, query) => {
+                let pinned = self.query_pin(*id, query, limits)?;
+                Ok(Found::Pinned(Box::new(pinned)))
+            }
         }
+    }
+
+    fn query_pin(
+        &self,
+        id: SnapshotId,
+        query: &PinQuery,
+        limits: PageLimits,
+    ) -> Result<Pinned, StoreError> {
+        let mut pins = self.pins.borrow_mut();
+        match query {
+            PinQuery::Pin => {
+                let pinned = Self {
+                    records: self.records.clone(),
+                    states: self.states.clone(),
+                    index: self.index.clone(),
+                    corrupt: self.corrupt.clone(),
+                    ..Self::default()
+                };
+                pins.insert(id, pinned);
+            }
+            PinQuery::Unpin => drop(pins.remove(&id)),
+            PinQuery::Read(read) => {
+                return pins.get(&id).map_or(Ok(Pinned::Missing), |pinned| {
+                    read.run(|query| pinned.query(query, limits))
+                });
+            }
+        }
+        Ok(Pinned::Done)
+    }
+
+    /// Returns the number of pinned states.
+    #[must_use]
+    pub fn pins(&self) -> usize {
+        self.pins.borrow().len()
+    }
+
+    /// Drops the pinned states, as a restart does.
+    pub fn unpin_all(&mut self) {
+        self.pins.get_mut().clear();
     }
 
     /// Returns a bucket's records between two tokens, both included.

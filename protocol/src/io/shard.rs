@@ -98,8 +98,10 @@ pub enum Input {
     Committed(CommitId, Result<(), StoreError>),
     /// The peers believed dead, replacing the previous list. All others count as alive.
     Liveness(Vec<NodeId>),
-    /// The free bytes of the node's disk beyond its reserve. Hints are limited to a part of them.
+    /// The free bytes of the node's disk beyond its reserve. Hints and snapshots are limited to a part of them.
     SpareSpace(u64),
+    /// End this node's snapshots, because they keep data that is to be erased.
+    EndSnapshots,
     /// This node's clock is (not) within the allowed drift of the majority's.
     ClockTrusted(bool),
     /// With `false`, no majority has confirmed the clock since the start. It may then order `lww` and `siblings`

@@ -10,8 +10,10 @@ use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 
 use crate::io::change_log::LogAppend;
 use crate::io::changes::Lane;
+use crate::io::pinned::{PinQuery, PinRead, Pinned};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Outline, Record};
+use crate::types::snapshot_id::SnapshotId;
 use crate::types::version::Digest;
 use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::message::RecordKey;
@@ -359,6 +361,19 @@ pub enum Query {
     State(StateKey),
     /// The next entries of a change log. A log that does not exist is empty.
     Log(Box<LogRequest>),
+    /// An operation on the pinned state of a snapshot.
+    Pinned(SnapshotId, Box<PinQuery>),
+}
+
+impl Query {
+    /// Returns whether it reads the record of one key.
+    #[must_use]
+    pub fn is_for_one_record(&self) -> bool {
+        match self {
+            Self::Pinned(_, query) => matches!(**query, PinQuery::Read(PinRead::Record(..))),
+            _ => matches!(self, Self::Record(_)),
+        }
+    }
 }
 
 /// The result of a [`Query`].
@@ -404,9 +419,36 @@ pub enum Found {
     State(Option<Bytes>),
     /// Result of [`Query::Log`].
     Log(LogPage),
+    /// Result of [`Query::Pinned`].
+    Pinned(Box<Pinned>),
 }
 
 impl Found {
+    /// Returns the record of a query for one key.
+    #[must_use]
+    pub fn record(&self) -> Option<&Record> {
+        match self {
+            Self::Record(record) => record.as_ref(),
+            Self::Pinned(pinned) => match &**pinned {
+                Pinned::Record(record, _) => record.as_ref(),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::record`], but mutable.
+    pub fn record_mut(&mut self) -> Option<&mut Record> {
+        match self {
+            Self::Record(record) => record.as_mut(),
+            Self::Pinned(pinned) => match &mut **pinned {
+                Pinned::Record(record, _) => record.as_mut(),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
+
     /// Builds the result of [`Query::Digests`] from the records examined.
     #[must_use]
     pub fn digests(found: Vec<(RecordKey, Record)>, reached: Option<(Token, Bytes)>) -> Self {

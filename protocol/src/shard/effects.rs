@@ -21,6 +21,13 @@ use crate::wire::message::{
     OpId, PeerBody, PeerMessage, RecordKey, Reply, ReplyKind, Request, RequestKind,
 };
 
+mod gate;
+mod tracker;
+
+use self::gate::Gate;
+pub(crate) use self::tracker::Difference;
+use self::tracker::Tracker;
+
 /// Low bits of a read or commit id that hold its owner. The rest is a counter, so ids sort in issue order.
 const OWNER_BITS: u32 = 8;
 
@@ -40,6 +47,7 @@ pub(crate) enum Owner {
     Indexer,
     Sweeper,
     ChangeLog,
+    Snapshots,
 }
 
 impl Owner {
@@ -58,6 +66,7 @@ impl Owner {
         Self::Indexer,
         Self::Sweeper,
         Self::ChangeLog,
+        Self::Snapshots,
     ];
 
     /// Returns the owner of a read or commit id.
@@ -79,6 +88,8 @@ pub(crate) enum Timer {
     Hints,
     /// The indexer's budget allows its next step.
     Index,
+    /// A hold for a snapshot ends, or the next may begin.
+    Snapshots,
 }
 
 /// A notification from one component to another. The shard routes it as soon as the sender returns.
@@ -153,6 +164,9 @@ pub(crate) struct Cx<'a> {
 pub(crate) struct Effects {
     /// Mints versions and stamps every message.
     pub(crate) clock: HlcClock,
+    /// Every commit passes these two.
+    pub(crate) gate: Gate,
+    pub(crate) tracker: Tracker,
     node: NodeId,
     shard: u8,
     out: VecDeque<Output>,
@@ -173,6 +187,8 @@ impl Effects {
                 settings.drift_max,
                 Pace::WRITES,
             ),
+            gate: Gate::default(),
+            tracker: Tracker::new(settings.count),
             node: settings.node,
             shard: settings.index,
             out: VecDeque::new(),
@@ -305,8 +321,23 @@ impl Effects {
         );
         let id = self.new_commit(owner);
         let writes = vec![write];
-        self.emit(Output::Commit(id, Batch { writes, sync }));
+        self.submit(id, Batch { writes, sync });
         id
+    }
+
+    /// Hands a batch to the store, or queues it while a snapshot is being taken.
+    pub(crate) fn submit(&mut self, id: CommitId, batch: Batch) {
+        if let Some(batch) = self.gate.pass(id, batch) {
+            self.tracker.note(&batch);
+            self.emit(Output::Commit(id, batch));
+        }
+    }
+
+    /// Ends all holds, and submits the batches that have waited.
+    pub(crate) fn open_gate(&mut self) {
+        for (id, batch) in self.gate.open() {
+            self.submit(id, batch);
+        }
     }
 
     pub(crate) fn next_output(&mut self) -> Option<Output> {

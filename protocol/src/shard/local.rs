@@ -5,7 +5,6 @@
 
 use bytes::Bytes;
 
-use crate::io::shard::Output;
 use crate::io::store::{Batch, CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Effects, Notice, Owner};
@@ -106,7 +105,7 @@ impl LocalCx<'_> {
             writes.push(Write::StatePut { key, value });
         }
 
-        self.fx.emit(Output::Commit(id, Batch { writes, sync }));
+        self.fx.submit(id, Batch { writes, sync });
         id
     }
 }

@@ -10,11 +10,21 @@ use crate::shard::effects::RequestHeader;
 use crate::shard::handoff;
 use crate::shard::handoff::StandIn;
 use crate::shard::replica::{self};
+use crate::shard::snapshots::Sender;
 use crate::types::record::KEY_LEN_MAX;
 use crate::wire::message::{
     PeerBody, PeerMessage, Refusal, Relay, Reply, ReplyKind, Request, RequestKind, Route,
 };
 use crate::wire::sync::{SyncAnswer, SyncBody};
+
+/// Returns whether a request that a shard sends to its own node goes to the other shards too.
+fn is_broadcast(kind: &RequestKind) -> bool {
+    match kind {
+        RequestKind::Quiesce(_) | RequestKind::AwaitLog(_) | RequestKind::Renew(_) => true,
+        RequestKind::Snapshot(request) => request.is_for_all_shards(),
+        _ => false,
+    }
+}
 
 impl Shard {
     pub(super) fn on_peer(&mut self, from: NodeId, message: PeerMessage) {
@@ -68,10 +78,7 @@ impl Shard {
                     .shards(self.topo.partition_bits(), count.into())
                     .start as u8
             }
-            PeerBody::Request(Request {
-                kind: RequestKind::Quiesce(_) | RequestKind::AwaitLog(_) | RequestKind::Renew(_),
-                ..
-            }) => {
+            PeerBody::Request(request) if is_broadcast(&request.kind) => {
                 for other in (0..count).filter(|&other| other != own) {
                     self.fx.emit(Output::ToShard(other, message.clone()));
                 }
@@ -96,6 +103,8 @@ impl Shard {
         }
         if self.proposer.awaits(reply.op) {
             self.proposer.on_reply(op!(self), from, reply);
+        } else if self.snapshots.awaits(reply.op) {
+            self.snapshots.on_reply(op!(self), from, reply);
         } else if !self.hints.on_reply(cx!(self), reply.op, from, &reply.kind) {
             self.coordinator.on_reply(op!(self), from, reply);
         }
@@ -128,6 +137,14 @@ impl Shard {
             self.proposer.on_renew(op!(self), from, lease);
         } else if let RequestKind::Quiesce(bucket) = request.kind {
             self.on_quiesce(from, &request, bucket);
+        } else if let RequestKind::Snapshot(snapshot) = request.kind {
+            let sender = Sender {
+                node: from,
+                op: request.op,
+                ring: request.ring,
+                deadline: self.now.mono.plus(request.remaining_us.into()),
+            };
+            self.holder.on_request(local!(self), sender, *snapshot);
         } else {
             self.replica.on_request(local!(self), from, request);
         }

@@ -232,6 +232,7 @@ impl Replica {
             RequestKind::StandIn { .. }
             | RequestKind::Proposer { .. }
             | RequestKind::Renew(_)
+            | RequestKind::Snapshot(_)
             | RequestKind::Quiesce(_) => {
                 refuse(cx, &from, name, Refusal::NotOwner);
             }
@@ -441,7 +442,7 @@ fn name_of(kind: &RequestKind) -> &'static str {
         RequestKind::Read {
             digest_only: true, ..
         } => "digest",
-        RequestKind::List { .. } => "list",
+        RequestKind::List { .. } | RequestKind::Snapshot(_) => "list",
         RequestKind::Scan(_) => "scan",
         RequestKind::Watch { .. } | RequestKind::WatchRange { .. } | RequestKind::Quiesce(_) => {
             "watch"
@@ -482,6 +483,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
         | RequestKind::Scan(_)
         | RequestKind::WatchRange { .. }
         | RequestKind::Quiesce(_)
+        | RequestKind::Snapshot(_)
         | RequestKind::Renew(_)
         | RequestKind::ReadLog(_)
         | RequestKind::AwaitLog(_) => {

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::conflict::register::State;
-use crate::io::shard::{Event, Output};
+use crate::io::shard::Event;
 use crate::io::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync};
 use crate::io::transaction::{IntentStatus, StuckIntent};
 use crate::shard::effects::{Leftover, Notice, Owner};
@@ -165,7 +165,7 @@ impl Sweeper {
         {
             let id = cx.fx.new_commit(Owner::Sweeper);
             let (writes, sync) = (vec![cx.unsettled.remove(id, place)], Sync::Lazy);
-            cx.fx.emit(Output::Commit(id, Batch { writes, sync }));
+            cx.fx.submit(id, Batch { writes, sync });
         }
     }
 

@@ -17,6 +17,7 @@ use crate::wire::cluster::ClusterMessage;
 use crate::wire::floor::FloorMessage;
 use crate::wire::register::{AcceptorRequest, Lease, ProposerRequest, RegisterReply};
 use crate::wire::scan::{ScanPage, ScanRequest};
+use crate::wire::snapshot::{SnapshotReply, SnapshotRequest};
 use crate::wire::sync::SyncMessage;
 
 /// Identifies a request and its reply, uniquely per sender and across restarts: the shard's index
@@ -256,6 +257,8 @@ pub enum RequestKind {
     /// Extend or end a lease. It has no reply, goes to every shard of the node, and needs
     /// [`torc_ring::Feature::BusyKeys`].
     Renew(Lease),
+    /// Take, read or end a snapshot.
+    Snapshot(Box<SnapshotRequest>),
 }
 
 impl RequestKind {
@@ -276,7 +279,8 @@ impl RequestKind {
             | Self::Quiesce(_)
             | Self::ReadLog(_)
             | Self::AwaitLog(_)
-            | Self::Renew(_) => None,
+            | Self::Renew(_)
+            | Self::Snapshot(_) => None,
         }
     }
 }
@@ -295,6 +299,7 @@ impl Request {
                 | RequestKind::Renew(_),
                 _,
             ) => return 0..shards,
+            (RequestKind::Snapshot(request), _) if request.is_for_all_shards() => return 0..shards,
             _ => self.op.shard().into(),
         };
         let shard = usize::from(number) & (shards - 1);
@@ -385,6 +390,8 @@ pub enum ReplyKind {
     },
     /// Answers [`RequestKind::ReadLog`].
     Log(Box<LogPage>),
+    /// Answers [`RequestKind::Snapshot`].
+    Snapshot(Box<SnapshotReply>),
 }
 
 /// One page of a replica's keys.

@@ -30,6 +30,7 @@ mod ring_changes;
 mod scans;
 mod shard;
 mod siblings;
+mod snapshots;
 mod transactions;
 mod transfer;
 mod verify;

@@ -11,6 +11,7 @@ mod regions;
 mod released;
 mod samples;
 mod size;
+mod snapshots;
 mod transactions;
 
 use std::fmt::Write as _;

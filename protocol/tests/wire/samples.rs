@@ -840,7 +840,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::regions::samples(requests().remove(0).1, member()))
         .chain(crate::regions::catch_up())
         .chain(crate::transactions::replay_samples())
-        .chain(crate::transactions::busy_key_samples());
+        .chain(crate::transactions::busy_key_samples())
+        .chain(crate::snapshots::samples());
     bodies
         .map(|(name, body)| {
             (

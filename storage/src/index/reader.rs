@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-fn seek(entries: &mut DBRawIterator<'_>, bucket: BucketId, range: &KeyRange) {
+pub(crate) fn seek(entries: &mut DBRawIterator<'_>, bucket: BucketId, range: &KeyRange) {
     if range.reverse {
         let end = schema::index_key(bucket, &range.end);
         entries.seek_for_prev(&end);

@@ -1,8 +1,10 @@
 use torc_protocol::changes::Lane;
+use torc_protocol::io::pinned::{PinQuery, PinRead, Pinned};
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::store::{Found, Hint, HintKey, Leftover, Query, StateKey};
-use torc_ring::{ClusterVersion, NodeId, Token};
+use torc_protocol::types::snapshot_id::SnapshotId;
+use torc_ring::{ClusterVersion, NodeId, PartitionId, Token};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -101,6 +103,39 @@ fn dropped_partitions_free_their_space() {
         last: Token(n),
     };
     frees(put, |n| Write::Drop(range(n)), |_| ());
+}
+
+#[test]
+fn a_pin_keeps_dropped_records_until_it_ends() {
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, ClusterVersion::LATEST);
+    let mut writer = Writer::new(&store);
+    writer.commit((0..COUNT).map(put).collect()).unwrap();
+    store.inner().flush_all().unwrap();
+    let before = store.properties().disk_bytes;
+    let id = SnapshotId {
+        micros: 1,
+        nonce: 1,
+    };
+    let ask = |query| store.query(&Query::Pinned(id, Box::new(query))).unwrap();
+    let read = || ask(PinQuery::Read(PinRead::Record(numbered(7), PartitionId(0))));
+    ask(PinQuery::Pin);
+    let all = Leftover {
+        bucket: key().bucket,
+        first: Token(0),
+        last: Token(u64::MAX),
+    };
+    writer.commit(vec![Write::Drop(all)]).unwrap();
+    store.inner().flush_all().unwrap();
+    let current = store.query(&Query::Record(numbered(7)));
+    assert_eq!(current, Ok(Found::Record(None)));
+    assert_eq!(
+        read(),
+        Found::Pinned(Pinned::Record(Some(large(7)), None).into())
+    );
+    ask(PinQuery::Unpin);
+    assert_eq!(read(), Found::Pinned(Pinned::Missing.into()));
+    wait_until("space", || store.properties().disk_bytes < before / 4);
 }
 
 #[test]

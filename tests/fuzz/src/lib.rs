@@ -24,6 +24,7 @@ mod http {
 }
 
 use torc_client::bulk::{EntryValue, Expiry};
+use torc_client::content_type;
 use torc_import::{Columns, CsvDialect, Format, JsonLayout, Options, Reader, Record};
 
 use self::http::path::{KeyPathError, parse_key_path};

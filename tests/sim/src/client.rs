@@ -35,6 +35,7 @@ mod registers;
 mod replays;
 mod scans;
 mod siblings;
+mod snapshots;
 mod transactions;
 mod writes;
 
@@ -80,6 +81,7 @@ pub(crate) struct Clients {
     frozen: Option<read_only::Frozen>,
     registers: registers::Registers,
     siblings: siblings::Siblings,
+    snapshots: snapshots::Snapshots,
     newest: scans::Newest,
     iterations: iterations::Iterations,
     multi_steps: multi_step::MultiSteps,
@@ -136,6 +138,7 @@ enum OpKind {
     /// A transaction, by its index among the transactions on registers.
     Transaction(usize),
     Bank(bank::BankRequest),
+    Snapshot(snapshots::SnapshotRequest),
     Consume(consumers::ConsumerRequest),
 }
 
@@ -240,7 +243,7 @@ impl World {
             return;
         }
         self.clients.issued += 1;
-        if self.read_only_turn(client, node) {
+        if self.read_only_turn(client, node) || self.snapshot_turn(client, node) {
             return;
         }
         if self.plan.has_transactions() && self.transaction_turn(client, node) {
@@ -466,6 +469,7 @@ impl World {
             }
             OpKind::MultiStep(_)
             | OpKind::Quiesce(_)
+            | OpKind::Snapshot(_)
             | OpKind::Transaction(_)
             | OpKind::Bank(_) => (id.0 as u16, BUCKET, Vec::new()),
             OpKind::Consume(_) => {
@@ -589,6 +593,11 @@ impl World {
                 self.on_siblings_found(at, &op, *key, *r, record.as_ref());
             }
             (OpKind::Consume(asked), _) => self.on_consumed(at, &op, asked, reply),
+            (OpKind::Snapshot(request), _) => {
+                if self.on_snapshot_reply(op.client.unwrap_or_default(), *request, reply) {
+                    return;
+                }
+            }
             (OpKind::MultiStep(parent), _) => self.check_multi_step(id, parent, reply),
             (OpKind::Register(attempt), _) => self.on_register_reply(*attempt, reply),
             (OpKind::Replay(replay), _) => self.check_replay(*replay, reply),
@@ -598,6 +607,7 @@ impl World {
             }
             (OpKind::Bank(request), _) => self.on_bank_reply(op.client, request, reply),
             (OpKind::Write(written), ClientReply::Stored { digest, superseded }) => {
+                self.on_link_stored(written.key);
                 self.on_stored(at, &op, written, *digest, *superseded);
             }
             (OpKind::Prepare(written), ClientReply::Prepared { record }) => {

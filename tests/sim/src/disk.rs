@@ -228,9 +228,11 @@ impl Disk {
                 keys.any(|key| (*first..=*last).contains(&key.token) && bad(key.token))
             }
             Query::Scan(_) => self.visible.records.keys().any(|key| bad(key.token)),
-            Query::Hints { .. } | Query::IndexKeys { .. } | Query::State(_) | Query::Log(_) => {
-                false
-            }
+            Query::Hints { .. }
+            | Query::IndexKeys { .. }
+            | Query::State(_)
+            | Query::Log(_)
+            | Query::Pinned(..) => false,
         }
     }
 
@@ -295,6 +297,7 @@ impl Disk {
         self.syncing.clear();
         let group = std::mem::take(&mut self.group);
         self.queue.clear();
+        self.visible.unpin_all();
         let kept = rng.below(group.len() as u64 + 1) as usize;
         if self.full {
             return;
@@ -332,6 +335,7 @@ impl Disk {
         self.cut_short |= !std::mem::take(&mut self.syncing).is_empty();
         let group = std::mem::take(&mut self.group);
         self.queue.clear();
+        self.visible.unpin_all();
         let mut tail = std::mem::take(&mut self.unsynced);
         let kept = group.len() as u64;
         let kept = rng.below(kept + 1) as usize;

@@ -184,6 +184,13 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::RestartForgetsLag | Mutant::RingChangeForgetsLag | Mutant::StragglersForgotten => {
             &[I::Lag]
         }
+        Mutant::SnapshotWithoutHold
+        | Mutant::LapsedHoldCounts
+        | Mutant::SnapshotOfMinority
+        | Mutant::SnapshotReadsOneReplica
+        | Mutant::SnapshotReadsAnyQuorum
+        | Mutant::SnapshotIgnoresIntents
+        | Mutant::SnapshotAppliesIntents => &[I::Snapshot],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
     }
 }
@@ -234,6 +241,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         _ if (Mutant::LocalCountsRemote..=Mutant::LocalAcceptors).contains(&mutant) => {
             crate::plan::REGION_SEEDS.start
         }
+        _ if mutant >= Mutant::SnapshotWithoutHold => crate::plan::SNAPSHOT_SEEDS.start,
         _ => 0,
     }
 }
@@ -248,4 +256,6 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::FenceIgnored,
     Mutant::RecountedEarly,
     Mutant::RingChangeForgetsLag,
+    Mutant::LapsedHoldCounts,
+    Mutant::SnapshotOfMinority,
 ];

@@ -17,6 +17,7 @@ mod regions;
 mod registers;
 mod scans;
 mod siblings;
+mod snapshots;
 mod themes;
 mod transactions;
 
@@ -28,6 +29,7 @@ pub use self::regions::{REGION_SEEDS, REGIONS, Region, Regions};
 pub use self::registers::{LINEARIZABLE_SEEDS, RECEIPT_SEEDS};
 pub use self::scans::{MULTI_STEP_SEEDS, SCAN_SEEDS};
 pub use self::siblings::SIBLINGS_SEEDS;
+pub use self::snapshots::SNAPSHOT_SEEDS;
 pub use self::transactions::TRANSACTION_SEEDS;
 
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
@@ -304,6 +306,10 @@ impl Plan {
         let mut rng = Rng::new(seed ^ 0x0057_0b5e);
         if rng.chance(300) {
             plan.faults.stops = rng.pick(&[1, 3]);
+        }
+        if plan.takes_snapshots() {
+            plan.draw_snapshots();
+            return plan;
         }
         if REGION_SEEDS.contains(&seed) {
             plan.draw_regions();

@@ -17,13 +17,14 @@ use crate::check::agreed::Agreed;
 use crate::check::ballots::Ballots;
 use crate::check::clocks::CredibleClocks;
 use crate::check::deleted::Deleted;
-use crate::check::exchanges::Exchanges;
+use crate::check::exchanges::{Exchange, Exchanges};
 use crate::check::floors::Marks;
 use crate::check::mint::Mint;
 use crate::check::rounds::Rounds;
 use crate::check::votes::Votes;
 use crate::check::{Invariant, Violation};
 use crate::client::{Clients, Queued};
+use crate::lookup::Lookup;
 use crate::moves::{Act, Moving, Recovery};
 use crate::place::{Placed, Places};
 use crate::plan::{Faults, Plan};
@@ -250,6 +251,8 @@ pub(crate) struct World {
     pub(crate) asked: BTreeSet<(usize, u32, OpId, NodeId)>,
     pub(crate) rounds: Rounds,
     pub(crate) exchanges: Exchanges,
+    /// The exchanges about snapshots, which keep their own ring version and data.
+    pub(crate) snapshot_exchanges: Lookup<Exchange, ()>,
     ballots: Ballots,
     votes: Votes,
     /// The deletions of registers that each node was told are chosen.
@@ -313,6 +316,7 @@ impl World {
             asked: BTreeSet::new(),
             rounds: Rounds::default(),
             exchanges: Exchanges::default(),
+            snapshot_exchanges: Lookup::default(),
             ballots: Ballots::default(),
             votes: Votes::default(),
             retired: BTreeSet::new(),

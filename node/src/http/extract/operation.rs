@@ -280,7 +280,9 @@ fn misplaced_context() -> Refused {
 }
 
 fn put(line: &mut Line<'_>, bytes: Bytes) -> Result<Change, Refused> {
-    let content_type = Bytes::from(line.content_type.take().unwrap_or_default());
+    let content_type = Bytes::from(torc_client::content_type::from_text(
+        &line.content_type.take().unwrap_or_default(),
+    ));
     if content_type.len() > CONTENT_TYPE_MAX {
         return Err(Problem::content_type_too_long(content_type.len()));
     }

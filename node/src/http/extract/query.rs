@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use torc_protocol::register::{Addition, Expiry};
+use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::Quorum;
 
 use super::path;
@@ -29,10 +30,15 @@ pub(crate) struct KeyQuery {
     pub(crate) if_value: Option<Vec<u8>>,
     pub(crate) keep_ttl: bool,
     pub(crate) expire: Option<Expiry>,
+    pub(crate) snapshot: Option<SnapshotId>,
+    pub(crate) bucket_id: Option<u32>,
+    pub(crate) if_missing: bool,
 }
 
 /// Parameters of `GET` and `HEAD`.
-pub(crate) const READ: &[&str] = &["r", "deadline", "wait"];
+pub(crate) const READ: &[&str] = &["r", "deadline", "wait", "snapshot"];
+/// Parameters of a batch.
+pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
 /// Parameters of `PUT`.
 pub(crate) const PUT: &[&str] = &[
     "w",
@@ -94,6 +100,12 @@ impl KeyQuery {
                 "expire" => parsed.expire = Some(expiry(name, value)?),
                 "sloppy" => parsed.sloppy = Some(boolean("sloppy", value)?),
                 "deadline" => parsed.deadline = Some(deadline(value)?),
+                "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
+                "if_missing" => parsed.if_missing = boolean(name, value)?,
+                "bucket_id" => {
+                    let invalid = |_| Problem::bad_parameter(name, value, "a bucket's id");
+                    parsed.bucket_id = Some(value.parse().map_err(invalid)?);
+                }
                 "durability" if value == "fsync" => parsed.fsync = true,
                 "durability" => return Err(Problem::bad_parameter("durability", value, "fsync")),
                 _ => parsed.wait = Some(wait(value)?),
@@ -101,8 +113,18 @@ impl KeyQuery {
             Ok(())
         })?;
         check_bounds(parsed.incr)?;
+        if parsed.snapshot.is_some() && parsed.wait.is_some() {
+            return Err(Problem::not_with_snapshot("`wait`"));
+        }
         Ok(parsed)
     }
+}
+
+pub(crate) fn snapshot(name: &'static str, value: &str) -> Result<SnapshotId, Refused> {
+    let expected = "a snapshot's id, as `torc snapshot list` shows it";
+    value
+        .parse()
+        .map_err(|_| Problem::bad_parameter(name, value, expected))
 }
 
 fn integer(name: &'static str, value: &str) -> Result<i64, Refused> {
@@ -333,11 +355,8 @@ mod tests {
             sloppy: Some(true),
             deadline: Some(Duration::from_millis(250)),
             fsync: true,
-            wait: None,
-            incr: Addition::default(),
-            if_value: None,
             keep_ttl: true,
-            expire: None,
+            ..KeyQuery::default()
         };
         assert_eq!(query.ok(), Some(expected));
         assert_eq!(

@@ -15,19 +15,13 @@ use crate::service::backups;
 /// Sets the buckets' `last_backup_ms` and `torc_backup_last_success_timestamp_seconds` on every node.
 /// It does not create a backup; `torc backup create` does.
 #[utoipa::path(post, path = "/backup", tag = "cluster",
-    request_body = api::BackupReport,
+    request_body = api::PointReport,
     responses((status = 204, description = "Recorded")),
 )]
 pub(crate) async fn report(call: &Call<'_>, body: Incoming) -> Reply {
     let view = plain_view(call)?;
-    let report: api::BackupReport = json::read(call, body).await?;
-    backups::record_backup(
-        call.handle(),
-        call.requester(),
-        &view.config,
-        &report.buckets,
-    )
-    .await?;
+    let report: api::PointReport = json::read(call, body).await?;
+    backups::record_backup(call.handle(), call.requester(), &view.config, &report).await?;
     Ok(no_content())
 }
 

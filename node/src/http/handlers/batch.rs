@@ -6,6 +6,7 @@
 //!
 //! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +25,7 @@ use torc_ring::auth::Role;
 use crate::http::audit;
 use crate::http::context::{Call, Streamed};
 use crate::http::extract::operation::{self, Container, Operation, Parser};
-use crate::http::extract::query::KeyQuery;
+use crate::http::extract::query::{self, KeyQuery};
 use crate::http::extract::resource::bucket_before;
 use crate::http::extract::{body, headers};
 use crate::http::openapi::{Binary, params};
@@ -35,6 +36,7 @@ use crate::http::render::siblings;
 use crate::memory_budget::{self, Share};
 use crate::owned_task::OwnedTask;
 use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
+use crate::status::NotReady;
 
 mod common;
 
@@ -51,7 +53,7 @@ const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
 /// `incr` or `expire`. Not a transaction. Clients that cannot send NDJSON may label the same bytes
 /// `application/octet-stream`, and get that type back.
 #[utoipa::path(post, path = "/kv/{bucket}/_batch", tag = "keys",
-    params(params::Deadline),
+    params(params::Deadline, params::Snapshot, params::Batch),
     request_body(content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
     responses(
         (status = 200, description = "One line for each operation, in order", content((Binary = "application/octet-stream"), (String = "application/x-ndjson"))),
@@ -65,7 +67,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
         Box::pin(body::skim_batch(call, &mut body)).await;
         return Err(denial.into());
     }
-    let query = KeyQuery::parse(call.parts.uri.query(), &["deadline"])?;
+    let query = KeyQuery::parse(call.parts.uri.query(), query::BATCH)?;
     let (mut timeout, is_total) = headers::step_timeout(call, query.deadline)?;
     let media = call
         .heads
@@ -79,11 +81,11 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     else {
         return Err(Problem::media_type(NDJSON));
     };
-    let bucket = match call.keys().await_bucket(&name, &mut timeout).await {
+    let bucket = match open_bucket(call, &name, &query, &mut timeout).await {
         Ok(bucket) => bucket,
         Err(error) => {
             Box::pin(body::skim_batch(call, &mut body)).await;
-            return Err(error.into());
+            return Err(error);
         }
     };
     let limits = &call.handle().settings().limits;
@@ -111,7 +113,23 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             .map_err(Refused::from)
             .inspect_err(|problem| audit::denial(call, problem))
             .map_err(|problem| with_outcome(problem, operation.has_idempotency_key()))?;
-        Ok(operation)
+        match operation {
+            Operation::Write(_) if query.snapshot.is_some() => {
+                Err(Problem::not_with_snapshot("a write"))
+            }
+            Operation::Write(write) if query.if_missing => {
+                let refused = || {
+                    Problem::bad_json(
+                        "with `if_missing`, a write must be a put into an `lww` bucket",
+                    )
+                };
+                bucket
+                    .if_missing(write)
+                    .map(Operation::Write)
+                    .ok_or_else(refused)
+            }
+            operation => Ok(operation),
+        }
     };
     let parse = || -> Result<Vec<Planned>, Refused> {
         Ok(operation::lines(&text)?
@@ -144,6 +162,22 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
         .headers_mut()
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
     Ok(response)
+}
+
+/// Looks the bucket up, and checks that it is not a successor of the one that `bucket_id` names.
+async fn open_bucket(
+    call: &Call<'_>,
+    name: &str,
+    query: &KeyQuery,
+    timeout: &mut Duration,
+) -> Result<OpenBucket, Refused> {
+    let bucket = call.keys().await_bucket(name, timeout).await?;
+    match query.bucket_id.map(|id| id.cmp(&bucket.id().0)) {
+        Some(Ordering::Less) => Err(Problem::no_bucket(name)),
+        // Ids rise, so this node has yet to learn of the bucket.
+        Some(Ordering::Greater) => Err(Problem::not_ready(&NotReady::NoConfig)),
+        _ => Ok(bucket.at(query.snapshot)),
+    }
 }
 
 /// The operation of a line, or the reason to refuse it.

@@ -59,7 +59,7 @@ impl KeyRequest {
         let bucket = call.keys().await_bucket(&path.bucket, &mut timeout).await?;
         bucket.check_quorum(call.access(), query.quorum)?;
         Ok(Self {
-            bucket,
+            bucket: bucket.at(query.snapshot),
             key: Bytes::copy_from_slice(&path.key),
             query,
             timeout,
@@ -100,13 +100,14 @@ impl KeyRequest {
 /// With `wait` and `If-None-Match`, responds as soon as the key changes. The response has the stored `Content-Type`,
 /// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970.
 #[utoipa::path(get, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Read, params::ReadHeaders, params::Deadline),
+    params(params::Read, params::Snapshot, params::ReadHeaders, params::Deadline),
     responses(
         (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 300, description = "Concurrent values, in a `siblings` bucket", content((Binary = "multipart/mixed"), (api::Siblings = "application/json"))),
         (status = 304, description = "Unchanged"),
         (status = 404, description = "No such key or bucket"),
+        (status = 410, description = "The snapshot has ended"),
         (status = 416, description = "The range is outside the value"),
         (status = 503, description = "No quorum before the deadline"),
     ),

@@ -6,9 +6,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use torc_client::api;
+use torc_client::bulk::SLOTS_MAX;
 use torc_protocol::client::ScanOp;
 use torc_protocol::key_range::{BOUND_LEN_MAX, KeyRange};
 use torc_protocol::record::KEY_LEN_MAX;
+use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::{BucketId, Quorum};
 
 use crate::http::context::Call;
@@ -38,6 +40,8 @@ const LIST: &[&str] = &[
     "wait",
     "order",
     "etag",
+    "snapshot",
+    "slots",
 ];
 const DELETE: &[&str] = &["prefix", "limit", "cursor", "w", "deadline"];
 const MEDIA: [&str; 2] = ["application/json", "application/x-ndjson"];
@@ -50,14 +54,16 @@ const KEY_CURSOR: [u8; 2] = [2, 3];
 
 /// List keys
 ///
-/// Keys are in byte order if the bucket is `ordered`, and in token order otherwise. A listing is not a snapshot.
+/// Keys are in byte order if the bucket is `ordered`, and in token order otherwise. Only a listing with `snapshot` shows one
+/// instant.
 /// `Accept: application/x-ndjson` streams one key per line. A JSON page in byte order has an `ETag`.
 #[utoipa::path(get, path = "/kv/{bucket}", tag = "keys",
-    params(params::List, params::Scan, params::ScanHeaders, params::Deadline),
+    params(params::List, params::Scan, params::Snapshot, params::Slots, params::ScanHeaders, params::Deadline),
     responses(
         (status = 200, description = "Keys", content((api::ScanPage = "application/json"), (String = "application/x-ndjson"))),
         (status = 304, description = "The page is unchanged"),
         (status = 404, description = "No such bucket"),
+        (status = 410, description = "The snapshot has ended"),
         (status = 503, description = "No quorum before the deadline, or the index is still being built"),
     ),
 )]
@@ -78,7 +84,9 @@ pub(crate) async fn serve(call: &Call<'_>) -> Reply {
         (None, None) if !is_ordered => by_token::serve(call, listing).await,
         (None, None) => match by_key::serve(call, &listing).await {
             // Until an added index is built, plain listings keep working.
-            Err(problem) if problem.kind == Problem::INDEX_BUILDING => {
+            Err(problem)
+                if [Problem::INDEX_BUILDING, Problem::NOT_ORDERED].contains(&problem.kind) =>
+            {
                 by_token::serve(call, listing).await
             }
             reply => reply,
@@ -132,6 +140,8 @@ struct Options {
     values: bool,
     wait: Option<Duration>,
     etag: EtagKind,
+    snapshot: Option<SnapshotId>,
+    slots: Option<Vec<u32>>,
     /// The `order` parameter.
     by_key: Option<bool>,
     /// A parameter that only byte order supports.
@@ -149,10 +159,23 @@ impl Options {
             values: false,
             wait: None,
             etag: EtagKind::Version,
+            snapshot: None,
+            slots: None,
             by_key: None,
             needs_index: None,
         };
         query::for_each_bytes(text, known, |name, value| options.set(name, value))?;
+        if options.snapshot.is_some() && options.wait.is_some() {
+            return Err(Problem::not_with_snapshot("`wait`"));
+        }
+        if options.slots.is_some() && (options.snapshot.is_none() || options.by_key != Some(false))
+        {
+            return Err(Problem::bad_parameter(
+                "slots",
+                "",
+                "`snapshot` and `order=token` with it",
+            ));
+        }
         Ok(options)
     }
 
@@ -190,6 +213,15 @@ impl Options {
                         .decode(value)
                         .map_err(|_| Problem::bad_cursor())?,
                 );
+            }
+            "snapshot" => self.snapshot = Some(query::snapshot(name, &text)?),
+            "slots" => {
+                let slots: Option<Vec<u32>> = text.split('.').map(|it| it.parse().ok()).collect();
+                let slots =
+                    slots.filter(|it| it.len() <= SLOTS_MAX && it.is_sorted_by(|a, b| a < b));
+                let expected = "up to 256 ascending numbers, separated by dots";
+                self.slots =
+                    Some(slots.ok_or_else(|| Problem::bad_parameter(name, &text, expected))?);
             }
             "r" | "w" => self.quorum = Some(query::quorum(name, &text)?),
             "deadline" => self.deadline = Some(query::deadline(&text)?),
@@ -236,7 +268,7 @@ impl Listing {
         let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
         bucket.check_quorum(call.access(), options.quorum)?;
         Ok(Self {
-            bucket,
+            bucket: bucket.at(options.snapshot),
             options,
             is_streamed: false,
             timeout,

@@ -14,6 +14,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod list;
 pub(crate) mod monitor;
 pub(crate) mod ring_change;
+pub(crate) mod snapshots;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod transaction;

@@ -64,7 +64,8 @@ pub(crate) fn compaction(call: &Call<'_>) -> Reply {
 
 /// Compact this node's store
 ///
-/// Frees deleted and overwritten values. Expired values stay until they are collected (`floor.interval`).
+/// Frees deleted and overwritten values. Expired values stay until they are collected (`floor.interval`). It ends
+/// this node's snapshots.
 #[utoipa::path(post, path = "/compact", tag = "cluster",
     params(("bucket" = Option<String>, Query, description = "Compact only this bucket")),
     responses(
@@ -91,7 +92,7 @@ pub(crate) fn compact(call: &Call<'_>) -> Reply {
         error: None,
         ..storage::compaction(&store, &call.handle().settings().name)
     };
-    if !store.compact(bucket) {
+    if !storage::compact(call.handle(), &store, bucket) {
         return Err(Problem::compaction_running());
     }
     Ok(json_status(StatusCode::ACCEPTED, &started))

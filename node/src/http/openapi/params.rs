@@ -192,3 +192,28 @@ pub(crate) struct PrefixDelete {
     )]
     w: Option<String>,
 }
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Snapshot {
+    /// Read as of this snapshot. `r` then has no effect.
+    #[param(pattern = "^[0-9a-fA-F]{22}$")]
+    snapshot: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Slots {
+    /// With `snapshot` and `order=token`: only the keys in these slots, up to 256, ascending and separated by dots.
+    #[param(pattern = "^[0-9]+(\\.[0-9]+)*$")]
+    slots: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Batch {
+    /// Respond 404 if the bucket with this id was deleted, even if another has its name.
+    bucket_id: Option<u32>,
+    /// In an `lww` bucket: a put fails with 412 if its key has a value, and loses to any concurrent write.
+    if_missing: Option<bool>,
+}

@@ -23,7 +23,7 @@ pub(crate) fn with_key(mut line: Json, key: &[u8]) -> Json {
 
 pub(crate) fn value_line(bucket: &OpenBucket, key: &[u8], value: &Record, digest: Digest) -> Json {
     let mut line = tagged(bucket, json!({ "status": 200 }), digest);
-    line["content_type"] = json!(String::from_utf8_lossy(value.content_type()));
+    line["content_type"] = json!(torc_client::content_type::to_text(value.content_type()));
     if let Some(expiry) = value.expiry() {
         line["expires_ms"] = json!(expiry / 1_000);
     }

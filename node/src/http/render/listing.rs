@@ -52,7 +52,8 @@ pub(crate) fn scan_key(
     entry.listed.key = encode(key, is_binary);
     entry.listed.encoding = is_binary.then(|| "base64".to_owned());
     entry.value = Some(encode(&bytes, is_binary));
-    entry.content_type = Some(String::from_utf8_lossy(value.content_type()).into_owned());
+    entry.content_type =
+        Some(torc_client::content_type::to_text(value.content_type()).into_owned());
     entry
 }
 

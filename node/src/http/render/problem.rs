@@ -10,6 +10,7 @@ mod operator;
 mod refusals;
 mod registers;
 mod scans;
+mod snapshots;
 mod storage;
 mod transactions;
 
@@ -273,6 +274,7 @@ impl Problem {
             ClientError::NoChangeLog => Self::no_change_log("NAME"),
             ClientError::ForeignCursor => Self::foreign_cursor(),
             ClientError::CursorGap => Self::cursor_gap(),
+            ClientError::Snapshot(error) => Self::snapshot(error),
             ClientError::NotOrdered => *Self::not_ordered("NAME"),
             ClientError::Indexing { permille } => told(Self::index_building(permille), false),
             ClientError::NotFinalized(error) => told(*Self::operator(error.into()), false),

@@ -23,7 +23,7 @@ pub(crate) fn json_values(values: &[Record]) -> Vec<api::Sibling> {
     let sibling = |value: &Record| api::Sibling {
         value: STANDARD.encode(value.value_bytes()),
         encoding: "base64".to_owned(),
-        content_type: String::from_utf8_lossy(value.content_type()).into_owned(),
+        content_type: torc_client::content_type::to_text(value.content_type()).into_owned(),
         expires_ms: value.expiry().map(|at| at / 1_000),
     };
     values.iter().map(sibling).collect()

@@ -88,6 +88,7 @@ async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &
         ("/kv", "PUT") => ("", r#"{"data":{"key":"app/k","value":"v"}}"#),
         ("/kv", _) => ("?key=app/k", ""),
         ("/kv/{bucket}", _) => ("?prefix=app/", ""),
+        ("/temporary-snapshots", _) => ("?bucket=default", ""),
         ("/kv/{bucket}/_batch", _) => ("", r#"{"op":"get","key":"app/k"}"#),
         ("/kv/{bucket}/_fetch", _) => ("", r#"{"key":"app/k","etag":"1-1-1"}"#),
         ("/kv/{bucket}/_txn", _) => ("", r#"{"ops":[{"op":"get","key":"app/k"}]}"#),
@@ -126,6 +127,11 @@ fn expected_denial(route: &Route, token: &str) -> Option<u16> {
         Permission::AnyToken => return None,
         // These find their key in a queued write; the end-to-end test with a broker covers their scopes.
         _ if route.template.starts_with("/writes") && token.starts_with("other-") => return None,
+        // Any part of a bucket suffices for a temporary snapshot, and its id for renewing or deleting it.
+        _ if route.template == "/temporary-snapshots" && token == "other-prefix" => return None,
+        _ if route.template == "/temporary-snapshots/{id}" && token.starts_with("other-") => {
+            return None;
+        }
         Permission::Monitor => &["admin", "metrics"],
         Permission::Administer => &["admin"],
         Permission::Read(_) => &["admin", "write", "scoped", "read"],
@@ -194,7 +200,8 @@ fn route_permissions_follow_the_policy() {
                 || path.ends_with("/_batch")
                 || path.ends_with("/_fetch")
                 || path.ends_with("/_txn")
-                || path.ends_with("/_changes"),
+                || path.ends_with("/_changes")
+                || path.starts_with("/temporary-snapshots"),
             "{path}"
         );
     }

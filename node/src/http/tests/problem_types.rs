@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Literals in that module that look like problem types but are not. Member names given to `with` need no entry.
-const OTHER_WORDS: &str = "type title status detail outcome unknown not-written close admin lww siblings linearizable prefix wait r w torc";
+const OTHER_WORDS: &str = "type title status detail outcome unknown not-written close admin lww siblings linearizable prefix snapshot wait r w torc";
 
 fn path(relative: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(relative)

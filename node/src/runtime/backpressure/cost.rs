@@ -1,6 +1,7 @@
 //! The cost of an operation, in bytes. The work for a key counts as a fixed number of bytes too.
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ScanItem};
+use torc_protocol::io::snapshot::{SnapshotOp, SnapshotRead};
 use torc_protocol::io::stream::ChangeItem;
 use torc_protocol::record::Record;
 use torc_protocol::transaction::{
@@ -84,6 +85,14 @@ impl Cost {
             ),
             ClientOp::Scan(scan) => (Kind::Page, PAGE + PAGE_ITEM * scan.limit, scan.r),
             ClientOp::List { r, .. } => (Kind::Page, PAGE, *r),
+            ClientOp::Snapshot(op) => match &**op {
+                SnapshotOp::Read(_, SnapshotRead::Key(_)) => (Kind::Read, KEY, None),
+                SnapshotOp::Read(_, SnapshotRead::Scan(scan)) => {
+                    (Kind::Page, PAGE + PAGE_ITEM * scan.limit, None)
+                }
+                SnapshotOp::Read(..) => (Kind::Page, PAGE, None),
+                _ => return None,
+            },
             ClientOp::Changes(op) if op.wait_us == 0 => {
                 (Kind::Page, PAGE + PAGE_ITEM * op.limit, None)
             }

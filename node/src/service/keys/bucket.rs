@@ -7,6 +7,7 @@ use torc_protocol::context::{Context, ContextError, ContextKey};
 use torc_protocol::record::Record;
 use torc_protocol::register::revision;
 use torc_protocol::shard_io::View;
+use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_protocol::version::Digest;
 use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum, Token};
 
@@ -22,6 +23,8 @@ pub(crate) struct OpenBucket {
     pub(super) r: Quorum,
     w: Quorum,
     pub(super) mode: ConflictMode,
+    /// The snapshot that reads use.
+    pub(super) snapshot: Option<SnapshotId>,
     context_key: ContextKey,
 }
 
@@ -56,8 +59,14 @@ impl OpenBucket {
             r,
             w,
             mode: conflict,
+            snapshot: None,
             context_key,
         })
+    }
+
+    /// Makes gets, scans and listings read this snapshot, if one is given.
+    pub(crate) fn at(self, snapshot: Option<SnapshotId>) -> Self {
+        Self { snapshot, ..self }
     }
 
     pub(crate) fn id(&self) -> BucketId {

@@ -11,6 +11,7 @@ use torc_protocol::client::{
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::scan::{self, PageScan};
 pub(crate) use torc_protocol::scan::{EtagKind, LIMIT_MAX};
+use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{BucketId, Config, Quorum};
 
@@ -37,6 +38,7 @@ pub(super) struct Scan {
     pub(super) bucket: BucketId,
     pub(super) op: ScanOp,
     pub(super) etag: EtagKind,
+    snapshot: Option<SnapshotId>,
     trace: Bytes,
 }
 
@@ -108,7 +110,9 @@ impl Keys {
     }
 
     fn start_page(&self, query: &Scan, timeout: Duration) -> PageScan {
-        let now = self.runtime().now();
+        let mut now = self.runtime().now();
+        // A snapshot's values expire by its own time.
+        now.wall.0 = query.snapshot.map_or(now.wall.0, |id| id.micros);
         let deadline = now.mono.plus(timeout.as_micros() as u64);
         PageScan::new(query.op.clone(), query.etag, now, deadline)
     }
@@ -125,7 +129,7 @@ impl Keys {
                     deadline,
                     trace: query.trace.clone(),
                     bucket: query.bucket,
-                    op: ClientOp::Scan(Box::new(op)),
+                    op: ClientOp::Scan(Box::new(op)).at(query.snapshot),
                 };
                 self.dispatch(request).await
             } else {
@@ -191,6 +195,7 @@ impl Keys {
                 bucket,
                 op,
                 etag: EtagKind::Version,
+                snapshot: None,
                 trace: Bytes::new(),
             };
             let page = self.start_page(&query, PROBE_TIMEOUT);
@@ -212,6 +217,7 @@ impl Scan {
             bucket: bucket.id(),
             op: query.op,
             etag: query.etag,
+            snapshot: bucket.snapshot,
             trace: request.trace.clone(),
         }
     }

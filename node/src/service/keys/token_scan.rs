@@ -7,6 +7,7 @@ use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, ListedKey};
 use torc_protocol::message::Cursor;
 use torc_protocol::scan::{ListQuery, ListStep, ListedPage, TokenListing, TokenPage};
+use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::{BucketId, Quorum};
 
 use super::{Access, KeyError, Keys, OpenBucket, Request};
@@ -22,6 +23,7 @@ type Listed = Result<ListedPage, KeyError>;
 pub(crate) struct TokenScan {
     keys: Keys,
     bucket: BucketId,
+    snapshot: Option<SnapshotId>,
     trace: Bytes,
     pub(super) listing: TokenListing,
     in_flight: FuturesOrdered<OwnedTask<Listed>>,
@@ -50,12 +52,13 @@ impl Keys {
             limit,
             is_scoped: request.caller.is_scoped(),
         };
-        let id = bucket.id();
+        let (id, snapshot) = (bucket.id(), bucket.snapshot);
         let listing = TokenListing::new(bucket.view, id, query);
         let share = self.reserve(listing.keys_in_flight_max() * ENTRY_BYTES)?;
         Ok(TokenScan {
             keys: self.clone(),
             bucket: id,
+            snapshot,
             trace: request.trace.clone(),
             listing,
             in_flight: FuturesOrdered::new(),
@@ -108,6 +111,7 @@ impl TokenScan {
 
     fn read(&self, op: ClientOp, timeout: Duration) -> impl Future<Output = Listed> + use<> {
         let (keys, trace, bucket) = (self.keys.clone(), self.trace.clone(), self.bucket);
+        let op = op.at(self.snapshot);
         async move {
             let request = ClientRequest {
                 deadline: keys.deadline(timeout),

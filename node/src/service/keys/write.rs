@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use torc_protocol::client::{ClientOp, ClientReply, Value, update_of};
+use torc_protocol::client::{ClientOp, ClientReply, MultiStepOp, Value, update_of};
 use torc_protocol::context::Context;
 use torc_protocol::register::{Action, Addition, Condition, Expiry, Outcome, Update};
 use torc_protocol::version::Digest;
-use torc_ring::Quorum;
+use torc_ring::{ConflictMode, Quorum};
 
 use super::{Access, KeyError, Keys, ModeError, OpenBucket, Request};
 
@@ -78,6 +78,8 @@ pub(crate) struct WriteOptions {
     pub(crate) sloppy: Option<bool>,
     pub(crate) fsync: bool,
     pub(crate) keep_ttl: bool,
+    /// From [`OpenBucket::if_missing`].
+    pub(crate) if_missing: bool,
     pub(crate) delivery: Delivery,
     /// From [`OpenBucket::parse_context`].
     pub(crate) context: Option<Context>,
@@ -170,6 +172,15 @@ impl OpenBucket {
         Err(error.into())
     }
 
+    /// Makes a put into an `lww` bucket replace no value. Returns `None` for any other write.
+    pub(crate) fn if_missing(&self, mut write: Write) -> Option<Write> {
+        let Plan::Blind(Some(_), options) = &mut write.plan else {
+            return None;
+        };
+        options.if_missing = true;
+        (self.mode == ConflictMode::Lww).then_some(write)
+    }
+
     /// Validates a write without running it.
     pub(crate) fn prepare(
         &self,
@@ -259,7 +270,12 @@ impl Keys {
             Plan::Blind(value, options) => (value, options),
         };
         let each = bucket.partition_if_each(Access::Write, options.w, &key);
-        let op = put_op(key, value, options);
+        let op = match (value, options.w) {
+            (Some(value), w) if options.if_missing => {
+                MultiStepOp::PutIfMissing { key, value, w }.into()
+            }
+            (value, _) => put_op(key, value, options),
+        };
         self.written(self.run(request, bucket.id(), op).await)
             .map_err(|error| self.name_regions(error, bucket, each))
     }

@@ -240,6 +240,7 @@ impl Get {
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
+            | ReplyKind::Snapshot(_)
             | ReplyKind::Log(_)
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}

@@ -128,6 +128,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
                 E::DiskFull { .. } => "disk_full",
                 E::Contended { .. } => "contended",
                 E::TooManySiblings => "too_many_siblings",
+                E::Snapshot(_) => "snapshot",
                 E::CursorGap => "cursor_gap",
                 E::ClockDrift => "clock",
                 E::Overloaded => "overloaded",
@@ -147,6 +148,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
         | ClientReply::Resolved(_)
         | ClientReply::Quiesced { .. }
         | ClientReply::Changes(_)
+        | ClientReply::Snapshot(_)
         | ClientReply::Listed { .. } => "ok",
     }
 }

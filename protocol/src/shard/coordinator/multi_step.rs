@@ -13,6 +13,7 @@ use torc_ring::{Bucket, ConflictMode};
 use self::delete_range::DeleteRange;
 use self::delete_siblings::DeleteSiblings;
 use self::list_live::ListLive;
+use self::put_if_missing::PutIfMissing;
 use self::resolve_change::ResolveChange;
 use crate::io::client::{ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, StepId};
 use crate::io::shard::Output;
@@ -22,6 +23,7 @@ use crate::types::time::{MS, Mono};
 mod delete_range;
 mod delete_siblings;
 mod list_live;
+mod put_if_missing;
 mod resolve_change;
 
 /// How long after its deadline a step's result is still awaited, in microseconds. A step that times out responds
@@ -161,6 +163,12 @@ impl MultiStep {
             } => Box::new(DeleteSiblings::start(steps, key, w, sloppy, fsync)),
             MultiStepOp::DeleteRange { scan, w } => {
                 Box::new(DeleteRange::start(steps, mode, scan, w))
+            }
+            MultiStepOp::PutIfMissing { .. } if mode != ConflictMode::Lww => {
+                return Err(ClientError::Mode);
+            }
+            MultiStepOp::PutIfMissing { key, value, w } => {
+                Box::new(PutIfMissing::start(steps, key, value, w, bucket.ttl_ms))
             }
             MultiStepOp::ResolveChange(change) => {
                 Box::new(ResolveChange::start(steps, mode, change))

@@ -263,6 +263,7 @@ impl Put {
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
+            | ReplyKind::Snapshot(_)
             | ReplyKind::Log(_)
             | ReplyKind::Register(_)
             | ReplyKind::Changed => {}

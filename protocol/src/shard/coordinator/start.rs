@@ -164,6 +164,7 @@ impl Coordinator {
             | ClientOp::Scan(_)
             | ClientOp::MultiStep(_)
             | ClientOp::Quiesce { .. }
+            | ClientOp::Snapshot(_)
             | ClientOp::Changes(_)
             | ClientOp::WatchRange(_)
             | ClientOp::List { .. } => false,
@@ -209,6 +210,7 @@ fn quorum_of(op: &ClientOp, bucket: &Bucket) -> Quorum {
         | ClientOp::Verify { .. }
         | ClientOp::MultiStep(_)
         | ClientOp::Quiesce { .. }
+        | ClientOp::Snapshot(_)
         | ClientOp::Changes(_)
         | ClientOp::WatchRange(_) => Quorum::Quorum,
     }
@@ -231,6 +233,7 @@ fn name_of(op: &ClientOp) -> &'static str {
         ClientOp::MultiStep(op) => op.name(),
         ClientOp::Quiesce { .. } => "quiesce",
         ClientOp::Changes(_) => "changes",
+        ClientOp::Snapshot(_) => "snapshot",
     }
 }
 
@@ -349,6 +352,8 @@ impl OpCx<'_> {
             ClientOp::Quiesce { ring } => {
                 Op::Quiesce(Box::new(Quiesce::start(self, header, *ring)))
             }
+            // The shard routes these to another component.
+            ClientOp::Snapshot(_) => return Err(ClientError::Mode.into()),
             ClientOp::Changes(op) => {
                 Op::Changes(Changes::start(self, quorums, header, bucket, op)?)
             }
@@ -425,7 +430,7 @@ impl OpCx<'_> {
         Ok(Op::Get(Box::new(get)))
     }
 
-    fn client_header(
+    pub(crate) fn client_header(
         &self,
         op: OpId,
         id: RequestId,
@@ -452,7 +457,7 @@ impl OpCx<'_> {
         }
     }
 
-    pub(super) fn refuse(
+    pub(crate) fn refuse(
         &mut self,
         id: RequestId,
         request: &ClientRequest,

@@ -41,6 +41,7 @@ impl EarlyRequests {
                 ..
             } => false,
             RequestKind::Write { .. } if request.ring == ring => !serves,
+            RequestKind::Snapshot(snapshot) => snapshot.needs_ring() && request.ring > ring,
             _ => request.ring > ring,
         };
         if !waits {
@@ -96,6 +97,7 @@ fn weight(request: &Request) -> usize {
         | RequestKind::Scan(_)
         | RequestKind::Quiesce(_)
         | RequestKind::Renew(_)
+        | RequestKind::Snapshot(_)
         | RequestKind::ReadLog(_)
         | RequestKind::AwaitLog(_)
         | RequestKind::WatchRange { .. } => 0,

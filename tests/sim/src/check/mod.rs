@@ -81,6 +81,8 @@ pub enum Invariant {
     Confined,
     /// A replica has every acknowledged write that is older than its reported lag.
     Lag,
+    /// A snapshot is the state at one instant, and all its reads agree.
+    Snapshot,
 }
 
 /// A broken invariant.

@@ -125,7 +125,7 @@ impl World {
             let number = number_of_bytes(&key.key);
             page_keys.push(number);
             let twice = listing.listed.insert(number, key.digest.version).is_some();
-            if twice || !(0..self.plan.keys).contains(&number) {
+            if twice || !((0..self.plan.keys).contains(&number) || self.is_link(number)) {
                 self.fail(Violation::new(
                     Invariant::Genuine,
                     format!("a list names key {number} twice or wrongly"),
@@ -222,6 +222,7 @@ pub(super) fn refusal(error: ClientError) -> &'static str {
         ClientError::Indexing { .. } => "op: index not built",
         ClientError::NoChangeLog => "op: no change log",
         ClientError::CursorGap => "op: cursor gap",
+        ClientError::Snapshot(_) => "op: snapshot refused",
         ClientError::ForeignCursor => "refused: foreign cursor",
         ClientError::Mode => "refused: mode",
         ClientError::NotFinalized(_) => "refused: not finalized",
@@ -253,6 +254,8 @@ pub(super) fn outcome(what: &OpKind, reply: &ClientReply) -> &'static str {
         (OpKind::Replay(_), true) => "op: replay ok",
         (OpKind::Replay(_), false) => "op: replay failed",
         (OpKind::Quiesce(_), _) => "op: wait for read-only",
+        (OpKind::Snapshot(_), true) => "op: snapshot ok",
+        (OpKind::Snapshot(_), false) => "op: snapshot failed",
         (OpKind::List(_), true) => "op: list ok",
         (OpKind::List(_), false) => "op: list failed",
         (OpKind::MultiStep(_), true) => "op: multi-step ok",

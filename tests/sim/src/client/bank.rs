@@ -18,7 +18,7 @@ use crate::world::World;
 
 pub(super) const OPENING_BALANCE: i64 = 2;
 /// The key numbers of the first account and of the first client's counter, beyond those of other clients.
-const ACCOUNTS: u64 = 1_000;
+pub(super) const ACCOUNTS: u64 = 1_000;
 const COUNTERS: u64 = 2_000;
 
 #[derive(Debug, Default)]

@@ -54,7 +54,13 @@ impl World {
             this.dormant || (this.serving && this.applied_at + CONFIG_SPREAD_TIME < op.begun)
         });
         let took = self.now - op.begun;
-        if matches!(reply, ClientReply::Failed(_)) || (is_steady && took > LOCAL_LATENCY_MAX) {
+        // A snapshot holds writes for a round trip between the regions, and never for over a second.
+        let limit = if self.plan.takes_snapshots() {
+            SECOND
+        } else {
+            LOCAL_LATENCY_MAX
+        };
+        if matches!(reply, ClientReply::Failed(_)) || (is_steady && took > limit) {
             let what = format!(
                 "a local request for key {key} through n{} takes {took} us: {:.100}",
                 at.node,

@@ -85,14 +85,17 @@ impl Plan {
             0 => rng.pick(&[1, 3]),
             _ => rng.pick(&[0, 0, 1, 2]),
         });
+        // The checks of scans and consumers do not know the keys of the chain.
+        let has_own_keys = !self.takes_snapshots();
         self.regions = Some(Regions {
             of_node: nodes_in(members).chain(nodes_in(spares)).collect(),
             replicas,
             round_trips: REGIONS.map(|_| rng.pick(&[20, 40, 80, 150, 300]) * MS),
             bandwidth: rng.pick(&[250_000, 1_250_000, 12_500_000]),
-            has_scans: matches!(kind, 3 | 10) || (kind == 7 && rng.chance(300)),
+            has_scans: (matches!(kind, 3 | 10) || (kind == 7 && rng.chance(300))) && has_own_keys,
             // The consumer checks do not support accounts.
-            has_consumers: kind == 4 || (kind > 6 && self.seed % 8 > 2 && rng.chance(250)),
+            has_consumers: (kind == 4 || (kind > 6 && self.seed % 8 > 2 && rng.chance(250)))
+                && has_own_keys,
             has_transactions: matches!(kind, 8 | 9),
             rehearses: rng.chance(300),
         });

@@ -39,6 +39,7 @@ impl Plan {
             return regions.has_transactions;
         }
         TRANSACTION_SEEDS.contains(&self.seed)
+            || (self.takes_snapshots() && self.seed % 8 < 3)
             || (self.follows_changes() && self.seed % 8 == 6)
             || (is_backed_up && super::READ_ONLY_SEEDS.contains(&self.seed))
     }

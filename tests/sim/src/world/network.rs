@@ -216,6 +216,9 @@ impl World {
         };
         let replica = self.nodes[at.node].member.id;
         let exchange = (replica, from, request.op, request.ring);
+        if matches!(&request.kind, RequestKind::Snapshot(it) if !it.needs_ring()) {
+            return self.snapshot_exchanges.insert(exchange, ());
+        }
         let ring = self.applied_at(at);
         let key = match &request.kind {
             RequestKind::Write { key, .. } | RequestKind::Read { key, .. } => Some(key),
@@ -280,7 +283,10 @@ impl World {
 
     /// Records the version of each write that is sent, and the exchange that carries it.
     pub(super) fn observe_sent(&mut self, at: Place, to: NodeId, message: &PeerMessage) {
-        if let PeerBody::Reply(reply) = &message.body {
+        if let PeerBody::Reply(reply) = &message.body
+            && let exchange = (self.nodes[at.node].member.id, to, reply.op, reply.ring)
+            && self.snapshot_exchanges.get(&exchange).is_none()
+        {
             self.observe_response(at, to, reply);
             self.observe_votes(at, to, reply);
         }

@@ -52,6 +52,8 @@ pub(crate) struct Slot {
     pub(super) mail_at: u64,
     /// The config and placement that it uses.
     pub(crate) placed: Option<Arc<Placed>>,
+    /// Those that it has replaced since its last commit. A snapshot may have held back batches that were built under them.
+    pub(super) replaced: Vec<Arc<Placed>>,
     pub(crate) drained: RingVersion,
     /// Its record commits in flight.
     pub(super) drain: Drain,
@@ -302,6 +304,7 @@ impl World {
             || self.has_registers()
             || self.has_siblings()
             || self.plan.scans()
+            || self.plan.takes_snapshots()
             || self.plan.follows_changes()
         {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
@@ -430,6 +433,7 @@ impl World {
             tick_at: None,
             mail_at: 0,
             placed: None,
+            replaced: Vec::new(),
             drained: RingVersion(0),
             drain: Drain::default(),
             open_commits: 0,

@@ -72,9 +72,10 @@ impl World {
         }
         self.mix(((at.node as u64) << 8) | u64::from(at.shard));
         if let Input::Config(view) = &input {
-            let placed = self.placed(&view.config);
+            let (placed, may_hold) = (self.placed(&view.config), self.plan.takes_snapshots());
             if let Some(slot) = self.slot(at) {
-                slot.placed = Some(placed);
+                let replaced = slot.placed.replace(placed);
+                slot.replaced.extend(replaced.filter(|_| may_hold));
             }
         }
         let Some(slot) = self.slot(at) else { return };
@@ -83,10 +84,15 @@ impl World {
         if is_joint {
             self.check_kept_trees(at);
         }
+        let mut has_committed = false;
         while let Some(output) = self.slot(at).and_then(|slot| slot.shard.next_output()) {
+            has_committed |= matches!(output, Output::Commit(..));
             self.output(at, output);
         }
         let Some(slot) = self.slot(at) else { return };
+        if has_committed {
+            slot.replaced.clear();
+        }
         if let Some(Mono(due)) = slot.shard.next_deadline()
             && slot.tick_at.is_none_or(|scheduled| due < scheduled)
         {
@@ -207,9 +213,13 @@ impl World {
     fn take_feed_entries(&mut self, at: Place, writes: &mut Vec<Write>) {
         let node = self.nodes[at.node].member.id;
         if !self.keeps_register_value(at.node, writes)
-            && let Some(placed) = self.slot(at).and_then(|slot| slot.placed.as_ref())
+            && let Some(slot) = self.slot(at)
+            && let Some(placed) = &slot.placed
         {
-            let complete = feed::batch(&placed.view, node, writes);
+            let mut complete = feed::batch(&placed.view, node, writes);
+            for earlier in &slot.replaced {
+                complete = complete.or_else(|_| feed::batch(&earlier.view, node, writes));
+            }
             self.check(complete);
         }
         writes.retain(|write| feed::entry(write).is_none());

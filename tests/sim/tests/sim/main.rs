@@ -13,6 +13,7 @@ mod registers;
 mod regressions;
 mod scans;
 mod siblings;
+mod snapshots;
 mod swarm;
 mod transactions;
 

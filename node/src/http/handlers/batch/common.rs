@@ -58,7 +58,7 @@ pub(super) fn render(bucket: &OpenBucket, completed: &Completed) -> Option<Bytes
             Some(record) if bucket.keeps_siblings() || record.len() > SMALL / 2 => return None,
             Some(record) if record.is_visible(found.now_micros) => {
                 line.status = 200;
-                line.content_type = Some(String::from_utf8_lossy(record.content_type()));
+                line.content_type = Some(torc_client::content_type::to_text(record.content_type()));
                 line.expires_ms = record.expiry().map(|at| at / 1_000);
                 value = Some(record.value_bytes());
                 (key, Some(record.digest()))

@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use torc_protocol::message::Cursor;
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::register::is_internal_name;
+use torc_protocol::scan::ListedPage;
 use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, Token};
 
@@ -74,6 +75,16 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
         limit => limit.unwrap_or(LIMIT_DEFAULT),
     };
     let (request, prefix) = (call.request(timeout), options.range.prefix);
+    let deadline = Instant::now() + timeout;
+    if let Some(slots) = options.snapshot.zip(options.slots) {
+        if listing.is_streamed {
+            return Err(Problem::not_acceptable(MEDIA[0]));
+        }
+        let page = call
+            .keys()
+            .list_slots(request, &bucket, slots, (prefix, after, limit));
+        return render_page(call, id, page.await?, deadline).await;
+    }
     let mut scan = call.keys().list(
         request,
         bucket.clone(),
@@ -90,8 +101,15 @@ pub(super) async fn serve(call: &Call<'_>, listing: Listing) -> Result<Response<
             .insert(CONTENT_TYPE, HeaderValue::from_static(MEDIA[1]));
         return Ok(response);
     }
-    let deadline = Instant::now() + timeout;
-    let (listed, cursor) = scan.page(timeout).await?;
+    render_page(call, id, scan.page(timeout).await?, deadline).await
+}
+
+async fn render_page(
+    call: &Call<'_>,
+    id: BucketId,
+    (listed, cursor): ListedPage,
+    deadline: Instant,
+) -> Result<Response<Body>, Refused> {
     let render = || {
         serde_json::to_string(&Page {
             cursor: cursor.map(|at| cursor_text(id, &at)),

@@ -7,12 +7,13 @@ use super::{Problem, Refused};
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {
     pub(crate) const INDEX_BUILDING: &str = "index-building";
+    pub(crate) const NOT_ORDERED: &str = "not-ordered";
 
     pub(crate) fn not_ordered(bucket: &str) -> Refused {
         let detail = format!(
             "this request needs an ordered index, which the bucket does not have; build it with `torc bucket update {bucket} --ordered`"
         );
-        Self::bad("not-ordered", "Bucket not ordered", detail).boxed()
+        Self::bad(Self::NOT_ORDERED, "Bucket not ordered", detail).boxed()
     }
 
     pub(super) fn index_building(permille: u16) -> Self {

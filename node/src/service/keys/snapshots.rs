@@ -1,0 +1,255 @@
+//! Takes, lists, renews and deletes snapshots, and lists the keys that have changed between two.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use torc_client::api;
+use torc_protocol::client::ClientReply;
+use torc_protocol::io::snapshot::{Part, SnapshotInfo, SnapshotOp, SnapshotRead, SnapshotResult};
+use torc_protocol::message::Cursor;
+use torc_protocol::scan::ListedPage;
+use torc_protocol::types::snapshot_id::SnapshotId;
+use torc_protocol::wire::snapshot::{Slot, Tracking};
+use torc_ring::auth::Role;
+use torc_ring::{BucketId, Config, NodeId};
+
+use super::scan::ITEM_BYTES;
+use super::{Access, KeyError, Keys, OpenBucket, Request};
+
+/// The maximum number of keys in a page of slots.
+const SLOT_KEYS_MAX: usize = 1_000;
+/// The lifetime of a temporary snapshot, from its creation or its last renewal.
+const TEMPORARY_TTL: Duration = Duration::from_secs(30);
+/// After a temporary snapshot, the node waits for this many times its duration before the next, up to the maximum.
+/// Readers thus delay writers for only a small part of the time.
+const TEMPORARY_REST_FACTOR: u32 = 20;
+const TEMPORARY_REST_MAX: Duration = Duration::from_secs(2);
+
+/// A request for a snapshot.
+#[derive(Debug)]
+pub(crate) struct NewSnapshot {
+    /// All if there are none.
+    pub(crate) buckets: Vec<String>,
+    pub(crate) ttl: Duration,
+    /// Whether to leave out the buckets that do not exist or are unavailable.
+    pub(crate) is_partial: bool,
+    pub(crate) tracking: Option<Tracking>,
+}
+
+impl Keys {
+    pub(crate) async fn create_snapshot(
+        &self,
+        mut request: Request<'_>,
+        wanted: NewSnapshot,
+    ) -> Result<api::Snapshot, KeyError> {
+        request.caller.require(Role::Admin)?;
+        let mut buckets = Vec::new();
+        for name in &wanted.buckets {
+            match self.await_bucket(name, &mut request.timeout).await {
+                Err(KeyError::NoBucket(_)) if wanted.is_partial => {}
+                bucket => buckets.push(bucket?.id()),
+            }
+        }
+        if wanted.buckets.is_empty() {
+            self.await_config(&mut request.timeout).await;
+            buckets.extend(self.view()?.config.buckets.iter().map(|it| it.id));
+        }
+        buckets.sort_unstable();
+        buckets.dedup();
+        let op = SnapshotOp::Create {
+            buckets,
+            ttl_us: wanted.ttl.as_micros() as u64,
+            is_partial: wanted.is_partial,
+            is_temporary: false,
+            tracking: wanted.tracking,
+        };
+        self.take_snapshot(request, op).await
+    }
+
+    /// Takes a short-lived snapshot for a caller that may read some part of the bucket.
+    pub(crate) async fn create_temporary_snapshot(
+        &self,
+        mut request: Request<'_>,
+        name: &str,
+    ) -> Result<api::Snapshot, KeyError> {
+        request.caller.require_on(Role::Read, name, None)?;
+        let op = SnapshotOp::Create {
+            buckets: vec![self.await_bucket(name, &mut request.timeout).await?.id()],
+            ttl_us: TEMPORARY_TTL.as_micros() as u64,
+            is_partial: false,
+            is_temporary: true,
+            tracking: None,
+        };
+        let deadline = Instant::now() + request.timeout;
+        let turn = timeout_at(deadline, async {
+            let next = self.0.next_temporary.lock().await;
+            sleep_until(*next).await;
+            next
+        });
+        let (mut next, began) = (turn.await.map_err(|_| KeyError::Busy)?, Instant::now());
+        // This stands if the caller leaves.
+        *next = began + TEMPORARY_REST_MAX;
+        let result = self.take_snapshot(request.until(deadline), op).await;
+        *next = Instant::now() + (began.elapsed() * TEMPORARY_REST_FACTOR).min(TEMPORARY_REST_MAX);
+        result
+    }
+
+    /// Renews or ends a temporary snapshot. The caller must have checked that the id is of that kind.
+    pub(crate) async fn keep_temporary_snapshot(
+        &self,
+        request: Request<'_>,
+        id: SnapshotId,
+        is_kept: bool,
+    ) -> Result<(), KeyError> {
+        request.caller.require(Role::Read)?;
+        self.change_ttl(request, id, is_kept.then_some(TEMPORARY_TTL))
+            .await
+    }
+
+    async fn take_snapshot(
+        &self,
+        request: Request<'_>,
+        op: SnapshotOp,
+    ) -> Result<api::Snapshot, KeyError> {
+        let SnapshotResult::Created(info, incomplete) =
+            self.run_snapshot(request, None, op).await?
+        else {
+            return Err(KeyError::Internal);
+        };
+        let config = &self.view()?.config;
+        let mut snapshot = self.describe(config, &info);
+        snapshot.incomplete = bucket_names(config, &incomplete);
+        Ok(snapshot)
+    }
+
+    /// Waits for a config that is decided and not yet applied here.
+    async fn await_config(&self, timeout: &mut Duration) {
+        // No bucket has the empty name, so this waits for as long as the node is behind.
+        let _ = self.await_bucket("", timeout).await;
+    }
+
+    pub(crate) async fn snapshots(&self, request: Request<'_>) -> Result<api::Snapshots, KeyError> {
+        let SnapshotResult::Listed(infos) =
+            self.run_snapshot(request, None, SnapshotOp::List).await?
+        else {
+            return Err(KeyError::Internal);
+        };
+        let (view, mut all) = (self.view()?, api::Snapshots::default());
+        all.snapshots = infos
+            .iter()
+            .map(|it| self.describe(&view.config, it))
+            .collect();
+        Ok(all)
+    }
+
+    /// Gives a snapshot a new lifetime, or ends it without one.
+    pub(crate) async fn set_snapshot_ttl(
+        &self,
+        request: Request<'_>,
+        id: SnapshotId,
+        ttl: Option<Duration>,
+    ) -> Result<(), KeyError> {
+        request.caller.require(Role::Admin)?;
+        self.change_ttl(request, id, ttl).await
+    }
+
+    async fn change_ttl(
+        &self,
+        request: Request<'_>,
+        id: SnapshotId,
+        ttl: Option<Duration>,
+    ) -> Result<(), KeyError> {
+        let op = match ttl {
+            Some(ttl) => SnapshotOp::Renew(id, ttl.as_micros() as u64),
+            None => SnapshotOp::Delete(id),
+        };
+        self.run_snapshot(request, None, op).await.map(drop)
+    }
+
+    pub(crate) async fn changed_slots(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        id: SnapshotId,
+        first: Slot,
+    ) -> Result<api::ChangedSlots, KeyError> {
+        request.caller.require(Role::Admin)?;
+        let op = SnapshotOp::Read(id, SnapshotRead::Changes(first));
+        let SnapshotResult::Changed(slots, next) =
+            self.run_snapshot(request, Some(bucket), op).await?
+        else {
+            return Err(KeyError::Internal);
+        };
+        let mut page = api::ChangedSlots::default();
+        (page.slots, page.next) = (slots, next);
+        Ok(page)
+    }
+
+    /// Lists the keys of sorted slots in a snapshot. The cursor can name any key, so the caller must be allowed all.
+    pub(crate) async fn list_slots(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        (id, slots): (SnapshotId, Vec<Slot>),
+        (prefix, after, limit): (Bytes, Option<Cursor>, usize),
+    ) -> Result<ListedPage, KeyError> {
+        bucket.authorize(request.caller, Access::Read, b"")?;
+        let limit = limit.min(SLOT_KEYS_MAX);
+        let _share = self.reserve(limit * ITEM_BYTES)?;
+        let read = SnapshotRead::List {
+            part: Part::Slots(slots),
+            after,
+            prefix,
+            limit,
+        };
+        match self
+            .run(request, bucket.id(), SnapshotOp::Read(id, read).into())
+            .await
+        {
+            ClientReply::Listed { keys, next } => Ok((keys, next)),
+            other => Err(self.failure(&other, Access::Read)),
+        }
+    }
+
+    async fn run_snapshot(
+        &self,
+        request: Request<'_>,
+        bucket: Option<&OpenBucket>,
+        op: SnapshotOp,
+    ) -> Result<SnapshotResult, KeyError> {
+        let bucket = bucket.map_or(BucketId(0), OpenBucket::id);
+        match self.run(request, bucket, op.into()).await {
+            ClientReply::Snapshot(result) => Ok(*result),
+            other => Err(self.failure(&other, Access::Read)),
+        }
+    }
+
+    fn describe(&self, config: &Config, info: &SnapshotInfo) -> api::Snapshot {
+        let names = |nodes: &[NodeId]| {
+            let name = |&node| {
+                config
+                    .member(node)
+                    .map_or_else(|| node.to_string(), |it| it.name.clone())
+            };
+            let mut names: Vec<String> = nodes.iter().map(name).collect();
+            names.sort();
+            names
+        };
+        let mut snapshot = api::Snapshot::default();
+        snapshot.id = info.id.to_string();
+        snapshot.buckets = bucket_names(config, &info.buckets);
+        snapshot.taken_ms = info.id.micros / 1_000;
+        snapshot.expires_ms = self.now_ms() + info.remaining_us / 1_000;
+        (snapshot.nodes, snapshot.lost) = (names(&info.nodes), names(&info.lost));
+        snapshot
+    }
+}
+
+/// Returns the sorted names of the buckets that still exist.
+fn bucket_names(config: &Config, ids: &[BucketId]) -> Vec<String> {
+    let buckets = config.buckets.iter().filter(|it| ids.contains(&it.id));
+    let mut names: Vec<String> = buckets.map(|it| it.name.clone()).collect();
+    names.sort();
+    names
+}

@@ -1,0 +1,72 @@
+//! Collects the responses of all shards of several nodes to one request.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use torc_ring::NodeId;
+
+use crate::wire::message::ReplyKind;
+use crate::wire::snapshot::{ShardAck, SnapshotError, SnapshotReply};
+
+#[derive(Debug, Default)]
+pub(super) struct Poll {
+    /// The nodes whose response is incomplete.
+    pub(super) pending: BTreeSet<NodeId>,
+    /// The nodes all of whose shards have confirmed.
+    pub(super) confirmed: BTreeSet<NodeId>,
+    /// The nodes of which a shard has refused; `None` for a reason that passes.
+    pub(super) refused: BTreeMap<NodeId, Option<SnapshotError>>,
+    /// By node, number of shards and shard. The number may change in a restart.
+    acks: BTreeMap<(NodeId, u8, u8), ShardAck>,
+}
+
+impl Poll {
+    pub(super) fn new(nodes: impl IntoIterator<Item = NodeId>) -> Self {
+        Self {
+            pending: nodes.into_iter().collect(),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn on_reply(&mut self, from: NodeId, kind: ReplyKind) {
+        if !self.pending.contains(&from) {
+            return;
+        }
+        let ReplyKind::Snapshot(reply) = kind else {
+            return self.refuse(from, None);
+        };
+        match *reply {
+            SnapshotReply::Shard {
+                ack: ShardAck::Refused(error),
+                ..
+            } => self.refuse(from, Some(error)),
+            SnapshotReply::Shard { shard, shards, ack } => {
+                self.acks.insert((from, shards, shard), ack);
+                if (0..shards).all(|shard| self.acks.contains_key(&(from, shards, shard))) {
+                    self.confirm(from);
+                }
+            }
+            _ => self.refuse(from, None),
+        }
+    }
+
+    pub(super) fn confirm(&mut self, node: NodeId) {
+        if self.pending.remove(&node) {
+            self.confirmed.insert(node);
+        }
+    }
+
+    fn refuse(&mut self, node: NodeId, error: Option<SnapshotError>) {
+        self.pending.remove(&node);
+        self.refused.insert(node, error);
+    }
+
+    pub(super) fn has_answered(&self, node: NodeId) -> bool {
+        self.confirmed.contains(&node) || self.refused.contains_key(&node)
+    }
+
+    /// Returns the responses of the confirmed nodes' shards.
+    pub(super) fn acks(&self) -> impl Iterator<Item = (NodeId, &ShardAck)> {
+        let acks = self.acks.iter().map(|(&(node, ..), ack)| (node, ack));
+        acks.filter(|(node, _)| self.confirmed.contains(node))
+    }
+}

@@ -1,0 +1,164 @@
+//! The pinned states of snapshots, as RocksDB snapshots.
+//!
+//! Their reads bypass the record cache and the index's known gaps, which describe the current state.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use rocksdb::{DBRawIterator, ReadOptions, Snapshot, properties};
+use torc_protocol::io::index::{self, IndexReader};
+use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
+use torc_protocol::io::pinned::{PinQuery, Pinned};
+use torc_protocol::key_range::KeyRange;
+use torc_protocol::message::RecordKey;
+use torc_protocol::record::Record;
+use torc_protocol::store::{Found, Query, StoreError};
+use torc_protocol::types::snapshot_id::SnapshotId;
+use torc_protocol::wire::scan::ScanRequest;
+use torc_ring::BucketId;
+
+use crate::index::{current_entry, seek};
+use crate::read::KEYS_CHUNK;
+use crate::rocks::Inner;
+use crate::schema::{self, Arena, INDEX};
+
+self_cell::self_cell!(
+    /// A RocksDB snapshot, and the database that it borrows.
+    struct Pin {
+        owner: Arc<Inner>,
+        #[covariant]
+        dependent: Snapshot,
+    }
+);
+
+pub(crate) struct Pins {
+    inner: Arc<Inner>,
+    by_id: Mutex<BTreeMap<SnapshotId, Arc<Pin>>>,
+}
+
+impl Pins {
+    pub(crate) fn new(inner: Arc<Inner>) -> Self {
+        Self {
+            inner,
+            by_id: Mutex::default(),
+        }
+    }
+
+    /// Pins or unpins, which never blocks on the disk. Returns `None` for a read.
+    pub(crate) fn change(&self, id: SnapshotId, query: &PinQuery) -> Option<Found> {
+        match query {
+            PinQuery::Pin => {
+                // The lock orders the pins of several shards, so the last one stays.
+                let mut pins = self.by_id.lock();
+                let pin = Pin::new(Arc::clone(&self.inner), |inner| inner.db.snapshot());
+                pins.insert(id, Arc::new(pin));
+            }
+            PinQuery::Unpin => drop(self.by_id.lock().remove(&id)),
+            PinQuery::Read(_) => return None,
+        }
+        Some(Found::Pinned(Box::new(Pinned::Done)))
+    }
+
+    pub(crate) fn query(&self, id: SnapshotId, query: &PinQuery) -> Result<Found, StoreError> {
+        let PinQuery::Read(read) = query else {
+            return self.change(id, query).ok_or(StoreError::Failed);
+        };
+        let pin = self.by_id.lock().get(&id).cloned();
+        let pinned = pin.map_or(Ok(Pinned::Missing), |pin| read.run(|it| pin.query(it)))?;
+        Ok(Found::Pinned(Box::new(pinned)))
+    }
+
+    pub(crate) fn clear(&self) {
+        self.by_id.lock().clear();
+    }
+}
+
+impl Inner {
+    /// Returns when the oldest pin was taken, rounded down to a second.
+    pub(crate) fn oldest_pin(&self) -> Option<SystemTime> {
+        let seconds = self.db.property_int_value(properties::OLDEST_SNAPSHOT_TIME);
+        let seconds = seconds.ok().flatten().filter(|&seconds| seconds > 0)?;
+        Some(UNIX_EPOCH + Duration::from_secs(seconds))
+    }
+}
+
+impl Pin {
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_snapshot(self.borrow_dependent());
+        options
+    }
+
+    fn query(&self, query: &Query) -> Result<Found, StoreError> {
+        let (inner, mut options) = (self.borrow_owner(), self.options());
+        match query {
+            Query::Record(key) => {
+                let record = inner.record(key, &options);
+                record.map(Found::Record).map_err(|it| it.classify(inner))
+            }
+            Query::State(key) => {
+                inner
+                    .state_with(*key, &options)
+                    .map(Found::State)
+                    .map_err(|error| {
+                        tracing::error!(%error, "failed to read node state");
+                        StoreError::Failed
+                    })
+            }
+            Query::Scan(request) => self.scan(request),
+            _ => {
+                options.fill_cache(false);
+                inner.record_page(query, options)
+            }
+        }
+    }
+
+    fn scan(&self, request: &ScanRequest) -> Result<Found, StoreError> {
+        let (inner, bucket, range) = (&**self.borrow_owner(), request.bucket, &request.range);
+        let mut bounded = self.options();
+        bounded.set_iterate_lower_bound(schema::index_key(bucket, &range.start));
+        bounded.set_iterate_upper_bound(schema::index_key(bucket, &range.end));
+        let mut reader = Reader {
+            inner,
+            bucket,
+            options: self.options(),
+            entries: inner.db.raw_iterator_cf_opt(inner.family(INDEX), bounded),
+            arena: Arena::with_chunk_size(KEYS_CHUNK),
+        };
+        index::scan(&mut reader, request, QUERY_KEYS_MAX)
+    }
+}
+
+struct Reader<'a> {
+    inner: &'a Inner,
+    bucket: BucketId,
+    options: ReadOptions,
+    entries: DBRawIterator<'a>,
+    arena: Arena,
+}
+
+impl IndexReader for Reader<'_> {
+    fn seek(&mut self, range: &KeyRange) -> Result<Option<RecordKey>, StoreError> {
+        if range.position().is_none() {
+            return Ok(None);
+        }
+        seek(&mut self.entries, self.bucket, range);
+        current_entry(self.inner, &self.entries, &mut self.arena)
+    }
+
+    fn next(&mut self, reverse: bool) -> Result<Option<RecordKey>, StoreError> {
+        if reverse {
+            self.entries.prev();
+        } else {
+            self.entries.next();
+        }
+        current_entry(self.inner, &self.entries, &mut self.arena)
+    }
+
+    fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
+        let record = self.inner.record(key, &self.options);
+        record.map_err(|failure| failure.classify(self.inner))
+    }
+}

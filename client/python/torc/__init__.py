@@ -8,7 +8,21 @@ from ._lock import Lease
 from ._mirror import Mirror
 from ._sync import Bucket, Client
 from ._transaction import AsyncTransaction, Transaction
-from ._types import Check, Delete, Entry, Expire, Get, Incr, Put, Result, ScanOptions, Siblings, Value, Written
+from ._types import (
+    Check,
+    Delete,
+    Entry,
+    Expire,
+    Get,
+    Incr,
+    Put,
+    Result,
+    ScanOptions,
+    Siblings,
+    Snapshot,
+    Value,
+    Written,
+)
 
 __all__ = [
     "Admin",
@@ -36,6 +50,7 @@ __all__ = [
     "Result",
     "ScanOptions",
     "Siblings",
+    "Snapshot",
     "TorcError",
     "Transaction",
     "Unavailable",

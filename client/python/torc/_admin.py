@@ -3,12 +3,13 @@
 import json
 import os
 from collections.abc import Sequence
-from typing import Self
+from typing import Any, Self
 
 from ._async import AsyncClient
-from ._nodes import Nodes, Steps
+from ._nodes import Nodes, Steps, duration
 from ._operations import escape
 from ._sync import Client
+from ._types import Snapshot
 
 ADDRESS = "127.0.0.1:9081"
 # Seconds. A change waits for a majority, and then for the writes in flight.
@@ -25,6 +26,28 @@ def update(nodes: Nodes, bucket: str, **settings: bool | str | None) -> Steps[No
     yield from is_read_only(nodes, bucket)
     body, headers = json.dumps(settings).encode(), {"Content-Type": "application/json"}
     yield from nodes.send("PUT", f"/buckets/{escape(bucket)}", headers=headers, body=body, writes=True)
+
+
+def parse_snapshot(document: dict[str, Any]) -> Snapshot:
+    taken, expires = document["taken_ms"] / 1000, document["expires_ms"] / 1000
+    return Snapshot(document["id"], document["buckets"], taken, expires, document.get("incomplete", []))
+
+
+def create_snapshot(nodes: Nodes, buckets: Sequence[str], ttl: float) -> Steps[Snapshot]:
+    body = json.dumps({"buckets": buckets, "ttl": duration(ttl)}).encode()
+    # A repeated request only leaves a second snapshot, which expires.
+    response = yield from nodes.send("POST", "/snapshots", headers={"Content-Type": "application/json"}, body=body)
+    return parse_snapshot(response.json())
+
+
+def list_snapshots(nodes: Nodes) -> Steps[list[Snapshot]]:
+    response = yield from nodes.send("GET", "/snapshots")
+    return [parse_snapshot(document) for document in response.json()["snapshots"]]
+
+
+def delete_snapshot(nodes: Nodes, snapshot: Snapshot | str) -> Steps[None]:
+    name = snapshot.id if isinstance(snapshot, Snapshot) else snapshot
+    yield from nodes.send("DELETE", f"/snapshots/{escape(name)}")
 
 
 class Admin:
@@ -55,6 +78,18 @@ class Admin:
     def set_quota(self, bucket: str, size: str | None) -> None:
         """Sets the bucket's storage quota, such as "10GiB". None removes it."""
         self._client.bucket(bucket)._run(update(self._client._nodes, bucket, quota=size))
+
+    def create_snapshot(self, *buckets: str, ttl: float = 600) -> Snapshot:
+        """Takes a snapshot of these buckets, or of all. It expires after `ttl` seconds."""
+        return self._client.bucket("default")._run(create_snapshot(self._client._nodes, buckets, ttl))
+
+    def snapshots(self) -> list[Snapshot]:
+        """Returns the snapshots, oldest first."""
+        return self._client.bucket("default")._run(list_snapshots(self._client._nodes))
+
+    def delete_snapshot(self, snapshot: Snapshot | str) -> None:
+        """Ends a snapshot. The error's status is 410 if it has ended already."""
+        self._client.bucket("default")._run(delete_snapshot(self._client._nodes, snapshot))
 
     def close(self) -> None:
         self._client.close()
@@ -94,6 +129,18 @@ class AsyncAdmin:
     async def set_quota(self, bucket: str, size: str | None) -> None:
         """See `Admin.set_quota`."""
         await self._client.bucket(bucket)._run(update(self._client._nodes, bucket, quota=size))
+
+    async def create_snapshot(self, *buckets: str, ttl: float = 600) -> Snapshot:
+        """See `Admin.create_snapshot`."""
+        return await self._client.bucket("default")._run(create_snapshot(self._client._nodes, buckets, ttl))
+
+    async def snapshots(self) -> list[Snapshot]:
+        """See `Admin.snapshots`."""
+        return await self._client.bucket("default")._run(list_snapshots(self._client._nodes))
+
+    async def delete_snapshot(self, snapshot: Snapshot | str) -> None:
+        """See `Admin.delete_snapshot`."""
+        await self._client.bucket("default")._run(delete_snapshot(self._client._nodes, snapshot))
 
     async def aclose(self) -> None:
         await self._client.aclose()

@@ -15,7 +15,7 @@ from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._transaction import AsyncTransaction, Runs
-from ._types import Data, Entry, ScanOptions, Value
+from ._types import Data, Entry, ScanOptions, Snapshot, Value
 from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
@@ -62,6 +62,10 @@ class AsyncBucket:
     update = method(Operations.update)
     batch = method(Operations.batch)
     transact = method(Operations.transact)
+
+    def at(self, snapshot: Snapshot | str) -> "AsyncBucket":
+        """See `Bucket.at`."""
+        return AsyncBucket(self._http, self._operations.at(snapshot))
 
     async def transaction(self, function: Callable[[AsyncTransaction], Awaitable[T]]) -> T:
         """Awaits `function`, and commits its writes if nothing that it read has changed. Returns its result.

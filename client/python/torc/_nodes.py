@@ -98,6 +98,14 @@ class Nodes:
         self.preferred = Preferred()
         # The region of the last node that served a request of this copy.
         self.region: str | None = None
+        # The snapshot that every request of this copy names.
+        self.snapshot: str | None = None
+
+    def at(self, snapshot: str) -> Self:
+        """Returns a copy that reads as of a snapshot."""
+        nodes = copy.copy(self)
+        nodes.snapshot = snapshot
+        return nodes
 
     def urgent(self, timeout: float) -> Self:
         """Returns a copy that leaves a hung node sooner, for callers that retry by themselves."""
@@ -134,7 +142,8 @@ class Nodes:
 
         Unless `is_new_key`, an earlier call may have used the request's idempotency key, and may have taken effect.
         """
-        if parameters := urlencode({name: value for name, value in (query or {}).items() if value is not None}):
+        query = {**(query or {}), "snapshot": self.snapshot}
+        if parameters := urlencode({name: value for name, value in query.items() if value is not None}):
             path += f"{'&' if '?' in path else '?'}{parameters}"
         given = {
             "Authorization": self.authorization,

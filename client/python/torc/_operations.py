@@ -22,6 +22,7 @@ from ._types import (
     Result,
     ScanOptions,
     Siblings,
+    Snapshot,
     Value,
     WriteOptions,
     Written,
@@ -113,6 +114,9 @@ class Operations:
         self.nodes = nodes
         self.bucket = bucket
         self.path = f"/kv/{escape(bucket)}"
+
+    def at(self, snapshot: Snapshot | str) -> "Operations":
+        return Operations(self.nodes.at(snapshot.id if isinstance(snapshot, Snapshot) else snapshot), self.bucket)
 
     def read(
         self, key: Data, r: Quorum | None = None, etag: str | None = None, wait: float = 0

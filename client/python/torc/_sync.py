@@ -17,7 +17,7 @@ from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._transaction import Runs, Transaction
-from ._types import Data, Entry, ScanOptions, Value
+from ._types import Data, Entry, ScanOptions, Snapshot, Value
 from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
@@ -48,6 +48,10 @@ class Bucket:
     update = method(Operations.update)
     batch = method(Operations.batch)
     transact = method(Operations.transact)
+
+    def at(self, snapshot: Snapshot | str) -> "Bucket":
+        """Returns this bucket as of a snapshot, for `get`, `siblings`, `scan` and batches of reads."""
+        return Bucket(self._http, self._operations.at(snapshot))
 
     def transaction(self, function: Callable[[Transaction], T]) -> T:
         """Calls `function`, and commits its writes if nothing that it read has changed. Returns its result.

@@ -184,3 +184,15 @@ class Result:
     etag: str | None = field(default=None, compare=False)
     revision: int | None = field(default=None, compare=False)
     replayed: bool = field(default=False, compare=False)
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """The state of some buckets at one instant; see `Bucket.at`. Times are in seconds since 1970."""
+
+    id: str
+    buckets: list[str]
+    taken: float
+    expires: float
+    # Known on creation: the buckets whose small `w` lets it miss writes that only unreachable replicas hold.
+    incomplete: list[str] = field(default_factory=list)

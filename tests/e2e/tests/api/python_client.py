@@ -207,6 +207,16 @@ class TestClient:
                 do(admin.set_read_only("typo"))
             do(admin.set_read_only(name, False))
             client.bucket(name).put("k", b"v")
+            snapshot = do(admin.create_snapshot(name, ttl=60))
+            client.bucket(name).put("k", b"later")
+            then = client.bucket(name).at(snapshot)
+            assert (then.get("k").data, [entry.key for entry in then.scan()]) == (b"v", [b"k"])
+            with pytest.raises(torc.TorcError, match="snapshot"):
+                then.put("k", b"w")
+            assert snapshot.id in [listed.id for listed in do(admin.snapshots())]
+            do(admin.delete_snapshot(snapshot))
+            with pytest.raises(torc.TorcError, match="410"):
+                then.get("k")
             do(admin.set_changes(name, "8MiB"))
             security.until(lambda: "8MiB" in cluster.run(f"torc bucket list | grep ^{name}"))
             do((getattr(admin, "aclose", None) or admin.close)())

@@ -11,7 +11,8 @@ use tikv_jemallocator::Jemalloc;
 use crate::commands::{
     auth, autoscale, backup, batch, bench, bucket, changes, compact, completions, config, context,
     delete, demo, expire, export, get, health, import, incr, lock, ls, man, mirror, pki, put,
-    repair, restore, ring, serve, status, token, top, txn, upgrade, verify, watch, worker,
+    repair, restore, ring, serve, snapshot, status, token, top, txn, upgrade, verify, watch,
+    worker,
 };
 use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
@@ -96,7 +97,10 @@ enum Command {
     Import(Box<import::ImportArgs>),
     /// Export a bucket as JSON Lines, which `torc import` accepts
     Export(export::ExportArgs),
-    /// Create, list, verify and prune backups
+    /// Take, list and delete snapshots: the state of buckets at one instant
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Back up once or continuously, and list, verify and prune backups
     #[command(subcommand)]
     Backup(Box<backup::BackupCommand>),
     /// Restore a backup into a cluster of any size
@@ -166,6 +170,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Health(args) => block_on(health::run(args)),
         Command::Import(args) => block_on(import::run(*args)),
         Command::Export(args) => transfer::block_on(export::run(args)),
+        Command::Snapshot(command) => block_on(snapshot::run(command)),
         Command::Backup(command) => transfer::block_on(backup::run(*command)),
         Command::Restore(args) => transfer::block_on(restore::run(*args)),
         Command::Config(command) => config::run(&command),

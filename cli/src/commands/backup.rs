@@ -1,6 +1,8 @@
 //! `torc backup`.
 
-use std::num::NonZeroUsize;
+mod follow;
+mod retention;
+
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use clap::{Args, Subcommand};
 use torc_backup::{CreateOptions, Recipients, Report, Repository, Summary};
 use torc_client::{Quorum, plural};
 
+use self::retention::RetentionArgs;
 use crate::support::args::time;
 use crate::support::output::{self, Output};
 use crate::support::transfer::{self, S3_HELP, TransferArgs, bucket_names, identities, reporter};
@@ -17,12 +20,18 @@ use crate::support::transfer::{self, S3_HELP, TransferArgs, bucket_names, identi
 pub(crate) enum BackupCommand {
     /// Back up the running cluster; incremental if DEST holds an earlier backup
     ///
-    /// The backup holds every write acknowledged before it began. It is not a point-in-time snapshot
-    /// across keys. Run the same command again to resume after an interruption.
+    /// The backup is read from a snapshot, and holds every write acknowledged before it began. If no snapshot can be
+    /// taken, it says that it is not consistent. Run the same command again to resume after an interruption.
     ///
     /// If a bucket cannot be saved, the others still are: the backup is partial, and the exit code is 1.
     #[command(after_help = S3_HELP)]
     Create(CreateArgs),
+    /// Keep backing up, for `torc restore --at`
+    ///
+    /// Each round takes a snapshot and stores what has changed since the last. It runs until it is stopped, and goes on
+    /// after failures of nodes and of the destination.
+    #[command(after_help = S3_HELP)]
+    Follow(follow::FollowArgs),
     /// List the backups in DEST
     List(OfflineArgs),
     /// Read every file and check its checksum; needs no cluster
@@ -40,12 +49,12 @@ pub(crate) enum BackupCommand {
     ///
     /// First verifies the files that a retained backup does not share with the removed ones, so that
     /// the last restorable backup is never removed.
+    #[command(mut_group("retention", |group| group.required(true)))]
     Prune {
         #[command(flatten)]
         offline: OfflineArgs,
-        /// Number of whole backups to keep, counted separately for each choice of --bucket
-        #[arg(long, value_name = "N")]
-        keep: NonZeroUsize,
+        #[command(flatten)]
+        retention: RetentionArgs,
     },
 }
 
@@ -73,7 +82,7 @@ pub(crate) struct CreateArgs {
         env = "TORC_BACKUP_RECIPIENT"
     )]
     recipient: Vec<String>,
-    /// Replicas to read [default: enough to overlap each bucket's w, at least a majority in each region]
+    /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
     /// How long an unreadable bucket is retried before it is left out [default: 60s]
@@ -84,6 +93,7 @@ pub(crate) struct CreateArgs {
 pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::Create(args) => create(args).await,
+        BackupCommand::Follow(args) => follow::run(args).await,
         BackupCommand::List(args) => {
             let report = torc_backup::list(&Repository::open(&args.dest)?).await?;
             output::warnings(&report.warnings);
@@ -131,18 +141,13 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
             );
             fail_if_unusable(&report).and(printed)
         }
-        BackupCommand::Prune { offline, keep } => {
-            let pruned =
-                torc_backup::prune(&Repository::open(&offline.dest)?, keep, &mut reporter())
-                    .await
-                    .context("cannot prune")?;
-            let text = format!(
-                "removed {}, kept {}, freed {}",
-                plural(pruned.removed.len(), "backup"),
-                pruned.kept.len(),
-                output::size(pruned.freed_bytes)
-            );
-            offline.output.print(&pruned, text)
+        BackupCommand::Prune { offline, retention } => {
+            let retention = retention.retention().context("say what to keep")?;
+            let repository = Repository::open(&offline.dest)?;
+            let pruned = torc_backup::prune_with(&repository, &retention, &mut reporter())
+                .await
+                .context("cannot prune")?;
+            offline.output.print(&pruned, retention::describe(&pruned))
         }
     }
 }
@@ -222,6 +227,11 @@ fn table(report: &Report) -> String {
             backup.keys.to_string(),
             output::size(backup.bytes),
             output::size(backup.new_bytes),
+            if backup.consistent {
+                backup.point.clone()
+            } else {
+                "not consistent".to_owned()
+            },
             buckets,
         ]
     });
@@ -236,7 +246,9 @@ fn table(report: &Report) -> String {
     let mut rows: Vec<_> = complete.chain(incomplete).chain(damaged).collect();
     rows.sort();
     output::table(
-        &["ID", "KIND", "STARTED", "KEYS", "SIZE", "ADDED", "BUCKETS"],
+        &[
+            "ID", "KIND", "STARTED", "KEYS", "SIZE", "ADDED", "SNAPSHOT", "BUCKETS",
+        ],
         rows,
     )
 }

@@ -23,9 +23,12 @@ pub(crate) struct ExportArgs {
     /// Limit on keys and values per second, such as 20MiB
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
-    /// Replicas to read: one, quorum, all, local, each, or a number [default: the bucket's]
+    /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
+    /// Read as of this snapshot, from `torc snapshot create` [default: a new one]
+    #[arg(long, value_name = "ID", conflicts_with = "r")]
+    snapshot: Option<String>,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -35,6 +38,7 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
     let options = ExportOptions {
         bucket: args.data.bucket,
         prefix: args.prefix.unwrap_or_default(),
+        snapshot: args.snapshot,
         r: args.r,
         rate: args.rate,
     };

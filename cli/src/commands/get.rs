@@ -28,6 +28,9 @@ pub(crate) struct GetArgs {
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
     #[arg(short, value_name = "REPLICAS")]
     pub(crate) r: Option<Quorum>,
+    /// Read as of this snapshot, from `torc snapshot create`
+    #[arg(long, value_name = "ID", conflicts_with = "r")]
+    snapshot: Option<String>,
     /// Write the value to this file instead of standard output
     #[arg(long, short, value_name = "FILE", conflicts_with = "output")]
     file: Option<PathBuf>,
@@ -39,7 +42,7 @@ pub(crate) struct GetArgs {
 }
 
 pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
-    let client = connect::data(&args.data)?;
+    let client = connect::data_at(&args.data, args.snapshot.as_deref())?;
     let options = ReadOptions {
         r: args.r,
         deadline: args.data.deadline,

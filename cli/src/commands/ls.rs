@@ -44,6 +44,9 @@ pub(crate) struct ListArgs {
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
+    /// Read as of this snapshot, from `torc snapshot create`
+    #[arg(long, value_name = "ID", conflicts_with = "r")]
+    snapshot: Option<String>,
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -59,7 +62,7 @@ fn bytes(text: Option<&OsString>) -> Bytes {
 }
 
 pub(crate) async fn run(args: ListArgs) -> anyhow::Result<ExitCode> {
-    let client = connect::data(&args.data)?;
+    let client = connect::data_at(&args.data, args.snapshot.as_deref())?;
     let mut options = ScanOptions::prefix(bytes(Some(&args.prefix)));
     (options.start, options.end) = (bytes(args.start.as_ref()), bytes(args.end.as_ref()));
     options.delimiter = bytes(args.delimiter.as_ref());

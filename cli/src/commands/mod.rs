@@ -29,6 +29,7 @@ pub(crate) mod repair;
 pub(crate) mod restore;
 pub(crate) mod ring;
 pub(crate) mod serve;
+pub(crate) mod snapshot;
 pub(crate) mod status;
 pub(crate) mod token;
 pub(crate) mod top;

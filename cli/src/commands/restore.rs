@@ -3,12 +3,14 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
 
 use anyhow::Context as _;
 use clap::Args;
-use torc_backup::{Repository, Restore, RestoreOptions};
+use torc_backup::{PointInTime, Repository, Restore, RestoreOptions};
 use torc_client::{Replicas, plural};
 
+use crate::support::args::time;
 use crate::support::confirm::confirm;
 use crate::support::output;
 use crate::support::transfer::{self, S3_HELP, TransferArgs, bucket_names, identities, reporter};
@@ -21,6 +23,9 @@ pub(crate) struct RestoreArgs {
     /// Id or number of the backup [default: that of an interrupted restore, or the newest that holds the buckets]
     #[arg(long, value_name = "ID")]
     backup: Option<String>,
+    /// Restore the newest point at or before this time: RFC 3339, or such as '10m ago'
+    #[arg(long, value_name = "TIME", value_parser = point_in_time, conflicts_with = "backup")]
+    at: Option<PointInTime>,
     /// Restore the bucket under this name
     #[arg(long, value_name = "NAME")]
     into: Option<String>,
@@ -58,6 +63,7 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let cluster = transfer::cluster(&transfer)?;
     let options = RestoreOptions {
         backup: args.backup,
+        at: args.at,
         buckets: transfer.bucket,
         into: args.into,
         replicas: args.replicas,
@@ -89,9 +95,14 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let restore = Restore::plan(&cluster, &repository, &options).await?;
     let backup = restore.summary();
     output::warnings(&backup.warnings);
+    let point = options
+        .at
+        .as_ref()
+        .map(|_| format!(" (the point {})", backup.point));
     let what = format!(
-        "backup {} into {} ({})",
+        "backup {}{} into {} ({})",
         backup.id,
+        point.unwrap_or_default(),
         plural(backup.buckets.len(), "bucket"),
         bucket_names(&backup)
     );
@@ -122,6 +133,24 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     printed
 }
 
+fn point_in_time(text: &str) -> Result<PointInTime, &'static str> {
+    let expected =
+        "expected a time such as 2030-01-31T09:30:00Z, 2030-01-31T10:30:00+01:00 or '10m ago'";
+    let unix_ms = if let Some(ago) = text.trim().strip_suffix("ago") {
+        let ago = time(ago.trim_end()).map_err(|_| expected)?;
+        UNIX_EPOCH
+            .elapsed()
+            .unwrap_or_default()
+            .saturating_sub(ago)
+            .as_millis() as u64
+    } else {
+        let time = chrono::DateTime::parse_from_rfc3339(text.trim()).map_err(|_| expected)?;
+        time.timestamp_millis().try_into().unwrap_or(0)
+    };
+    let text = text.to_owned();
+    Ok(PointInTime { text, unix_ms })
+}
+
 /// Returns the user's state directory or, in a container without a home, the temporary directory.
 fn state_directory() -> PathBuf {
     let root = std::env::var_os("XDG_STATE_HOME")
@@ -131,4 +160,28 @@ fn state_directory() -> PathBuf {
         .map(|root| root.join("torc"))
         .filter(|path| std::fs::create_dir_all(path).is_ok())
         .unwrap_or_else(std::env::temp_dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_absolute_or_relative() {
+        let parse = |text| point_in_time(text).map(|time| time.unix_ms);
+        assert_eq!(parse("1970-01-01T01:00:02.5+01:00"), Ok(2_500));
+        assert_eq!(parse("1970-01-01 00:00:03Z"), Ok(3_000));
+        let (earlier, later) = (parse("1h ago").unwrap(), parse("10m ago").unwrap());
+        assert!(later >= earlier + 3_000_000 && earlier > 0);
+        for text in [
+            "",
+            "ago",
+            "10m",
+            "yesterday",
+            "2030-01-31T09:30:00",
+            "-1m ago",
+        ] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
 }

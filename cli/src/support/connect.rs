@@ -115,6 +115,12 @@ pub(crate) fn data(args: &DataArgs) -> anyhow::Result<Client> {
     client(in_turn(&args.node, args.deadline))
 }
 
+/// Like [`data`], and reads as of the snapshot if one is given.
+pub(crate) fn data_at(args: &DataArgs, snapshot: Option<&str>) -> anyhow::Result<Client> {
+    let client = data(args)?;
+    Ok(snapshot.map(|id| client.at_snapshot(id)).unwrap_or(client))
+}
+
 /// Connects to the admin API of `--admin`, with enough time for the cluster to decide a change.
 pub(crate) fn cluster(args: &AdminArgs) -> anyhow::Result<Admin> {
     admin(args.admin.clone(), ADMIN_DEADLINE)

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::manifest::{Bucket, Manifest};
+use crate::manifest::{Bucket, Manifest, rfc3339_millis};
 use crate::pace::now_ms;
-use crate::repository::{Listing, State};
+use crate::repository::{Listing, State, began_after};
 use crate::{Error, Repository};
 
 /// Loads the `wanted` backup, or else the newest that holds a complete copy of each of `buckets`.
@@ -43,6 +43,57 @@ pub(crate) async fn choose(
         ));
     }
     Err(skipped.map_or(error, Error::Refused))
+}
+
+/// Returns the id of the newest backup that has a complete copy of `buckets` and no write after `time_ms`. One that is
+/// not consistent is chosen only if there is no other.
+pub(crate) async fn choose_at(
+    repository: &Repository,
+    listing: &Listing,
+    time_ms: u64,
+    buckets: &[String],
+    warnings: &mut Vec<String>,
+) -> Result<String, Error> {
+    let (mut range, mut inconsistent) = (None::<(u64, u64)>, None);
+    for id in listing.complete.iter().rev() {
+        let manifest = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { .. }) if began_after(id, time_ms) => continue,
+            other => other?,
+        };
+        let has_copy = |name: &String| manifest.complete_buckets().any(|it| it == name);
+        if !buckets.iter().all(has_copy) {
+            continue;
+        }
+        let point = manifest.point_ms();
+        range = Some(range.map_or((point, point), |it| (it.0.min(point), it.1.max(point))));
+        if point <= time_ms && manifest.snapshot.is_none() {
+            inconsistent.get_or_insert(id);
+        } else if point <= time_ms {
+            warnings.extend(inconsistent.map(|newer| {
+                format!("backup {newer} is newer, but not consistent; --backup chooses it")
+            }));
+            return Ok(id.clone());
+        }
+    }
+    if let Some(id) = inconsistent {
+        warnings.push(format!(
+            "backup {id} was not read from a snapshot, so it can hold half a transaction"
+        ));
+        return Ok(id.clone());
+    }
+    Err(match range {
+        Some((first, last)) => Error::Refused(format!(
+            "no backup is as old as {}: the points range from {} to {}",
+            rfc3339_millis(time_ms),
+            rfc3339_millis(first),
+            rfc3339_millis(last)
+        )),
+        None if buckets.is_empty() || listing.complete.is_empty() => repository.no_backups(),
+        None => Error::Refused(format!(
+            "no backup has a complete copy of {}; see `torc backup list`",
+            buckets.join(", ")
+        )),
+    })
 }
 
 /// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.

@@ -1,35 +1,41 @@
 //! Creates a backup.
 //!
-//! Full, incremental and resumed backups are one algorithm: list every key, and store those whose
-//! state no reusable segment holds. A resumed backup therefore also holds every write acknowledged
-//! before the second start.
+//! Full, incremental and resumed backups are one algorithm: list every key of a snapshot, and store those
+//! whose state no reusable segment holds. A resumed backup therefore holds the state of its second start.
+//! A round of a continuous backup lists only the slots that have changed.
 //!
 //! A bucket that cannot be read, was re-created or is being restored makes the backup partial, and does
 //! not stop it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt as _;
 use torc_client::Quorum;
-use torc_client::api::UnfinishedRestore;
+use torc_client::api::{PointReport, UnfinishedRestore};
 use torc_client::bulk::Fetched;
 
 use crate::base::{Base, fingerprint};
+use crate::inherit::inherit_segments;
 use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
 use crate::pace::{Pacer, RETRY_TIMEOUT, has_status, now_ms, retry};
-use crate::repository::{Listing, State, marker};
+use crate::repository::{State, marker};
 use crate::settings::Settings;
-use crate::source::{Listed, Source};
+use crate::snapshot::{Snapshot, Taker, not_consistent};
+use crate::source::{Listed, Pages, Source};
+use crate::update::{Indexes, Update};
 use crate::writer::SegmentWriter;
-use crate::{Cluster, Error, Progress, Recipients, Repository, Summary};
+use crate::{Cluster, Error, Progress, Recipients, Repository, Round, Summary};
 
 /// Maximum time between two saves of the running manifest, which also tell `prune` that the backup is alive.
 const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 /// How long requests are retried once a bucket has failed, so that many unreadable ones do not take hours.
 const RETRY_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// The number of lost snapshots after which a backup goes on without one.
+const SNAPSHOTS_MAX: usize = 5;
 
 /// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
 const REVISION_MARGIN: u64 = 10_000_000;
@@ -45,7 +51,7 @@ pub struct CreateOptions {
     pub recipients: Recipients,
     /// Limit on the keys and values fetched, in bytes per second.
     pub rate: Option<u64>,
-    /// Replicas to read. By default enough to overlap each bucket's `w`, and at least a majority.
+    /// Replicas to read. With anything but a majority, the backup takes no snapshot.
     pub r: Option<Quorum>,
     /// How long an unreadable bucket is retried before it is left out; a minute by default.
     pub retry_timeout: Option<Duration>,
@@ -61,6 +67,40 @@ pub async fn create(
     options: &CreateOptions,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Summary, Error> {
+    let mut lost = 0;
+    loop {
+        let reading = if lost < SNAPSHOTS_MAX {
+            Reading::Snapshot
+        } else {
+            Reading::Live
+        };
+        match back_up(cluster, repository, options, reading, progress).await {
+            // The next attempt reuses what this one has stored.
+            Err(Error::SnapshotLost(_)) => lost += 1,
+            result => return result.map(|round| round.backup),
+        }
+        retry(|| cluster.client.ring()).await?;
+        retry(|| cluster.admin.ring()).await?;
+    }
+}
+
+/// How a backup reads the cluster.
+pub(crate) enum Reading<'a> {
+    /// From a snapshot if one can be taken.
+    Snapshot,
+    Live,
+    /// From a snapshot or not at all, as a round of a continuous backup with this interval.
+    Changes(Duration, &'a mut Indexes),
+}
+
+/// Makes one attempt at a backup.
+pub(crate) async fn back_up(
+    cluster: &Cluster,
+    repository: &Repository,
+    options: &CreateOptions,
+    reading: Reading<'_>,
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Round, Error> {
     let started_ms = now_ms();
     let ring = cluster.ring().await?;
     let listing = repository.list().await?;
@@ -78,12 +118,43 @@ pub async fn create(
     manifest.selection.sort();
     manifest.selection.dedup();
     select_buckets(cluster, &restores, &mut manifest).await?;
-    let superseded = inherit_segments(repository, &listing, &mut manifest, options.full).await?;
-    let mut backup = Backup {
+    let is_round = matches!(reading, Reading::Changes(..));
+    let inherited =
+        inherit_segments(repository, &listing, &mut manifest, options.full, is_round).await?;
+    let names: Vec<String> = manifest.buckets.iter().map(|it| it.name.clone()).collect();
+    let (snapshot, following) = match reading {
+        Reading::Snapshot => (
+            Snapshot::try_take(Taker::Admin(cluster.admin.clone()), names, options.r).await,
+            None,
+        ),
+        Reading::Live => (
+            Err(format!("{SNAPSHOTS_MAX} snapshots in a row were lost")),
+            None,
+        ),
+        Reading::Changes(every, indexes) => {
+            let since = manifest.since.clone();
+            let snapshot = Snapshot::take_tracked(&cluster.admin, names, since, every);
+            (
+                Ok(snapshot.await.map_err(Error::NoSnapshot)?),
+                Some((every, indexes)),
+            )
+        }
+    };
+    let snapshot = snapshot
+        .map_err(|reason| manifest.warnings.push(not_consistent("backup", &reason)))
+        .ok();
+    manifest
+        .warnings
+        .extend(snapshot.iter().flat_map(Snapshot::warnings));
+    let backup = Backup {
         cluster,
         repository,
         options,
         manifest,
+        snapshot: snapshot.as_ref(),
+        following,
+        exact: inherited.exact,
+        compared: Vec::new(),
         token_seed: ring.token_seed,
         partition_bits: ring.partition_bits,
         started: Instant::now(),
@@ -91,9 +162,27 @@ pub async fn create(
         has_unsaved_segments: false,
         retry_timeout: options.retry_timeout.unwrap_or(RETRY_TIMEOUT),
     };
+    let result = complete(backup, restores, &inherited.superseded, progress).await;
+    if let Some(snapshot) = snapshot {
+        snapshot.delete().await;
+    }
+    result
+}
+
+/// Copies the buckets, and writes the manifest.
+async fn complete(
+    mut backup: Backup<'_>,
+    mut restores: BTreeMap<String, UnfinishedRestore>,
+    superseded: &[String],
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Round, Error> {
+    let (cluster, repository) = (backup.cluster, backup.repository);
+    // A restore that was running at the snapshot's instant is recorded before or after it.
+    restores.extend(cluster.restores().await?.unwrap_or_default());
     backup.save(State::Running).await?;
     let failures = backup.copy_buckets(restores, progress).await?;
     backup.record_failures(failures).await?;
+    backup.record_snapshot();
     // A prune that started before the running manifest existed may have removed a reused file.
     let listing = repository.list().await?;
     backup
@@ -112,13 +201,22 @@ pub async fn create(
             summary.warnings.push(error.to_string());
         }
     }
-    let buckets = backup.manifest.complete_buckets().cloned().collect();
-    if let Err(error) = cluster.admin.record_backup(buckets).await {
+    let mut report = PointReport::default();
+    report.buckets = backup.manifest.complete_buckets().cloned().collect();
+    report.point_ms = backup.manifest.snapshot.as_ref().map(|it| it.time_ms);
+    report.every_ms = backup
+        .following
+        .as_ref()
+        .map(|(every, _)| every.as_millis() as u64);
+    if let Err(error) = cluster.admin.record_point(&report).await {
         summary.warnings.push(format!(
             "the backup was saved, but the cluster did not record it: {error}"
         ));
     }
-    Ok(summary)
+    Ok(Round {
+        backup: summary,
+        compared: backup.compared,
+    })
 }
 
 /// Adds the selected buckets to the manifest, and records those that should exist but do not.
@@ -158,85 +256,41 @@ fn being_restored(restore: &UnfinishedRestore) -> String {
     )
 }
 
-/// Gives each bucket the segments of its newest complete backup and of interrupted backups since.
-/// Returns the ids of the interrupted backups that this one supersedes.
-async fn inherit_segments(
-    repository: &Repository,
-    listing: &Listing,
-    manifest: &mut Manifest,
-    full: bool,
-) -> Result<Vec<String>, Error> {
-    let running = listing.running.iter().map(|id| (id, State::Running));
-    let mut candidates: Vec<_> = running
-        .chain(listing.complete.iter().map(|id| (id, State::Complete)))
-        .collect();
-    candidates.sort();
-    let mut open: Vec<&mut Bucket> = manifest.buckets.iter_mut().collect();
-    let mut superseded = Vec::new();
-    let mut checks_encryption = !full && manifest.recipients.is_empty();
-    for (id, state) in candidates.into_iter().rev() {
-        if open.is_empty() && state == State::Complete {
-            continue;
-        }
-        let earlier = match repository.load(state, id).await {
-            Err(error @ Error::Damaged { .. }) => {
-                manifest.warnings.push(error.to_string());
-                continue;
-            }
-            other => other?,
-        };
-        if std::mem::take(&mut checks_encryption) && !earlier.recipients.is_empty() {
-            return Err(Error::Usage(
-                "the previous backup is encrypted; pass --recipient, or --full to stop encrypting"
-                    .to_owned(),
-            ));
-        }
-        if earlier.cluster != manifest.cluster {
-            continue;
-        }
-        if state == State::Running && earlier.selection == manifest.selection {
-            superseded.push(id.clone());
-        }
-        let stays_full = state == State::Running && earlier.full;
-        let is_reusable = earlier.recipients == manifest.recipients && (stays_full || !full);
-        for old in earlier.buckets {
-            let Some(at) = open.iter().position(|bucket| bucket.id == old.id) else {
-                continue;
-            };
-            let bucket = &mut *open[at];
-            bucket.highest_revision = bucket.highest_revision.max(old.highest_revision);
-            for segment in old.segments.into_iter().filter(|_| is_reusable) {
-                manifest.full &= stays_full;
-                match listing
-                    .check(&segment.data)
-                    .and(listing.check(&segment.index))
-                {
-                    Ok(()) => bucket.segments.push(segment),
-                    Err(error) => manifest
-                        .warnings
-                        .push(format!("{error}; its keys were stored again")),
-                }
-            }
-            // A running manifest also names the segments that it had inherited.
-            if is_reusable || state == State::Complete {
-                open.swap_remove(at);
-            }
-        }
-    }
-    Ok(superseded)
-}
-
 struct Backup<'a> {
     cluster: &'a Cluster,
     repository: &'a Repository,
     options: &'a CreateOptions,
     manifest: Manifest,
+    snapshot: Option<&'a Snapshot>,
+    /// The interval of a continuous backup, and the indexes that it has read.
+    following: Option<(Duration, &'a mut Indexes)>,
+    /// See [`crate::inherit::Inherited::exact`].
+    exact: BTreeSet<u32>,
+    /// The buckets all of whose keys were compared.
+    compared: Vec<String>,
     token_seed: u64,
     partition_bits: u8,
     started: Instant,
     saved: Instant,
     has_unsaved_segments: bool,
     retry_timeout: Duration,
+}
+
+/// How the keys of a bucket are found.
+enum Plan {
+    /// All are listed.
+    Compare(Pages, Base),
+    /// Only some slots are listed.
+    Update(Update),
+}
+
+impl Plan {
+    async fn next(&mut self, source: &Arc<Source>) -> Result<Option<Vec<Listed>>, Error> {
+        match self {
+            Self::Compare(pages, _) => pages.next().await,
+            Self::Update(update) => update.next(source).await,
+        }
+    }
 }
 
 impl Backup<'_> {
@@ -250,7 +304,7 @@ impl Backup<'_> {
         let mut failures = BTreeMap::new();
         for at in 0..self.manifest.buckets.len() {
             let copied = match self.copy_bucket(at, &mut pacer, progress).await {
-                Err(error @ Error::Io { .. }) => return Err(error),
+                Err(error @ (Error::Io { .. } | Error::SnapshotLost(_))) => return Err(error),
                 other => other,
             };
             let Bucket { name, id, .. } = &self.manifest.buckets[at];
@@ -323,6 +377,52 @@ impl Backup<'_> {
         }
     }
 
+    /// Marks the backup as consistent if the snapshot holds all its buckets.
+    fn record_snapshot(&mut self) {
+        let Some(snapshot) = self.snapshot else {
+            return;
+        };
+        let manifest = &mut self.manifest;
+        match manifest.buckets.iter().find(|it| !snapshot.holds(&it.name)) {
+            None => manifest.snapshot = Some(snapshot.point.clone()),
+            Some(Bucket { name, .. }) => {
+                let reason = format!("bucket `{name}` had no majority for the snapshot");
+                manifest.warnings.push(not_consistent("backup", &reason));
+            }
+        }
+    }
+
+    fn source(&self, bucket: &Bucket) -> Result<Source, Error> {
+        let (client, name, settings) = (&self.cluster.client, &bucket.name, &bucket.settings);
+        let mut source = match self.snapshot.filter(|snapshot| snapshot.holds(name)) {
+            Some(it) => Source::of_snapshot(client, &it.point.id, name, settings.text("conflict")),
+            None if self.following.is_none() => {
+                Source::consistent(client, settings, self.options.r)
+            }
+            None => return Err(Error::Refused("a partition has no majority".to_owned())),
+        };
+        source.retry_timeout = self.retry_timeout;
+        Ok(source)
+    }
+
+    /// Returns the keys of a bucket that must be stored or compared, and the segments that hold the others.
+    async fn plan(&mut self, at: usize, source: &Arc<Source>) -> Result<Plan, Error> {
+        let bucket = &self.manifest.buckets[at];
+        let mut segments = bucket.segments.clone();
+        if let (Some((_, indexes)), Some(snapshot)) = (&mut self.following, self.snapshot)
+            && self.exact.contains(&bucket.id)
+            && let Some(slots) = snapshot
+                .changed_slots(&self.cluster.admin, &bucket.name)
+                .await?
+            && let Some(update) =
+                Update::plan(self.repository, indexes, &mut segments, slots).await?
+        {
+            return Ok(Plan::Update(update));
+        }
+        self.compared.push(bucket.name.clone());
+        Ok(Plan::Compare(source.pages(), Base::new(&segments)))
+    }
+
     async fn copy_bucket(
         &mut self,
         at: usize,
@@ -330,10 +430,10 @@ impl Backup<'_> {
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<(), Error> {
         let repository = self.repository;
+        let source = Arc::new(self.source(&self.manifest.buckets[at])?);
+        let mut plan = self.plan(at, &source).await?;
+        let compares_listed = source.is_lww || source.is_snapshot;
         let bucket = &self.manifest.buckets[at];
-        let mut source = Source::consistent(&self.cluster.client, &bucket.settings, self.options.r);
-        source.retry_timeout = self.retry_timeout;
-        let source = Arc::new(source);
         let step = format!(
             "backing up {} ({} of {})",
             bucket.name,
@@ -347,7 +447,6 @@ impl Backup<'_> {
             |read: &Fetched| fingerprint(token(&read.entry.key), &read.entry.key, &read.etag);
         // Tokens are uniform, so the position in token order is the fraction completed.
         let fraction_at = |key: &[u8]| token(key) as f64 / u64::MAX as f64;
-        let mut base = Base::new(&bucket.segments);
         let mut writer = SegmentWriter::new(
             repository,
             &self.options.recipients,
@@ -357,14 +456,20 @@ impl Backup<'_> {
         let inherited = bucket.segments.len();
         let mut highest_revision = bucket.highest_revision;
         let mut keys = 0;
-        let mut pages = source.pages();
-        while let Some(mut page) = pages.next().await? {
-            let page_end = page.last().map(|listed| fraction_at(&listed.key));
-            if source.is_lww {
-                let listed = page.len();
-                base.remove_stored(repository, &mut page, of_listed).await?;
-                keys += (listed - page.len()) as u64;
+        while let Some(mut page) = plan.next(&source).await? {
+            let (page_end, listed) = (page.last().map(|it| fraction_at(&it.key)), page.len());
+            match (&mut plan, &mut self.following) {
+                (Plan::Update(update), Some((_, indexes))) => {
+                    update
+                        .remove_stored(repository, indexes, &mut page, of_listed)
+                        .await?;
+                }
+                (Plan::Compare(_, base), _) if compares_listed => {
+                    base.remove_stored(repository, &mut page, of_listed).await?;
+                }
+                _ => {}
             }
+            keys += (listed - page.len()) as u64;
             let mut batches = source.values(page, pacer);
             while let Some(mut batch) = batches.try_next().await? {
                 keys += batch.len() as u64;
@@ -373,7 +478,7 @@ impl Backup<'_> {
                     .iter()
                     .filter_map(|read| read.revision)
                     .fold(highest_revision, u64::max);
-                if !source.is_lww {
+                if let (Plan::Compare(_, base), false) = (&mut plan, compares_listed) {
                     base.remove_stored(repository, &mut batch, of_fetched)
                         .await?;
                 }
@@ -397,7 +502,13 @@ impl Backup<'_> {
         writer.flush(0).await?;
         self.checkpoint(at, &mut writer).await?;
 
-        self.manifest.warnings.append(&mut base.warnings);
+        let reused = match plan {
+            Plan::Update(update) => update.into_segments()?,
+            Plan::Compare(_, mut base) => {
+                self.manifest.warnings.append(&mut base.warnings);
+                base.into_segments()?
+            }
+        };
         let bucket = &mut self.manifest.buckets[at];
         if bucket.settings.is_linearizable() {
             // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
@@ -405,8 +516,8 @@ impl Backup<'_> {
             let unseen = bucket.settings.current_revision() + REVISION_MARGIN;
             bucket.highest_revision = highest_revision.max(unseen);
         }
-        bucket.segments.splice(..inherited, base.into_segments()?);
-        debug_assert_eq!(bucket.keys(), keys);
+        bucket.segments.splice(..inherited, reused);
+        debug_assert!(self.following.is_some() || bucket.keys() == keys);
         self.manifest.warnings.extend(source.warnings());
         Ok(())
     }

@@ -1,17 +1,20 @@
 //! Streams a bucket as JSON Lines.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::io::{self, Write};
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use serde::Serialize;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 use torc_client::{Client, Quorum};
 
 use crate::pace::{Pacer, retry};
+use crate::snapshot::{Snapshot, Taker, not_consistent};
 use crate::source::Source;
 use crate::{Error, Progress};
 
@@ -26,7 +29,9 @@ pub struct ExportOptions {
     pub bucket: String,
     /// Only keys with this prefix.
     pub prefix: String,
-    /// Replicas to read; the bucket's default otherwise.
+    /// The snapshot to read. By default the export takes its own.
+    pub snapshot: Option<String>,
+    /// Replicas to read. With anything but a majority, the export takes no snapshot.
     pub r: Option<Quorum>,
     /// Limit on the keys and values fetched, in bytes per second.
     pub rate: Option<u64>,
@@ -38,6 +43,8 @@ pub struct ExportOptions {
 pub struct Exported {
     /// Keys written.
     pub keys: u64,
+    /// Whether they were all read from one snapshot.
+    pub consistent: bool,
     /// Warnings about data that was not exported exactly.
     pub warnings: Vec<String>,
 }
@@ -55,30 +62,56 @@ pub async fn export(
     // The listing reports a missing bucket.
     let before = client.bucket_identity(&options.bucket).await?;
     let conflict = before.as_ref().map_or("", |bucket| &bucket.conflict);
-    let mut source = Source::new(client, &options.bucket, conflict);
-    source.request.prefix.clone_from(&options.prefix);
-    source.request.r = options.r;
-    let source = Arc::new(source);
-    let mut out = io::BufWriter::with_capacity(256 << 10, out);
-    let mut pacer = Pacer::new(options.rate);
-    let mut keys = 0;
-    let mut pages = source.pages();
-    while let Some(page) = pages.next().await? {
-        let mut batches = source.values(page, &mut pacer);
-        while let Some(batch) = batches.try_next().await? {
-            batch
-                .iter()
-                .try_for_each(|read| write_line(&mut out, &read.entry))
-                .map_err(Error::Output)?;
-            out.flush().map_err(Error::Output)?;
-            keys += batch.len() as u64;
-            progress(Progress {
-                step: "exporting",
-                keys,
-                fraction: None,
-            });
+    let (mut own, mut warnings) = (None, Vec::new());
+    if options.snapshot.is_none() && before.is_some() {
+        match Snapshot::try_take(
+            Taker::Reader(client.clone()),
+            vec![options.bucket.clone()],
+            options.r,
+        )
+        .await
+        {
+            Ok(snapshot) => own = Some(snapshot),
+            Err(reason) => warnings.push(not_consistent("export", &reason)),
         }
     }
+    warnings.extend(own.iter().flat_map(Snapshot::warnings));
+    let snapshot = own
+        .as_ref()
+        .map(|own| &own.point.id)
+        .or(options.snapshot.as_ref());
+    let mut consistent = snapshot.is_some();
+    let source = |snapshot: Option<&String>| {
+        let mut source = match snapshot {
+            Some(id) => Source::of_snapshot(client, id, &options.bucket, conflict),
+            None => Source::new(client, &options.bucket, conflict),
+        };
+        source.request.prefix.clone_from(&options.prefix);
+        source.request.r = options.r;
+        Arc::new(source)
+    };
+    let mut writer = Writer {
+        out: io::BufWriter::with_capacity(256 << 10, out),
+        pacer: Pacer::new(options.rate),
+        keys: 0,
+        cursor: None,
+        written: HashSet::new(),
+    };
+    let mut reader = source(snapshot);
+    let mut result = writer.copy(&reader, progress).await;
+    if let (Err(Error::SnapshotLost(error)), Some(_)) = (&result, &own) {
+        warnings.push(not_consistent(
+            "export",
+            &format!("its snapshot was lost ({error})"),
+        ));
+        (consistent, reader) = (false, source(None));
+        result = writer.copy(&reader, progress).await;
+    }
+    if let Some(own) = own {
+        own.delete().await;
+    }
+    result?;
+    warnings.extend(reader.warnings());
     let after = retry(|| client.bucket_identity(&options.bucket)).await?;
     if before.is_some_and(|before| after.is_none_or(|after| after.id != before.id)) {
         return Err(Error::Refused(format!(
@@ -87,9 +120,51 @@ pub async fn export(
         )));
     }
     Ok(Exported {
-        keys,
-        warnings: source.warnings(),
+        keys: writer.keys,
+        consistent,
+        warnings,
     })
+}
+
+/// Writes the keys, and can go on from another source.
+struct Writer<'a> {
+    out: io::BufWriter<&'a mut dyn Write>,
+    pacer: Pacer,
+    keys: u64,
+    /// The start of the current page, and its keys that are written.
+    cursor: Option<String>,
+    written: HashSet<Bytes>,
+}
+
+impl Writer<'_> {
+    async fn copy(
+        &mut self,
+        source: &Arc<Source>,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<(), Error> {
+        let earlier = std::mem::take(&mut self.written);
+        let mut pages = source.pages_from(self.cursor.clone());
+        while let Some(mut page) = pages.next().await? {
+            page.retain(|listed| !earlier.contains(&listed.key));
+            let mut batches = source.values(page, &mut self.pacer);
+            while let Some(batch) = batches.try_next().await? {
+                for read in batch {
+                    write_line(&mut self.out, &read.entry).map_err(Error::Output)?;
+                    self.written.insert(read.entry.key);
+                    self.keys += 1;
+                }
+                self.out.flush().map_err(Error::Output)?;
+                progress(Progress {
+                    step: "exporting",
+                    keys: self.keys,
+                    fraction: None,
+                });
+            }
+            self.cursor.clone_from(&pages.cursor);
+            self.written.clear();
+        }
+        Ok(())
+    }
 }
 
 /// A record, or one of its siblings.

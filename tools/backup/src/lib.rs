@@ -11,6 +11,8 @@ mod choice;
 mod codec;
 mod create;
 mod export;
+mod follow;
+mod inherit;
 mod maintain;
 mod manifest;
 mod pace;
@@ -19,22 +21,27 @@ mod records;
 mod repository;
 mod restore;
 mod resume;
+mod retention;
 mod settings;
+mod snapshot;
 mod source;
 mod target;
 #[cfg(test)]
 mod tests;
+mod update;
 mod verify;
 mod writer;
 
 pub use codec::{Identities, Recipients};
 pub use create::{CreateOptions, create};
 pub use export::{ExportOptions, Exported, export};
-pub use maintain::{Pruned, Report, list, prune, verify};
+pub use follow::{Follower, Round};
+pub use maintain::{Pruned, Report, list, prune, prune_with, verify};
 pub use manifest::Summary;
 pub use repository::Repository;
-pub use restore::{Restore, RestoreOptions, Restored};
+pub use restore::{PointInTime, Restore, RestoreOptions, Restored};
 pub use resume::abandon_restore;
+pub use retention::Retention;
 
 use std::collections::BTreeMap;
 
@@ -129,6 +136,12 @@ pub enum Error {
         /// The error of the first bucket.
         source: torc_client::Error,
     },
+    /// No snapshot could be taken.
+    #[error("no snapshot could be taken")]
+    NoSnapshot(#[source] torc_client::Error),
+    /// The snapshot ended while it was being read.
+    #[error("the snapshot was lost")]
+    SnapshotLost(#[source] torc_client::Error),
     /// A request to the cluster failed.
     #[error("a request to the cluster failed")]
     Cluster(#[from] torc_client::Error),

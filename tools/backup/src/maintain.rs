@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::manifest::{Manifest, Segment, origin};
 use crate::pace::now_ms;
 use crate::repository::{State, marker};
+use crate::retention::{Retention, Thinning};
 use crate::verify::Verifier;
 use crate::{Error, Identities, Progress, Repository, Summary};
 
@@ -43,6 +44,20 @@ pub struct Pruned {
 }
 
 impl Report {
+    /// Drops the damage of backups that a prune has removed meanwhile.
+    async fn forget_pruned(
+        &mut self,
+        repository: &Repository,
+        before: &[String],
+    ) -> Result<(), Error> {
+        if !self.damaged.is_empty() {
+            let after = repository.list().await?.complete;
+            self.damaged
+                .retain(|id, _| after.contains(id) || !before.contains(id));
+        }
+        Ok(())
+    }
+
     async fn load(&mut self, repository: &Repository, id: &str) -> Result<Option<Manifest>, Error> {
         match repository.load(State::Complete, id).await {
             Err(error @ Error::Damaged { .. }) => {
@@ -75,6 +90,7 @@ pub async fn list(repository: &Repository) -> Result<Report, Error> {
             .backups
             .extend(manifest.as_ref().map(Manifest::summary));
     }
+    report.forget_pruned(repository, &listing.complete).await?;
     Ok(report)
 }
 
@@ -119,6 +135,9 @@ pub async fn verify(
             report.backups.push(manifest.summary());
         }
     }
+    if backup.is_none() {
+        report.forget_pruned(repository, &listing.complete).await?;
+    }
     Ok(report)
 }
 
@@ -127,6 +146,7 @@ pub async fn verify(
 struct Series {
     /// Ids of the retained backups, oldest first.
     kept: Vec<String>,
+    thinning: Thinning,
     /// Number of retained backups that are whole.
     whole: usize,
     /// For each bucket, the number of retained backups with a complete copy of it.
@@ -182,7 +202,14 @@ impl Series {
         let identities = Identities::default();
         let mut verifier = Verifier::new(repository, &identities);
         let mut problem = String::new();
-        for id in &self.kept {
+        // An older backup stands in for none of the removed ones.
+        let oldest = self.removed.values().min().cloned();
+        let has_newer = self.kept.last() > oldest.as_ref();
+        for id in self
+            .kept
+            .iter()
+            .filter(|id| !has_newer || Some(*id) > oldest.as_ref())
+        {
             let mut manifest = repository.load(State::Complete, id).await?;
             for bucket in &mut manifest.buckets {
                 bucket
@@ -221,6 +248,18 @@ pub async fn prune(
     keep: NonZeroUsize,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Pruned, Error> {
+    prune_with(repository, &Retention::newest(keep), progress).await
+}
+
+/// Like [`prune`], and also keeps the backups that `retention` selects by their time.
+///
+/// # Errors
+/// Like [`prune`].
+pub async fn prune_with(
+    repository: &Repository,
+    retention: &Retention,
+    progress: &mut dyn FnMut(Progress<'_>),
+) -> Result<Pruned, Error> {
     let listing = repository.list().await?;
     if listing.newest_id().is_none() {
         return Err(repository.no_backups());
@@ -229,7 +268,17 @@ pub async fn prune(
     let mut needed = BTreeSet::new();
     let (mut running, mut abandoned) = (Vec::new(), Vec::new());
     for id in &listing.running {
-        let manifest = repository.load(State::Running, id).await?;
+        let manifest = match repository.load(State::Running, id).await {
+            // It has finished or was superseded since the listing.
+            Err(Error::Damaged { .. }) if !repository.list().await?.running.contains(id) => {
+                running.push(id.as_str());
+                match repository.load(State::Complete, id).await {
+                    Err(Error::Damaged { .. }) => continue,
+                    other => other?,
+                }
+            }
+            other => other?,
+        };
         if listing.complete.contains(id)
             || now_ms().saturating_sub(manifest.written_ms) > ABANDONED_AFTER_MS
         {
@@ -259,7 +308,9 @@ pub async fn prune(
         };
         let name = (manifest.cluster.clone(), manifest.selection.clone());
         let series = all_series.entry(name).or_default();
-        if !series.needs(&manifest, keep.get()) {
+        if !series.thinning.keeps(retention, &manifest)
+            && !series.needs(&manifest, retention.newest.get())
+        {
             series.remove(&manifest);
             pruned.removed.insert(0, id.clone());
             continue;

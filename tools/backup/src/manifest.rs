@@ -1,7 +1,7 @@
 //! The manifest, which describes the contents of one backup.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -42,10 +42,24 @@ pub(crate) struct Manifest {
     /// Whether the cluster required tokens.
     #[serde(default)]
     pub(crate) secured: bool,
+    /// The snapshot that all its buckets were read from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) snapshot: Option<Point>,
+    /// The snapshot of the backup that a round of a continuous backup builds on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) since: Option<String>,
     /// Buckets of which it has no complete copy, with the reason. Any makes the backup partial.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) missing: BTreeMap<String, String>,
     pub(crate) buckets: Vec<Bucket>,
+}
+
+/// The snapshot of a backup.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct Point {
+    pub(crate) id: String,
+    /// A time just after the snapshot's instant, by the cluster's clock.
+    pub(crate) time_ms: u64,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -91,6 +105,10 @@ impl Bitmap {
         self.0[ordinal / 8] |= 1 << (ordinal % 8);
     }
 
+    pub(crate) fn clear(&mut self, ordinal: usize) {
+        self.0[ordinal / 8] &= !(1 << (ordinal % 8));
+    }
+
     pub(crate) fn get(&self, ordinal: usize) -> bool {
         self.0[ordinal / 8] & (1 << (ordinal % 8)) != 0
     }
@@ -110,7 +128,13 @@ impl Segment {
     pub(crate) fn included(&self) -> Option<Bitmap> {
         let len = self.records.div_ceil(8) as usize;
         let bits = match &self.included {
-            None => vec![0xff; len],
+            None => {
+                let mut bits = vec![0xff; len];
+                if let Some(last) = bits.last_mut() {
+                    *last >>= len * 8 - self.records as usize;
+                }
+                bits
+            }
             Some(text) => zstd::bulk::decompress(&STANDARD.decode(text).ok()?, len).ok()?,
         };
         (bits.len() == len).then_some(Bitmap(bits))
@@ -151,6 +175,10 @@ pub struct Summary {
     pub id: String,
     /// When it started, in RFC 3339.
     pub started: String,
+    /// Whether all its buckets were read from one snapshot.
+    pub consistent: bool,
+    /// The time of that snapshot, or else of the backup's end, in RFC 3339. It holds no later write.
+    pub point: String,
     /// Whether it shares files with an earlier backup.
     pub incremental: bool,
     /// Whether its keys and values are encrypted.
@@ -202,6 +230,13 @@ impl Manifest {
         names.filter(|name| !self.missing.contains_key(*name))
     }
 
+    /// Returns the time after which it holds no write.
+    pub(crate) fn point_ms(&self) -> u64 {
+        self.snapshot
+            .as_ref()
+            .map_or(self.written_ms, |it| it.time_ms)
+    }
+
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
         self.buckets.iter().flat_map(|bucket| &bucket.segments)
     }
@@ -215,6 +250,8 @@ impl Manifest {
         Summary {
             id: self.id.clone(),
             started: rfc3339(self.started_ms),
+            consistent: self.snapshot.is_some(),
+            point: rfc3339_millis(self.point_ms()),
             incremental: !self.full,
             encrypted: !self.recipients.is_empty(),
             buckets: self
@@ -280,10 +317,15 @@ pub(crate) fn checksum(bytes: &[u8]) -> String {
     blake3::hash(bytes).to_hex().to_string()
 }
 
-pub(crate) fn rfc3339(unix_ms: u64) -> String {
+fn system_time(unix_ms: u64) -> SystemTime {
     const END_OF_9999_MS: u64 = 253_402_300_799_000;
-    humantime::format_rfc3339_seconds(
-        UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS)),
-    )
-    .to_string()
+    UNIX_EPOCH + Duration::from_millis(unix_ms.min(END_OF_9999_MS))
+}
+
+pub(crate) fn rfc3339(unix_ms: u64) -> String {
+    humantime::format_rfc3339_seconds(system_time(unix_ms)).to_string()
+}
+
+pub(crate) fn rfc3339_millis(unix_ms: u64) -> String {
+    humantime::format_rfc3339_millis(system_time(unix_ms)).to_string()
 }

@@ -263,7 +263,7 @@ impl Listing {
     /// backups.
     pub(crate) fn next_id(&self, now_ms: u64) -> String {
         let number = self.newest_id().and_then(sequence).unwrap_or(0) + 1;
-        let time = rfc3339(now_ms).replace(['-', ':'], "");
+        let time = id_time(now_ms);
         format!("{number:08}-{time}-{:06x}", rand::random::<u32>() >> 8)
     }
 
@@ -322,6 +322,17 @@ impl Listing {
             None => Err(Error::damaged(&file.path, "is missing")),
         }
     }
+}
+
+fn id_time(unix_ms: u64) -> String {
+    rfc3339(unix_ms).replace(['-', ':'], "")
+}
+
+/// Returns whether the backup with this id began in a later second.
+pub(crate) fn began_after(id: &str, unix_ms: u64) -> bool {
+    id.split('-')
+        .nth(1)
+        .is_some_and(|time| *time > *id_time(unix_ms))
 }
 
 /// Returns the sequence number of a backup id, or `None` for any other name.

@@ -15,8 +15,8 @@ use torc_client::bulk::{Entry, Expiry};
 use torc_client::{Replicas, plural};
 
 use crate::choice::raise_revisions;
-use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
-use crate::pace::{Pacer, Task, concurrency, now_ms, retry};
+use crate::manifest::{Bucket, Manifest, Segment, describe_missing, rfc3339_millis};
+use crate::pace::{Pacer, Task, concurrency, has_status, now_ms, retry};
 use crate::resume::RestoreJob;
 use crate::settings::{READ_ONLY, Settings};
 use crate::target::{self, IfPresent, Outcome, TargetBucket};
@@ -29,11 +29,22 @@ const EXAMPLES_MAX: usize = 10;
 const OVERLAP_BYTES_MAX: u64 = 16 << 20;
 const OLDER_COPY: &str = "`--bucket NAME` restores a bucket from its newest complete copy";
 
+/// A time to restore to.
+#[derive(Clone, Debug)]
+pub struct PointInTime {
+    /// As the user wrote it, such as `10m ago`. The same text resumes an interrupted restore.
+    pub text: String,
+    /// In milliseconds since 1970.
+    pub unix_ms: u64,
+}
+
 /// The options of a restore.
 #[derive(Default)]
 pub struct RestoreOptions {
     /// The id or number of the backup; by default that of an interrupted run, or the newest that holds `buckets`.
     pub backup: Option<String>,
+    /// Choose the newest backup that holds no write after this time. Mutually exclusive with `backup`.
+    pub at: Option<PointInTime>,
     /// The buckets; empty for all.
     pub buckets: Vec<String>,
     /// Another name for the one bucket that is restored.
@@ -62,6 +73,8 @@ pub struct RestoreOptions {
 pub struct Restored {
     /// The id of the backup.
     pub backup: String,
+    /// Its [point in time](Summary::point).
+    pub point: String,
     /// Keys written by this run.
     pub keys: u64,
     /// Keys left out because they have expired.
@@ -235,6 +248,7 @@ impl<'a> Restore<'a> {
             options,
             restored: Restored {
                 backup: manifest.id.clone(),
+                point: rfc3339_millis(manifest.point_ms()),
                 missing: manifest.missing.clone(),
                 ..Restored::default()
             },
@@ -273,7 +287,12 @@ impl<'a> Restore<'a> {
         let buckets = std::mem::take(&mut self.manifest.buckets);
         let targets = self.prepare(&buckets).await?;
         for (bucket, target) in buckets.iter().zip(&targets) {
-            self.copy(bucket, target, total, progress).await?;
+            match self.copy(bucket, target, total, progress).await {
+                Err(Error::Cluster(error)) if has_status(&error, &[404]) => {
+                    return Err(deleted(&bucket.name));
+                }
+                other => other?,
+            }
             self.restored.warnings.extend(target.warning());
         }
         let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
@@ -388,6 +407,7 @@ impl<'a> Restore<'a> {
             }
         }
         let after = Settings::of_all_buckets(admin).await?;
+        let is_guarded = target::has_guards(admin).await?;
         let mut targets = Vec::with_capacity(buckets.len());
         for (bucket, in_use) in buckets.iter().zip(in_use) {
             let name = &bucket.name;
@@ -405,7 +425,13 @@ impl<'a> Restore<'a> {
             if !is_resumed || self.job.segments_written(settings).is_none() {
                 self.job.set_segments_written(settings, 0);
             }
-            let target = TargetBucket::new(&self.cluster.client, settings.clone(), is_resumed);
+            let mut target = TargetBucket::new(
+                &self.cluster.client,
+                settings.clone(),
+                is_resumed,
+                is_guarded,
+            );
+            target.was_empty = in_use.is_none();
             targets.push(Arc::new(target));
         }
         self.job.save_checkpoint()?;
@@ -535,6 +561,6 @@ fn remove_expired(entries: &mut Vec<Entry>) -> u64 {
 fn deleted(bucket: &str) -> Error {
     Error::Refused(format!(
         "bucket `{bucket}` was deleted during the restore; run the same command again. If the bucket \
-         was created anew, it holds only part of the backup: delete it first, or add --overwrite"
+         was created anew and holds keys, delete it first, or add --overwrite"
     ))
 }

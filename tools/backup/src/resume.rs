@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use torc_client::api::UnfinishedRestore;
 
-use crate::choice::choose;
+use crate::choice::{choose, choose_at};
 use crate::manifest::{Manifest, checksum};
 use crate::pace::retry;
 use crate::repository::Listing;
@@ -46,7 +46,14 @@ impl<'a> RestoreJob<'a> {
         buckets.sort();
         buckets.dedup();
         let cluster_id = cluster.ring().await?.cluster;
-        let job = json!([cluster_id, buckets, options.into, options.prefix]);
+        let mut job = vec![
+            json!(cluster_id),
+            json!(buckets),
+            json!(options.into),
+            json!(options.prefix),
+        ];
+        job.extend(options.at.as_ref().map(|at| json!(at.text)));
+        let job = json!(job);
         let id = format!("{:.16}", checksum(job.to_string().as_bytes()));
         let path = options.checkpoint_dir.join(format!("restore-{id}.json"));
         // Without a readable checkpoint, the restore only knows less about its earlier runs.
@@ -77,8 +84,14 @@ impl<'a> RestoreJob<'a> {
                 repository.name
             )));
         }
-        let wanted = explicit.or(pinned);
+        let (mut at, mut warnings) = (None, Vec::new());
+        if let (Some(time), None) = (&self.options.at, explicit.or(pinned)) {
+            let buckets = &self.options.buckets;
+            at = Some(choose_at(repository, listing, time.unix_ms, buckets, &mut warnings).await?);
+        }
+        let wanted = explicit.or(pinned).or(at.as_deref());
         let mut manifest = choose(repository, listing, wanted, &self.options.buckets).await?;
+        manifest.warnings.append(&mut warnings);
         let (id, earlier) = (&manifest.id, &self.checkpoint.backup);
         if wanted.is_none() && !earlier.is_empty() && earlier != id {
             return Err(Error::Refused(format!(

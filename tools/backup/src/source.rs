@@ -10,12 +10,16 @@ use torc_client::bulk::{Entry, Fetched, PageRequest};
 use torc_client::{Cause, Client, Error as ClientError, Page, Quorum, plural};
 
 use crate::Error;
-use crate::pace::{BATCH_BYTES, Backoff, Pacer, RETRY_TIMEOUT, Task, concurrency, key_error};
+use crate::pace::{
+    BATCH_BYTES, Backoff, Pacer, RETRY_TIMEOUT, Task, concurrency, has_status, key_error,
+};
 use crate::settings::Settings;
 
 const PAGE_KEYS: usize = 10_000;
 /// Number of failures of one request after which a read of more than a majority falls back to a majority.
 const FAILURES_BEFORE_FALLBACK: u32 = 2;
+/// Number of failures of one request for lack of replicas after which a snapshot counts as lost.
+const FAILURES_BEFORE_LOSS: u32 = 4;
 /// The longest content type that a node accepts, in bytes.
 const CONTENT_TYPE_MAX: usize = 256;
 
@@ -33,6 +37,8 @@ pub(crate) struct Source {
     pub(crate) request: PageRequest,
     /// Whether the listed ETag identifies the state that a quorum read returns.
     pub(crate) is_lww: bool,
+    /// Whether it reads a snapshot, in which that holds for every conflict mode.
+    pub(crate) is_snapshot: bool,
     /// The majority that is acceptable when `request.r` cannot be reached.
     fallback: Option<Quorum>,
     /// How long a request is retried.
@@ -47,6 +53,8 @@ pub(crate) struct Source {
 /// The pages of a listing. The next page is requested while the caller works on the current one.
 pub(crate) struct Pages {
     source: Arc<Source>,
+    /// The start of the next page.
+    pub(crate) cursor: Option<String>,
     next: Option<Task<Result<Page, Error>>>,
 }
 
@@ -55,23 +63,29 @@ impl Pages {
         let Some(task) = self.next.take() else {
             return Ok(None);
         };
-        let page = task.await?;
+        let mut page = task.await?;
+        self.cursor.clone_from(&page.cursor);
         self.next = page
             .cursor
-            .map(|cursor| Task::spawn(Arc::clone(&self.source).list(Some(cursor))));
-        let keys = page.keys.into_iter().map(|listed| {
-            let key = listed
-                .key()
-                .bytes()
-                .ok_or_else(|| Error::Refused("a listed key is not valid base64".to_owned()))?;
-            Ok(Listed {
-                key,
-                etag: listed.etag,
-                size: listed.size,
-            })
-        });
-        keys.collect::<Result<_, _>>().map(Some)
+            .take()
+            .map(|cursor| Task::spawn(Arc::clone(&self.source).list(Vec::new(), Some(cursor))));
+        listed_keys(page).map(Some)
     }
+}
+
+fn listed_keys(page: Page) -> Result<Vec<Listed>, Error> {
+    let keys = page.keys.into_iter().map(|listed| {
+        let key = listed
+            .key()
+            .bytes()
+            .ok_or_else(|| Error::Refused("a listed key is not valid base64".to_owned()))?;
+        Ok(Listed {
+            key,
+            etag: listed.etag,
+            size: listed.size,
+        })
+    });
+    keys.collect()
 }
 
 impl Source {
@@ -83,12 +97,33 @@ impl Source {
             bucket: bucket.to_owned(),
             request,
             is_lww: conflict == "lww",
+            is_snapshot: false,
             fallback: None,
             retry_timeout: RETRY_TIMEOUT,
             fell_back: AtomicBool::new(false),
             fetches_listed: AtomicBool::new(true),
             altered_types: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) fn of_snapshot(client: &Client, id: &str, bucket: &str, conflict: &str) -> Self {
+        Self {
+            is_snapshot: true,
+            ..Self::new(&client.at_snapshot(id), bucket, conflict)
+        }
+    }
+
+    /// Waits before the next attempt, or returns the error.
+    async fn retry(&self, backoff: &mut Backoff, error: ClientError) -> Result<(), Error> {
+        let kind = error.problem().map_or("", |problem| &problem.kind);
+        let lacks_replicas = kind.ends_with(":unavailable") || kind.ends_with(":quorum");
+        if self.is_snapshot
+            && (has_status(&error, &[410])
+                || lacks_replicas && backoff.failures >= FAILURES_BEFORE_LOSS)
+        {
+            return Err(Error::SnapshotLost(error));
+        }
+        Ok(backoff.retry(error).await?)
     }
 
     /// Reads from `r` replicas or, by default, from enough to see every acknowledged write.
@@ -142,8 +177,12 @@ impl Source {
         warnings
     }
 
-    /// Counts the content types in which the node replaced invalid bytes, and keeps them short enough to store.
+    /// Counts the content types in which a node older than 0.4.0 may have replaced invalid bytes, and keeps them short
+    /// enough to store.
     fn check_content_types(&self, read: &mut Fetched) {
+        if self.is_snapshot {
+            return;
+        }
         for value in &mut read.entry.values {
             let text = &mut value.content_type;
             if text.contains(char::REPLACEMENT_CHARACTER) {
@@ -156,9 +195,16 @@ impl Source {
     }
 
     pub(crate) fn pages(self: &Arc<Self>) -> Pages {
+        self.pages_from(None)
+    }
+
+    pub(crate) fn pages_from(self: &Arc<Self>, cursor: Option<String>) -> Pages {
         Pages {
             source: Arc::clone(self),
-            next: Some(Task::spawn(Arc::clone(self).list(None))),
+            next: Some(Task::spawn(
+                Arc::clone(self).list(Vec::new(), cursor.clone()),
+            )),
+            cursor,
         }
     }
 
@@ -190,15 +236,28 @@ impl Source {
         }
     }
 
-    async fn list(self: Arc<Self>, cursor: Option<String>) -> Result<Page, Error> {
+    /// Lists all keys of a few slots of a snapshot.
+    pub(crate) async fn list_slots(self: Arc<Self>, slots: Vec<u32>) -> Result<Vec<Listed>, Error> {
+        let (mut keys, mut cursor) = (Vec::new(), None);
+        loop {
+            let mut page = Arc::clone(&self).list(slots.clone(), cursor).await?;
+            cursor = page.cursor.take();
+            keys.append(&mut listed_keys(page)?);
+            if cursor.is_none() {
+                return Ok(keys);
+            }
+        }
+    }
+
+    async fn list(self: Arc<Self>, slots: Vec<u32>, cursor: Option<String>) -> Result<Page, Error> {
         let mut request = self.request.clone();
-        request.cursor = cursor;
+        (request.slots, request.cursor) = (slots, cursor);
         let mut backoff = Backoff::new(self.retry_timeout);
         loop {
             request.r = self.quorum(&backoff);
             match self.client.list_page(&self.bucket, &request).await {
                 Ok(page) => return Ok(page),
-                Err(error) => backoff.retry(error).await?,
+                Err(error) => self.retry(&mut backoff, error).await?,
             }
         }
     }
@@ -274,7 +333,7 @@ impl Source {
                     .collect());
             }
             let keys: Vec<Bytes> = pending.iter().map(|&at| listed[at].key.clone()).collect();
-            let r = if from_one_replica {
+            let r = if from_one_replica && !self.is_snapshot {
                 Some(Quorum::One)
             } else {
                 self.quorum(&backoff)
@@ -304,7 +363,7 @@ impl Source {
             }
             from_one_replica = false;
             if let Some(error) = failure {
-                backoff.retry(error).await?;
+                self.retry(&mut backoff, error).await?;
             }
         }
     }

@@ -37,6 +37,26 @@ pub(crate) async fn value_limit(client: &Client) -> Result<Option<u64>, Error> {
     Ok(limits.into_iter().min())
 }
 
+/// Returns whether every node runs 0.4.0 or later, which the use of snapshots shows.
+pub(crate) async fn has_guards(admin: &Admin) -> Result<bool, Error> {
+    match admin.snapshots().await {
+        Err(error) if has_status(&error, &[404, 409]) => Ok(false),
+        // A node checks the cluster's version before it asks the others.
+        Err(error)
+            if error
+                .problem()
+                .is_some_and(|it| it.kind.ends_with(":quorum")) =>
+        {
+            Ok(true)
+        }
+        Err(_) => match retry(|| admin.snapshots()).await {
+            Err(error) if has_status(&error, &[404, 409]) => Ok(false),
+            other => Ok(other.map(|_| true)?),
+        },
+        Ok(_) => Ok(true),
+    }
+}
+
 /// Returns a warning for each of these new buckets whose name is the scope of a valid token.
 pub(crate) async fn token_warnings(admin: &Admin, buckets: &[&str]) -> Result<Vec<String>, Error> {
     if buckets.is_empty() {
@@ -160,13 +180,25 @@ pub(crate) struct TargetBucket {
     pub(crate) settings: Settings,
     /// Whether an interrupted run may have written to it.
     pub(crate) is_resumed: bool,
+    pub(crate) was_empty: bool,
+    /// Whether the nodes check the bucket's id, and can write an `lww` key only if it is missing.
+    is_guarded: bool,
     reader: Arc<Source>,
 }
 
 impl TargetBucket {
-    pub(crate) fn new(client: &Client, settings: Settings, is_resumed: bool) -> Self {
+    pub(crate) fn new(
+        client: &Client,
+        settings: Settings,
+        is_resumed: bool,
+        is_guarded: bool,
+    ) -> Self {
+        let guarded = is_guarded.then(|| client.for_bucket_id(settings.number("id") as u32));
+        let client = guarded.as_ref().unwrap_or(client);
         Self {
             reader: Arc::new(Source::consistent(client, &settings, None)),
+            was_empty: false,
+            is_guarded,
             settings,
             is_resumed,
         }
@@ -259,7 +291,11 @@ impl TargetBucket {
         outcome: &mut Outcome,
     ) -> Result<(Vec<Entry>, Vec<Entry>), Error> {
         let mut present = Vec::new();
-        if if_present != IfPresent::Replace {
+        // In a bucket that was empty, the nodes' own check saves the read.
+        let is_checked = self.was_empty && self.is_guarded && self.reader.is_lww && !is_retry;
+        if if_present != IfPresent::Replace
+            && !(is_checked && self.settings.overlapping_read() == Quorum::Quorum)
+        {
             let keys = entries.iter().map(|entry| entry.key.clone()).collect();
             present = Arc::clone(&self.reader).read(keys).await?;
         }
@@ -307,7 +343,9 @@ impl TargetBucket {
         } else {
             (bucket.replicas("w") < bucket.majority()).then_some(Quorum::Quorum)
         };
-        if if_present == IfPresent::Keep {
+        if if_present == IfPresent::Keep && self.is_guarded && self.reader.is_lww {
+            client.put_missing_entries(name, &entries, w).await
+        } else if if_present == IfPresent::Keep {
             let if_absent = bucket.is_linearizable();
             client.put_entries(name, &entries, if_absent, w).await
         } else {

@@ -8,7 +8,7 @@ use std::time::UNIX_EPOCH;
 use serde_json::json;
 use torc_e2e::http::Request;
 
-use super::{export, fails, ok, pipe, report, start, torc, warns};
+use super::{export, fails, ok, pipe, report, start, torc};
 
 #[test]
 fn an_export_is_imported_exactly_through_a_pipe() {
@@ -228,7 +228,7 @@ fn siblings_survive_an_export_and_importing_twice_adds_none() {
 }
 
 #[test]
-fn a_content_type_that_is_not_utf_8_gets_a_warning_and_can_be_restored() {
+fn a_content_type_that_is_not_utf_8_survives_export_and_restore() {
     let cluster = start(1);
     ok(&cluster, "bucket create carts --conflict siblings");
     ok(&cluster, "put -b carts k first");
@@ -241,9 +241,12 @@ fn a_content_type_that_is_not_utf_8_gets_a_warning_and_can_be_restored() {
     stream.read_exact(&mut status).unwrap();
     assert!(status.ends_with(b"204"), "{}", status.escape_ascii());
 
-    let warning = "1 value whose content type is not UTF-8";
-    warns(&cluster, "export -b carts", warning);
-    warns(&cluster, "backup create dest -b carts", warning);
+    let exported = export(&cluster, "carts");
+    assert!(exported[0].contains(&"\u{10ffe9}".repeat(200)));
+    ok(&cluster, "backup create dest -b carts");
     ok(&cluster, "restore dest --yes --into copy");
-    assert_eq!(export(&cluster, "copy"), export(&cluster, "carts"));
+    assert_eq!(export(&cluster, "copy"), exported);
+    ok(&cluster, "bucket create imported --conflict siblings");
+    pipe(torc(&cluster, "import - -b imported"), &exported[0]);
+    assert_eq!(export(&cluster, "imported"), exported);
 }

@@ -9,6 +9,7 @@ mod partial;
 mod proxy;
 mod restore;
 mod s3;
+mod snapshots;
 
 use std::collections::BTreeMap;
 use std::fs;

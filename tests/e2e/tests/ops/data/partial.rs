@@ -124,6 +124,27 @@ fn a_bucket_that_is_deleted_or_recreated_meanwhile_is_named() {
 }
 
 #[test]
+fn a_restore_writes_nothing_into_a_recreated_bucket() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create app");
+    fill(&cluster, "app", 200, 1_024);
+    ok(&cluster, "backup create dest -b app");
+    let restore = "restore dest --yes --into copy --rate 20KiB";
+    let running = process::spawn(torc(&cluster, restore));
+    wait::until("the restore to start", TIMEOUT, || {
+        let listed = torc(&cluster, "ls -b copy").output().unwrap();
+        listed.stdout.first().copied().ok_or("no key")
+    });
+    let recreate = ["bucket delete copy --yes", "bucket create copy"];
+    let (code, errors) = run_while_paused(&cluster, running, &recreate);
+    assert!(
+        code == Some(1) && errors.contains("deleted during the restore"),
+        "{errors}"
+    );
+    assert_eq!(ok(&cluster, "ls -b copy"), "");
+}
+
+#[test]
 fn backup_time_survives_decommissioning_its_node() {
     let cluster = start(2);
     let [first, second] = [0, 1].map(|at| &cluster.nodes[at]);

@@ -321,6 +321,20 @@ fn a_region_outage_under_load_loses_nothing() {
 }
 
 #[test]
+fn a_mistaken_delete_under_load_is_undone() {
+    let home = TempDir::new().expect("a directory");
+    fs::create_dir(home.path().join("tmp")).expect("a directory");
+    let words = "demo undo --keys 200 --base-port 26281 --output json";
+    let words: Vec<&str> = words.split(' ').collect();
+    let output = torc(home.path(), &words).output().expect("run torc");
+    assert_eq!(output.status.code(), Some(0), "{output:?}");
+    let verdict: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let counts = ["deleted", "restored", "wrong_orders", "lost_writes"];
+    assert_eq!(counts.map(|it| &verdict[it]), [200, 200, 0, 0], "{verdict}");
+    assert!(verdict["acknowledged_writes"].as_u64() > Some(0));
+}
+
+#[test]
 fn join_kill_and_leave_under_load_lose_nothing() {
     let home = TempDir::new().expect("a directory");
     fs::create_dir(home.path().join("tmp")).expect("a directory");

@@ -16,7 +16,7 @@ use crate::support::output::Output;
 #[command(
     after_help = "From a second terminal: torc demo ls, kill N, pause N, resume N, restart N,\n\
         add, leave N, partition '1,2|3', heal.\n\
-        For scripted scenarios that check for lost writes: torc demo join-leave, torc demo region-outage."
+        For scripted scenarios that check for lost writes: torc demo join-leave, region-outage, undo."
 )]
 pub(crate) struct DemoArgs {
     #[command(subcommand)]
@@ -118,6 +118,9 @@ pub(crate) enum DemoCommand {
     /// Run a scenario on a separate cluster: under load, cut off a region and reconnect it, then check every region
     /// for lost writes
     RegionOutage(OutageArgs),
+    /// Run a scenario on a separate cluster: under load, delete a prefix by mistake, restore it from a continuous
+    /// backup, and check the result
+    Undo(UndoArgs),
     /// Partition the network into groups of nodes, such as 1,2|3 or eu|us,ap; `torc demo heal` undoes it
     Partition {
         /// Groups of node numbers or regions; unlisted nodes keep all their links
@@ -127,6 +130,19 @@ pub(crate) enum DemoCommand {
     },
     /// Heal all network partitions
     Heal(DemoTarget),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UndoArgs {
+    /// Number of keys that are deleted and restored
+    #[arg(long, default_value_t = 2_000, value_parser = clap::value_parser!(u32).range(1..=200_000))]
+    pub(crate) keys: u32,
+    /// First data port; admin ports are 1000 higher, and peer ports 1000 lower. Ports in use are skipped
+    #[arg(long, value_name = "PORT", default_value_t = 8181, value_parser = clap::value_parser!(u16).range(2000..=60000))]
+    pub(crate) base_port: u16,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) output: Output,
 }
 
 /// The show.

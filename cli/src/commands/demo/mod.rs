@@ -5,6 +5,7 @@ mod load;
 mod remote;
 mod show;
 mod text;
+mod undo;
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -43,6 +44,7 @@ pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
             Some(DemoCommand::Restart(node)) => remote::act(Action::Restart, &node).await,
             Some(DemoCommand::JoinLeave(args)) => show::run(&args).await,
             Some(DemoCommand::RegionOutage(args)) => show::outage::run(&args).await,
+            Some(DemoCommand::Undo(args)) => undo::run(&args).await,
             Some(DemoCommand::Leave(node)) => remote::leave(&node).await,
             Some(DemoCommand::Add { region, target }) => remote::add(region, &target).await,
             Some(DemoCommand::Partition { groups, target }) => {

@@ -46,7 +46,7 @@ objcopy --remove-section .gnu_debuglink "$name/bin/torc"
 objcopy --add-gnu-debuglink "$name.debug" "$name/bin/torc"
 gzip -n "-$level" "$name.debug" "$name"/share/man/man1/*
 install -D -m 644 "$source/LICENSE" "$name/share/doc/torc/copyright"
-units=("$source"/docs/{torc.service,torc-backup.service,torc-backup.timer})
+units=("$source"/docs/{torc.service,torc-backup.service,torc-backup-follow.service,torc-backup.timer})
 install -D -m 644 -t "$name/share/doc/torc/examples" "${units[@]}" "$source"/scripts/packaging/{torc.toml,backup.env}
 tar --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | gzip -n "-$level" >"$name.tar.gz"
 

@@ -60,6 +60,13 @@ backup:
   enabled: false
   schedule: "0 3 * * *"
   keep: 14
+  # Runs `torc backup follow` in a Deployment instead, for restores to a point in time.
+  follow:
+    enabled: false
+    every: 1m
+    keepWithin: 1d
+    keepHourly: 168
+    keepDaily: 30
   # s3://bucket/prefix, or a directory under /backup, where `claimName` is mounted.
   destination: ""
   claimName: ""

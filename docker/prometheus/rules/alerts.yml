@@ -341,6 +341,18 @@ groups:
           description: "Check the log of the job that runs `torc backup create`."
           runbook: "docs/runbook.md#torcbackupold"
 
+      - alert: TorcBackupPointOld
+        # Each node knows only the rounds that were reported to it.
+        expr: >-
+          min by (job, bucket) (torc_backup_point_age_seconds)
+          > 3 * max by (job, bucket) (torc_backup_follow_interval_seconds) + 300
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the newest restorable point of bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old"
+          description: "Check the log of `torc backup follow`."
+          runbook: "docs/runbook.md#torcbackuppointold"
+
       - alert: TorcBackupMissing
         # The offset gives a new bucket time for its first backup.
         expr: >-

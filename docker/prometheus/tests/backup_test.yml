@@ -32,3 +32,23 @@ tests:
               summary: "the last backup of bucket carts is 1d 3h 0m 0s old"
               description: "Check the log of the job that runs `torc backup create`."
               runbook: "docs/runbook.md#torcbackupold"
+
+  - name: a continuous backup has stopped
+    interval: 5m
+    input_series:
+      - {series: 'torc_backup_point_age_seconds{job="torc", instance="node-1:9081", bucket="stopped"}', values: '0+300x12'}
+      - {series: 'torc_backup_follow_interval_seconds{job="torc", instance="node-1:9081", bucket="stopped"}', values: '60+0x12'}
+      - {series: 'torc_backup_point_age_seconds{job="torc", instance="node-1:9081", bucket="moved"}', values: '0+300x12'}
+      - {series: 'torc_backup_point_age_seconds{job="torc", instance="node-2:9081", bucket="moved"}', values: '30+0x12'}
+      - {series: 'torc_backup_follow_interval_seconds{job="torc", instance="node-2:9081", bucket="moved"}', values: '60+0x12'}
+      - {series: 'torc_backup_point_age_seconds{job="torc", instance="node-1:9081", bucket="daily"}', values: '0+300x12'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: TorcBackupPointOld, exp_alerts: []}
+      - eval_time: 30m
+        alertname: TorcBackupPointOld
+        exp_alerts:
+          - exp_labels: {job: torc, bucket: stopped, severity: ticket}
+            exp_annotations:
+              summary: "the newest restorable point of bucket stopped is 30m 0s old"
+              description: "Check the log of `torc backup follow`."
+              runbook: "docs/runbook.md#torcbackuppointold"

@@ -66,7 +66,11 @@ fn the_units_are_hardened() {
     if torc_e2e::lacks(&["systemd-analyze"]) {
         return;
     }
-    for unit in ["torc.service", "torc-backup.service"] {
+    for unit in [
+        "torc.service",
+        "torc-backup.service",
+        "torc-backup-follow.service",
+    ] {
         // The threshold is ten times the exposure level.
         let check = format!("systemd-analyze security --offline=true --threshold=20 docs/{unit}");
         succeed(&mut sh(&root(), &check));

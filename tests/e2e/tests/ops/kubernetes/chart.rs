@@ -222,3 +222,36 @@ fn the_backup_job_may_reach_the_nodes_and_writes_a_valid_backup() {
             .env("ADMINS", cluster.nodes[0].admin.to_string()),
     );
 }
+
+#[test]
+fn continuous_backup_may_reach_the_nodes_and_writes_points() {
+    if !has_helm() {
+        return;
+    }
+    let find =
+        render("backup.enabled=true,backup.destination=s3://b/kv,backup.follow.enabled=true");
+    let deployment = &find("Deployment")["spec"];
+    let pod = &deployment["template"];
+    let allowed = &find("NetworkPolicy")["spec"]["ingress"][3]["from"][0];
+    for selector in [&allowed["podSelector"], &deployment["selector"]] {
+        assert_eq!(selector["matchLabels"], pod["metadata"]["labels"]);
+    }
+
+    let cluster = Cluster::start(1, Options::default());
+    let command = pod["spec"]["containers"][0]["command"][2].as_str();
+    let command = command
+        .expect("a script")
+        .replace("exec torc", r#"exec "$BINARY""#);
+    let script = format!(
+        r#"({command}) >points & trap "kill $!" EXIT
+        until grep -q ^point points; do kill -0 $!; sleep 0.1; done
+        "$BINARY" backup verify $DESTINATION"#
+    );
+    succeed(
+        sh(cluster.folder(), &script)
+            .env("BINARY", torc_e2e::binary::torc())
+            .env("DESTINATION", "backup")
+            .env("NODES", cluster.nodes[0].http.to_string())
+            .env("ADMINS", cluster.nodes[0].admin.to_string()),
+    );
+}

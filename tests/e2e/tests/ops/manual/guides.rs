@@ -11,6 +11,7 @@ pub(super) const CLIENT_GUIDES: &[&str] = &[
     "docs/conflict-modes.md",
     "docs/locks.md",
     "docs/transactions.md",
+    "docs/snapshots.md",
     "docs/changes.md",
     "docs/redis.md",
     "docs/recipes.md",

@@ -2,6 +2,7 @@
 //!
 //! Their reads bypass the record cache and the index's known gaps, which describe the current state.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use parking_lot::Mutex;
 use rocksdb::{DBRawIterator, ReadOptions, Snapshot, properties};
 use torc_protocol::io::index::{self, IndexReader};
-use torc_protocol::io::memory_store::QUERY_KEYS_MAX;
+use torc_protocol::io::memory_store::{QUERY_BYTES_MAX, QUERY_KEYS_MAX};
 use torc_protocol::io::pinned::{PinQuery, Pinned};
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::message::RecordKey;
@@ -17,12 +18,16 @@ use torc_protocol::record::Record;
 use torc_protocol::store::{Found, Query, StoreError};
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_protocol::wire::scan::ScanRequest;
+use torc_protocol::wire::snapshot::slot_of;
 use torc_ring::BucketId;
 
 use crate::index::{current_entry, seek};
 use crate::read::KEYS_CHUNK;
 use crate::rocks::Inner;
-use crate::schema::{self, Arena, INDEX};
+use crate::schema::{self, Arena, INDEX, RECORDS};
+
+/// The maximum number of records of a slot that [`Pin::slot`] reads.
+const SLOT_RECORDS_MAX: usize = 4;
 
 self_cell::self_cell!(
     /// A RocksDB snapshot, and the database that it borrows.
@@ -66,7 +71,10 @@ impl Pins {
             return self.change(id, query).ok_or(StoreError::Failed);
         };
         let pin = self.by_id.lock().get(&id).cloned();
-        let pinned = pin.map_or(Ok(Pinned::Missing), |pin| read.run(|it| pin.query(it)))?;
+        let pinned = pin.map_or(Ok(Pinned::Missing), |pin| {
+            let records = RefCell::new(None);
+            read.run(|it| pin.slot(&records, it).map_or_else(|| pin.query(it), Ok))
+        })?;
         Ok(Found::Pinned(Box::new(pinned)))
     }
 
@@ -89,6 +97,51 @@ impl Pin {
         let mut options = ReadOptions::default();
         options.set_snapshot(self.borrow_dependent());
         options
+    }
+
+    /// Reads a page of one slot through an iterator that all slots of a request share, because creating one costs more
+    /// than a seek. Returns `None` for any other query, a crowded slot or a failure, which [`Pin::query`] then handles.
+    fn slot<'a>(
+        &'a self,
+        records: &RefCell<Option<DBRawIterator<'a>>>,
+        query: &Query,
+    ) -> Option<Found> {
+        let Query::Page {
+            bucket,
+            first,
+            last,
+            after: None,
+            ..
+        } = *query
+        else {
+            return None;
+        };
+        if slot_of(first) != slot_of(last) {
+            return None;
+        }
+        let (inner, mut records) = (self.borrow_owner(), records.borrow_mut());
+        let records = records.get_or_insert_with(|| {
+            let mut options = self.options();
+            options.fill_cache(false);
+            inner.db.raw_iterator_cf_opt(inner.family(RECORDS), options)
+        });
+        records.seek(schema::record_key(bucket, first, &[]));
+        let end = schema::record_key_after(bucket, last)?;
+        let (mut entries, mut arena, mut bytes) = (Vec::new(), Arena::with_chunk_size(0), 0);
+        while let Some((key, value)) = records.item().filter(|(key, _)| **key < *end) {
+            if entries.len() == SLOT_RECORDS_MAX || bytes >= QUERY_BYTES_MAX {
+                return None;
+            }
+            bytes += value.len();
+            let key = schema::parse_record_key(key, &mut arena)?;
+            entries.push((key, Record::parse(arena.copy(value)).ok()?));
+            records.next();
+        }
+        let reached = None;
+        records
+            .status()
+            .ok()
+            .map(|()| Found::Records { entries, reached })
     }
 
     fn query(&self, query: &Query) -> Result<Found, StoreError> {

@@ -127,7 +127,7 @@ fn expected_denial(route: &Route, token: &str) -> Option<u16> {
         Permission::AnyToken => return None,
         // These find their key in a queued write; the end-to-end test with a broker covers their scopes.
         _ if route.template.starts_with("/writes") && token.starts_with("other-") => return None,
-        // Any part of a bucket suffices for a temporary snapshot, and its id for renewing or deleting it.
+        // Any part of a bucket suffices for a temporary snapshot. An end-to-end test covers the scopes for an id.
         _ if route.template == "/temporary-snapshots" && token == "other-prefix" => return None,
         _ if route.template == "/temporary-snapshots/{id}" && token.starts_with("other-") => {
             return None;

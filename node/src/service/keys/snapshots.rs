@@ -5,12 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use torc_client::api;
-use torc_protocol::client::ClientReply;
+use torc_protocol::client::{ClientError, ClientReply};
 use torc_protocol::io::snapshot::{Part, SnapshotInfo, SnapshotOp, SnapshotRead, SnapshotResult};
 use torc_protocol::message::Cursor;
 use torc_protocol::scan::ListedPage;
 use torc_protocol::types::snapshot_id::SnapshotId;
-use torc_protocol::wire::snapshot::{Slot, Tracking};
+use torc_protocol::wire::snapshot::{Slot, SnapshotError, Tracking};
 use torc_ring::auth::Role;
 use torc_ring::{BucketId, Config, NodeId};
 
@@ -103,6 +103,17 @@ impl Keys {
         is_kept: bool,
     ) -> Result<(), KeyError> {
         request.caller.require(Role::Read)?;
+        if request.caller.is_scoped() {
+            let (all, id) = (self.snapshots(request).await?.snapshots, id.to_string());
+            let gone = ClientReply::Failed(ClientError::Snapshot(SnapshotError::Gone));
+            let snapshot = all.iter().find(|it| it.id == id);
+            for bucket in &snapshot
+                .ok_or_else(|| self.failure(&gone, Access::Read))?
+                .buckets
+            {
+                request.caller.require_on(Role::Read, bucket, None)?;
+            }
+        }
         self.change_ttl(request, id, is_kept.then_some(TEMPORARY_TTL))
             .await
     }

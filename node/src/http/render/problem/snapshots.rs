@@ -1,7 +1,7 @@
 //! Problems of snapshots.
 
 use http::StatusCode;
-use torc_protocol::io::snapshot::SNAPSHOTS_MAX;
+use torc_protocol::io::snapshot::{SNAPSHOTS_MAX, TEMPORARY_MAX};
 use torc_protocol::wire::snapshot::SnapshotError;
 
 use super::{Problem, Refused};
@@ -20,7 +20,7 @@ impl Problem {
             }
             SnapshotError::TooMany => {
                 let detail = format!(
-                    "{error}; delete one with `torc snapshot delete`, or wait until one expires"
+                    "{error}; wait until one ends, or have an administrator run `torc snapshot delete`"
                 );
                 Self::new(
                     StatusCode::CONFLICT,
@@ -29,6 +29,7 @@ impl Problem {
                     detail,
                 )
                 .with("limit", SNAPSHOTS_MAX)
+                .with("temporary_limit", TEMPORARY_MAX)
             }
             SnapshotError::NoSpace => {
                 let detail = format!("{error}; free or add disk space");

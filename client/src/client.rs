@@ -268,6 +268,12 @@ impl Client {
         response.json("the ring")
     }
 
+    /// Asks all configured nodes whether they are ready, and tries the others last for the next 16 s. Call it before
+    /// requests that are not hedged, such as listings, so that they do not wait for a hung node.
+    pub async fn avoid_unready_nodes(&self) {
+        crate::probe::avoid_unready(&self.inner.nodes, &self.inner.transport).await;
+    }
+
     async fn write(
         &self,
         method: Method,

@@ -42,6 +42,7 @@ mod list;
 mod lock;
 mod nodes;
 mod options;
+mod probe;
 mod problem;
 mod quorums;
 mod register;

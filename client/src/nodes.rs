@@ -61,6 +61,11 @@ impl Node {
         health.avoid_until = Some(now + doubled.min(AVOID_MAX));
     }
 
+    /// Puts it last for the longest period, or until it responds.
+    pub(crate) fn avoid(&self, now: Instant) {
+        self.health.lock().avoid_until = Some(now + AVOID_MAX);
+    }
+
     fn is_avoided(&self, now: Instant) -> bool {
         self.health
             .lock()
@@ -160,6 +165,10 @@ impl Nodes {
         }
         let node = known.entry(node.authority().to_owned()).or_insert(node);
         Some(Arc::clone(node))
+    }
+
+    pub(crate) fn configured(&self) -> &[Arc<Node>] {
+        &self.configured
     }
 
     /// Returns the client's region: that of the first configured node whose region is known.

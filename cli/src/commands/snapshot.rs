@@ -5,6 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Subcommand;
 use serde_json::json;
+use torc_client::Admin;
 use torc_client::api::{NewSnapshot, Snapshot};
 
 use crate::support::args::{AdminArgs, time};
@@ -43,7 +44,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> anyhow::Result<ExitCode> {
     match command {
         SnapshotCommand::Create { bucket, ttl, admin } => {
             let request = NewSnapshot::new(bucket, ttl);
-            let snapshot = connect::cluster(&admin)?.create_snapshot(&request).await?;
+            let snapshot = connect(&admin).await?.create_snapshot(&request).await?;
             let warnings = snapshot.incomplete.iter().map(|bucket| {
                 format!("in bucket `{bucket}`, a write acknowledged by unreachable replicas alone is missing")
             });
@@ -51,7 +52,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> anyhow::Result<ExitCode> {
             admin.output.print(&snapshot, &snapshot.id)?;
         }
         SnapshotCommand::List(admin) => {
-            let snapshots = connect::cluster(&admin)?.snapshots().await?;
+            let snapshots = connect(&admin).await?.snapshots().await?;
             let header = ["ID", "TAKEN", "EXPIRES", "NODES", "BUCKETS"];
             let table = output::table(&header, snapshots.iter().map(row));
             admin
@@ -59,12 +60,18 @@ pub(crate) async fn run(command: SnapshotCommand) -> anyhow::Result<ExitCode> {
                 .print(&json!({ "snapshots": snapshots }), table)?;
         }
         SnapshotCommand::Delete { id, admin } => {
-            connect::cluster(&admin)?.delete_snapshot(&id).await?;
+            connect(&admin).await?.delete_snapshot(&id).await?;
             let text = format!("deleted snapshot {id}");
             admin.output.print(&json!({ "deleted": id }), text)?;
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+async fn connect(args: &AdminArgs) -> anyhow::Result<Admin> {
+    let admin = connect::cluster(args)?;
+    admin.avoid_unready_nodes().await;
+    Ok(admin)
 }
 
 fn row(snapshot: &Snapshot) -> Vec<String> {

@@ -124,7 +124,7 @@ pub(crate) async fn back_up(
     let names: Vec<String> = manifest.buckets.iter().map(|it| it.name.clone()).collect();
     let (snapshot, following) = match reading {
         Reading::Snapshot => (
-            Snapshot::try_take(Taker::Admin(cluster.admin.clone()), names, options.r).await,
+            Snapshot::try_take(Taker::Admin(cluster.clone()), names, options.r).await,
             None,
         ),
         Reading::Live => (
@@ -133,7 +133,7 @@ pub(crate) async fn back_up(
         ),
         Reading::Changes(every, indexes) => {
             let since = manifest.since.clone();
-            let snapshot = Snapshot::take_tracked(&cluster.admin, names, since, every);
+            let snapshot = Snapshot::take_tracked(cluster, names, since, every);
             (
                 Ok(snapshot.await.map_err(Error::NoSnapshot)?),
                 Some((every, indexes)),

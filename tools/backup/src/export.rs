@@ -59,6 +59,7 @@ pub async fn export(
     out: &mut dyn Write,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Exported, Error> {
+    client.avoid_unready_nodes().await;
     // The listing reports a missing bucket.
     let before = client.bucket_identity(&options.bucket).await?;
     let conflict = before.as_ref().map_or("", |bucket| &bucket.conflict);

@@ -60,8 +60,17 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    async fn avoid_unready_nodes(&self) {
+        let (data, admin) = (
+            self.client.avoid_unready_nodes(),
+            self.admin.avoid_unready_nodes(),
+        );
+        futures_util::future::join(data, admin).await;
+    }
+
     /// Returns the ring, after checking that both clients reach the same cluster.
     async fn ring(&self) -> Result<torc_client::RingView, Error> {
+        self.avoid_unready_nodes().await;
         let ring = self.client.ring().await?;
         if ring.cluster != self.admin.ring().await?.cluster {
             return Err(Error::Usage(

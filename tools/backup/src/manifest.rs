@@ -58,7 +58,7 @@ pub(crate) struct Manifest {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Point {
     pub(crate) id: String,
-    /// A time just after the snapshot's instant, by the cluster's clock.
+    /// A time just after the snapshot's instant, by the later of the coordinator's and this machine's clocks.
     pub(crate) time_ms: u64,
 }
 

@@ -7,28 +7,38 @@ use std::time::{Duration, Instant};
 use torc_client::api::{self, NewSnapshot};
 use torc_client::{Admin, Client, Error as ClientError, Quorum};
 
-use crate::Error;
 use crate::manifest::Point;
-use crate::pace::{Backoff, Task, has_status};
+use crate::pace::{Backoff, Task, has_status, now_ms};
+use crate::{Cluster, Error};
 
 const TTL: Duration = Duration::from_secs(30);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long taking a snapshot is retried while the cluster is unavailable.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an export waits for other readers' snapshots to end, and how often it asks.
+const CROWD_TIMEOUT: Duration = Duration::from_secs(15);
+const CROWD_PAUSE: Duration = Duration::from_millis(500);
 /// The nodes track changes for ten intervals of a continuous backup, within these bounds.
 const TRACKING: (Duration, Duration) = (Duration::from_secs(3_600), Duration::from_secs(86_400));
 
 /// Who takes a snapshot: a backup through the admin listeners, or an export with its reader's token.
 #[derive(Clone)]
 pub(crate) enum Taker {
-    Admin(Admin),
+    Admin(Cluster),
     Reader(Client),
 }
 
 impl Taker {
+    async fn avoid_unready_nodes(&self) {
+        match self {
+            Self::Admin(cluster) => cluster.avoid_unready_nodes().await,
+            Self::Reader(client) => client.avoid_unready_nodes().await,
+        }
+    }
+
     async fn create(&self, request: &NewSnapshot) -> Result<api::Snapshot, ClientError> {
         match self {
-            Self::Admin(admin) => admin.create_snapshot(request).await,
+            Self::Admin(cluster) => cluster.admin.create_snapshot(request).await,
             // An export has one bucket.
             Self::Reader(client) => {
                 client
@@ -40,7 +50,7 @@ impl Taker {
 
     async fn renew(&self, id: &str) -> Result<(), ClientError> {
         match self {
-            Self::Admin(admin) => admin.renew_snapshot(id, TTL).await,
+            Self::Admin(cluster) => cluster.admin.renew_snapshot(id, TTL).await,
             Self::Reader(client) => client.renew_temporary_snapshot(id).await,
         }
     }
@@ -75,7 +85,7 @@ impl Snapshot {
 
     /// Takes a snapshot whose changes against `since` can be listed, as can those of the next against it.
     pub(crate) async fn take_tracked(
-        admin: &Admin,
+        cluster: &Cluster,
         buckets: Vec<String>,
         since: Option<String>,
         every: Duration,
@@ -83,23 +93,36 @@ impl Snapshot {
         let keep = every.saturating_mul(10).clamp(TRACKING.0, TRACKING.1);
         let mut request = NewSnapshot::new(buckets, TTL);
         (request.track, request.since) = (Some(format!("{}s", keep.as_secs())), since);
-        Self::take(Taker::Admin(admin.clone()), request).await
+        Self::take(Taker::Admin(cluster.clone()), request).await
     }
 
     async fn take(taker: Taker, mut request: NewSnapshot) -> Result<Self, ClientError> {
         request.partial = true;
         let mut backoff = Backoff::new(RETRY_TIMEOUT);
+        let mut may_fail_over = true;
+        let is_reader = matches!(taker, Taker::Reader(_));
+        let (first, is_crowded) = (Instant::now(), |error: &ClientError| {
+            let kind = error.problem().map_or("", |problem| &problem.kind);
+            is_reader && (kind.ends_with(":too-many-snapshots") || kind.ends_with(":overloaded"))
+        });
         let (snapshot, took) = loop {
             let began = Instant::now();
             match taker.create(&request).await {
                 Ok(snapshot) => break (snapshot, began.elapsed()),
+                Err(error) if is_crowded(&error) && first.elapsed() < CROWD_TIMEOUT => {
+                    tokio::time::sleep(CROWD_PAUSE).await;
+                }
+                // A node that hangs uses up the whole time, so the others get one more attempt.
+                Err(ClientError::Unreachable { .. }) if std::mem::take(&mut may_fail_over) => {}
                 Err(error) => backoff.retry(error).await?,
             }
+            taker.avoid_unready_nodes().await;
         };
         let (renewer, id) = (taker.clone(), snapshot.id.clone());
         let renewal = Task::spawn(async move {
             loop {
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
+                renewer.avoid_unready_nodes().await;
                 // The reads tell whether the snapshot is lost.
                 let _ = renewer.renew(&id).await;
             }
@@ -108,8 +131,8 @@ impl Snapshot {
             taker,
             point: Point {
                 id: snapshot.id,
-                // The instant lies between `taken_ms` and the response.
-                time_ms: snapshot.taken_ms + took.as_millis() as u64 + 1,
+                // The instant lies between `taken_ms` and the response. One slow clock must not date it earlier.
+                time_ms: now_ms().max(snapshot.taken_ms + took.as_millis() as u64) + 1,
             },
             buckets: snapshot.buckets,
             incomplete: snapshot.incomplete,
@@ -154,7 +177,7 @@ impl Snapshot {
     pub(crate) async fn delete(self) {
         // It expires soon anyway.
         let _ = match &self.taker {
-            Taker::Admin(admin) => admin.delete_snapshot(&self.point.id).await,
+            Taker::Admin(cluster) => cluster.admin.delete_snapshot(&self.point.id).await,
             Taker::Reader(client) => client.delete_temporary_snapshot(&self.point.id).await,
         };
     }

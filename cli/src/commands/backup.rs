@@ -144,7 +144,7 @@ pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
         BackupCommand::Prune { offline, retention } => {
             let retention = retention.retention().context("say what to keep")?;
             let repository = Repository::open(&offline.dest)?;
-            let pruned = torc_backup::prune_with(&repository, &retention, &mut reporter())
+            let pruned = torc_backup::prune_with(&repository, &retention, None, &mut reporter())
                 .await
                 .context("cannot prune")?;
             offline.output.print(&pruned, retention::describe(&pruned))

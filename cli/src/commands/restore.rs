@@ -10,7 +10,6 @@ use clap::Args;
 use torc_backup::{PointInTime, Repository, Restore, RestoreOptions};
 use torc_client::{Replicas, plural};
 
-use crate::support::args::time;
 use crate::support::confirm::confirm;
 use crate::support::output;
 use crate::support::transfer::{self, S3_HELP, TransferArgs, bucket_names, identities, reporter};
@@ -137,7 +136,7 @@ fn point_in_time(text: &str) -> Result<PointInTime, &'static str> {
     let expected =
         "expected a time such as 2030-01-31T09:30:00Z, 2030-01-31T10:30:00+01:00 or '10m ago'";
     let unix_ms = if let Some(ago) = text.trim().strip_suffix("ago") {
-        let ago = time(ago.trim_end()).map_err(|_| expected)?;
+        let ago = torc_node::config::parse_duration(ago.trim_end()).ok_or(expected)?;
         UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()
@@ -172,6 +171,7 @@ mod tests {
         assert_eq!(parse("1970-01-01T01:00:02.5+01:00"), Ok(2_500));
         assert_eq!(parse("1970-01-01 00:00:03Z"), Ok(3_000));
         let (earlier, later) = (parse("1h ago").unwrap(), parse("10m ago").unwrap());
+        assert!(parse("0s ago").unwrap() > later);
         assert!(later >= earlier + 3_000_000 && earlier > 0);
         for text in [
             "",

@@ -54,17 +54,21 @@ pub(crate) async fn choose_at(
     buckets: &[String],
     warnings: &mut Vec<String>,
 ) -> Result<String, Error> {
-    let (mut range, mut inconsistent) = (None::<(u64, u64)>, None);
-    for id in listing.complete.iter().rev() {
+    let (mut range, mut inconsistent, mut lacking) = (None::<(u64, u64)>, None, None);
+    for (at, id) in listing.complete.iter().enumerate().rev() {
         let manifest = match repository.load(State::Complete, id).await {
             Err(Error::Damaged { .. }) if began_after(id, time_ms) => continue,
             other => other?,
         };
         let has_copy = |name: &String| manifest.complete_buckets().any(|it| it == name);
-        if !buckets.iter().all(has_copy) {
+        let point = manifest.point_ms();
+        if let Some(name) = buckets.iter().find(|name| !has_copy(name)) {
+            let is_selected = manifest.selection.is_empty() || manifest.selection.contains(name);
+            if point <= time_ms && is_selected {
+                lacking.get_or_insert((name, point));
+            }
             continue;
         }
-        let point = manifest.point_ms();
         range = Some(range.map_or((point, point), |it| (it.0.min(point), it.1.max(point))));
         if point <= time_ms && manifest.snapshot.is_none() {
             inconsistent.get_or_insert(id);
@@ -72,6 +76,13 @@ pub(crate) async fn choose_at(
             warnings.extend(inconsistent.map(|newer| {
                 format!("backup {newer} is newer, but not consistent; --backup chooses it")
             }));
+            warnings.extend(lacking.map(|(name, newer)| {
+                let newer = rfc3339_millis(newer);
+                format!("the newer point {newer} has no complete copy of bucket `{name}`, so an older one is used")
+            }));
+            if buckets.is_empty() {
+                warnings.extend(left_out(repository, &manifest, &listing.complete[..at]).await?);
+            }
             return Ok(id.clone());
         }
     }
@@ -94,6 +105,30 @@ pub(crate) async fn choose_at(
             buckets.join(", ")
         )),
     })
+}
+
+/// Returns a warning if a backup of some buckets hides an older one of others.
+async fn left_out(
+    repository: &Repository,
+    chosen: &Manifest,
+    older_ids: &[String],
+) -> Result<Option<String>, Error> {
+    if chosen.selection.is_empty() {
+        return Ok(None);
+    }
+    for id in older_ids.iter().rev() {
+        let older = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { .. }) => continue,
+            other => other?,
+        };
+        let mut names = older.buckets.iter().map(|bucket| &bucket.name);
+        if let Some(name) = names.find(|name| !chosen.selection.contains(name)) {
+            return Ok(Some(format!(
+                "this point holds only some buckets; backup {id} has others, such as `{name}`, which --bucket restores"
+            )));
+        }
+    }
+    Ok(None)
 }
 
 /// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.

@@ -10,7 +10,7 @@ use crate::pace::now_ms;
 use crate::repository::{State, marker};
 use crate::retention::{Retention, Thinning};
 use crate::verify::Verifier;
-use crate::{Error, Identities, Progress, Repository, Summary};
+use crate::{Cluster, Error, Identities, Progress, Repository, Summary};
 
 /// Time without progress after which `prune` treats an interrupted backup as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 3_600 * 1_000;
@@ -248,16 +248,18 @@ pub async fn prune(
     keep: NonZeroUsize,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Pruned, Error> {
-    prune_with(repository, &Retention::newest(keep), progress).await
+    prune_with(repository, &Retention::newest(keep), None, progress).await
 }
 
-/// Like [`prune`], and also keeps the backups that `retention` selects by their time.
+/// Like [`prune`], and also keeps the backups that `retention` selects by their time, and those that an unfinished
+/// restore into `cluster` reads.
 ///
 /// # Errors
 /// Like [`prune`].
 pub async fn prune_with(
     repository: &Repository,
     retention: &Retention,
+    cluster: Option<&Cluster>,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Pruned, Error> {
     let listing = repository.list().await?;
@@ -293,6 +295,10 @@ pub async fn prune_with(
             );
         }
     }
+    let restores = match cluster {
+        Some(cluster) => cluster.restores().await?.unwrap_or_default(),
+        None => BTreeMap::new(),
+    };
     let mut pruned = Pruned::default();
     // A rebuilt cluster on the same schedule must not displace the backups of the lost one.
     let mut all_series: BTreeMap<_, Series> = BTreeMap::new();
@@ -310,6 +316,7 @@ pub async fn prune_with(
         let series = all_series.entry(name).or_default();
         if !series.thinning.keeps(retention, &manifest)
             && !series.needs(&manifest, retention.newest.get())
+            && !restores.values().any(|restore| restore.backup == *id)
         {
             series.remove(&manifest);
             pruned.removed.insert(0, id.clone());

@@ -269,15 +269,17 @@ impl Listing {
 
     /// Finds a complete backup by its id or sequence number.
     pub(crate) fn find(&self, wanted: &str) -> Result<&String, Error> {
-        let found = self
-            .complete
-            .iter()
-            .rfind(|id| *id == wanted || sequence(id) == wanted.parse().ok());
-        found.ok_or_else(|| {
-            Error::Refused(format!(
+        let is_wanted = |id: &&String| *id == wanted || sequence(id) == wanted.parse().ok();
+        let mut found = self.complete.iter().filter(is_wanted);
+        match (found.next(), found.next()) {
+            (Some(id), None) => Ok(id),
+            (Some(first), Some(second)) => Err(Error::Refused(format!(
+                "backups {first} and {second} ran at the same time and share the number {wanted}; give a whole id"
+            ))),
+            (None, _) => Err(Error::Refused(format!(
                 "backup `{wanted}` does not exist; see `torc backup list`"
-            ))
-        })
+            ))),
+        }
     }
 
     /// Fails if the newest segments have no manifest, so that an older backup is not mistaken for the newest.

@@ -373,6 +373,11 @@ impl<'a> Restore<'a> {
         } else if self.options.overwrite || self.options.only_missing || self.job.resumes(existing)
         {
             Ok(true)
+        } else if let Some(other) = self.job.recorded(name) {
+            Err(Error::Refused(format!(
+                "bucket `{name}` is not empty, and holds an unfinished restore of backup {}; repeat that command to finish it, or delete the bucket. --only-missing or --overwrite would mix the two",
+                other.backup
+            )))
         } else {
             Err(Error::Refused(format!(
                 "bucket `{name}` is not empty; --only-missing adds the keys that it lacks, --overwrite also replaces the others, --bucket and --into choose other buckets"

@@ -125,7 +125,7 @@ impl<'a> RestoreJob<'a> {
         UnfinishedRestore::new(self.checkpoint.backup.clone(), self.id.clone())
     }
 
-    fn recorded(&self, bucket: &str) -> Option<&UnfinishedRestore> {
+    pub(crate) fn recorded(&self, bucket: &str) -> Option<&UnfinishedRestore> {
         self.records.as_ref()?.get(bucket)
     }
 

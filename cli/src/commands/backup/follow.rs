@@ -52,7 +52,12 @@ pub(super) async fn run(args: FollowArgs) -> anyhow::Result<()> {
     };
     let repository = Repository::create(&args.transfer.dest)?;
     let follower = Follower::new(options, args.every);
-    let pruning = prune_regularly(&repository, args.retention.retention(), args.every);
+    let pruning = prune_regularly(
+        &cluster,
+        &repository,
+        args.retention.retention(),
+        args.every,
+    );
     tokio::select! {
         result = follow(follower, &cluster, &repository, &args) => result,
         () = pruning => Ok(()),
@@ -126,13 +131,18 @@ fn report(round: &Round, format: Output) -> anyhow::Result<()> {
 }
 
 /// Prunes beside the rounds, and never returns. The first prune is early, in case of frequent restarts.
-async fn prune_regularly(repository: &Repository, retention: Option<Retention>, every: Duration) {
+async fn prune_regularly(
+    cluster: &Cluster,
+    repository: &Repository,
+    retention: Option<Retention>,
+    every: Duration,
+) {
     let Some(retention) = retention else {
         return std::future::pending().await;
     };
     tokio::time::sleep(every.saturating_mul(2)).await;
     loop {
-        match torc_backup::prune_with(repository, &retention, &mut |_| {}).await {
+        match torc_backup::prune_with(repository, &retention, Some(cluster), &mut |_| {}).await {
             Ok(pruned) => output::note(retention::describe(&pruned)),
             Err(error) => {
                 output::warnings(&[format!("cannot prune: {:#}", anyhow::Error::from(error))]);

@@ -157,6 +157,66 @@ fn readers_cannot_displace_or_end_other_snapshots() {
 }
 
 #[test]
+fn hung_first_node_prevents_no_snapshot() {
+    let cluster = start(3);
+    cluster.nodes[1].put("/kv/default/k", "v");
+    cluster.nodes[0].pause();
+    take(&cluster);
+    let backup = report(&cluster, "backup create dest");
+    assert_eq!(
+        (&backup["consistent"], &backup["warnings"]),
+        (&json!(true), &json!([]))
+    );
+    let output = torc(&cluster, "export").output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.success() && !errors.contains("not consistent"),
+        "{errors}"
+    );
+}
+
+#[test]
+fn scoped_token_ends_only_temporary_snapshots_of_its_bucket() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create other");
+    let secret = |words: &str| {
+        ok(&cluster, &format!("token create {words}"))
+            .trim()
+            .to_owned()
+    };
+    let [own, other, root] = [
+        "own --role read -b default",
+        "other --role read -b other",
+        "root --role admin",
+    ]
+    .map(secret);
+    let ask = |token: &String, method, path: &str| {
+        let bearer = format!("Bearer {token}");
+        cluster.nodes[0]
+            .ask(&Request::new(method, path).header("authorization", &bearer))
+            .unwrap()
+    };
+    let enabled = torc(&cluster, "auth enable")
+        .env("TORC_TOKEN", root)
+        .output()
+        .unwrap();
+    assert!(enabled.status.success(), "{enabled:?}");
+    let created = ask(&own, "POST", "/temporary-snapshots?bucket=default").json();
+    let path = format!("/temporary-snapshots/{}", created["id"].as_str().unwrap());
+    let statuses = [
+        (&other, "PUT"),
+        (&other, "DELETE"),
+        (&own, "PUT"),
+        (&own, "DELETE"),
+        (&own, "PUT"),
+    ];
+    assert_eq!(
+        statuses.map(|(token, method)| ask(token, method, &path).status),
+        [403, 403, 204, 204, 410]
+    );
+}
+
+#[test]
 fn follow_stores_only_changes_and_every_point_restores() {
     let cluster = start(1);
     fill(&cluster, "default", 300, 100);
@@ -208,6 +268,48 @@ fn follow_stores_only_changes_and_every_point_restores() {
     );
     assert!(points(&cluster).len() < 8);
     ok(&cluster, "backup verify dest");
+}
+
+#[test]
+fn restore_at_a_time_names_what_it_leaves_out() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create shop");
+    ok(&cluster, "backup create dest");
+    ok(&cluster, "backup create dest -b default");
+    let restore = "restore dest --yes --only-missing --at 2999-01-01T00:00:00Z";
+    warns(&cluster, restore, "such as `shop`");
+    ok(&cluster, "bucket delete shop --yes");
+    ok(&cluster, "backup create dest");
+    warns(
+        &cluster,
+        &format!("{restore} -b shop"),
+        "no complete copy of bucket `shop`",
+    );
+}
+
+#[test]
+fn follow_keeps_the_point_of_an_unfinished_restore() {
+    let cluster = start(1);
+    fill(&cluster, "default", 200, 1_024);
+    let [read, other] =
+        [(); 2].map(|()| report(&cluster, "backup create dest -b default")["id"].clone());
+    let restore = format!(
+        "restore dest --yes --into copy --rate 1KiB --backup {}",
+        read.as_str().unwrap()
+    );
+    let _restore = Running(process::spawn(torc(&cluster, &restore)));
+    wait::until("the restore to start", TIMEOUT, || {
+        ok(&cluster, "bucket list")
+            .contains("copy")
+            .then_some(())
+            .ok_or("no bucket")
+    });
+    let _follower = follow(&cluster, "100ms -b default --keep 1");
+    let has = |id: &Value| points(&cluster).iter().any(|point| point["id"] == *id);
+    wait::until("a prune", TIMEOUT, || {
+        (!has(&other)).then_some(()).ok_or("not yet")
+    });
+    assert!(has(&read));
 }
 
 #[test]

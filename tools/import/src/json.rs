@@ -243,7 +243,7 @@ impl Fields {
     fn value(&mut self, name: &str, is_base64: bool) -> Result<EntryValue, String> {
         let bytes = self.required(name, is_base64)?;
         let content_type: String = self.parse("content_type")?.unwrap_or_default();
-        if content_type.len() > CONTENT_TYPE_MAX
+        if torc_client::content_type::from_text(&content_type).len() > CONTENT_TYPE_MAX
             || content_type.contains(|c: char| c.is_ascii_control() && c != '\t')
         {
             return Err(format!(

@@ -89,6 +89,11 @@ fn is_release(message: &PeerMessage) -> bool {
         if matches!(&request.kind, RequestKind::Snapshot(it) if matches!(**it, SnapshotRequest::Release { .. })))
 }
 
+fn is_publication(message: &PeerMessage) -> bool {
+    matches!(&message.body, PeerBody::Request(request)
+        if matches!(&request.kind, RequestKind::Snapshot(it) if matches!(**it, SnapshotRequest::Publish(..))))
+}
+
 #[test]
 fn snapshot_keeps_its_values_until_it_expires() {
     let mut cluster = cluster();
@@ -142,10 +147,10 @@ fn hold_that_has_ended_does_not_count() {
 }
 
 #[test]
-fn minority_takes_no_snapshot() {
+fn snapshot_that_only_a_minority_has_published_is_not_taken() {
     let is_taken = |tune: Tune| {
         let mut cluster = cluster_with(tune);
-        cluster.isolate(A);
+        cluster.lose = Some((A, is_publication));
         result(&mut cluster, create(None)).is_ok()
     };
     assert!(!is_taken(|_, _| {}));

@@ -62,8 +62,9 @@ class TestPromises:
         assert {("get", "/metrics"), ("get", "/status"), ("get", "/buckets")} < allowed["metrics"]
         assert {("get", "/metrics/history"), ("get", "/top")} < allowed["metrics"] - allowed["write"]
         posts = {("post", "/kv/{bucket}/" + name) for name in ["_batch", "_fetch", "_txn", "_changes"]}
-        assert {route for route in allowed["read"] if route[0] != "get"} == posts
-        assert all(path.startswith(("/kv", "/writes")) for _, path in allowed["write"] - any_token)
+        temporary = {("post", "/temporary-snapshots")} | {(it, "/temporary-snapshots/{id}") for it in ["put", "delete"]}
+        assert {route for route in allowed["read"] if route[0] != "get"} == posts | temporary
+        assert all(path.startswith(("/kv", "/writes")) for _, path in allowed["write"] - any_token - temporary)
         assert "admin token" in site.run("torc token revoke admin --yes", 1)
 
     def test_scopes_and_revocation_during_an_upload(self, site):

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::CronJob;
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Service, ServiceAccount};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
@@ -53,6 +53,7 @@ pub(crate) fn violations(document: &Value) -> Vec<String> {
     match document["kind"].as_str() {
         Some("ConfigMap") => schema::violations::<ConfigMap>(document),
         Some("CronJob") => schema::violations::<CronJob>(document),
+        Some("Deployment") => schema::violations::<Deployment>(document),
         Some("Namespace") => schema::violations::<Namespace>(document),
         Some("NetworkPolicy") => schema::violations::<NetworkPolicy>(document),
         Some("PodDisruptionBudget") => schema::violations::<PodDisruptionBudget>(document),

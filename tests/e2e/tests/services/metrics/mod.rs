@@ -164,6 +164,16 @@ fn every_query_returns_data_from_a_live_cluster() {
     );
     add_region(&mut cluster);
     cluster.nodes[0].assert_command("bucket update default --quota 1GiB", 0, "");
+    // The report of a continuous backup's round. The node lowers its time to the present.
+    let point = Request::new("POST", "/backup")
+        .header("Content-Type", "application/json")
+        .body(format!(
+            r#"{{"buckets":["default"],"point_ms":{},"every_ms":60000}}"#,
+            u64::MAX
+        ));
+    let reported =
+        torc_e2e::http::send(cluster.nodes[0].admin, &point, REQUEST_MAX).expect("a response");
+    assert!(reported.status < 300, "{}", reported.text());
     let admins: Vec<_> = cluster.nodes.iter().map(|node| node.admin).collect();
     let [worker, autoscaler] = [ports::free(), ports::free()];
     let prometheus = Prometheus::start(&Scraped {

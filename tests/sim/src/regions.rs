@@ -220,7 +220,9 @@ impl World {
         let Some(placed) = self.placed_at(at).filter(|_| self.plan.regions.is_some()) else {
             return;
         };
-        let (config, region) = (&placed.view.config, REGIONS[self.plan.region_of(at.node)]);
+        let region = REGIONS[self.plan.region_of(at.node)];
+        let slot = &self.nodes[at.node].slots[usize::from(at.shard)];
+        let views: Vec<_> = slot.replaced.iter().cloned().chain([placed]).collect();
         for write in writes {
             let key = match write {
                 Write::Merge { key, .. } => key,
@@ -236,11 +238,14 @@ impl World {
                 Write::HintPut { hint, .. } => &hint.key,
                 _ => continue,
             };
-            if let Some(bucket) = config.bucket_by_id(key.bucket)
-                && config.placement(bucket).get(region)
-                    + config.target_placement(bucket).get(region)
-                    == 0
-            {
+            let is_outside = views.iter().map(|it| &it.view.config).all(|config| {
+                config.bucket_by_id(key.bucket).is_some_and(|bucket| {
+                    config.placement(bucket).get(region)
+                        + config.target_placement(bucket).get(region)
+                        == 0
+                })
+            });
+            if is_outside {
                 let what = format!(
                     "n{} stores {write:?} in {region}, outside its bucket's regions",
                     at.node

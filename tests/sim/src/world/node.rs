@@ -53,7 +53,7 @@ pub(crate) struct Slot {
     /// The config and placement that it uses.
     pub(crate) placed: Option<Arc<Placed>>,
     /// Those that it has replaced since its last commit. A snapshot may have held back batches that were built under them.
-    pub(super) replaced: Vec<Arc<Placed>>,
+    pub(crate) replaced: Vec<Arc<Placed>>,
     pub(crate) drained: RingVersion,
     /// Its record commits in flight.
     pub(super) drain: Drain,

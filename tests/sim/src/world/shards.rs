@@ -343,10 +343,14 @@ impl World {
             let (input, after) = (Input::Withdraw([id].into()), self.rng.tailed(2 * MS));
             self.schedule(after, Ev::Mail { at, input });
         }
-        // Multi-step operations and the change stream have limits of their own.
-        let maximum =
-            (3 + u64::from(self.plan.has_multi_steps()) + u64::from(self.plan.follows_changes()))
-                * self.plan.ops_max as u64;
+        // Multi-step operations, the change stream and snapshots have limits of their own.
+        let plan = &self.plan;
+        let own = [
+            plan.has_multi_steps(),
+            plan.follows_changes(),
+            plan.takes_snapshots(),
+        ];
+        let maximum = (3 + own.map(u64::from).iter().sum::<u64>()) * plan.ops_max as u64;
         if let Some(slot) = self.slot(at) {
             let open = slot.shard.open_requests() as u64;
             let kept = books::bound("open requests of a shard", open, maximum);

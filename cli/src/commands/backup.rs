@@ -68,12 +68,7 @@ pub(crate) struct OfflineArgs {
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct CreateArgs {
-    #[command(flatten)]
-    transfer: TransferArgs,
-    /// Store every key again, sharing no file with earlier backups
-    #[arg(long)]
-    full: bool,
+struct EncryptionArgs {
     /// Encrypt to this age public key (age1...); may be repeated
     #[arg(
         long,
@@ -82,6 +77,17 @@ pub(crate) struct CreateArgs {
         env = "TORC_BACKUP_RECIPIENT"
     )]
     recipient: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    transfer: TransferArgs,
+    /// Store every key again, sharing no file with earlier backups
+    #[arg(long)]
+    full: bool,
+    #[command(flatten)]
+    encryption: EncryptionArgs,
     /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
     #[arg(short, value_name = "REPLICAS")]
     r: Option<Quorum>,
@@ -158,7 +164,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let options = CreateOptions {
         buckets: transfer.bucket,
         full: args.full,
-        recipients: Recipients::parse(args.recipient)?,
+        recipients: Recipients::parse(args.encryption.recipient)?,
         rate: transfer.rate,
         r: args.r,
         retry_timeout: args.retry_timeout,

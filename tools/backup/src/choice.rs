@@ -80,9 +80,10 @@ pub(crate) async fn choose_at(
                 let newer = rfc3339_millis(newer);
                 format!("the newer point {newer} has no complete copy of bucket `{name}`, so an older one is used")
             }));
-            if buckets.is_empty() {
-                warnings.extend(left_out(repository, &manifest, &listing.complete[..at]).await?);
-            }
+            let others = left_out(repository, &manifest, &listing.complete[..at], buckets).await?;
+            warnings.extend(others.map(|(id, name)| {
+                format!("this point holds only some buckets; backup {id} has others, such as `{name}`, which --bucket restores")
+            }));
             return Ok(id.clone());
         }
     }
@@ -107,13 +108,14 @@ pub(crate) async fn choose_at(
     })
 }
 
-/// Returns a warning if a backup of some buckets hides an older one of others.
-async fn left_out(
+/// If all buckets are wanted and `chosen` has only some, returns the newest older backup with another, and that bucket.
+async fn left_out<'a>(
     repository: &Repository,
     chosen: &Manifest,
-    older_ids: &[String],
-) -> Result<Option<String>, Error> {
-    if chosen.selection.is_empty() {
+    older_ids: &'a [String],
+    buckets: &[String],
+) -> Result<Option<(&'a String, String)>, Error> {
+    if !buckets.is_empty() || chosen.selection.is_empty() {
         return Ok(None);
     }
     for id in older_ids.iter().rev() {
@@ -123,9 +125,7 @@ async fn left_out(
         };
         let mut names = older.buckets.iter().map(|bucket| &bucket.name);
         if let Some(name) = names.find(|name| !chosen.selection.contains(name)) {
-            return Ok(Some(format!(
-                "this point holds only some buckets; backup {id} has others, such as `{name}`, which --bucket restores"
-            )));
+            return Ok(Some((id, name.clone())));
         }
     }
     Ok(None)
@@ -143,28 +143,22 @@ async fn check_choice(
             bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
         })
     };
-    let is_empty = !has_keys(&newest);
-    let mut may_lack_buckets = buckets.is_empty() && !newest.selection.is_empty();
-    for id in older_ids.iter().rev() {
-        if !is_empty && !may_lack_buckets {
-            break;
-        }
+    let compared = if has_keys(&newest) { &[] } else { older_ids };
+    for id in compared.iter().rev() {
         let older = match repository.load(State::Complete, id).await {
             Err(Error::Damaged { .. }) => continue,
             other => other?,
         };
-        if is_empty && older.cluster != newest.cluster && has_keys(&older) {
+        if older.cluster != newest.cluster && has_keys(&older) {
             return Err(Error::Refused(format!(
                 "the newest backup has no keys, but backup {id} of an earlier cluster does; choose one with --backup"
             )));
         }
-        let is_left_out = |bucket: &Bucket| !newest.selection.contains(&bucket.name);
-        if may_lack_buckets && older.buckets.iter().any(is_left_out) {
-            may_lack_buckets = false;
-            newest.warnings.push(format!(
-                "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
-            ));
-        }
+    }
+    if let Some((id, _)) = left_out(repository, &newest, older_ids, buckets).await? {
+        newest.warnings.push(format!(
+            "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
+        ));
     }
     Ok(newest)
 }

@@ -8,6 +8,7 @@ use torc_backup::{
 };
 use torc_client::plural;
 
+use super::EncryptionArgs;
 use super::retention::{self, RetentionArgs};
 use crate::support::args::time;
 use crate::support::output::{self, Output};
@@ -26,14 +27,8 @@ pub(crate) struct FollowArgs {
     /// Time between two restorable points
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "1m")]
     every: Duration,
-    /// Encrypt to this age public key (age1...); may be repeated
-    #[arg(
-        long,
-        value_name = "KEY",
-        value_delimiter = ',',
-        env = "TORC_BACKUP_RECIPIENT"
-    )]
-    recipient: Vec<String>,
+    #[command(flatten)]
+    encryption: EncryptionArgs,
     #[command(
         flatten,
         next_help_heading = "Pruning, after every 60 intervals [default: keep everything]"
@@ -46,7 +41,7 @@ pub(super) async fn run(args: FollowArgs) -> anyhow::Result<()> {
     let cluster = transfer::cluster(&args.transfer)?;
     let options = CreateOptions {
         buckets: args.transfer.bucket.clone(),
-        recipients: Recipients::parse(args.recipient.clone())?,
+        recipients: Recipients::parse(args.encryption.recipient.clone())?,
         rate: args.transfer.rate,
         ..CreateOptions::default()
     };

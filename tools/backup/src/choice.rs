@@ -80,6 +80,7 @@ pub(crate) async fn choose_at(
                 let newer = rfc3339_millis(newer);
                 format!("the newer point {newer} has no complete copy of bucket `{name}`, so an older one is used")
             }));
+            refuse_rebuilt(repository, &manifest, &listing.complete[..at], buckets).await?;
             let others = left_out(repository, &manifest, &listing.complete[..at], buckets).await?;
             warnings.extend(others.map(|(id, name)| {
                 format!("this point holds only some buckets; backup {id} has others, such as `{name}`, which --bucket restores")
@@ -138,12 +139,28 @@ async fn check_choice(
     older_ids: &[String],
     buckets: &[String],
 ) -> Result<Manifest, Error> {
+    refuse_rebuilt(repository, &newest, older_ids, buckets).await?;
+    if let Some((id, _)) = left_out(repository, &newest, older_ids, buckets).await? {
+        newest.warnings.push(format!(
+            "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
+        ));
+    }
+    Ok(newest)
+}
+
+/// Fails if `newest` has no keys, but an older backup of another cluster does.
+async fn refuse_rebuilt(
+    repository: &Repository,
+    newest: &Manifest,
+    older_ids: &[String],
+    buckets: &[String],
+) -> Result<(), Error> {
     let has_keys = |manifest: &Manifest| {
         manifest.buckets.iter().any(|bucket| {
             bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
         })
     };
-    let compared = if has_keys(&newest) { &[] } else { older_ids };
+    let compared = if has_keys(newest) { &[] } else { older_ids };
     for id in compared.iter().rev() {
         let older = match repository.load(State::Complete, id).await {
             Err(Error::Damaged { .. }) => continue,
@@ -155,12 +172,7 @@ async fn check_choice(
             )));
         }
     }
-    if let Some((id, _)) = left_out(repository, &newest, older_ids, buckets).await? {
-        newest.warnings.push(format!(
-            "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
-        ));
-    }
-    Ok(newest)
+    Ok(())
 }
 
 /// Raises each bucket's `highest_revision` above those of all backups of that bucket or of `into`.

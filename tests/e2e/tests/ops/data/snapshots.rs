@@ -288,6 +288,18 @@ fn restore_at_a_time_names_what_it_leaves_out() {
 }
 
 #[test]
+fn restore_at_a_time_refuses_the_empty_point_of_a_rebuilt_cluster() {
+    let (lost, rebuilt) = (start(1), start(1));
+    lost.nodes[0].put("/kv/default/k", "v");
+    let dest = lost.folder().join("dest").display().to_string();
+    for cluster in [&lost, &rebuilt] {
+        ok(cluster, &format!("backup create {dest}"));
+    }
+    let restore = format!("restore {dest} --yes --at 2999-01-01T00:00:00Z");
+    fails(&rebuilt, &restore, "of an earlier cluster");
+}
+
+#[test]
 fn follow_keeps_the_point_of_an_unfinished_restore() {
     let cluster = start(1);
     fill(&cluster, "default", 200, 1_024);

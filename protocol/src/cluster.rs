@@ -136,6 +136,9 @@ impl Cluster {
                 config.cluster_version = cx.settings.bootstrap_version;
                 config.set_initial_layout(config.buckets[0].id, None, 0);
                 config.extensions.auth = cx.settings.bootstrap_auth.clone();
+                for name in &cx.settings.bootstrap_buckets {
+                    config.add_initial_bucket(name, torc_ring::ConflictMode::Linearizable);
+                }
                 self.bootstrap(config);
             }
             ClusterInput::Contacts(contacts) => self.joiner.on_contacts(cx, contacts),

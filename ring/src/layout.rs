@@ -113,6 +113,18 @@ impl Config {
             .set(bucket, KeyLayout { index, colocate });
     }
 
+    /// Adds a bucket with the default settings to the first config of a cluster, unless it has one of that name.
+    pub fn add_initial_bucket(&mut self, name: &str, conflict: crate::ConflictMode) {
+        let Err(at) = self.buckets.binary_search_by(|it| (*it.name).cmp(name)) else {
+            return;
+        };
+        let mut bucket = Bucket::new(self.next_bucket, name);
+        bucket.conflict = conflict;
+        self.set_initial_layout(bucket.id, None, 0);
+        self.next_bucket.0 += 1;
+        self.buckets.insert(at, bucket);
+    }
+
     /// Adds or removes the index of an existing bucket in this config. The ring version rises, so that
     /// writes without index entries have drained before a replica indexes its older records.
     pub fn set_ordered(&mut self, bucket: BucketId, ordered: bool) {

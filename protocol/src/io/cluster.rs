@@ -65,6 +65,8 @@ pub struct ClusterSettings {
     pub bootstrap_version: ClusterVersion,
     /// The tokens of a cluster that this node bootstraps.
     pub bootstrap_auth: torc_ring::auth::Auth,
+    /// The `linearizable` buckets of a cluster that this node bootstraps. The name `default` is ignored.
+    pub bootstrap_buckets: Vec<String>,
     /// A deliberate bug.
     #[cfg(feature = "mutants")]
     pub mutant: Option<crate::mutant::Mutant>,
@@ -83,6 +85,7 @@ impl ClusterSettings {
             lost: false,
             bootstrap_version: ClusterVersion::LATEST,
             bootstrap_auth: torc_ring::auth::Auth::default(),
+            bootstrap_buckets: Vec::new(),
             #[cfg(feature = "mutants")]
             mutant: None,
         }

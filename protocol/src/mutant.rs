@@ -337,4 +337,6 @@ mutants! {
     SnapshotIgnoresIntents = 285,
     /// A snapshot shows every intent, even if its transaction has not committed.
     SnapshotAppliesIntents = 286,
+    /// An evaluation takes effect although a key that it required was not read.
+    IncompleteEvaluationCommits = 290,
 }

@@ -4,6 +4,7 @@
 //! replies. The caller submits the requests, and handles authorization and memory.
 
 mod fetch;
+mod hide;
 mod page;
 #[cfg(test)]
 mod tests;
@@ -12,6 +13,7 @@ mod walk;
 mod watch;
 
 pub use self::fetch::{FETCH_BYTES_MAX, Fetch};
+pub use self::hide::Hide;
 pub use self::page::{EtagKind, LIMIT_MAX, Page, PageScan};
 pub use self::tokens::{ListQuery, ListStep, ListedPage, TokenListing, TokenPage};
 pub use self::walk::{RecentCursors, Walk, WalkPage, WalkStep, WalkTimeouts};

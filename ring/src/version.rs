@@ -88,6 +88,7 @@ features! {
     ValueConditions => "`if_value`, `min` and `max`",
     BusyKeys => "queues at busy keys, and transactions of more than 256 keys",
     Snapshots => "snapshots",
+    Collections => "collections, scripts and pub/sub",
 }
 
 impl Feature {

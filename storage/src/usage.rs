@@ -2,6 +2,7 @@
 
 use rocksdb::ReadOptions;
 use torc_protocol::record;
+use torc_protocol::types::hidden::is_hidden;
 use torc_ring::{BucketId, Token};
 
 use crate::blobs::BLOB_BYTES_MIN;
@@ -9,6 +10,8 @@ use crate::error::StorageError;
 use crate::rocks::Inner;
 use crate::schema::{self, Arena, RECORDS};
 
+/// The position of the key in a stored key, after its bucket and token.
+const KEY_START: usize = 4 + 8;
 /// Minimum budget that each record costs, so that the budget bounds the number of records too.
 const RECORD_COST_MIN: usize = 4 << 10;
 /// Sizes of SST ranges are rounded to blocks, so smaller samples are too imprecise.
@@ -17,9 +20,9 @@ const SST_SAMPLE_MIN: u64 = 128 << 10;
 /// One store's part of a bucket. Exact if it fits the sample.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Keys that are neither deleted nor expired.
+    /// Keys that are neither deleted, expired nor hidden.
     pub keys: u64,
-    /// Uncompressed bytes of those keys and their records.
+    /// Uncompressed bytes of the live keys and their records, hidden ones included.
     pub bytes: u64,
     /// Approximate bytes in SST and blob files, including data that awaits compaction.
     pub disk_bytes: u64,
@@ -70,7 +73,7 @@ impl Inner {
             if outline.is_ok_and(|it| {
                 record::holds_value(value) && it.expiry.is_none_or(|at| at > now_micros)
             }) {
-                count.keys += 1;
+                count.keys += u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
                 count.bytes += (key.len() + value.len()) as u64;
             }
             records.next();

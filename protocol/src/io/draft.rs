@@ -1,11 +1,13 @@
 //! A private copy of some keys, on which [programs](crate::io::program) run before their writes are committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use crate::conflict::register::{Action, Condition, Expiry, Tags, TxnAction, TxnResult, Update};
+use crate::io::program::{KeyUse, Need};
 use crate::io::transaction::{TXN_READ_BYTES_MAX, TxnOp};
+use crate::types::hidden::HEAD_CONTENT_TYPE;
 use crate::types::record::{Kind, Record};
 use crate::types::version::Digest;
 
@@ -48,6 +50,24 @@ pub enum DraftError {
     ValuesTooLarge,
 }
 
+/// The keys that programs have asked for, and that were not read.
+#[derive(Debug, Default)]
+pub struct Missing {
+    /// From [`Draft::require`].
+    pub keys: BTreeMap<Bytes, KeyUse>,
+    /// From [`Draft::page`].
+    pub pages: BTreeSet<Bytes>,
+}
+
+/// The result of [`Draft::page`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PageRead {
+    /// It will be read before the next evaluation.
+    Pending,
+    /// Its value at some time during the request, or `None` if it had none.
+    Done(Option<Bytes>),
+}
+
 /// Keys as they were read, with the changes made since. Keys that were not read count as absent.
 #[derive(Debug)]
 pub struct Draft {
@@ -62,6 +82,11 @@ pub struct Draft {
     /// The total length of the values that a commit would write.
     written_bytes: usize,
     written_keys: usize,
+    /// The number and the total length of the pages that a commit would write. The two fields above exclude them.
+    written_pages: (usize, usize),
+    /// The pages that were read.
+    pages: BTreeMap<Bytes, Option<Bytes>>,
+    missing: Missing,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -69,6 +94,7 @@ struct Slot {
     stored: Option<Stored>,
     entry: Option<Entry>,
     is_written: bool,
+    is_page: bool,
 }
 
 impl Stored {
@@ -122,6 +148,12 @@ impl Entry {
             is_stored: true,
         }
     }
+
+    /// Returns whether it is the head of a collection. Its value must have been read.
+    #[must_use]
+    pub fn is_head(&self) -> bool {
+        self.content_type == HEAD_CONTENT_TYPE
+    }
 }
 
 impl From<&Record> for Entry {
@@ -174,6 +206,14 @@ impl Slot {
 }
 
 impl Draft {
+    /// Returns a draft for which no key was read, and begins a program on it.
+    #[must_use]
+    pub fn empty(now_ms: u64, value_bytes_max: usize) -> Self {
+        let mut draft = Self::new(std::iter::empty(), now_ms, None);
+        draft.begin(value_bytes_max);
+        draft
+    }
+
     pub(crate) fn new<'a>(
         read: impl Iterator<Item = (&'a Bytes, &'a Stored)>,
         now_ms: u64,
@@ -184,7 +224,7 @@ impl Draft {
                 .is_live
                 .then(|| Entry::stored(stored.value.as_ref(), stored.expiry)),
             stored: Some(stored.clone()),
-            is_written: false,
+            ..Slot::default()
         };
         Self {
             slots: read
@@ -197,17 +237,29 @@ impl Draft {
             put_bytes: 0,
             written_bytes: 0,
             written_keys: 0,
+            written_pages: (0, 0),
+            pages: BTreeMap::new(),
+            missing: Missing::default(),
         }
     }
 
+    pub(crate) fn with_pages<'a>(
+        mut self,
+        read: impl Iterator<Item = (&'a Bytes, &'a Stored)>,
+    ) -> Self {
+        let value = |stored: &Stored| stored.value.as_ref().map(Record::value_bytes);
+        self.pages = read.map(|(key, it)| (key.clone(), value(it))).collect();
+        self
+    }
+
     /// Begins the changes of the next program.
-    pub(crate) fn begin(&mut self, value_bytes_max: usize) {
+    pub fn begin(&mut self, value_bytes_max: usize) {
         self.undo.clear();
         (self.value_bytes_max, self.put_bytes) = (value_bytes_max, 0);
     }
 
     /// Undoes the changes of the running program.
-    pub(crate) fn roll_back(&mut self) {
+    pub fn roll_back(&mut self) {
         for (key, slot) in std::mem::take(&mut self.undo) {
             self.replace(key, slot);
         }
@@ -216,6 +268,91 @@ impl Draft {
     /// Returns the number of keys that a commit would write, and the total length of their values.
     pub(crate) fn written(&self) -> (usize, usize) {
         (self.written_keys, self.written_bytes)
+    }
+
+    pub(crate) fn written_pages(&self) -> (usize, usize) {
+        self.written_pages
+    }
+
+    /// Returns whether a program has asked for a key that was not read. The whole evaluation is then discarded and repeated,
+    /// so programs should go on as if the key were absent, and find the other keys that they need.
+    #[must_use]
+    pub fn is_incomplete(&self) -> bool {
+        !self.missing.keys.is_empty() || !self.missing.pages.is_empty()
+    }
+
+    /// Removes and returns the keys that programs have asked for.
+    pub fn take_missing(&mut self) -> Missing {
+        std::mem::take(&mut self.missing)
+    }
+
+    /// Declares a key while the program runs, and returns whether it was read. The key must be valid.
+    pub fn require(&mut self, key: &Bytes, mut key_use: KeyUse) -> bool {
+        let is_read = self.slots.get(key).is_some_and(|slot| match &slot.stored {
+            Some(stored) if slot.entry.as_ref().is_some_and(|it| it.is_stored) => {
+                key_use.need < Need::Value || stored.value.is_some()
+            }
+            stored => stored.is_some() || slot.is_written,
+        });
+        if !is_read {
+            // Reading every key keeps their number within the limits of a transaction.
+            key_use.need = key_use.need.max(Need::Metadata);
+            let wanted = self.missing.keys.entry(key.clone()).or_default();
+            wanted.merge(key_use);
+        }
+        is_read
+    }
+
+    /// Returns a page: a key that is only written together with another one, which names its version. The commit does not
+    /// check it, so the program must.
+    pub fn page(&mut self, key: &Bytes) -> PageRead {
+        if let Some(slot) = self.slots.get(key).filter(|slot| slot.is_page) {
+            return PageRead::Done(slot.new_value().cloned());
+        }
+        if let Some(value) = self.pages.get(key) {
+            return PageRead::Done(value.clone());
+        }
+        self.missing.pages.insert(key.clone());
+        PageRead::Pending
+    }
+
+    /// Writes a [page](Self::page) that never expires, or deletes it.
+    pub fn put_page(&mut self, key: &Bytes, value: Option<Bytes>) {
+        let entry = value.map(|value| Entry {
+            value,
+            expires_ms: None,
+            content_type: Bytes::new(),
+            expiry: Expiry::At(0),
+            is_stored: false,
+        });
+        let slot = Slot {
+            stored: self.slots.get(key).and_then(|slot| slot.stored.clone()),
+            entry,
+            is_written: true,
+            is_page: true,
+        };
+        self.change(key, slot);
+    }
+
+    /// Writes the head of a collection, and keeps the key's expiry. The limit on values does not apply to it.
+    pub fn put_head(&mut self, key: &Bytes, value: Bytes) {
+        let entry = Entry {
+            value,
+            expires_ms: None,
+            content_type: Bytes::from_static(HEAD_CONTENT_TYPE),
+            expiry: self.get(key).map_or(Expiry::Default, |entry| entry.expiry),
+            is_stored: false,
+        };
+        self.store(key, entry);
+    }
+
+    /// Copies a key whose value was read, with its content type and expiry.
+    pub fn copy(&mut self, from: &Bytes, to: &Bytes) {
+        if let Some(mut entry) = self.get(from).cloned() {
+            self.put_bytes += entry.value.len().max(1);
+            entry.is_stored = false;
+            self.write(to, Some(entry));
+        }
     }
 
     pub(crate) fn longest_value(&self) -> usize {
@@ -247,7 +384,7 @@ impl Draft {
     }
 
     /// Returns whether the running program has put a value that is longer than the stored one and than `free_bytes`, or
-    /// where none is stored.
+    /// where none is stored. Heads and pages do not count.
     #[must_use]
     pub fn has_grown(&self, free_bytes: usize) -> bool {
         let mut changed = self.undo.keys().filter_map(|key| self.slots.get(key));
@@ -255,7 +392,8 @@ impl Draft {
             let stored = slot.stored.as_ref().filter(|stored| stored.is_live);
             let is_longer =
                 |new: &Bytes| stored.is_none_or(|old| new.len() > old.len.max(free_bytes));
-            slot.new_value().is_some_and(is_longer)
+            let is_head = slot.entry.as_ref().is_some_and(Entry::is_head);
+            !slot.is_page && !is_head && slot.new_value().is_some_and(is_longer)
         };
         self.put_bytes > 0 && changed.any(grows)
     }
@@ -395,18 +533,33 @@ impl Draft {
             stored: self.slots.get(key).and_then(|slot| slot.stored.clone()),
             entry,
             is_written: true,
+            is_page: false,
         };
+        self.change(key, slot);
+    }
+
+    fn change(&mut self, key: &Bytes, slot: Slot) {
         let before = self.replace(key.clone(), slot);
         self.undo.entry(key.clone()).or_insert(before);
     }
 
     fn replace(&mut self, key: Bytes, slot: Slot) -> Slot {
-        let len = |slot: &Slot| slot.new_value().map_or(0, Bytes::len);
-        self.written_bytes += len(&slot);
-        self.written_keys += usize::from(slot.is_written);
+        let (keys, bytes) = self.totals(&slot);
+        *keys += usize::from(slot.is_written);
+        *bytes += slot.new_value().map_or(0, Bytes::len);
         let before = self.slots.insert(key, slot).unwrap_or_default();
-        self.written_bytes -= len(&before);
-        self.written_keys -= usize::from(before.is_written);
+        let (keys, bytes) = self.totals(&before);
+        *keys -= usize::from(before.is_written);
+        *bytes -= before.new_value().map_or(0, Bytes::len);
         before
+    }
+
+    /// Returns the counts of written keys and bytes that include this slot.
+    fn totals(&mut self, slot: &Slot) -> (&mut usize, &mut usize) {
+        if slot.is_page {
+            (&mut self.written_pages.0, &mut self.written_pages.1)
+        } else {
+            (&mut self.written_keys, &mut self.written_bytes)
+        }
     }
 }

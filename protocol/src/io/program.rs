@@ -12,12 +12,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::BucketId;
 
-pub use crate::io::draft::{Draft, DraftError, Entry};
+pub use crate::io::draft::{Draft, DraftError, Entry, Missing, PageRead};
 use crate::io::transaction::{InvalidTransaction, TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX, Width};
 use crate::wire::message::OpId;
 
 /// The work for one step of a program is like that for parsing this many bytes.
 const STEP_WORK: usize = 256;
+/// Maximum number of [pages](Draft::page) that one commit writes.
+pub const PAGE_WRITES_MAX: usize = 8_192;
+/// Maximum total length of those pages, in bytes. A single value may be larger.
+pub const PAGE_WRITE_BYTES_MAX: usize = 64 << 20;
+/// A commit takes no further program once its pages have this many bytes.
+const SHARED_PAGE_BYTES: usize = 4 << 20;
 
 /// The part of a key's state on which a result depends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +53,8 @@ impl KeyUse {
     }
 }
 
-/// The code of a program. It may use only the declared keys. With `Err`, its writes are undone.
+/// The code of a program. It may use the declared keys, and those that it [requires](Draft::require). It may write
+/// only if it has declared a write. With `Err`, its writes are undone.
 pub type Function = Box<dyn Fn(&mut Draft) -> Result<ProgramOutput, ProgramOutput> + Send + Sync>;
 
 /// A function on keys of one `linearizable` bucket, which takes effect atomically. Only identical ones are equal.
@@ -60,6 +67,8 @@ pub struct Program {
     pub bytes: usize,
     /// Maximum length of a value that it writes, in bytes.
     pub value_bytes_max: usize,
+    /// It may take seconds, so it shares no commit.
+    pub is_long: bool,
     /// The code.
     pub function: Function,
 }
@@ -149,9 +158,18 @@ impl Evaluation {
         self.programs.len()
     }
 
+    /// Returns whether its program is [long](Program::is_long).
+    #[must_use]
+    pub fn is_long(&self) -> bool {
+        self.programs.iter().any(|program| program.is_long)
+    }
+
     /// Estimates the work of [`Self::run`], as a number of bytes that take as long to parse.
     #[must_use]
     pub fn work(&self) -> usize {
+        if self.is_long() {
+            return usize::MAX;
+        }
         let arguments = self.programs.iter().map(|program| program.bytes);
         let longest = self.draft.longest_value().max(arguments.max().unwrap_or(0));
         let steps: usize = self.programs.iter().map(|program| program.steps).sum();
@@ -175,7 +193,12 @@ impl Evaluation {
             }
             let (Ok(output) | Err(output)) = result;
             let (keys, bytes) = draft.written();
-            if keys > 1 && bytes > TXN_WRITE_BYTES_MAX {
+            let (pages, page_bytes) = draft.written_pages();
+            debug_assert!(!program.is_read_only() || keys + pages == 0);
+            if (keys > 1 && bytes > TXN_WRITE_BYTES_MAX)
+                || pages > PAGE_WRITES_MAX
+                || page_bytes > PAGE_WRITE_BYTES_MAX + program.value_bytes_max
+            {
                 draft.roll_back();
                 if self.outputs.is_empty() {
                     self.outputs.push(Err(InvalidTransaction::ValuesTooLarge));
@@ -187,7 +210,7 @@ impl Evaluation {
                 ..output
             }));
             put_bytes += draft.put_bytes();
-            if put_bytes > TXN_READ_BYTES_MAX {
+            if put_bytes > TXN_READ_BYTES_MAX || page_bytes > SHARED_PAGE_BYTES {
                 return;
             }
         }

@@ -154,6 +154,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::KeptResultsMisplaced
         | Mutant::FailedProgramWrites
         | Mutant::GroupCommitsUnchecked
+        | Mutant::IncompleteEvaluationCommits
         | Mutant::ValidationSkipped
         | Mutant::ReadPassesValidation
         | Mutant::HeldValueTrusted

@@ -174,6 +174,7 @@ impl Keys {
             steps: keys.uses,
             bytes: keys.bytes,
             value_bytes_max: self.settings().limits.value_bytes,
+            is_long: false,
             function: Box::new(function),
         };
         match self

@@ -6,6 +6,7 @@ use crate::io::change_log::LogAppend;
 use crate::io::store::Write;
 use crate::mutant::Mutant;
 use crate::shard::topology::Topology;
+use crate::types::hidden::is_hidden;
 use crate::types::hlc::Hlc;
 
 /// Appends an entry for each record in `writes` whose bucket has a log.
@@ -19,6 +20,7 @@ pub(super) fn append_entries(topo: &Topology, floor: Hlc, writes: &mut Vec<Write
             && let Some(log) = view.config.change_log(key.bucket)
             && (record.version().hlc > floor || topo.has(Mutant::OldCopiesLogged))
             && !view.is_internal(key)
+            && !is_hidden(&key.key)
         {
             let ring = if topo.has(Mutant::NumberReused) {
                 RingVersion(0)

@@ -3,6 +3,7 @@
 use crate::io::changes;
 use crate::io::store::{StateKey, Write};
 use crate::shard::topology::Topology;
+use crate::types::hidden::is_hidden;
 use crate::types::time::Wall;
 use crate::wire::register::is_promise;
 
@@ -15,6 +16,7 @@ pub(super) fn append_entries(topo: &Topology, now: Wall, writes: &mut Vec<Write>
         if let Write::Merge { key, record, .. } = &writes[index]
             && let Some(lane) = changes::lane(view, topo.node(), key)
             && !is_promise(key, record)
+            && !is_hidden(&key.key)
             && let Some(record) = record.client_view()
         {
             writes.push(Write::StatePut {

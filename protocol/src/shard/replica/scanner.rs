@@ -17,6 +17,7 @@ use crate::io::store::{CommitId, Found, Query, ReadId, StateKey, StoreError, Syn
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
+use crate::types::hidden::is_hidden;
 use crate::types::key_range::KeyRange;
 use crate::types::time::Mono;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind};
@@ -155,7 +156,7 @@ impl Scanner {
 
     /// Notifies and removes the watches whose range holds a key that was written.
     pub(super) fn fire(&mut self, cx: &mut LocalCx<'_>, key: &RecordKey) {
-        if self.watches.is_empty() || cx.topo.is_internal(key) {
+        if self.watches.is_empty() || cx.topo.is_internal(key) || is_hidden(&key.key) {
             return;
         }
         let of_bucket = (key.bucket, NodeId(0), 0)..=(key.bucket, NodeId(u64::MAX), u64::MAX);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
-use torc_protocol::io::program::{Draft, KeyUse, Need, Program, ProgramOutput};
+use torc_protocol::io::program::{Draft, KeyUse, Need, PageRead, Program, ProgramOutput};
 use torc_protocol::register::{Action, Condition, Expiry, Tags, Update};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{FailureCause, InvalidTransaction, TxnAction, TxnOutcome};
@@ -29,6 +29,7 @@ fn program(
         steps: keys.len(),
         bytes: 0,
         value_bytes_max: 4 << 20,
+        is_long: false,
         function: Box::new(move |draft| function(draft).map(output).map_err(|()| output(0))),
     }))
 }
@@ -81,6 +82,63 @@ fn programs_run_in_order_and_share_one_round() {
         assert_eq!(bed.accepts(), 2);
         assert_eq!(bed.values(["a"]), ["1234"]);
     }
+}
+
+/// Appends to the key that the value of `a` names, and moves `a` on to the next.
+fn append_indirectly() -> ClientOp {
+    program(&["a"], |draft| {
+        let key = ["b", "c", "c"][append_to(draft, "a", ".") - 1];
+        let (need, writes) = (Need::Value, true);
+        draft.require(&key.into(), KeyUse { need, writes });
+        Ok(append_to(draft, key, "+"))
+    })
+}
+
+#[test]
+fn required_keys_are_read_and_committed_together() {
+    let mut bed = Bed::new();
+    run_together(
+        &mut bed,
+        [program(&["c"], |it| Ok(append_to(it, "c", "old")))],
+    );
+    let replies = run_together(&mut bed, [(); 3].map(|()| append_indirectly()));
+    assert_eq!(replies.each_ref().map(output), [1, 4, 5]);
+    assert_eq!(bed.values(["a", "b", "c"]), ["...", "+", "old++"]);
+}
+
+#[test]
+fn pages_are_read_without_a_check() {
+    let mut bed = Bed::new();
+    let write = program(&["a"], |draft| {
+        draft.put_page(&"b".into(), Some("page".into()));
+        Ok(append_to(draft, "a", "1"))
+    });
+    run_together(&mut bed, [write]);
+    let read = program(&["a"], |draft| match draft.page(&"b".into()) {
+        PageRead::Done(Some(page)) => Ok(append_to(draft, "a", str::from_utf8(&page).unwrap())),
+        _ => Ok(append_to(draft, "a", "?")),
+    });
+    let before = bed.accepts();
+    assert_eq!(output(&run_together(&mut bed, [read])[0]), 5);
+    assert_eq!(bed.accepts() - before, 1);
+    assert_eq!(bed.values(["a"]), ["1page"]);
+}
+
+#[test]
+fn program_that_requires_too_many_keys_fails_alone() {
+    let mut bed = Bed::new();
+    let greedy = program(&["a"], |draft| {
+        for number in 0..10_000 {
+            draft.require(&format!("k{number}").into(), KeyUse::default());
+        }
+        Ok(append_to(draft, "a", "!"))
+    });
+    let [_, greedy, last] = run_together(&mut bed, [append("1"), greedy, append("2")]);
+    assert_eq!(
+        greedy,
+        ClientReply::Failed(InvalidTransaction::TooManyKeys.into())
+    );
+    assert_eq!(output(&last), 2);
 }
 
 #[test]

@@ -30,8 +30,14 @@ fn program(
         keys,
         bytes: 0,
         value_bytes_max: 32,
+        is_long: false,
         function,
     })
+}
+
+fn require(draft: &mut Draft, key: &Bytes, writes: bool) {
+    let need = Need::Value;
+    draft.require(key, KeyUse { need, writes });
 }
 
 fn number(draft: &Draft, key: &Bytes, if_absent: i64) -> i64 {
@@ -58,8 +64,12 @@ fn add(draft: &mut Draft, key: &Bytes, if_absent: i64, by: i64) -> i64 {
 }
 
 pub(super) fn audit(accounts: Vec<Bytes>) -> Arc<Program> {
-    let keys = accounts.clone();
+    // It finds its last account only while it runs.
+    let keys = accounts[..accounts.len().max(2) - 1].to_vec();
     let function = move |draft: &mut Draft| {
+        for key in &accounts {
+            require(draft, key, false);
+        }
         let balances = accounts
             .iter()
             .map(|key| number(draft, key, OPENING_BALANCE));
@@ -78,10 +88,13 @@ pub(super) fn count(counter: Bytes) -> Arc<Program> {
     program(keys, true, Box::new(function))
 }
 
-/// Returns a transfer that writes before it tests the balance, and so relies on being undone.
+/// Returns a transfer that writes before it tests the balance, and so relies on being undone. Half of them do not declare
+/// their target.
 pub(super) fn transfer(from: Bytes, to: Bytes, counter: Bytes) -> Arc<Program> {
-    let keys = [from.clone(), to.clone(), counter.clone()];
+    let mut keys = vec![from.clone(), counter.clone()];
+    keys.extend((from < to).then(|| to.clone()));
     let function = move |draft: &mut Draft| {
+        require(draft, &to, true);
         add(draft, &to, OPENING_BALANCE, 1);
         if add(draft, &from, OPENING_BALANCE, -1) < 0 {
             return Err(ProgramOutput::new(Counted(None)));

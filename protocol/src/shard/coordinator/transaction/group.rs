@@ -6,6 +6,7 @@
 //! Invariant: no member is answered from an evaluation until a commit or a pass has confirmed what it read. If a shared
 //! commit fails without any effect, its members run again, apart from those that may be the cause.
 
+mod loading;
 mod outcome;
 mod withdrawal;
 
@@ -51,6 +52,8 @@ enum Phase {
     /// Deletes the values whose expiry another key has reached.
     Expiring,
     Evaluating,
+    /// Reads the pages that an evaluation has asked for.
+    Fetching,
     Committing,
     /// Reads keys again for the commit, which holds its locks.
     Validating,
@@ -65,6 +68,7 @@ pub(super) struct Group {
     /// All its members use a key that has failed before, so it keeps no time for running them apart.
     uses_all_time: bool,
     reads: Reads,
+    pages: Reads,
     deadlines: Deadlines,
     phase: Phase,
     /// That of a writer, for all its holds and attempts. It is its oldest member's, so that time in a line counts.
@@ -94,6 +98,7 @@ impl Group {
             priority: jobs.iter().filter_map(|job| job.priority).min(),
             jobs,
             reads: Reads::default(),
+            pages: Reads::default(),
             deadlines: Deadlines::default(),
             phase: Phase::Reading,
             read_priority: None,
@@ -244,6 +249,7 @@ impl Group {
             (Phase::Holding, _, Err(_)) if self.is_read_only => {
                 self.on_response(task, tag, Response::Held(None, false));
             }
+            (Phase::Fetching, _, Ok(response)) => self.on_fetched(task, tag, response),
             (_, _, Ok(response)) => self.on_response(task, tag, response),
             (_, _, Err(ClientError::Quorum { .. })) if has_lost_too_often => self.time_out(task),
             (_, _, Err(error)) => self.fail(task, error),
@@ -455,6 +461,7 @@ impl Group {
         }
         task.event(TxnEvent::Aborted { cause: "conflict" });
         self.reads.clear();
+        self.pages = Reads::default();
         (self.plan, self.retries, self.failed_passes) = (None, self.retries + 1, 0);
         if self.retries == 1 {
             self.hold_for_writing(task);
@@ -533,7 +540,8 @@ impl Group {
         let evaluation = Evaluation {
             bucket: task.header.bucket,
             task: task.header.request.op,
-            draft: Draft::new(self.reads.all_stored(), now_ms, task.default_ttl_ms()),
+            draft: Draft::new(self.reads.all_stored(), now_ms, task.default_ttl_ms())
+                .with_pages(self.pages.all_stored()),
             programs,
             outputs: Vec::new(),
             keeps_failed_writes: task.cx.topo.has(Mutant::FailedProgramWrites),
@@ -542,10 +550,14 @@ impl Group {
         task.cx.fx.emit(Output::Evaluate(Box::new(evaluation)));
     }
 
-    pub(super) fn on_evaluated(&mut self, task: &mut TaskCx<'_, '_>, evaluation: Evaluation) {
+    pub(super) fn on_evaluated(&mut self, task: &mut TaskCx<'_, '_>, mut evaluation: Evaluation) {
         self.progress_at = task.cx.now.mono;
         if evaluation.outputs.is_empty() {
             self.fail(task, ClientError::Overloaded);
+        } else if evaluation.draft.is_incomplete()
+            && !task.cx.topo.has(Mutant::IncompleteEvaluationCommits)
+        {
+            self.load(task, evaluation.draft.take_missing());
         } else {
             let is_checked = !task.cx.topo.has(Mutant::GroupCommitsUnchecked);
             self.on_plan(task, Plan::of_programs(evaluation, is_checked));

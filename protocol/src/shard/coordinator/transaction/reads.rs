@@ -13,7 +13,7 @@ use crate::conflict::register::{
 };
 use crate::io::draft::Stored;
 use crate::io::program::{KeyUse, Need};
-use crate::io::transaction::{Transaction, TxnOp};
+use crate::io::transaction::{InvalidTransaction, Transaction, TxnOp, Width};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::Absence;
 use crate::types::hlc::Hlc;
@@ -102,6 +102,36 @@ impl Reads {
             slots: uses.into_iter().map(slot).collect(),
             ..Self::default()
         }
+    }
+
+    /// Adds keys, or raises what must be read of them. It changes the tags, so no call may be in flight.
+    pub(super) fn extend(
+        &mut self,
+        uses: BTreeMap<Bytes, KeyUse>,
+    ) -> Result<(), InvalidTransaction> {
+        let mut new = Vec::new();
+        for (key, key_use) in uses {
+            let Some(tag) = self.tag(&key) else {
+                new.push((key, key_use));
+                continue;
+            };
+            let slot = &mut self.slots[tag];
+            self.bytes -= slot.bytes();
+            slot.key_use.merge(key_use);
+            slot.seen = None;
+        }
+        if new.is_empty() {
+            return Ok(());
+        }
+        self.slots
+            .extend(Self::new(new.into_iter().collect()).slots);
+        self.slots.sort_by(|a, b| a.key.cmp(&b.key));
+        Width::of(&self.slots.iter().map(|slot| &slot.key), self.len()).map(drop)
+    }
+
+    /// Returns the total length of the values that are kept.
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn len(&self) -> usize {

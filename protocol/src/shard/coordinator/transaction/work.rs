@@ -69,8 +69,9 @@ impl Work {
     /// Returns whether it can share a commit. An idempotency key needs its own primary. And a transaction sees its own
     /// put even if that has expired, which later ones must not.
     pub(super) fn can_share(&self) -> bool {
-        let Self::Transaction(transaction) = self else {
-            return true;
+        let transaction = match self {
+            Self::Transaction(transaction) => transaction,
+            Self::Program(program) => return !program.is_long,
         };
         let mut updates = transaction.ops.iter().filter_map(|op| op.action.update());
         transaction.is_read_only()

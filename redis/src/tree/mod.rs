@@ -1,0 +1,212 @@
+//! An ordered map with counts, whose root is in a collection's head and whose other nodes are pages.
+//!
+//! Each inner node buffers changes, and passes a batch to one child when it is full. So most writes change only the root.
+//! Source: Bender et al., "An Introduction to Bε-trees and Write-Optimization" (2015).
+//!
+//! A page that is not at hand counts as empty. The results are then wrong, and the caller discards them. Going on finds
+//! the other pages that the next run needs.
+
+mod balance;
+mod node;
+#[cfg(test)]
+mod tests;
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use self::node::{Change, Child, Item, below, delta, merge};
+pub(crate) use self::node::{Node, PageRef, put_bytes, put_number, take_bytes, take_number};
+
+/// The sizes at which nodes split. Trees that were built with other sizes stay valid.
+#[derive(Clone, Copy, Debug)]
+pub struct PageSizes {
+    /// In bytes.
+    page: usize,
+    root: usize,
+    children: usize,
+}
+
+impl PageSizes {
+    /// Keeps every entry in the root.
+    pub(crate) const UNLIMITED: Self = Self::new(usize::MAX / 4);
+
+    /// Returns the sizes for pages of about this many bytes.
+    pub const fn new(page: usize) -> Self {
+        Self {
+            page,
+            root: page / 4,
+            children: if page < 1 << 10 { 4 } else { 16 },
+        }
+    }
+}
+
+/// The storage of one tree's pages.
+pub(crate) trait Pages {
+    fn sizes(&self) -> PageSizes;
+    /// Returns `None` if this version of the page is not at hand.
+    fn read(&mut self, page: PageRef) -> Option<Node>;
+    /// Stores a page, under a new number if `number` is 0.
+    fn write(&mut self, number: u64, bytes: Bytes) -> PageRef;
+    fn delete(&mut self, number: u64);
+}
+
+/// A key and its value.
+pub(crate) type Entry = (Bytes, Bytes);
+
+#[derive(Debug, Default)]
+pub(crate) struct Tree {
+    root: Node,
+    /// The pages to delete.
+    freed: Vec<u64>,
+}
+
+impl Child {
+    fn load(&mut self, pages: &mut dyn Pages) -> Option<&mut Node> {
+        if self.node.is_none() {
+            self.node = pages.read(self.page).map(Box::new);
+        }
+        self.node.as_deref_mut()
+    }
+}
+
+impl Node {
+    /// Returns the number of a child's entries, with the changes in this node and those `above` it.
+    fn child_count(&self, above: &[Item], child: usize) -> u64 {
+        let waiting = |items: &[Item]| delta(&items[self.part(items, child)]);
+        (self.children[child].count).saturating_add_signed(waiting(&self.items) + waiting(above))
+    }
+
+    /// Returns the changes that wait for a child.
+    fn waiting(&self, above: &[Item], child: usize) -> Vec<Item> {
+        let own = self.items[self.part(&self.items, child)].to_vec();
+        merge(own, above[self.part(above, child)].iter().cloned())
+    }
+
+    fn collect(
+        &mut self,
+        pages: &mut dyn Pages,
+        above: Vec<Item>,
+        mut ranks: Range<u64>,
+        out: &mut Vec<Entry>,
+    ) {
+        if self.is_leaf() {
+            let merged = (!above.is_empty()).then(|| merge(self.items.clone(), above));
+            let items = merged.as_ref().unwrap_or(&self.items).iter();
+            let wanted = items.take(ranks.end as usize).skip(ranks.start as usize);
+            return out.extend(
+                wanted.filter_map(|it| Some((it.key.clone(), it.change.value()?.clone()))),
+            );
+        }
+        for child in 0..self.children.len() {
+            let count = self.child_count(&above, child);
+            let inside = ranks.start..ranks.end.min(count);
+            if !inside.is_empty() {
+                let waiting = self.waiting(&above, child);
+                if let Some(node) = self.children[child].load(pages) {
+                    node.collect(pages, waiting, inside, out);
+                }
+            }
+            if ranks.end <= count {
+                return;
+            }
+            ranks = ranks.start.saturating_sub(count)..ranks.end - count;
+        }
+    }
+
+    fn write_children(&mut self, pages: &mut dyn Pages) {
+        for child in self.children.iter_mut().filter(|child| child.is_dirty) {
+            let node = child.node.as_mut().expect("a changed child is loaded");
+            node.write_children(pages);
+            let mut bytes = Vec::new();
+            node.encode(&mut bytes);
+            child.page = pages.write(child.page.number, bytes.into_boxed_slice().into());
+            child.is_dirty = false;
+        }
+    }
+}
+
+impl Tree {
+    pub(crate) fn new(root: Node) -> Self {
+        let freed = Vec::new();
+        Self { root, freed }
+    }
+
+    pub(crate) fn len(&self) -> u64 {
+        self.root.count()
+    }
+
+    pub(crate) fn has_pages(&self) -> bool {
+        !self.root.is_leaf()
+    }
+
+    pub(crate) fn get(&mut self, pages: &mut dyn Pages, key: &[u8]) -> Option<Bytes> {
+        let mut node = &mut self.root;
+        loop {
+            if let Ok(at) = node.items.binary_search_by(|item| (*item.key).cmp(key)) {
+                return node.items[at].change.value().cloned();
+            }
+            if node.is_leaf() {
+                return None;
+            }
+            let child = node.child_of(key);
+            node = node.children[child].load(pages)?;
+        }
+    }
+
+    /// Returns the number of entries with lower keys.
+    pub(crate) fn rank(&mut self, pages: &mut dyn Pages, key: &[u8]) -> u64 {
+        let (mut next, mut rank) = (Some(&mut self.root), 0_i128);
+        while let Some(node) = next.take() {
+            rank += i128::from(delta(&node.items[..below(&node.items, key)]));
+            if !node.is_leaf() {
+                let child = node.child_of(key);
+                let lower = node.children[..child].iter();
+                rank += lower.map(|it| i128::from(it.count)).sum::<i128>();
+                next = node.children[child].load(pages);
+            }
+        }
+        rank.clamp(0, self.len().into()) as u64
+    }
+
+    /// Returns the entries with these ranks.
+    pub(crate) fn range(&mut self, pages: &mut dyn Pages, ranks: Range<u64>) -> Vec<Entry> {
+        let mut entries = Vec::new();
+        self.root.collect(pages, Vec::new(), ranks, &mut entries);
+        entries
+    }
+
+    /// Sets or removes an entry. `old_len` is the length of its value, or `None` if it has none.
+    pub(crate) fn change(
+        &mut self,
+        pages: &mut dyn Pages,
+        key: Bytes,
+        old_len: Option<usize>,
+        value: Option<Bytes>,
+    ) {
+        let change = match (old_len, value) {
+            (None, None) => return,
+            (None, Some(value)) => Change::Insert(value),
+            (Some(_), Some(value)) => Change::Replace(value),
+            (Some(len), None) => Change::Remove((len / 16) as u32),
+        };
+        let items = &mut self.root.items;
+        match items.binary_search_by(|item| item.key.cmp(&key)) {
+            Err(at) => items.insert(at, Item { key, change }),
+            Ok(at) => match items[at].change.then(change) {
+                Some(change) => items[at].change = change,
+                None => drop(items.remove(at)),
+            },
+        }
+        balance::restore_root(&mut self.root, pages, &mut self.freed);
+    }
+
+    /// Writes the changed pages, and returns the root to store with them.
+    pub(crate) fn write(&mut self, pages: &mut dyn Pages) -> &Node {
+        self.root.write_children(pages);
+        for number in self.freed.drain(..).filter(|number| *number > 0) {
+            pages.delete(number);
+        }
+        &self.root
+    }
+}

@@ -1,0 +1,271 @@
+//! The interpreter of a thread, and the commands that its scripts call.
+
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use mlua::chunk::ChunkMode;
+use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Value, VmState};
+use torc_protocol::rng::Rng;
+
+use super::budget::Budget;
+use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, strings};
+use crate::args::format_double;
+use crate::{Command, Db, Error, Protocol, Reply, Stop, quoted};
+
+/// The budget is checked after this many instructions. One of them can copy a large string.
+const CHECK_INSTRUCTIONS: u32 = 128;
+/// Maximum number of loaded scripts in one interpreter.
+const FUNCTIONS_MAX: usize = 128;
+/// An interpreter that holds more memory than this after a run is replaced.
+const IDLE_BYTES_MAX: usize = 4 << 20;
+/// How long a script goes on to find further keys, once it is known that it must run again.
+const SPECULATION_TIME: Duration = Duration::from_millis(50);
+/// The error of Lua when an allocation fails.
+const NO_MEMORY: &str = "not enough memory";
+
+struct Interpreter {
+    lua: Lua,
+    /// The result of `sandbox.lua`.
+    sandbox: Function,
+    functions: HashMap<String, Function>,
+    budget: Rc<Budget>,
+    random: Rc<RefCell<Rng>>,
+}
+
+thread_local! {
+    static IDLE: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
+}
+
+/// Runs a script for at most `time`. A script that fails keeps its earlier writes, as in Redis.
+pub(super) fn run(eval: &Eval, db: &mut Db<'_>, time: Duration) -> Reply {
+    let result = IDLE
+        .take()
+        .map_or_else(Interpreter::new, Ok)
+        .and_then(|mut it| {
+            let result = it.run(eval, db, time);
+            if let Some(stop) = it.budget.exceeded() {
+                let is_incomplete = db.draft().is_incomplete();
+                db.stop(if is_incomplete {
+                    Stop::Incomplete
+                } else {
+                    stop
+                });
+            }
+            if it.lua.used_memory() <= IDLE_BYTES_MAX && it.functions.len() < FUNCTIONS_MAX {
+                IDLE.set(Some(it));
+            }
+            result
+        });
+    result.unwrap_or_else(|error| {
+        db.stop(match convert::message(&error) {
+            message if message == NO_MEMORY => Stop::ScriptMemory,
+            message => Stop::Refused(Error::invalid(format!("the script failed: {message}"))),
+        });
+        Reply::Null
+    })
+}
+
+/// Returns an error as a script catches it, or fails if the script must end.
+fn caught(lua: &Lua, budget: &Budget, error: Value) -> mlua::Result<Value> {
+    let error = match error {
+        Value::Error(error) => Value::String(lua.create_string(convert::message(&error))?),
+        Value::Table(table) => match table.raw_get("err")? {
+            text @ Value::String(_) => text,
+            _ => Value::Table(table),
+        },
+        other => other,
+    };
+    if error
+        .as_string()
+        .is_some_and(|it| it.as_bytes() == NO_MEMORY.as_bytes())
+    {
+        budget.exhaust_memory();
+    }
+    budget.check().map(|()| error)
+}
+
+/// Returns the text of an error that ends a script, and its line. It runs before the stack unwinds.
+fn describe(lua: &Lua, budget: &Budget, error: Value) -> mlua::Result<Table> {
+    let line_at = |level| {
+        lua.inspect_stack(level, |frame| {
+            let is_script = frame.source().source.as_deref() == Some(CHUNK_NAME);
+            frame.current_line().filter(|_| is_script)
+        })
+    };
+    let line = (0..8).map_while(line_at).flatten().next().unwrap_or(1);
+    let (code, is_from_rust) = (if error.is_table() { "" } else { "ERR " }, error.is_error());
+    let text = match lua.coerce_string(caught(lua, budget, error).unwrap_or_default())? {
+        Some(text) if is_from_rust => format!("ERR user_script:{line}: {}", text.display()),
+        Some(text) => format!("{code}{}", text.display()),
+        None => "ERR unknown error".to_owned(),
+    };
+    lua.create_sequence_from([text, line.to_string()])
+}
+
+/// Gives the text of an error a code, unless its first word can be one.
+fn error_reply(lua: &Lua, text: &LuaString) -> mlua::Result<Table> {
+    let text = text.to_string_lossy();
+    let text = text
+        .strip_prefix('-')
+        .unwrap_or(&text)
+        .trim_end_matches(['\r', '\n']);
+    let code = if text.contains(' ') { "" } else { "ERR " };
+    lua.create_table_from([("err", format!("{code}{text}"))])
+}
+
+impl Interpreter {
+    fn new() -> mlua::Result<Self> {
+        let libraries = StdLib::STRING | StdLib::TABLE | StdLib::MATH;
+        let lua = Lua::new_with(libraries, LuaOptions::new())?;
+        let (budget, random) = (Rc::new(Budget::new()), Rc::new(RefCell::new(Rng::new(0))));
+        let host = strings::functions(&lua, &budget)?;
+        host.set("bit", bit::library(&lua)?)?;
+        host.set("cjson", cjson::library(&lua, &budget)?)?;
+        host.set("cmsgpack", cmsgpack::library(&lua, &budget)?)?;
+        let own = Rc::clone(&budget);
+        host.set("check", lua.create_function(move |_, ()| own.check())?)?;
+        let own = Rc::clone(&budget);
+        host.set(
+            "caught",
+            lua.create_function(move |lua, it| caught(lua, &own, it))?,
+        )?;
+        let own = Rc::clone(&budget);
+        host.set(
+            "describe",
+            lua.create_function(move |lua, it| describe(lua, &own, it))?,
+        )?;
+        host.set(
+            "error_reply",
+            lua.create_function(|lua, it| error_reply(lua, &it))?,
+        )?;
+        let sha = |_: &Lua, text: LuaString| Ok(Script::sha_of(&text.as_bytes()));
+        host.set("sha1hex", lua.create_function(sha)?)?;
+        let own = Rc::clone(&random);
+        let fraction =
+            move |_: &Lua, ()| Ok((own.borrow_mut().next_u64() >> 11) as f64 / 2_f64.powi(53));
+        host.set("random", lua.create_function(fraction)?)?;
+        let own = Rc::clone(&random);
+        let seed = move |_: &Lua, seed: f64| {
+            own.replace(Rng::new(seed.to_bits()));
+            Ok(())
+        };
+        host.set("seed", lua.create_function(seed)?)?;
+        let sandbox = lua
+            .load(include_str!("sandbox.lua"))
+            .set_name("@sandbox")
+            .call(host)?;
+        let (own, triggers) = (Rc::clone(&budget), HookTriggers::new());
+        lua.set_hook(
+            triggers.every_nth_instruction(CHECK_INSTRUCTIONS),
+            move |_, _| own.check().map(|()| VmState::Continue),
+        )?;
+        Ok(Self {
+            lua,
+            sandbox,
+            functions: HashMap::new(),
+            budget,
+            random,
+        })
+    }
+
+    fn run(&mut self, eval: &Eval, db: &mut Db<'_>, time: Duration) -> mlua::Result<Reply> {
+        let (lua, budget, script) = (&self.lua, &*self.budget, &eval.script);
+        let bytes = db.context.limits.script_bytes;
+        budget.begin(time, bytes);
+        lua.set_memory_limit(lua.used_memory() + bytes)?;
+        if !self.functions.contains_key(&script.sha) {
+            let chunk = lua.load(&script.bytecode).set_mode(ChunkMode::Binary);
+            self.functions
+                .insert(script.sha.clone(), chunk.into_function()?);
+        }
+        self.random.replace(Rng::new(db.random.next_u64()));
+        let strings = |all: &[Bytes]| lua.create_sequence_from(all.iter().map(LuaString::wrap));
+        let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
+        let (protocol, mut script_protocol) = (db.context.protocol, Protocol::Resp2);
+        let result = lua.scope(|scope| {
+            let call = |lua: &Lua, (args, count, version): (Table, usize, u8)| {
+                script_protocol = if version == 3 {
+                    Protocol::Resp3
+                } else {
+                    Protocol::Resp2
+                };
+                db.context.protocol = script_protocol;
+                let reply = match arguments(budget, &args, count)? {
+                    Some(args) => call(db, eval, &args).unwrap_or_else(Reply::Error),
+                    None => Error::fixed(
+                        "ERR Lua redis lib command arguments must be strings or integers",
+                    )
+                    .into(),
+                };
+                if db.has_stopped() {
+                    budget.stop();
+                } else if db.draft().is_incomplete() {
+                    budget.shorten(SPECULATION_TIME);
+                }
+                budget.check()?;
+                let has_failed = matches!(reply, Reply::Error(_));
+                Ok((convert::to_lua(lua, reply, script_protocol)?, has_failed))
+            };
+            let call = scope.create_function_mut(call)?;
+            self.sandbox
+                .call((&self.functions[&script.sha], keys, args, call))
+        });
+        (db.context.protocol, db.effects.blocked) = (protocol, None);
+        Ok(match result? {
+            (true, value) => convert::to_reply(db, &value, script_protocol, 0)?,
+            (false, Value::Table(error)) => {
+                let (text, line): (String, String) = (error.raw_get(1)?, error.raw_get(2)?);
+                let sha = &script.sha;
+                Error::verbatim(format!("{text} script: {sha}, on @user_script:{line}.")).into()
+            }
+            // Lua calls no handler when it is out of memory or stack.
+            (false, error) => return Err(mlua::Error::runtime(error.to_string()?)),
+        })
+    }
+}
+
+/// Returns the arguments of `redis.call`, unless one is neither a string nor a number.
+fn arguments(budget: &Budget, args: &Table, count: usize) -> mlua::Result<Option<Vec<Bytes>>> {
+    let (mut all, mut bytes) = (Vec::with_capacity(count), 0);
+    for at in 1..=count {
+        all.push(match args.raw_get(at)? {
+            Value::String(text) => Bytes::copy_from_slice(&text.as_bytes()),
+            Value::Integer(number) => format_double(number as f64).into(),
+            Value::Number(number) => format_double(number).into(),
+            _ => return Ok(None),
+        });
+        bytes += all[at - 1].len();
+        budget.check_size(bytes)?;
+    }
+    Ok(Some(all))
+}
+
+fn call(db: &mut Db<'_>, eval: &Eval, args: &[Bytes]) -> Result<Reply, Error> {
+    let (name, args) = args.split_first().ok_or(Error::fixed(
+        "ERR Please specify at least one argument for this redis lib call",
+    ))?;
+    let command = Command::find(name).ok_or_else(|| {
+        let name = quoted(name);
+        Error::invalid(format!(
+            "Unknown Redis command called from script: torc has no '{name}' that scripts can call"
+        ))
+    })?;
+    if !Command::accepts(command.arity, args.len()) {
+        return Err(Error::fixed(
+            "ERR Wrong number of args calling Redis command from script",
+        ));
+    }
+    if command.writes && !eval.may_write {
+        return Err(Error::fixed(
+            "ERR Write commands are not allowed from read-only scripts.",
+        ));
+    }
+    // The draft may keep the arguments.
+    db.charge(args.iter().map(Bytes::len).sum());
+    let op = command.parse(args)?;
+    op.for_each_key(|key, key_use| db.declare(key, key_use));
+    Ok(op.apply(db))
+}

@@ -1,0 +1,152 @@
+-- Builds the globals of scripts, and returns the function that runs one. `host` has the functions written in Rust.
+--
+-- A library function runs without interruption, so those that could take long or corrupt memory are replaced or checked.
+local host = ...
+local error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall =
+  error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall
+local READ_ONLY = "Attempt to modify a readonly table"
+-- A sparse table can claim any length, and shifting takes a step for each position.
+local LENGTH_MAX = 2 ^ 22
+local LENGTH_QUICK = 4096
+
+local shared = {}
+local function refuse() error(READ_ONLY, 2) end
+local function share(library)
+  local proxy = setmetatable({}, { __index = library, __newindex = refuse, __metatable = false })
+  shared[proxy] = true
+  return proxy
+end
+
+-- Rust functions take any number of arguments, and return any number of results, as a table and a count.
+local function variadic(f)
+  return function(...)
+    local results, count = f({ ... }, select("#", ...))
+    return unpack(results, 1, count)
+  end
+end
+
+local function check_position(position)
+  position = tonumber(position) or 0
+  if not (position >= -LENGTH_MAX and position <= LENGTH_MAX) then error("position out of range", 3) end
+end
+
+local function check_shift(list, position)
+  if shared[list] then error(READ_ONLY, 3) end
+  if position and type(list) == "table" and #list - (tonumber(position) or 0) > LENGTH_QUICK then
+    check_position(#list - position)
+    host.check()
+  end
+end
+
+local insert, remove, sort, rep = table.insert, table.remove, table.sort, string.rep
+function table.insert(list, ...)
+  local position = select("#", ...) > 1 and ...
+  check_position(position)
+  check_shift(list, position)
+  return insert(list, ...)
+end
+function table.remove(list, position)
+  check_shift(list, position)
+  return remove(list, position)
+end
+local function less(a, b) return a < b end
+function table.sort(list, order) return sort(list, order or less) end
+
+function string.rep(text, count) return text == "" and "" or rep(text, count) end
+string.find, string.match, string.gsub = host.find, host.match, host.gsub
+function string.gmatch(text, pattern)
+  local position = 0
+  local function step(next_position, ...)
+    position = next_position or position
+    return ...
+  end
+  return function() return step(host.match_from(text, pattern, position)) end
+end
+string.dump, string.gfind = nil, nil
+getmetatable("").__metatable = false
+
+function math.random(low, high)
+  local fraction = host.random()
+  if not low then return fraction end
+  if not high then low, high = 1, low end
+  low, high = math.floor(low), math.floor(high)
+  if low > high then error("bad argument to 'random' (interval is empty)", 2) end
+  return low + math.floor(fraction * (high - low + 1))
+end
+math.randomseed = host.seed
+
+local function caught(ok, ...)
+  if ok then return ok, ... end
+  return false, host.caught((...))
+end
+local function handled(handler, ok, ...)
+  if ok then return ok, ... end
+  return false, (select(2, caught(pcall(handler, ...))))
+end
+
+-- Set during a run.
+local call, protocol
+local redis = {
+  call = function(...)
+    local reply, has_failed = call({ ... }, select("#", ...), protocol)
+    if has_failed then error(reply) end
+    return reply
+  end,
+  pcall = function(...) return (call({ ... }, select("#", ...), protocol)) end,
+  setresp = function(version)
+    if version ~= 2 and version ~= 3 then error({ err = "ERR RESP version must be 2 or 3." }) end
+    protocol = version
+  end,
+  error_reply = host.error_reply,
+  status_reply = function(text)
+    return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
+  end,
+  sha1hex = function(...)
+    if select("#", ...) ~= 1 then error({ err = "ERR wrong number of arguments" }) end
+    return host.sha1hex(... or "")
+  end,
+  log = function() end,
+  replicate_commands = function() return true end,
+  set_repl = function() end,
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = "7.2.0", REDIS_VERSION_NUM = 0x070200,
+}
+
+for _, name in ipairs({ "band", "bor", "bxor" }) do host.bit[name] = variadic(host.bit[name]) end
+for name, f in pairs(host.cmsgpack) do host.cmsgpack[name] = variadic(f) end
+
+local globals = {
+  _VERSION = _VERSION, assert = assert, error = error, getmetatable = getmetatable, ipairs = ipairs, next = next,
+  pairs = pairs, rawequal = rawequal, rawget = rawget, select = select, setmetatable = setmetatable,
+  tonumber = tonumber, tostring = tostring, type = type,
+  pcall = function(...) return caught(pcall(...)) end,
+  -- Lua would run the handler where it cannot be interrupted.
+  xpcall = function(f, handler) return handled(handler, caught(pcall(f))) end,
+  rawset = function(target, key, value)
+    if shared[target] then error(READ_ONLY, 2) end
+    return rawset(target, key, value)
+  end,
+  unpack = function(...)
+    local _, first, last = ...
+    check_position(first)
+    check_position(last)
+    return unpack(...)
+  end,
+  redis = share(redis), string = share(string), table = share(table), math = share(math),
+  bit = share(host.bit), cjson = share(host.cjson), cmsgpack = share(host.cmsgpack),
+}
+setmetatable(globals, {
+  __index = function(_, name) error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end,
+})
+local environment = { __index = globals, __newindex = refuse, __metatable = false }
+
+return function(script, keys, args, new_call)
+  local own = { KEYS = keys, ARGV = args }
+  own._G = own
+  call, protocol = new_call, 2
+  local ok, result = xpcall(setfenv(script, setmetatable(own, environment)), host.describe)
+  setfenv(script, globals)
+  call = nil
+  return ok, result
+end

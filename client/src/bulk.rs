@@ -242,7 +242,7 @@ impl Line {
 }
 
 #[allow(clippy::unnecessary_box_returns)] // keeps the results of a batch small
-fn problem(status: u16, detail: &str) -> Box<Problem> {
+pub(crate) fn problem(status: u16, detail: &str) -> Box<Problem> {
     Box::new(Problem {
         status,
         detail: detail.to_owned(),
@@ -300,7 +300,8 @@ impl Client {
         require_found(self.run(&operation, None).await?)?.json("a list of keys")
     }
 
-    /// Reads keys with their metadata. Returns a result for each key, in order.
+    /// Reads keys with their metadata. Returns a result for each key, in order. A large collection needs
+    /// [`Client::complete_entry`].
     ///
     /// # Errors
     /// When a request fails as a whole.
@@ -367,6 +368,7 @@ impl Client {
         let mut entry_of_line = Vec::with_capacity(entries.len());
         for (at, entry) in entries.iter().enumerate() {
             match current.next() {
+                _ if entry.needs_upload() => {}
                 Some(Ok(read)) => lines.extend(entry.write_lines(read.context.as_deref(), &w)),
                 Some(Err(problem)) => results[at] = Err(problem),
                 None if entry.has_siblings() => {
@@ -377,7 +379,8 @@ impl Client {
             }
             entry_of_line.resize(lines.len(), at);
         }
-        self.send_writes(bucket, &lines, entry_of_line, results)
+        let results = self.send_writes(bucket, &lines, entry_of_line, results);
+        self.upload_collections(bucket, entries, false, results.await?)
             .await
     }
 
@@ -400,13 +403,14 @@ impl Client {
         }
         let (mut lines, mut entry_of_line) = (Vec::new(), Vec::new());
         for (at, entry) in entries.iter().enumerate() {
-            if !entry.values.is_empty() {
+            if !entry.values.is_empty() && !entry.needs_upload() {
                 lines.extend(entry.write_lines(None, &common));
                 entry_of_line.resize(lines.len(), at);
             }
         }
         let results = vec![Ok(Stored::default()); entries.len()];
-        self.send_writes(bucket, &lines, entry_of_line, results)
+        let results = self.send_writes(bucket, &lines, entry_of_line, results);
+        self.upload_collections(bucket, entries, if_absent, results.await?)
             .await
     }
 

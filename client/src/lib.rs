@@ -34,6 +34,7 @@ mod call;
 mod change;
 mod changes;
 mod client;
+pub mod collection;
 pub mod content_type;
 mod credentials;
 mod error;

@@ -123,6 +123,14 @@ impl Query {
         self.push(name, value);
     }
 
+    /// Returns the parameter with this name, without the others.
+    pub(crate) fn only(&self, name: &str) -> Self {
+        let pairs = self.pairs.iter().filter(|(known, _)| *known == name);
+        Self {
+            pairs: pairs.cloned().collect(),
+        }
+    }
+
     /// Writes these parameters, followed by `others`.
     pub(crate) fn write_with(&self, others: Option<&Self>) -> String {
         let mut text = String::new();

@@ -1,15 +1,20 @@
-// The value editor. It returns the bytes that it was given, except where the user changed them.
+// The value editor, and read-only views of values. It returns the bytes that it was given, except where the user changed them.
 
-import { $, button, hint, make, patch, state } from "./dom.js";
+import { $, button, hint, make, patch, span, state, table } from "./dom.js";
 import { hexDump, plural, readable, size, utf8 } from "./format.js";
 
 const EDITABLE_MAX = 1 << 20;
 const TEXT_SHOWN_MAX = 64 * 1024;
 const HEX_SHOWN_MAX = 1024;
+const CELL_SHOWN_MAX = 1024;
 const CHECK_DELAY_MS = 150;
 /** Indentation grows with the square of the depth. */
 const FORMAT_DEPTH_MAX = 100;
 const PICTURES = ["image/png", "image/jpeg", "image/gif", "image/webp"];
+/** The name and the columns of each type of collection. */
+const COLLECTIONS = {
+  hash: ["Hash", "Field", "Value"], set: ["Set", "Member"], zset: ["Sorted set", "Member", "#Score"], list: ["List", "Element"], stream: ["Stream", "ID", "Fields"],
+};
 
 /** The editor's content before the user typed: `text` is what the text area showed for `bytes`. */
 let original = { bytes: new Uint8Array(), text: "", isSaved: true };
@@ -29,6 +34,22 @@ export function preview(bytes, type) {
   if (text !== null) return [text.length > TEXT_SHOWN_MAX && hint("Only the beginning is shown."), block("shown", text.slice(0, TEXT_SHOWN_MAX))];
   return [PICTURES.includes(type) && make("img", { className: "picture", alt: "The value as an image", src: blobUrl(bytes, type) }),
     hint(bytes.length > HEX_SHOWN_MAX ? `Binary; the first ${size(HEX_SHOWN_MAX)} is shown.` : "Binary."), block("shown hex", hexDump(bytes.subarray(0, HEX_SHOWN_MAX)))];
+}
+
+export function summary({ type, length, last_id: lastId }) {
+  return `${COLLECTIONS[type][0]} of ${plural(length, "item")}${lastId ? `, last ID ${lastId}` : ""}`;
+}
+
+/** Shows a string of a collection, which is text or `{ base64 }`. */
+function itemText(string) {
+  const text = string.base64 ?? string;
+  return [string.base64 && span("hint", "base64 "), span("key", text.slice(0, CELL_SHOWN_MAX)), text.length > CELL_SHOWN_MAX && span("hint", "… (truncated)")];
+}
+
+/** Shows a page of a collection. */
+export function itemTable({ type, items }) {
+  const streamRow = ([id, ...fields]) => [itemText(id), fields.flatMap((name, at) => (at % 2 ? [] : make("div", {}, itemText(name), span("hint", " = "), itemText(fields[at + 1]))))];
+  return table(COLLECTIONS[type].slice(1), items.map(type === "stream" ? streamRow : (item) => item.map(itemText)), "No items on this page.");
 }
 
 /** Puts a value into the editor. One that is not `isSaved` counts as an edit. */

@@ -1,7 +1,7 @@
 // The form that reads, writes and deletes one key.
 
 import { Refused, describe, getJson, sleep } from "./api.js";
-import { $, button, code, confirmed, facts, hint, make, notice, onSubmit, patch } from "./dom.js";
+import { $, button, code, confirmed, facts, hint, make, notice, onSubmit, patch, span } from "./dom.js";
 import * as editor from "./editor.js";
 import { deleteFolder } from "./folder.js";
 import { base64, date, decoded, keyText, named, plural, size, unbase64, utf8 } from "./format.js";
@@ -16,8 +16,8 @@ const UPLOAD_MAX = 64 << 20;
 const SUPERSEDED = "A newer version already exists and is kept.";
 
 /**
- * The last state that the user saw of one key: `at` and its `path`, whether it `exists`, and its `etag`, `context` and
- * `expires` (0 for never, absent if unknown). Only the user's actions change it, never a refresh.
+ * The last state that the user saw of one key: `at` and its `path`, whether it `exists`, and its `etag`, `context`,
+ * `collection` and `expires` (0 for never, absent if unknown). Only the user's actions change it, never a refresh.
  */
 let seen = {};
 /** The refresh of the open key: the newer state that is `shown`, and the time of its last success. */
@@ -37,8 +37,8 @@ function chosenKey() {
 const chosen = () => ({ bucket: $("bucket").value, key: chosenKey() });
 const knownOf = (at) => (seen.path === keyPath(at) ? seen : {});
 
-function see(at, { exists, etag, context, siblings, expires_ms: expires }) {
-  seen = { at, path: keyPath(at), exists, etag, context: context ?? undefined, expires: siblings ? undefined : expires };
+function see(at, { exists, etag, context, siblings, collection, expires_ms: expires }) {
+  seen = { at, path: keyPath(at), exists, etag, collection, context: context ?? undefined, expires: siblings ? undefined : expires };
   $("ttl").placeholder = seen.expires ? "unchanged" : "default";
   // The user may have gone to another page meanwhile.
   if (!$("page-keys").hidden) remember(keyAddress(at.bucket, at.key));
@@ -57,16 +57,18 @@ function download(key, bytes, type) {
 
 const expiry = (ms) => (ms ? date(ms) : "never");
 
-function showFacts(at, reply, { bytes, type }) {
+function showFacts(at, reply, value) {
   const written = reply.written && date(Date.parse(reply.written));
   $("key-facts").replaceChildren(facts({
     Written: written, Expires: reply.expires_ms === undefined ? "" : expiry(reply.expires_ms), Revision: reply.revision, ETag: reply.etag && code(reply.etag),
-  }), download(at.key, bytes, type));
+  }), value ? download(at.key, value.bytes, value.type) : "");
 }
 
-/** Shows the value or the siblings of a read. */
-const previews = (now) => (now.siblings ? now.siblings.map((sibling) => editor.preview(decoded(sibling, "value"), sibling.content_type))
-  : now.exists && editor.preview(now.bytes, now.content_type));
+/** Shows the value, the siblings or the collection's summary of a read. */
+function previews(now) {
+  if (now.siblings) return now.siblings.map((sibling) => editor.preview(decoded(sibling, "value"), sibling.content_type));
+  return now.collection ? hint(editor.summary(now.collection)) : now.exists && editor.preview(now.bytes, now.content_type);
+}
 
 function difference(at, now) {
   const existed = knownOf(at).exists;
@@ -109,7 +111,7 @@ async function checkKey(own) {
   }
   own.checked = Date.now();
   if (isSame(seen, now)) tell();
-  else if (!isSame(last, now)) tell(notice("warn", difference(at, now)), previews(now), button("Load into the editor", () => run(getKey), "small"));
+  else if (!isSame(last, now)) tell(notice("warn", difference(at, now)), previews(now), button(now.collection ? "Show its items" : "Load into the editor", () => run(getKey), "small"));
   own.shown = now;
 }
 
@@ -123,6 +125,42 @@ function showSiblings(key, siblings) {
     })));
 }
 
+/** Shows a page of a collection instead of the editor. `cursors` has that of each page after the first, up to this one. */
+function showItems(at, reply, cursors) {
+  const { collection } = reply;
+  const turn = (label, id, to) => make("button", { type: "button", id, className: "small", disabled: !to, onclick: () => run(() => turnPage(at, to)) }, label);
+  patch($("collection"),
+    make("div", { className: "row status" }, make("b", {}, editor.summary(collection)), span("hint end", `Page ${cursors.length + 1}`),
+      turn("Previous", "previous-items", cursors.length > 0 && cursors.slice(0, -1)),
+      turn("Next", "next-items", collection.cursor && [...cursors, collection.cursor])),
+    make("div", { id: "items", tabIndex: 0 }, editor.itemTable(collection)));
+  $("items").scrollTop = 0;
+  showFacts(at, reply);
+}
+
+async function turnPage(at, cursors) {
+  const reply = await read(at, { r: readQuorum(), cursor: cursors.at(-1) }).catch((error) => {
+    if (!error.facts?.type?.endsWith(":collection-changed")) throw error;
+    return {};
+  });
+  if (!reply.collection) {
+    await getKey();
+    if (seen.exists) say("warn", `${named(at.key)} was replaced while you were reading it.`);
+    return;
+  }
+  see(at, reply);
+  show();
+  showItems(at, reply, cursors);
+}
+
+/** Brings the editor back. The collection then counts as unread, so that Put cannot replace it without asking. */
+function closeCollection() {
+  if (!$("collection").hasChildNodes()) return;
+  patch($("collection"));
+  if (seen.collection) seen = {};
+}
+
+const readQuorum = () => ($("one").checked ? "one" : undefined);
 const mayDiscard = () => !editor.isChanged() || confirmed("Discard your changes?", "Discard", hint("The editor has a value that is not stored."));
 
 /** The key that the editor's content belongs to, so that a cancelled read does not redirect the next Put. */
@@ -138,6 +176,7 @@ function restoreKey() {
 function clear() {
   resetWatch();
   editor.load();
+  patch($("collection"));
   $("ttl").value = "";
   patch($("key-facts"));
   show();
@@ -152,9 +191,11 @@ export function forgetKey() {
 async function getKey() {
   const at = chosen();
   const isHeld = held.every(([id, value]) => !value || $(id).value === value);
-  const reply = await read(at, { r: $("one").checked ? "one" : undefined }).catch((error) => {
+  const reply = await read(at, { r: readQuorum() }).catch((error) => {
+    if (isHeld) throw error;
     // Otherwise Put would store the previous key's value under this one.
-    if (!isHeld) (editor.isChanged() ? restoreKey : clear)();
+    closeCollection();
+    (editor.isChanged() ? restoreKey : clear)();
     throw error;
   });
   // A value that was typed for this key stays, if there is no other to show.
@@ -165,6 +206,7 @@ async function getKey() {
   if (!keepsEdit) clear();
   if (!reply.exists) return say("", `${named(at.key)} does not exist.`, reply.context ? "It was deleted, or has expired." : "");
   if (reply.siblings) return showSiblings(at.key, reply.siblings);
+  if (reply.collection) return showItems(at, reply, []);
   editor.load(reply.bytes, reply.content_type);
   return showFacts(at, reply, { bytes: reply.bytes, type: reply.content_type });
 }
@@ -284,8 +326,12 @@ async function deleteKey() {
   if (!known.exists) return say("warn", "Nothing was deleted.", `${named(at.key)} does not exist.`);
   if (knownOf(at).exists === false) return showConflict(at, known, "Nothing was deleted.");
   const agreed = await confirmed(`Delete ${named(at.key)}?`, "Delete",
-    hint(`This deletes one key from the bucket ${at.bucket}.`, folder && " The keys in the folder of that name stay."));
-  return agreed && change(at, known);
+    hint(`This deletes one key from the bucket ${at.bucket}.`, folder && " The keys in the folder of that name stay."),
+    known.collection && hint(`${editor.summary(known.collection)}. All its items are deleted, including those added since.`));
+  if (!agreed) return undefined;
+  // A busy collection, such as a queue, would never keep its ETag for long enough.
+  const isCollection = known.collection && (await reread(at, {})).collection;
+  return change(at, isCollection ? { ...known, etag: "*" } : known);
 }
 
 async function upload(file) {
@@ -356,6 +402,7 @@ export function showControls() {
 /** Drops what is shown of the previous bucket, except an edit. */
 export function onBucketChange() {
   resetWatch();
+  closeCollection();
   if (!editor.isChanged()) clear();
   showControls();
 }
@@ -374,7 +421,7 @@ $("value").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) { event.preventDefault(); run(putKey); }
 });
 $("value").addEventListener("input", holdKey);
-$("key-form-of").addEventListener("change", resetWatch);
+$("key-form-of").addEventListener("change", () => { closeCollection(); resetWatch(); });
 // What is shown belongs to the previous key.
-$("key").addEventListener("input", () => { patch($("key-facts")); show(); resetWatch(); });
+$("key").addEventListener("input", () => { closeCollection(); patch($("key-facts")); show(); resetWatch(); });
 $("bucket").addEventListener("change", onBucketChange);

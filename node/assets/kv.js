@@ -1,8 +1,10 @@
 // Reading and writing one key. `at` is `{ bucket, key }`, with the key as bytes; a reply has the shape of a batch result.
 
-import { Refused, refusal, request } from "./api.js";
+import { Refused, query, refusal, request } from "./api.js";
 import { base64, decoded, readable } from "./format.js";
 import { bucketNamed } from "./session.js";
+
+const COLLECTION = "application/vnd.torc.collection+json";
 
 export function escaped(key) {
   return Array.from(key, (byte) => {
@@ -45,16 +47,27 @@ async function byPath(path, options) {
   return { ...reply, bytes: new Uint8Array(await response.arrayBuffer()) };
 }
 
+/** Returns the page of a collection, if the reply has one. Before 0.4.0, any value could have this content type. */
+function collectionOf({ content_type: type, bytes }) {
+  try {
+    const page = type === COLLECTION && JSON.parse(new TextDecoder().decode(bytes));
+    return page.items.every(Array.isArray) ? page : undefined;
+  } catch {
+    return undefined;
+  }
+}
+
 /**
  * Reads a key. The reply's `exists` is false if the key is absent; other failures throw. If the key still has the ETag
- * `unless`, the reply may lack the value.
+ * `unless`, the reply may lack the value. Its `collection` is the page at `cursor`, if the key is a collection.
  */
-export async function read(at, { r, unless } = {}) {
+export async function read(at, { r, unless, cursor } = {}) {
+  if (cursor && isDots(at.key)) throw new Refused("The page cannot be read", "A browser cannot put this key into a URL. Use a Redis client.");
   const headers = { Accept: "application/json", ...unless && { "If-None-Match": unless } };
-  const reply = await (isDots(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r ? `?r=${r}` : ""), { headers }));
+  const reply = await (isDots(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r || cursor ? `?${query({ r, cursor })}` : ""), { headers }));
   if (reply.status === 404 && !reply.error?.facts.type?.endsWith(":no-such-bucket")) return { exists: false, context: reply.context };
   if (reply.error) throw reply.error;
-  return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0 };
+  return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0, collection: collectionOf(reply) };
 }
 
 /** Returns whether two states of a key are the same. A key that was never seen counts as absent. */

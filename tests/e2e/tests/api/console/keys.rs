@@ -1,6 +1,6 @@
 //! Browsing and editing keys.
 
-use serde_json::json;
+use serde_json::{Value, json};
 use torc_e2e::browser::Browser;
 use torc_e2e::cluster::Node;
 use torc_e2e::http::Request;
@@ -26,6 +26,7 @@ fn the_editor_loses_nothing_and_renders_no_markup() {
     }
     let (cluster, mut browser) = start(1);
     cluster.create_bucket_in_mode("carts", "siblings");
+    cluster.create_bucket_in_mode("redis", "linearizable");
     let (node, browser) = (&cluster.nodes[0], &mut browser);
     browser.open(&format!("http://{}/", node.http));
     markup_stays_text(browser, node);
@@ -44,6 +45,9 @@ fn the_editor_loses_nothing_and_renders_no_markup() {
     press(browser, "#put", "Stored 3 bytes");
     put(browser, "both", "Stored 4 bytes");
     assert_eq!(node.get("/kv/carts/cart").unwrap(), b"both");
+
+    collections_are_shown_as_text(browser, node);
+    a_collection_is_paged_and_deleted(browser, node);
 
     let pages = "[...document.querySelectorAll('#pages a')].map((a) => a.innerText)";
     assert_eq!(browser.eval(pages), json!(["Overview", "Keys", "Changes"]));
@@ -76,6 +80,59 @@ fn markup_stays_text(browser: &mut Browser, node: &Node) {
     browser.shows("#value", value);
     let page = "[document.querySelectorAll('main i, main img').length, document.querySelector('main').innerText.includes('onerror')]";
     assert_eq!(browser.eval(page), json!([0, false]), "shown once, as text");
+}
+
+fn put_collection(node: &Node, key: &str, kind: &str, items: &Value) {
+    let document = json!({"type": kind, "items": items}).to_string();
+    let request = Request::put(&format!("/kv/redis/{key}"), document.as_bytes())
+        .header("content-type", "application/vnd.torc.collection+json");
+    let status = node.ask(&request).expect("a response").status;
+    assert!((200..300).contains(&status), "{key}: {status}");
+}
+
+fn collections_are_shown_as_text(browser: &mut Browser, node: &Node) {
+    for (kind, name, item, shown) in [
+        ("hash", "Hash", json!(["<i>f", "<img src=x>"]), "<img src"),
+        ("set", "Set", json!([{"base64": "/wA="}]), "base64 /wA="),
+        ("zset", "Sorted set", json!(["<i>m", "1.5"]), "1.5"),
+        ("stream", "Stream", json!(["1-1", "f", "<i>v"]), "f = <i>v"),
+    ] {
+        put_collection(node, kind, kind, &json!([item]));
+        open(browser, node.http, &format!("bucket=redis&key={kind}"));
+        browser.shows("#collection", &format!("{name} of 1 item"));
+        browser.shows("#items", shown);
+        let offending = "[...document.querySelectorAll('main i, main img, #value, #put, #upload')].filter((e) => e.checkVisibility()).length";
+        assert_eq!(browser.eval(offending), 0, "{kind}");
+    }
+    assert_fits(browser, "collection");
+    browser.fill("#key", "plain");
+    put(browser, "v", "Stored 1 byte as plain");
+}
+
+fn a_collection_is_paged_and_deleted(browser: &mut Browser, node: &Node) {
+    let items: Value = (0..1001).map(|at| json!([format!("job-{at}")])).collect();
+    put_collection(node, "jobs", "list", &items);
+    open(browser, node.http, "bucket=redis&key=jobs");
+    browser.shows("#collection", "List of 1,001 items");
+    browser.activate("#next-items");
+    browser.shows("#items td", "job-1000");
+    assert_eq!(
+        browser.eval("document.querySelector('#next-items').disabled"),
+        true
+    );
+    browser.activate("#previous-items");
+    browser.shows("#items td", "job-0");
+
+    put_collection(node, "jobs", "set", &json!([["a"]]));
+    press(browser, "#next-items", "jobs was replaced");
+    browser.shows("#collection", "Set of 1 item");
+
+    put_collection(node, "jobs", "set", &json!([["a"], ["b"]]));
+    browser.shows("#key-news", "Set of 2 items");
+    browser.activate("#delete");
+    submit_dialog(browser, "All its items are deleted", "confirm");
+    browser.shows("#result", "Deleted jobs");
+    assert_eq!(node.get("/kv/redis/jobs"), None);
 }
 
 fn errors_are_explained(browser: &mut Browser) {

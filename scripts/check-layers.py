@@ -27,7 +27,7 @@ LAYERS = {
     "node/src/http/routes": "route document self",
     "node/src/http/server": "tls socket request_id cors access router listeners self",
     "protocol/src": "mutant types conflict paxos wire io scan shard cluster self fixture",
-    "protocol/src/scan": "page tokens walk watch fetch self",
+    "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
         "agree clocks effects peers configs context apply history vote trust start join leave"
         " recovery drive admin probe change self"

@@ -164,6 +164,7 @@ pub async fn run(
     let of_cluster = ClusterSettings {
         lost: opened.dirty_boot,
         bootstrap_auth: admin_token.map(Auth::bootstrap).unwrap_or_default(),
+        bootstrap_buckets: settings.resp_buckets.clone(),
         ..cluster_settings(&settings)?
     };
     if opened.dirty_boot {
@@ -204,7 +205,10 @@ pub async fn run(
     let watcher = tokio::spawn(watch_disk(handle.runtime(), store.clone()));
     let certificate_watcher =
         tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
-    let recorder = tokio::spawn(monitor::record(handle.runtime(), transport.queries()));
+    let (keys, (to_recorder, monitor_queries)) = (handle.keys(), mpsc::channel(1));
+    let queries = tokio::spawn(keys.clone().serve_queries(transport.queries(), to_recorder));
+    let recorder = tokio::spawn(monitor::record(handle.runtime(), monitor_queries));
+    let collector = tokio::spawn(keys.clone().collect_pages());
     let quotas = tokio::spawn(quotas::track(handle.clone()));
     let memory_limit = tokio::spawn(memory_limit::enforce(handle.runtime()));
     follow_cuts(&transport, cuts);
@@ -231,11 +235,16 @@ pub async fn run(
         // A panicked shard leaves its partitions unserved. Exit rather than serve only some.
         _ = shards.join_next() => Err(NodeError::Stopped),
     };
-    watcher.abort();
-    certificate_watcher.abort();
-    recorder.abort();
-    quotas.abort();
-    memory_limit.abort();
+    let tasks = [
+        watcher,
+        certificate_watcher,
+        queries,
+        recorder,
+        collector,
+        quotas,
+        memory_limit,
+    ];
+    tasks.iter().for_each(tokio::task::JoinHandle::abort);
     let _ = stop_http.send(true);
     let parts = Stopping {
         handle,

@@ -79,9 +79,11 @@ keys! {
     PEER: Key<SocketAddr> = ("peer", kind::SOCKET, "\"127.0.0.1:7081\"");
     /// Redis protocol listener. Default: none.
     RESP: OptionalKey<SocketAddr> = ("resp", kind::SOCKET, "\"127.0.0.1:6379\"");
-    /// Buckets of the Redis database numbers 0, 1 and so on; use the same list on every node. Default: the bucket
-    /// `default`.
+    /// Buckets of the Redis database numbers 0, 1 and so on; use the same list on every node. `bootstrap` creates
+    /// them as `linearizable`. Default: the `lww` bucket `default`, which has only plain strings.
     RESP_BUCKETS: OptionalKey<Vec<String>> = ("resp_buckets", kind::BUCKETS, "[\"sessions\", \"cache\"]");
+    /// Size at which a page of a collection splits. A collection below a quarter of this has no pages.
+    COLLECTION_PAGE_BYTES: Key<usize> = ("collection_page_bytes", Size(64..=64 << 10), "\"16KiB\"");
     /// Address of `http` to advertise to clients. Default: `http`.
     ADVERTISE_HTTP: OptionalKey<String> = ("advertise_http", kind::HOST_PORT, "\"node-1.example:8081\"");
     /// Address of `peer` to advertise to other nodes. Default: `peer`.

@@ -206,6 +206,7 @@ impl Layers {
             resp_buckets: self
                 .optional(&keys::RESP_BUCKETS)?
                 .unwrap_or_else(|| vec!["default".to_owned()]),
+            collection_page_bytes: self.get(&keys::COLLECTION_PAGE_BYTES)?,
             peer,
             advertise_peer: self
                 .optional(&keys::ADVERTISE_PEER)?

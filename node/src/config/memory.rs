@@ -24,6 +24,8 @@ pub(crate) struct MemoryShares {
     /// For each of the queues that hold requests of peers, and for the messages to one peer.
     pub(crate) peer_queue: u64,
     pub(crate) ballot_cache: u64,
+    /// For the pages of collections.
+    pub(crate) page_cache: u64,
 }
 
 impl MemoryShares {
@@ -38,6 +40,7 @@ impl MemoryShares {
             commit_queue: (memory / 8).min(128 * MIB),
             peer_queue: (memory / 16).clamp(16 * MIB, 512 * MIB),
             ballot_cache: (memory / 32).min(64 * MIB),
+            page_cache: memory / 32,
         }
     }
 

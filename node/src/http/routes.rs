@@ -18,7 +18,7 @@ use self::route::{IntoReply, Route, routes};
 use super::context::Call;
 use super::handlers::{
     backup, batch, buckets, changes, cluster, compat, console, fetch, health, keys, lifecycle,
-    list, monitor, ring_change, snapshots, storage, tokens, transaction, writes,
+    list, monitor, ring_change, snapshots, storage, tokens, transaction, upload, writes,
 };
 use super::render::body::Body;
 use super::render::browser::{self, VALUE_POLICY};
@@ -33,6 +33,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Write(Prefix) => list::delete(call).await;
         Both, Read(Handler) => batch::serve(call, body).await;
         Both, Read(Handler) => fetch::serve(call, body).await;
+        Both, Write(Handler) => upload::serve(call, body).await;
         Both, Read(Handler) => transaction::serve(call, body).await;
         Both, Read(Handler) => changes::serve(call, body).await;
         Both, Read(Handler) => writes::status(call).await;

@@ -2,11 +2,10 @@
 
 use bytes::Bytes;
 use torc_protocol::cluster::Freshness;
+use torc_redis::args::{integer, is};
+use torc_redis::{Error, Protocol, Reply, quoted};
 
-use super::error::{Error, quoted};
 use super::info::REDIS_VERSION;
-use super::parse::{integer, is};
-use super::reply::{Protocol, Reply};
 use super::session::Session;
 use crate::status::NotReady;
 
@@ -27,14 +26,6 @@ impl ClientInfo {
             name: String::new(),
             ..self.clone()
         }
-    }
-}
-
-pub(super) fn ping(args: &[Bytes]) -> Result<Reply, Error> {
-    match args {
-        [] => Ok(Reply::Status("PONG")),
-        [message] => Ok(Reply::Bulk(message.clone())),
-        _ => Err(Error::arity("ping")),
     }
 }
 
@@ -131,9 +122,7 @@ pub(super) fn hello(session: &mut Session, args: &[Bytes]) -> Result<Reply, Erro
         ("role", Reply::bulk("master")),
         ("modules", Reply::Array(Vec::new())),
     ];
-    Ok(Reply::Map(
-        fields.map(|(name, value)| (name.into(), value)).into(),
-    ))
+    Ok(Reply::map(fields.map(|(name, value)| (name.into(), value))))
 }
 
 pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {

@@ -1,18 +1,22 @@
 //! The loop of one connection: parse commands, run them in order, send the replies.
 
+mod blocking;
+
 use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_protocol::transaction::TXN_READ_BYTES_MAX;
+use torc_redis::{Error, Reply};
 
 use super::commands::{Command, Kind};
-use super::error::Error;
+use super::error::abandoned;
 use super::execute::Reads;
 use super::pipeline::{self, Batch};
-use super::reply::Reply;
 use super::request::ParseError;
+use super::server::stopped;
 use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
 use super::socket::{Socket, SocketError};
 use crate::memory_budget::SMALL;
@@ -51,6 +55,8 @@ impl From<SocketError> for End {
 struct Connection {
     session: Session,
     socket: Socket,
+    /// True, or closed, once the node stops serving.
+    stop: watch::Receiver<bool>,
     /// At most one of these two has commands.
     reads: Reads,
     batch: Batch,
@@ -70,12 +76,13 @@ struct Connection {
     turn_bytes: usize,
 }
 
-/// Serves a connection until it ends, or until it is idle after `stop` has resolved.
-pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Output = ()>) {
+/// Serves a connection until it ends, or until it is idle or blocked after `stop`.
+pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receiver<bool>) {
     let now = Instant::now();
     let mut connection = Connection {
         session,
         socket,
+        stop: stop.clone(),
         reads: Reads::default(),
         batch: Batch::default(),
         woken_at: now,
@@ -86,7 +93,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: impl Future<Ou
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
-    let (mut stop, mut check) = (pin!(stop), pin!(sleep(CHECK_INTERVAL)));
+    let (mut stop, mut check) = (pin!(stopped(stop)), pin!(sleep(CHECK_INTERVAL)));
     let end = loop {
         if let Err(end) = connection.run_received().await {
             break end;
@@ -111,8 +118,7 @@ fn long_running(session: &Session, command: &Command, args: &[Bytes]) -> Option<
 fn held_by(items: &[Reply]) -> usize {
     let bytes = |item: &Reply| match item {
         Reply::Bulk(bytes) if bytes.len() <= SMALL => bytes.len(),
-        Reply::Array(items) => size_of_val(&items[..]) + held_by(items),
-        _ => 0,
+        _ => item.items().map_or(0, |it| size_of_val(it) + held_by(it)),
     };
     items.iter().map(bytes).sum()
 }
@@ -133,8 +139,14 @@ impl Connection {
     /// Runs all complete commands, and sends their replies.
     async fn run_received(&mut self) -> Result<(), End> {
         loop {
+            if self.session.subscriber.is_some() {
+                Box::pin(self.send_messages()).await?;
+            }
             let command = match self.next_command() {
-                Ok(Some(args)) if !self.session.transaction.is_open() => {
+                Ok(Some(args))
+                    if !self.session.transaction.is_open()
+                        && !self.session.is_only_subscriber() =>
+                {
                     match self.collect(args).await? {
                         None => continue,
                         args => Ok(args),
@@ -148,15 +160,21 @@ impl Connection {
                 Some(args) => {
                     self.session.begin_command().map_err(End::Refused)?;
                     let command = Command::find(&args[0]);
-                    let reply = match command.and_then(|it| long_running(&self.session, it, &args))
-                    {
-                        Some(access) => Box::pin(self.execute_long(args, access)).await?,
-                        None => self.session.execute(&args).await,
-                    };
+                    let mut reply =
+                        match command.and_then(|it| long_running(&self.session, it, &args)) {
+                            Some(access) => Box::pin(self.execute_long(args, access)).await?,
+                            None => self.session.execute(&args).await,
+                        };
+                    if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
+                        reply = Box::pin(self.block(command, *blocked)).await?;
+                    }
+                    for push in std::mem::take(&mut self.session.pushes) {
+                        self.socket.output.push(push, self.session.protocol);
+                    }
                     self.send(command, reply).await?;
                     self.active_at = Instant::now();
                 }
-                None if self.socket.output.len() == 0 && !self.socket.has_backlog() => {
+                None if self.socket.output.is_empty() && !self.socket.has_backlog() => {
                     return Ok(());
                 }
                 // More input may arrive during the flush.
@@ -177,6 +195,22 @@ impl Connection {
                 self.flush().await?;
             }
         }
+    }
+
+    /// Encodes the messages that have arrived for a subscriber, up to one buffer of them.
+    async fn send_messages(&mut self) -> Result<(), End> {
+        self.session.refresh().map_err(|_| End::Orderly)?;
+        while let Some(message) = self
+            .session
+            .next_message()
+            .map_err(|()| SocketError::Unread)?
+        {
+            self.socket.output.push(message, self.session.protocol);
+            if self.socket.output.len() >= TURN_BYTES {
+                return Ok(self.flush().await?);
+            }
+        }
+        Ok(())
     }
 
     /// Returns the next command that has arrived. In a long pipeline, it reads further input without waiting.
@@ -226,12 +260,10 @@ impl Connection {
 
     async fn send(&mut self, command: Option<&Command>, reply: Reply) -> Result<(), End> {
         self.is_refused = invites_retry(&reply);
-        match reply {
-            Reply::Array(items) => {
-                let access = command.and_then(Command::access);
-                Box::pin(self.send_array(items, access)).await?;
-            }
-            reply => self.socket.output.push(reply, self.session.protocol),
+        if reply.items().is_some() {
+            Box::pin(self.send_array(reply, command.and_then(Command::access))).await?;
+        } else {
+            self.socket.output.push(reply, self.session.protocol);
         }
         self.take_turns(COMMAND_TURN_BYTES).await;
         Ok(())
@@ -262,18 +294,18 @@ impl Connection {
     /// Runs a command that may take long, unless its client leaves.
     async fn execute_long(&mut self, args: Vec<Bytes>, access: Access) -> Result<Reply, End> {
         let bytes_max = self.command_bytes_max();
-        let abandoned = async {
+        let left = async {
             // A client may close its side and still wait for the reply, or not care for the reply of a write.
             sleep(ABANDON_AFTER).await;
             while !self.socket.has_ended(bytes_max)? {
                 sleep(ABANDON_AFTER / 4).await;
             }
-            Err(End::Refused(Error::abandoned(access)))
+            Err(End::Refused(abandoned(access)))
         };
         let result = tokio::select! {
             biased;
             reply = self.session.execute(&args) => Ok(reply),
-            end = abandoned => end,
+            end = left => end,
         };
         if args.len() > ARGS_INLINE_MAX {
             tokio::task::spawn_blocking(move || drop(args));
@@ -284,10 +316,10 @@ impl Connection {
     /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
     ///
     /// The reply of a read is refused unless it fits into the memory budget, so that a slow client is not cut off in it.
-    async fn send_array(&mut self, items: Vec<Reply>, access: Option<Access>) -> Result<(), End> {
+    async fn send_array(&mut self, reply: Reply, access: Option<Access>) -> Result<(), End> {
+        let items = reply.items().unwrap_or_default();
         // Values that repeat share their memory, and a command reads only so much.
-        self.socket.pending_bytes =
-            size_of_val(&items[..]) + held_by(&items).min(TXN_READ_BYTES_MAX);
+        self.socket.pending_bytes = size_of_val(items) + held_by(items).min(TXN_READ_BYTES_MAX);
         if self.socket.pending_bytes > SMALL && access == Some(Access::Read) {
             self.charge_buffers();
             // The buffer for encoding doubles as it grows.
@@ -299,16 +331,16 @@ impl Connection {
                 return Ok(());
             }
         }
-        self.socket.output.begin_array(items.len());
-        let mut arrays = vec![items.into_iter()];
+        let mut arrays = vec![vec![reply].into_iter()];
         while let Some(array) = arrays.last_mut() {
             match array.next() {
                 None => drop(arrays.pop()),
-                Some(Reply::Array(items)) => {
-                    self.socket.output.begin_array(items.len());
-                    arrays.push(items.into_iter());
-                }
-                Some(item) => self.socket.output.push(item, self.session.protocol),
+                Some(item) => arrays.push(
+                    self.socket
+                        .output
+                        .begin(item, self.session.protocol)
+                        .into_iter(),
+                ),
             }
             if self.socket.output.len() >= TURN_BYTES {
                 self.flush().await?;
@@ -372,7 +404,7 @@ impl Connection {
         End::Refused(Error::invalid(format!("Protocol error: {reason}")))
     }
 
-    /// Waits for more input.
+    /// Waits for more input, or for a message.
     async fn wait(
         &mut self,
         mut stop: Pin<&mut impl Future<Output = ()>>,
@@ -392,6 +424,7 @@ impl Connection {
                     self.check()?;
                 }
                 received = self.socket.receive() => break received?,
+                () = self.session.message_arrival() => return Ok(()),
             }
         };
         self.pipeline_bytes += bytes;
@@ -440,7 +473,7 @@ impl Connection {
                 return session.warn("closed: it does not read its replies");
             }
             End::Lost(SocketError::OutOfMemory) => {
-                if socket.output.len() > 0 {
+                if !socket.output.is_empty() {
                     session.warn("closed: its unread replies exceed limits.bodies");
                 }
                 // An error must not become an item of an unfinished array.

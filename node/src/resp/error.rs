@@ -1,120 +1,26 @@
-//! Error replies. Their first word is the code on which clients act.
+//! Turns the errors of the node into error replies.
 //!
 //! Invariant: clients repeat a command after `TRYAGAIN` and `LOADING`, so both mean that nothing was written. A write
 //! that may have taken effect is always `UNKNOWN`.
-
-use std::borrow::Cow;
-use std::fmt::Display;
 
 use torc_protocol::client::ClientError;
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::register::Outcome;
 use torc_protocol::transaction::TXN_READ_BYTES_MAX;
+use torc_redis::Error;
 
 use crate::config::format_duration;
 use crate::service::auth::Denial;
 use crate::service::keys::{Access, BulkError, KeyError};
 use crate::status::NotReady;
 
-/// Maximum bytes of a client's argument that an error repeats.
-const QUOTED_BYTES_MAX: usize = 128;
-
-#[derive(Clone, Debug)]
-pub(super) struct Error {
-    pub(super) text: Cow<'static, str>,
-    /// The equivalent HTTP status, for metrics and the audit log.
-    pub(super) status: u16,
-    /// Whether it belongs in the audit log.
-    pub(super) is_denial: bool,
-    /// Whether an argument that Redis accepts exceeds a limit of torc.
-    pub(super) is_over_limit: bool,
-}
-
-impl Error {
-    pub(super) const SYNTAX: Self = Self::fixed("ERR syntax error");
-    pub(super) const NOT_INTEGER: Self = Self::fixed("ERR value is not an integer or out of range");
-    pub(super) const OVERFLOW: Self = Self::fixed("ERR increment or decrement would overflow");
-
-    pub(super) const fn fixed(text: &'static str) -> Self {
-        Self {
-            text: Cow::Borrowed(text),
-            status: 400,
-            is_denial: false,
-            is_over_limit: false,
-        }
+/// Ends a command whose client has closed its side of the connection.
+pub(super) fn abandoned(access: Access) -> Error {
+    let reason = "the command was stopped, because the client has closed the connection";
+    match access {
+        Access::Read => Error::invalid(reason),
+        Access::Write => Error::unknown(reason),
     }
-
-    pub(super) fn new(status: u16, code: &str, message: impl Display) -> Self {
-        Self {
-            text: format!("{code} {message}").into(),
-            status,
-            is_denial: matches!(status, 401 | 403),
-            is_over_limit: false,
-        }
-    }
-
-    pub(super) fn invalid(message: impl Display) -> Self {
-        Self::new(400, "ERR", message)
-    }
-
-    pub(super) fn arity(command: &str) -> Self {
-        Self::invalid(format!("wrong number of arguments for '{command}' command"))
-    }
-
-    pub(super) fn subcommand(given: &[u8], known: &str) -> Self {
-        Self::invalid(format!(
-            "unknown subcommand '{}'. torc has {known}.",
-            quoted(given)
-        ))
-    }
-
-    /// Returns the text without its code.
-    pub(super) fn message(&self) -> &str {
-        self.text.split_once(' ').map_or("", |(_, message)| message)
-    }
-
-    /// Returns the `outcome` label in metrics.
-    pub(super) fn outcome(&self) -> &'static str {
-        match self.status {
-            _ if self.text.starts_with("UNKNOWN") => "unknown",
-            401 | 403 => "denied",
-            429 | 500.. => "unavailable",
-            _ => "invalid",
-        }
-    }
-
-    /// Ends a command whose client has closed its side of the connection.
-    pub(super) fn abandoned(access: Access) -> Self {
-        let reason = "the command was stopped, because the client has closed the connection";
-        match access {
-            Access::Read => Self::invalid(reason),
-            Access::Write => Self::unknown(reason),
-        }
-    }
-
-    /// Returns whether the command was refused, and a client may repeat it at once.
-    pub(super) fn invites_retry(&self) -> bool {
-        self.text.starts_with("TRYAGAIN")
-    }
-
-    /// Returns the error of a read that ran together with writes whose outcome is unknown.
-    pub(super) fn beside_unknown() -> Self {
-        Self::try_again(503, "the writes around it in the pipeline have failed")
-    }
-
-    fn try_again(status: u16, reason: impl Display) -> Self {
-        Self::new(status, "TRYAGAIN", format!("nothing was written: {reason}"))
-    }
-
-    fn unknown(reason: impl Display) -> Self {
-        let message = format!("the write may or may not take effect: {reason}");
-        Self::new(503, "UNKNOWN", message)
-    }
-}
-
-/// Returns a client's argument as printable text.
-pub(super) fn quoted(arg: &[u8]) -> impl Display {
-    arg[..arg.len().min(QUOTED_BYTES_MAX)].escape_ascii()
 }
 
 impl From<Denial> for Error {
@@ -173,6 +79,8 @@ impl From<KeyError> for Error {
                 ),
             ),
             KeyError::EmptyKey => Self::invalid("torc does not store the empty key"),
+            KeyError::HiddenKey => Self::invalid("keys with this prefix are reserved for torc"),
+            KeyError::Command(error) => *error,
             KeyError::KeyTooLong(len) => Self::invalid(format!(
                 "the key has {len} bytes; the limit is {KEY_LEN_MAX}"
             )),

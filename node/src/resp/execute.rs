@@ -4,12 +4,10 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use torc_protocol::register::{Addition, Expiry, Outcome, Tags};
+use torc_redis::{Blocked, Db, Error, ExpireIf, Guard, Op, Query, Reply, Returns, Set};
 use torc_ring::Feature;
 
 use super::commands::{Command, Kind};
-use super::error::Error;
-use super::op::{ExpireIf, Guard, Op, Query, Returns, Set};
-use super::reply::Reply;
 use super::session::Session;
 use crate::service::keys::{
     Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, ReadFrom, Request, Slot,
@@ -34,11 +32,11 @@ impl Reads {
             return false;
         };
         // No read of one key has more arguments, and a long list is slow to parse.
-        let (Kind::Key(Access::Read, parse), ..=4) = (command.kind, args.len()) else {
+        let (Kind::Key(Access::Read, data), ..=4) = (command.kind, args.len()) else {
             return false;
         };
         let args = &args[1..];
-        match command.check_arity(args).and_then(|()| parse(args)) {
+        match command.check_arity(args).and_then(|()| data.parse(args)) {
             Ok(Op::Read(key, query)) if check_key(&key).is_ok() => {
                 self.keys.push(key);
                 self.queries.push((command, query));
@@ -98,6 +96,16 @@ impl Session {
         self.run_admitted(&self.bucket().await?, op).await
     }
 
+    /// Runs a blocking command once, and also returns what it would wait for.
+    pub(super) async fn run_blocking(
+        &self,
+        access: Access,
+        op: Op,
+    ) -> Result<(Reply, Option<Blocked>), Error> {
+        let _slot = self.admit(access)?;
+        self.run_as_one(&self.bucket().await?, op).await
+    }
+
     pub(super) async fn run_admitted(&self, bucket: &OpenBucket, op: Op) -> Result<Reply, Error> {
         match op {
             Op::Set(set)
@@ -118,12 +126,16 @@ impl Session {
                     addition,
                     ttl: None,
                 };
-                match self
-                    .write(bucket, (key, change, WriteOptions::default()))
-                    .await?
-                {
-                    Some(Written::Counted { value, .. }) => Ok(Reply::Integer(value)),
-                    _ => Err(KeyError::Internal.into()),
+                let write = (key.clone(), change, WriteOptions::default());
+                match self.write(bucket, write).await {
+                    Ok(Some(Written::Counted { value, .. })) => Ok(Reply::Integer(value)),
+                    // A collection gets another error.
+                    Err(KeyError::NotApplied(Outcome::NotANumber))
+                        if bucket.cluster_supports(Feature::Collections) =>
+                    {
+                        Box::pin(self.evaluate(bucket, Op::Incr(key, by))).await
+                    }
+                    other => Err(other.err().unwrap_or(KeyError::Internal).into()),
                 }
             }
             Op::Expire(key, expiry @ Expiry::After(_), only) if only == ExpireIf::default() => {
@@ -179,10 +191,23 @@ impl Session {
             }
             _ => {}
         }
-        let (set, request) = self.key_set(op.key_count(), |set| op.add_keys(set)).await?;
-        Ok(keys
-            .execute(request, bucket, set, move |draft| op.apply(draft))
-            .await?)
+        Ok(self.run_as_one(bucket, op).await?.0)
+    }
+
+    async fn run_as_one(
+        &self,
+        bucket: &OpenBucket,
+        op: Op,
+    ) -> Result<(Reply, Option<Blocked>), Error> {
+        let (set, request) = self.key_set(op.key_count(), |set| set.add_op(&op)).await?;
+        let apply = move |db: &mut Db<'_>| Ok(op.apply(db));
+        Ok(self.keys().execute(request, bucket, set, apply).await?)
+    }
+
+    pub(super) fn empty_key_set(&self) -> KeySet {
+        let mut set = KeySet::default();
+        (set.protocol, set.database) = (self.protocol, self.database);
+        set
     }
 
     /// Collects the keys of a command with `count` of them, and counts them against the rate limits.
@@ -191,7 +216,7 @@ impl Session {
         count: usize,
         add: impl FnOnce(&mut KeySet),
     ) -> Result<(KeySet, Request<'_>), KeyError> {
-        let (keys, request, mut set) = (self.keys(), self.request(), KeySet::default());
+        let (keys, request, mut set) = (self.keys(), self.request(), self.empty_key_set());
         keys.compute(count * ITEM_WORK / 4, request.timeout, || add(&mut set))
             .await?;
         let request = keys

@@ -1,14 +1,14 @@
 //! `INFO`, `CONFIG GET` and `COMMAND`: the facts about a server that clients ask for.
 
 use std::fmt::Write as _;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
+use torc_redis::args::{glob, is};
+use torc_redis::{Error, Keys, Reply, quoted};
 
 use super::commands::{COMMANDS, Command, Kind};
-use super::error::{Error, quoted};
-use super::keyspace::glob;
-use super::parse::is;
-use super::reply::Reply;
 use super::session::Session;
 use crate::config::Durability;
 use crate::service::keys::Access;
@@ -18,7 +18,34 @@ pub(super) const REDIS_VERSION: &str = "7.2.0";
 /// Maximum arguments of `COMMAND INFO` and `CONFIG GET`, whose replies or work far exceed their requests.
 const NAMES_MAX: usize = 256;
 
-pub(super) fn info(session: &Session, args: &[Bytes]) -> Reply {
+/// Returns a line for each database that has keys, and whose keys the caller may all read.
+async fn keyspace(session: &Session) -> String {
+    let (shared, caller) = (&session.shared, &session.caller);
+    let line = async |number: usize| {
+        let name = &shared.keys.settings().resp_buckets[number];
+        let (keys, bucket) = (
+            shared.keys.charged_to(caller, name),
+            shared.keys.bucket(name).ok()?,
+        );
+        bucket.authorize(caller, Access::Read, b"").ok()?;
+        let count = shared.counters[number].count(&keys, bucket).await?;
+        let (all, expiring) = (count.all, count.expiring);
+        (all > 0).then(|| format!("db{number}:keys={all},expires={expiring},avg_ttl=0\r\n"))
+    };
+    let lines: Vec<_> = (0..shared.counters.len()).map(line).collect();
+    join_all(lines).await.into_iter().flatten().collect()
+}
+
+pub(super) async fn info(session: &Session, args: &[Bytes]) -> Reply {
+    let is_wanted = |name| {
+        let names = [name, "default", "all", "everything"];
+        args.is_empty() || args.iter().any(|arg| names.iter().any(|it| is(arg, it)))
+    };
+    let keyspace = if is_wanted("Keyspace") {
+        keyspace(session).await
+    } else {
+        String::new()
+    };
     let shared = &session.shared;
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\nserver_name:torc\r\ntorc_version:{}\r\n\
@@ -28,9 +55,10 @@ pub(super) fn info(session: &Session, args: &[Bytes]) -> Reply {
         shared.started.elapsed().as_secs(),
     );
     let clients = format!(
-        "connected_clients:{}\r\nmaxclients:{}\r\n",
+        "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\n",
         shared.metrics.resp_connections(),
         shared.keys.settings().limits.connections,
+        shared.blocked.load(Ordering::Relaxed),
     );
     let is_loading =
         !session.caller.has_policy || session.caller.require_current_tokens(Access::Read).is_err();
@@ -42,11 +70,11 @@ pub(super) fn info(session: &Session, args: &[Bytes]) -> Reply {
         ("Persistence", &persistence),
         ("Replication", "role:master\r\nconnected_slaves:0\r\n"),
         ("Cluster", "cluster_enabled:0\r\n"),
+        ("Keyspace", &keyspace),
     ];
     let mut text = String::new();
     for (name, fields) in sections {
-        let names = [name, "default", "all", "everything"];
-        if args.is_empty() || args.iter().any(|arg| names.iter().any(|it| is(arg, it))) {
+        if is_wanted(name) {
             let separator = if text.is_empty() { "" } else { "\r\n" };
             let _ = write!(text, "{separator}# {name}\r\n{fields}");
         }
@@ -96,7 +124,7 @@ pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> 
         Some((given.map_or(name.into(), Bytes::clone), value))
     };
     let matched = parameters.into_iter().zip(first_matches);
-    Ok(Reply::Map(matched.filter_map(select).collect()))
+    Ok(Reply::map(matched.filter_map(select)))
 }
 
 pub(super) fn command(args: &[Bytes]) -> Result<Reply, Error> {
@@ -121,16 +149,20 @@ pub(super) fn command(args: &[Bytes]) -> Result<Reply, Error> {
 
 fn describe(command: &Command) -> Reply {
     let flags = match (command.kind, command.access()) {
-        (Kind::Exec | Kind::Watch, _) | (_, None) => Vec::new(),
+        (Kind::Exec | Kind::Watch | Kind::Eval(_), _) | (_, None) => Vec::new(),
         (_, Some(Access::Read)) => vec![Reply::Status("readonly")],
         (_, Some(Access::Write)) => vec![Reply::Status("write")],
     };
-    let (last, step) = command.keys;
+    let (first, last, step) = match command.keys {
+        Keys::Range(first, last, step) if command.name != "xinfo" => (first, last, step),
+        Keys::TargetAndCounted => (1, 1, 1),
+        _ => (0, 0, 0),
+    };
     let mut fields = vec![
         Reply::bulk(command.name),
         Reply::count(command.arity),
         Reply::Set(flags),
-        Reply::count(step != 0),
+        Reply::count(first),
         Reply::count(last),
         Reply::count(step),
     ];

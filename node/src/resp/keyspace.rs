@@ -1,26 +1,20 @@
 //! Commands on a whole bucket: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
 
 use bytes::Bytes;
+use torc_redis::args::{cursor, glob, integer, is};
+use torc_redis::glob::Glob;
+use torc_redis::{Error, Kind, Reply};
 
 use super::commands::Keyspace;
-use super::error::Error;
-use super::glob::{Glob, PATTERN_BYTES_MAX};
-use super::parse::{integer, is};
-use super::reply::Reply;
 use super::request::ARG_BYTES;
 use super::session::Session;
 use crate::memory_budget::{BATCH_BYTES_MAX, SMALL, Share};
-use crate::service::keys::Access;
+use crate::service::keys::{Access, OpenBucket};
 
 /// Ten times Redis's, because each page asks most nodes.
 const SCAN_COUNT: usize = 100;
 /// Maximum keys in the reply of `KEYS`.
 const KEYS_MAX: usize = 100_000;
-
-pub(super) fn glob(pattern: &[u8]) -> Result<Glob, Error> {
-    let too_long = || Error::invalid(format!("the pattern exceeds {PATTERN_BYTES_MAX} bytes"));
-    Glob::new(pattern).ok_or_else(too_long)
-}
 
 impl Session {
     pub(super) async fn keyspace(&self, which: Keyspace, args: &[Bytes]) -> Result<Reply, Error> {
@@ -33,14 +27,12 @@ impl Session {
     }
 
     async fn scan(&self, args: &[Bytes]) -> Result<Reply, Error> {
-        let cursor = std::str::from_utf8(&args[0]).ok();
-        let cursor = cursor.and_then(|text| text.parse::<u64>().ok());
-        let cursor = cursor.ok_or(Error::fixed("ERR invalid cursor"))?;
-        let (mut pattern, mut count, mut wants_strings) = (&b"*"[..], SCAN_COUNT, true);
+        let cursor = cursor(&args[0])?;
+        let (mut pattern, mut count, mut kind) = (&b"*"[..], SCAN_COUNT, None);
         for option in args[1..].chunks(2) {
             match option {
                 [name, value] if is(name, "match") => pattern = value,
-                [name, value] if is(name, "type") => wants_strings = is(value, "string"),
+                [name, value] if is(name, "type") => kind = Some(value),
                 [name, value] if is(name, "count") => {
                     let given = usize::try_from(integer(value)?).ok();
                     count = given.filter(|count| *count > 0).ok_or(Error::SYNTAX)?;
@@ -52,14 +44,39 @@ impl Session {
         let _slot = self.admit(Access::Read)?;
         let bucket = self.bucket().await?;
         let walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
-        let (keys, next) = if wants_strings {
-            walk.page(cursor, count).await?
-        } else {
-            (Vec::new(), 0)
-        };
-        let keys = self.filter(&glob, keys).await?.into_iter();
-        let keys = Reply::Array(keys.map(Reply::Bulk).collect());
-        Ok(Reply::Array(vec![Reply::bulk(next.to_string()), keys]))
+        let (keys, next) = walk.page(cursor, count).await?;
+        let mut keys = self.filter(&glob, keys).await?;
+        if let Some(kind) = kind {
+            keys = self.of_type(&bucket, keys, kind).await?;
+        }
+        Ok(Reply::Array(vec![
+            Reply::bulk(next.to_string()),
+            Reply::bulks(keys),
+        ]))
+    }
+
+    async fn of_type(
+        &self,
+        bucket: &OpenBucket,
+        keys: Vec<Bytes>,
+        kind: &[u8],
+    ) -> Result<Vec<Bytes>, Error> {
+        if !bucket.supports_conditions() {
+            return Ok(if is(kind, "string") { keys } else { Vec::new() });
+        }
+        let (mut request, mut matching) = (self.request(), Vec::new());
+        request.timeout = self.keys().settings().deadline + self.keys().extra_time(keys.len());
+        let read = self.keys().get_each(request, bucket, keys, |key, found| {
+            matching.extend(
+                found
+                    .entry()
+                    .filter(|it| is(kind, Kind::name_of(it)))
+                    .map(|_| key),
+            );
+            Ok(())
+        });
+        read.await?;
+        Ok(matching)
     }
 
     /// Compiles a pattern, and counts a large one against the memory budget.

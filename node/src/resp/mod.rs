@@ -2,22 +2,20 @@
 //! specification.
 //!
 //! `server` accepts connections, `connection` runs each one's loop over a `socket`, and `session` dispatches by the
-//! table in `commands`. Key commands become an `op` in `parse`, and run in `execute`, or as part of a `pipeline` or a `transaction`.
+//! table in `commands`. Commands on keys get their meaning from [`torc_redis`], and run in `execute`, or as part of a `pipeline` or a `transaction`.
 
 mod client;
 mod commands;
 mod connection;
 mod error;
 mod execute;
-mod float;
-mod glob;
 mod info;
+mod key_counts;
 mod keyspace;
-mod op;
-mod parse;
 mod pipeline;
-mod reply;
+mod pubsub;
 mod request;
+mod scripts;
 mod server;
 mod session;
 mod socket;
@@ -44,6 +42,10 @@ struct Shared {
     warnings: LogRateLimiter,
     /// The number of connections that are running several writes of a pipeline.
     pipelines: Arc<AtomicUsize>,
+    /// The number of connections that wait in a blocking command.
+    blocked: AtomicUsize,
+    /// One for each database.
+    counters: Vec<Arc<key_counts::Counter>>,
 }
 
 impl Shared {

@@ -12,14 +12,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use torc_protocol::transaction::NARROW_KEYS_MAX;
+use torc_redis::{Db, Error, Op, Reply};
 
 use super::commands::{Command, Kind};
-use super::error::Error;
-use super::op::Op;
-use super::reply::Reply;
 use super::session::{SHORT_ARGS_MAX, Session, args_bytes};
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{Access, Draft, KeyError, KeySet, OpenBucket};
+use crate::service::keys::{Access, KeyError, OpenBucket};
 
 /// Maximum number of commands in a batch.
 const COMMANDS_MAX: usize = 1_024;
@@ -69,6 +67,8 @@ impl Batch {
     pub(super) fn push(&mut self, session: &Session, args: Vec<Bytes>) -> Option<Vec<Bytes>> {
         let command = Command::find(&args[0]).filter(|_| args.len() <= SHORT_ARGS_MAX);
         let command = command.filter(|command| match command.kind {
+            Kind::Key(_, data) if data.may_block => false,
+            Kind::Eval(call) => !call.has_source && session.is_linearizable(),
             Kind::Key(Access::Write, _) => true,
             Kind::Key(Access::Read, _) => self.len() > 0 && session.is_linearizable(),
             _ => false,
@@ -89,15 +89,14 @@ impl Batch {
     }
 
     /// Parses the first commands, up to one that is invalid.
-    fn ops(&self) -> impl Iterator<Item = Op> {
+    fn ops(&self, session: &Session) -> impl Iterator<Item = Op> {
         self.commands.iter().map_while(|(command, args)| {
-            let Kind::Key(_, parse) = command.kind else {
-                return None;
-            };
-            command
-                .check_arity(&args[1..])
-                .and_then(|()| parse(&args[1..]))
-                .ok()
+            command.check_arity(&args[1..]).ok()?;
+            match command.kind {
+                Kind::Key(_, data) => data.parse(&args[1..]).ok(),
+                Kind::Eval(call) => session.parse_known_call(call, &args[1..]),
+                _ => None,
+            }
         })
     }
 }
@@ -146,13 +145,13 @@ impl Session {
 
     /// Returns no replies if the commands are to run alone.
     async fn run_as_program(&self, bucket: &OpenBucket, batch: &mut Batch) -> Vec<Reply> {
-        let (mut keys, mut ops) = (KeySet::default(), Vec::new());
-        for op in batch.ops() {
+        let (mut keys, mut ops) = (self.empty_key_set(), Vec::new());
+        for op in batch.ops(self) {
             // More keys would be no faster, and other clients would wait longer for them.
             if keys.len() + op.key_count() > NARROW_KEYS_MAX {
                 break;
             }
-            op.add_keys(&mut keys);
+            keys.add_op(&op);
             ops.push(op);
         }
         let count = ops.len();
@@ -161,17 +160,20 @@ impl Session {
             batch.alone = count;
             return Vec::new();
         }
-        let function = move |draft: &mut Draft| ops.iter().map(|op| op.apply(draft)).collect();
+        let function = move |db: &mut Db<'_>| Ok(ops.iter().map(|op| op.apply(db)).collect());
         match self
             .keys()
             .execute(self.request(), bucket, keys, function)
             .await
         {
-            Ok(replies) => replies,
+            Ok((replies, _)) => replies,
             Err(error) if matches!(error, KeyError::Internal) || error.may_have_applied() => {
                 let unknown = Error::from(error);
                 let reply = |(command, _): &(&Command, _)| match command.access() {
-                    Some(Access::Read) => Error::beside_unknown().into(),
+                    Some(Access::Read) => {
+                        Error::try_again(503, "the writes around it in the pipeline have failed")
+                            .into()
+                    }
                     _ => unknown.clone().into(),
                 };
                 batch.commands.iter().take(count).map(reply).collect()
@@ -187,7 +189,7 @@ impl Session {
     async fn run_concurrently(&self, bucket: &OpenBucket, batch: &Batch) -> Vec<Reply> {
         let keys_max = self.keys().concurrency(CONCURRENT_MAX.0);
         let mut by_key = BTreeMap::<Bytes, Vec<(usize, Op)>>::new();
-        for (index, op) in batch.ops().enumerate() {
+        for (index, op) in batch.ops(self).enumerate() {
             let key = match &op {
                 Op::Set(set) => &set.key,
                 Op::Delete(keys) if keys.len() == 1 => &keys[0],

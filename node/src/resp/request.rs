@@ -4,6 +4,7 @@
 //! bounded number of times. Requests do not nest. This file is also compiled into a fuzz target.
 
 use bytes::Bytes;
+use torc_redis::args::integer;
 
 /// The memory that an argument takes besides its content, in bytes.
 pub(crate) const ARG_BYTES: usize = 48;
@@ -147,16 +148,6 @@ impl Parser {
     }
 }
 
-/// Parses a signed 64-bit number as Redis does: without a plus sign, leading zeros or spaces.
-pub(crate) fn integer(text: &[u8]) -> Option<i64> {
-    match text {
-        b"0" | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..] => {
-            std::str::from_utf8(text).ok()?.parse().ok()
-        }
-        _ => None,
-    }
-}
-
 /// Consumes a line of one type byte and a number, if it is complete.
 fn header(input: &mut &[u8], invalid: &'static str) -> Result<Option<i64>, ParseError> {
     let window = &input[..input.len().min(HEADER_BYTES_MAX)];
@@ -166,7 +157,9 @@ fn header(input: &mut &[u8], invalid: &'static str) -> Result<Option<i64>, Parse
         }
         return Ok(None);
     };
-    let number = window[1..end].strip_suffix(b"\r").and_then(integer);
+    let number = window[1..end]
+        .strip_suffix(b"\r")
+        .and_then(|it| integer(it).ok());
     *input = &input[end + 1..];
     number.map(Some).ok_or(ParseError::Malformed(invalid))
 }

@@ -10,9 +10,8 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use torc_redis::{Error, Protocol};
 
-use super::error::Error;
-use super::reply::Protocol;
 use super::request::TLS_HANDSHAKE;
 use super::session::Session;
 use super::socket::{LINGER, Socket, Stream};
@@ -22,6 +21,7 @@ use crate::error::HttpError;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::metrics::Shed;
 use crate::service::Handle;
+use crate::service::keys::KeyError;
 use crate::status::NotReady;
 use crate::tcp;
 
@@ -81,11 +81,18 @@ impl Listener {
             address: self.address,
             started: Instant::now(),
             pipelines: Arc::default(),
+            blocked: 0.into(),
+            counters: handle
+                .settings()
+                .resp_buckets
+                .iter()
+                .map(|_| Arc::default())
+                .collect(),
             warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),
         });
         let open = Arc::new(Semaphore::new(limits.connections));
         let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
-        let (mut tasks, mut id) = (JoinSet::new(), 0);
+        let (mut tasks, mut id, mut is_checked) = (JoinSet::new(), 0, false);
         let (closing, _) = watch::channel(false);
         let mut port = Port {
             address: self.socket.local_addr().unwrap_or(self.address),
@@ -100,6 +107,7 @@ impl Listener {
                 () = stopped(stop.clone()) => break,
                 Some(_) = tasks.join_next() => continue,
                 _ = checks.tick() => {
+                    is_checked = is_checked || check_database(&handle);
                     let is_closed = !port.follow(handle.ready());
                     closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed);
                     continue;
@@ -148,6 +156,20 @@ impl Listener {
     }
 }
 
+/// Warns unless database 0 has all commands. Returns false while the node has no config.
+fn check_database(handle: &Handle) -> bool {
+    let bucket = &handle.settings().resp_buckets[0];
+    match handle.keys().bucket(bucket) {
+        Err(KeyError::NotReady(_)) => return false,
+        Ok(open) if open.supports_conditions() => {}
+        _ => tracing::warn!(
+            bucket,
+            "Redis database 0 is not a linearizable bucket, so INCR, EXPIRE, MULTI, scripts and collections are refused; run `torc bucket create redis --conflict linearizable`, and start every node with `--resp-buckets redis`"
+        ),
+    }
+    true
+}
+
 /// The listening socket, which is open only while the node is ready.
 struct Port {
     address: SocketAddr,
@@ -189,7 +211,7 @@ impl Port {
     }
 }
 
-async fn stopped(mut stop: watch::Receiver<bool>) {
+pub(super) async fn stopped(mut stop: watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
@@ -210,7 +232,7 @@ async fn accept(
     };
     if let Ok(Some(stream)) = opened {
         let socket = Socket::new(stream, session.keys().clone());
-        connection::serve(session, socket, stopped(stop)).await;
+        connection::serve(session, socket, stop).await;
     }
 }
 

@@ -5,18 +5,17 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::Instant;
+use torc_redis::{Blocked, Error, Protocol, Reply};
 
 use super::Shared;
 use super::client::ClientInfo;
 use super::commands::{Command, Kind};
-use super::error::Error;
-use super::reply::{Protocol, Reply};
 use super::request::ARG_BYTES;
 use super::transaction::Transaction;
 use crate::service::Keys;
 use crate::service::audit::AuditEntry;
 use crate::service::auth::Caller;
-use crate::service::keys::{Access, ITEM_WORK, OpenBucket, Request, Slot};
+use crate::service::keys::{Access, ITEM_WORK, OpenBucket, Request, Slot, Subscriber};
 
 /// A command with more arguments is slow to parse and to free.
 pub(super) const ARGS_INLINE_MAX: usize = 4_096;
@@ -41,6 +40,11 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
+    pub(super) subscriber: Option<Subscriber>,
+    /// The replies that precede that of the last command.
+    pub(super) pushes: Vec<Reply>,
+    /// Set if the last command is to wait.
+    pub(super) blocked: Option<Box<Blocked>>,
     /// Set by `QUIT`.
     pub(super) is_done: bool,
     /// The request id of all of its commands.
@@ -61,6 +65,9 @@ impl Session {
             protocol: Protocol::default(),
             client: ClientInfo::default(),
             transaction: Transaction::default(),
+            subscriber: None,
+            pushes: Vec::new(),
+            blocked: None,
             is_done: false,
             trace: format!("resp-{id}").into(),
             deadline: Instant::now(),
@@ -116,7 +123,7 @@ impl Session {
         self.caller.authenticate().is_ok()
     }
 
-    fn bucket_name(&self) -> &str {
+    pub(super) fn bucket_name(&self) -> &str {
         &self.keys().settings().resp_buckets[self.database]
     }
 
@@ -167,6 +174,7 @@ impl Session {
         if command.needs_token() {
             self.caller.authenticate()?;
         }
+        self.check_subscriber(command)?;
         Ok(command)
     }
 
@@ -192,11 +200,32 @@ impl Session {
                 self.transaction = Transaction::default();
                 Ok(Reply::OK)
             }
-            Kind::Key(access, parse) if args.len() > ARGS_INLINE_MAX => {
-                let op = Box::pin(self.parse(args, parse)).await??;
+            Kind::Key(access, data) if data.may_block => {
+                let (reply, blocked) =
+                    Box::pin(self.run_blocking(access, data.parse(args)?)).await?;
+                self.blocked = blocked.map(Box::new);
+                Ok(reply)
+            }
+            Kind::Key(access, data) if args.len() > ARGS_INLINE_MAX => {
+                let op = Box::pin(self.parse(args, |args| data.parse(args))).await??;
                 self.run(access, op).await
             }
-            Kind::Key(access, parse) => self.run(access, parse(args)?).await,
+            Kind::Key(access, data) => self.run(access, data.parse(args)?).await,
+            Kind::Eval(call) => Box::pin(self.eval(call, args)).await,
+            Kind::Script => Box::pin(self.script(args)).await,
+            Kind::Publish => Box::pin(self.publish(args)).await,
+            Kind::Pubsub => Box::pin(self.pubsub(args)).await,
+            Kind::Subscribe {
+                is_pattern,
+                adds: true,
+            } => Box::pin(self.subscribe(command, args, is_pattern)).await,
+            Kind::Subscribe { is_pattern, .. } => Ok(self.unsubscribe(command, args, is_pattern)),
+            Kind::Info => Ok(Box::pin(super::info::info(self, args)).await),
+            // Only `PING` gets here.
+            Kind::Pure(_) if self.is_only_subscriber() && args.len() <= 1 => Ok(Reply::bulks([
+                "pong".into(),
+                args.first().cloned().unwrap_or_default(),
+            ])),
             Kind::Pure(reply) => reply(args),
             Kind::Local(run) => {
                 // Each byte of a pattern in `CONFIG GET` fills a column of its table.
@@ -212,7 +241,7 @@ impl Session {
     pub(super) async fn parse<T>(
         &self,
         args: &[Bytes],
-        parse: fn(&[Bytes]) -> T,
+        parse: impl FnOnce(&[Bytes]) -> T,
     ) -> Result<T, Error> {
         let (work, timeout) = (args.len() * ITEM_WORK / 8, self.request().timeout);
         Ok(self.keys().compute(work, timeout, || parse(args)).await?)

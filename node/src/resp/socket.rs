@@ -15,8 +15,8 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout, timeout_at};
+use torc_redis::Output;
 
-use super::reply::Output;
 use super::request::{ParseError, Parser};
 use crate::memory_budget::{SMALL, Share};
 use crate::service::Keys;
@@ -241,14 +241,30 @@ impl Socket {
     /// Returns whether the client has closed its side. It looks through up to `input_bytes_max` of input for that.
     pub(super) fn has_ended(&mut self, input_bytes_max: usize) -> Result<bool, SocketError> {
         while !self.is_at_end
-            && self.backlog.len() < input_bytes_max
-            && !self.has_lost_input()
-            && self.reserve_block()
+            && self.has_room(input_bytes_max)
             && let Some(read) = poll_fn(|cx| self.poll_backlog(cx)).now_or_never()
         {
             read?;
         }
         Ok(self.is_at_end)
+    }
+
+    /// Waits until [`Self::has_ended`], or until the connection fails. It is cancel safe.
+    pub(super) async fn ended(&mut self, input_bytes_max: usize) {
+        let ended = poll_fn(|cx| {
+            while !self.is_at_end {
+                if !self.has_room(input_bytes_max) {
+                    return Poll::Pending;
+                }
+                ready!(self.poll_backlog(cx))?;
+            }
+            Poll::Ready(io::Result::Ok(()))
+        });
+        let _ = ended.await;
+    }
+
+    fn has_room(&mut self, input_bytes_max: usize) -> bool {
+        self.backlog.len() < input_bytes_max && !self.has_lost_input() && self.reserve_block()
     }
 
     /// Buffers the input that has arrived, up to `input_bytes_max`, as far as there is memory for it.
@@ -327,7 +343,7 @@ impl Socket {
 
     /// Writes until the output is empty.
     fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.output.len() > 0 {
+        while !self.output.is_empty() {
             let mut slices = [IoSlice::new(&[]); 64];
             let used = self.output.unsent(&mut slices);
             let stream = Pin::new(&mut self.stream);

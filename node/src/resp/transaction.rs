@@ -8,16 +8,14 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX, TXN_KEYS_MAX};
+use torc_redis::args::integer;
+use torc_redis::{Db, Error, Op, Reply};
 use torc_ring::BucketId;
 
 use super::commands::{Command, Kind};
-use super::error::Error;
-use super::op::Op;
-use super::reply::Reply;
-use super::request::integer;
 use super::session::{Session, args_bytes};
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{Access, Draft, ITEM_WORK, KeyError, KeySet, Need, Observed};
+use crate::service::keys::{Access, ITEM_WORK, KeyError, KeySet, Need, Observed};
 
 const COMMANDS_MAX: usize = 20_000;
 /// The memory that a queued command takes besides its arguments, in bytes.
@@ -72,7 +70,7 @@ impl Transaction {
         let is_wide = ops.clone().map(Op::key_count).sum::<usize>() > NARROW_KEYS_MAX;
         is_wide.then(|| {
             let mut keys = KeySet::default();
-            ops.for_each(|op| op.add_keys(&mut keys));
+            ops.for_each(|op| keys.add_op(op));
             keys.access()
         })
     }
@@ -166,7 +164,7 @@ impl Session {
     /// Checks what Redis checks when it queues a command. Other errors are replies inside that of `EXEC`.
     async fn prepare(&self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
         let op = match command.kind {
-            Kind::Key(_, parse) => match self.parse(args, parse).await? {
+            Kind::Key(_, data) => match self.parse(args, |args| data.parse(args)).await? {
                 // Redis would run the command, so the others must not run without it.
                 Err(error) | Ok(Op::GetEx(_, Err(error))) if error.is_over_limit => {
                     return Err(error);
@@ -174,13 +172,24 @@ impl Session {
                 Ok(op) => op,
                 Err(error) => return Ok(Queued::Reply(error.into())),
             },
+            Kind::Eval(call) => match self.parse_call(call, args).await {
+                Ok(op) => op,
+                Err(error) if error.status == 400 && self.is_linearizable() => {
+                    return Ok(Queued::Reply(error.into()));
+                }
+                Err(error) => return Err(error),
+            },
+            _ if matches!(command.name, "publish" | "time") => {
+                let data = torc_redis::Command::find(command.name.as_bytes());
+                data.ok_or(KeyError::Internal)?.parse(args)?
+            }
             // The reply of `COMMAND` is far larger than its request.
             Kind::Pure(reply) if command.name != "command" => {
                 return Ok(Queued::Reply(reply(args).unwrap_or_else(Reply::Error)));
             }
             Kind::Unwatch => return Ok(Queued::Reply(Reply::OK)),
             Kind::Local(_) if command.name == "select" => {
-                if integer(&args[0]) != i64::try_from(self.database).ok() {
+                if integer(&args[0]).ok() != i64::try_from(self.database).ok() {
                     return Err(Error::invalid(
                         "a transaction can use only one database, so SELECT inside it must name the current one",
                     ));
@@ -192,9 +201,9 @@ impl Session {
         let (bucket, mut keys) = (self.bucket().await?, KeySet::default());
         let (work, timeout) = (op.key_count() * ITEM_WORK / 4, self.request().timeout);
         self.keys()
-            .compute(work, timeout, || op.add_keys(&mut keys))
+            .compute(work, timeout, || keys.add_op(&op))
             .await?;
-        keys.authorize(self.request(), &bucket)?;
+        keys.authorize(&self.caller, &bucket)?;
         bucket.require_transactions()?;
         Ok(Queued::Op(op))
     }
@@ -268,7 +277,7 @@ impl Session {
         let count = watched.len() + ops.iter().map(|op| op.key_count()).sum::<usize>();
         let add = |keys: &mut KeySet| {
             for op in &ops {
-                op.add_keys(keys);
+                keys.add_op(op);
             }
             for earlier in &watched {
                 keys.add(&earlier.key, Access::Read, Need::Metadata);
@@ -284,14 +293,17 @@ impl Session {
         transaction.check_bucket(bucket.id())?;
         // Other clients may wait for its keys, or for its place in their group.
         let time_max = self.keys().settings().deadline / 2;
-        let evaluate = move |draft: &mut Draft| {
-            if watched.iter().any(|earlier| earlier.has_changed(draft)) {
+        let evaluate = move |db: &mut Db<'_>| {
+            if watched
+                .iter()
+                .any(|earlier| earlier.has_changed(db.draft()))
+            {
                 return Ok(Reply::NullArray);
             }
             let began = Instant::now();
             let reply_to = |queued: &Queued| match queued {
-                _ if began.elapsed() > time_max => Err(KeyError::Busy),
-                Queued::Op(op) => op.apply(draft),
+                _ if began.elapsed() > time_max + db.script_time() => Err(KeyError::Busy),
+                Queued::Op(op) => Ok(op.apply(db)),
                 Queued::Reply(reply) => Ok(reply.clone()),
             };
             queue
@@ -303,7 +315,8 @@ impl Session {
         Ok(self
             .keys()
             .execute(request, &bucket, keys, evaluate)
-            .await?)
+            .await?
+            .0)
     }
 }
 

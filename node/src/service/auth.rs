@@ -78,6 +78,8 @@ pub(crate) struct Caller {
     pub(crate) freshness: Freshness,
     pub(super) grant: Option<Arc<Grant>>,
     expired: bool,
+    /// The node itself, which may use hidden keys.
+    pub(super) is_internal: bool,
 }
 
 impl Keys {
@@ -115,11 +117,29 @@ impl Caller {
             freshness: tokens.freshness,
             grant,
             expired,
+            is_internal: false,
+        }
+    }
+
+    /// Returns the caller of the node's own operations. It needs no token.
+    pub(super) fn internal() -> Self {
+        Self {
+            hash: None,
+            exposed: false,
+            enforced: false,
+            has_policy: true,
+            freshness: Freshness::Current,
+            grant: None,
+            expired: false,
+            is_internal: true,
         }
     }
 
     /// Looks the same secret up again, for a long request or the next one on a connection.
     pub(crate) fn refreshed(&self, keys: &Keys) -> Self {
+        if self.is_internal {
+            return self.clone();
+        }
         Self::new(keys, self.hash, self.exposed)
     }
 

@@ -5,25 +5,32 @@
 //! applies the rules of the bucket's conflict mode itself. A front end may run a check earlier, but never has to.
 
 mod admission;
+mod blocking;
 mod bucket;
 mod bulk;
 mod cache;
 mod changes;
+mod channels;
+mod collections;
+mod collector;
 mod compute;
 mod error;
 mod fetch;
+mod key_set;
 mod many;
 mod program;
 mod queued;
 mod quota;
 mod range_watch;
 pub(crate) mod scan;
+mod scripts;
 mod sealed_cursor;
 mod snapshots;
 #[cfg(test)]
 mod tests;
 mod token_scan;
 mod transaction;
+mod turns;
 mod walk;
 mod write;
 
@@ -31,13 +38,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
-pub(crate) use torc_protocol::io::program::{Draft, Entry, Need};
+pub(crate) use torc_protocol::io::program::{Entry, Need};
 use torc_protocol::queued::QueueKey;
 use torc_protocol::record::{KEY_LEN_MAX, Record};
-use torc_protocol::scan::RecentCursors;
+use torc_protocol::scan::{Hide, RecentCursors};
 use torc_protocol::shard_io::View;
 use torc_protocol::time::Mono;
 use torc_protocol::version::{Digest, Version};
@@ -48,9 +56,12 @@ pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
+pub(crate) use self::channels::{Subscriber, authorize as authorize_channel};
+pub(crate) use self::collections::shown;
 pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::error::{Access, KeyError, ModeError};
-pub(crate) use self::program::{KeySet, Observed};
+pub(crate) use self::key_set::KeySet;
+pub(crate) use self::program::Observed;
 pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
 pub(crate) use self::quota::{QuotaExceeded, Total};
@@ -58,10 +69,11 @@ use self::range_watch::RangeWatches;
 pub(crate) use self::snapshots::NewSnapshot;
 pub(crate) use self::token_scan::TokenScan;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
+pub(crate) use self::walk::KeyCount;
 pub(crate) use self::write::{Change, Delivery, Precondition, Write, WriteOptions, Written};
 use super::audit::{AuditEntry, DenialLog};
 use super::auth::Caller;
-use crate::config::Settings;
+use crate::config::{MemoryShares, Settings};
 use crate::memory_budget::{MemoryBudget, Share};
 use crate::metrics::{RouteCounts, Shed};
 use crate::runtime::RuntimeHandle;
@@ -87,6 +99,12 @@ struct Inner {
     cursors: Mutex<RecentCursors>,
     range_watches: RangeWatches,
     sizes: Sizes,
+    pages: collections::PageCache,
+    scripts: scripts::ScriptCache,
+    long_programs: program::LongPrograms,
+    /// The commands that wait to pop from each key.
+    waiters: turns::Turns<(BucketId, torc_redis::Kind, Bytes)>,
+    channels: channels::Channels,
     /// The earliest time for the next temporary snapshot. It is locked while one is taken.
     next_temporary: tokio::sync::Mutex<tokio::time::Instant>,
     /// Signing keys, derived on first use from the cluster secret, which never changes.
@@ -146,6 +164,11 @@ impl Found {
         record.filter(|record| record.is_visible(self.now_micros))
     }
 
+    /// Returns whether the key is a collection.
+    pub(crate) fn is_collection(&self) -> bool {
+        self.live().is_some_and(collections::is_head)
+    }
+
     /// Returns the live value, in a bucket without siblings.
     pub(crate) fn entry(&self) -> Option<Entry> {
         self.live().map(Entry::from)
@@ -166,6 +189,11 @@ impl Keys {
         let tenant = Arc::clone(&runtime.tenants().common);
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
+            pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
+            scripts: scripts::script_cache(),
+            long_programs: program::LongPrograms::default(),
+            waiters: turns::Turns::default(),
+            channels: channels::Channels::default(),
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
@@ -200,7 +228,14 @@ impl Keys {
 
     /// Sends a request to the core, past the cache.
     fn dispatch(&self, request: ClientRequest) -> impl Future<Output = ClientReply> {
-        self.runtime().dispatch(self.tenant(), request, None)
+        let hide = Hide::of(&request.op);
+        let reply = self.runtime().dispatch(self.tenant(), request, None);
+        reply.map(|mut reply| {
+            if let Some(hide) = hide {
+                hide.apply(&mut reply);
+            }
+            reply
+        })
     }
 
     pub(super) fn runtime(&self) -> &RuntimeHandle {
@@ -222,7 +257,11 @@ impl Keys {
 
     /// Returns the time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> u64 {
-        self.runtime().now().wall.0 / 1_000
+        self.now_micros() / 1_000
+    }
+
+    pub(crate) fn now_micros(&self) -> u64 {
+        self.runtime().now().wall.0
     }
 
     /// Returns the memory budget for requests and responses (`limits.bodies`). Only for callers that go on without a

@@ -1,4 +1,4 @@
-//! Queries between members, for monitoring: one request and one response on a bidirectional stream.
+//! Queries between members, for monitoring and pub/sub: one request and one response on a bidirectional stream.
 //!
 //! Invariant: a query is sent only to a peer whose hello offers it, so it needs no cluster version. QUIC's stream limit
 //! bounds the queries in progress. The transport does not interpret their content.
@@ -19,7 +19,8 @@ use super::{Inner, Transport};
 
 /// Timeout of a query, on both sides.
 const TIMEOUT: Duration = Duration::from_secs(2);
-const REQUEST_BYTES_MAX: usize = 1 << 10;
+/// Room for a batch of pub/sub messages that ends with the largest. Nodes before 0.4.0 take 1 KiB.
+const REQUEST_BYTES_MAX: usize = 12 << 20;
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Maximum queries that wait for the task that responds.
 const QUEUED_MAX: usize = 64;

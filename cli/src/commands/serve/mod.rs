@@ -45,7 +45,7 @@ pub(crate) struct ServeArgs {
     /// Listen address for Redis clients; off by default
     #[arg(long, value_name = "IP:PORT")]
     resp: Option<String>,
-    /// Buckets of the Redis database numbers 0, 1 and so on [default: default]
+    /// Buckets of the Redis database numbers 0, 1 and so on; --bootstrap creates them as linearizable [default: default]
     #[arg(long, value_name = "BUCKET[,...]")]
     resp_buckets: Option<String>,
     /// Address of --http to advertise to clients

@@ -24,7 +24,7 @@ use crate::service::keys::{
 };
 
 const LINES_MAX: usize = 1_000;
-const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
+pub(crate) const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 
 /// Returns the text of a `ttl`, which may be a string or a number of seconds.
 fn ttl_text(ttl: &Json) -> Cow<'_, str> {

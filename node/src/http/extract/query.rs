@@ -5,7 +5,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use torc_protocol::register::{Addition, Expiry};
+use torc_protocol::scan::LIMIT_MAX;
 use torc_protocol::types::snapshot_id::SnapshotId;
+use torc_redis::document::Cursor;
 use torc_ring::Quorum;
 
 use super::path;
@@ -33,10 +35,12 @@ pub(crate) struct KeyQuery {
     pub(crate) snapshot: Option<SnapshotId>,
     pub(crate) bucket_id: Option<u32>,
     pub(crate) if_missing: bool,
+    pub(crate) cursor: Option<Cursor>,
+    pub(crate) limit: Option<usize>,
 }
 
 /// Parameters of `GET` and `HEAD`.
-pub(crate) const READ: &[&str] = &["r", "deadline", "wait", "snapshot"];
+pub(crate) const READ: &[&str] = &["r", "deadline", "wait", "snapshot", "cursor", "limit"];
 /// Parameters of a batch.
 pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
 /// Parameters of `PUT`.
@@ -102,6 +106,10 @@ impl KeyQuery {
                 "deadline" => parsed.deadline = Some(deadline(value)?),
                 "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
                 "if_missing" => parsed.if_missing = boolean(name, value)?,
+                "cursor" => {
+                    parsed.cursor = Some(Cursor::parse(value).ok_or_else(Problem::bad_cursor)?);
+                }
+                "limit" => parsed.limit = Some(limit(value)?),
                 "bucket_id" => {
                     let invalid = |_| Problem::bad_parameter(name, value, "a bucket's id");
                     parsed.bucket_id = Some(value.parse().map_err(invalid)?);
@@ -125,6 +133,12 @@ pub(crate) fn snapshot(name: &'static str, value: &str) -> Result<SnapshotId, Re
     value
         .parse()
         .map_err(|_| Problem::bad_parameter(name, value, expected))
+}
+
+/// Parses the number of keys or items in a page.
+pub(crate) fn limit(value: &str) -> Result<usize, Refused> {
+    let limit = value.parse().ok().filter(|it| (1..=LIMIT_MAX).contains(it));
+    limit.ok_or_else(|| Problem::bad_parameter("limit", value, "1 to 10000"))
 }
 
 fn integer(name: &'static str, value: &str) -> Result<i64, Refused> {

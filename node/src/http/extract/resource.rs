@@ -1,15 +1,19 @@
 //! The resource that a request names: the bucket in its path, or the cluster's config.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::sync::Arc;
+use std::time::Duration;
 
 use torc_protocol::shard_io::View;
 
 use super::headers;
 use super::path::{KeyPathError, parse_bucket};
-use super::query::no_parameters;
+use super::query::{KeyQuery, no_parameters};
 use crate::http::context::Call;
 use crate::http::render::problem::{Problem, Refused};
+use crate::service::keys::OpenBucket;
+use crate::status::NotReady;
 
 /// Returns the bucket's name from the path `/kv/{bucket}{suffix}`.
 pub(crate) fn bucket_before<'a>(call: &'a Call<'_>, suffix: &str) -> Result<Cow<'a, str>, Refused> {
@@ -38,4 +42,20 @@ pub(crate) fn plain_view(call: &Call<'_>) -> Result<Arc<View>, Refused> {
     no_parameters(call)?;
     headers::require_accepts_json(call)?;
     Ok(call.view()?)
+}
+
+/// Looks the bucket up, and checks that it is not a successor of the one that `bucket_id` names.
+pub(crate) async fn open_bucket(
+    call: &Call<'_>,
+    name: &str,
+    query: &KeyQuery,
+    timeout: &mut Duration,
+) -> Result<OpenBucket, Refused> {
+    let bucket = call.keys().await_bucket(name, timeout).await?;
+    match query.bucket_id.map(|id| id.cmp(&bucket.id().0)) {
+        Some(Ordering::Less) => Err(Problem::no_bucket(name)),
+        // Ids rise, so this node has yet to learn of the bucket.
+        Some(Ordering::Greater) => Err(Problem::not_ready(&NotReady::NoConfig)),
+        _ => Ok(bucket.at(query.snapshot)),
+    }
 }

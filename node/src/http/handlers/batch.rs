@@ -6,7 +6,6 @@
 //!
 //! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
-use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,7 +25,7 @@ use crate::http::audit;
 use crate::http::context::{Call, Streamed};
 use crate::http::extract::operation::{self, Container, Operation, Parser};
 use crate::http::extract::query::{self, KeyQuery};
-use crate::http::extract::resource::bucket_before;
+use crate::http::extract::resource::{bucket_before, open_bucket};
 use crate::http::extract::{body, headers};
 use crate::http::openapi::{Binary, params};
 use crate::http::render::body::Body;
@@ -36,7 +35,6 @@ use crate::http::render::siblings;
 use crate::memory_budget::{self, Share};
 use crate::owned_task::OwnedTask;
 use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
-use crate::status::NotReady;
 
 mod common;
 
@@ -162,22 +160,6 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
         .headers_mut()
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
     Ok(response)
-}
-
-/// Looks the bucket up, and checks that it is not a successor of the one that `bucket_id` names.
-async fn open_bucket(
-    call: &Call<'_>,
-    name: &str,
-    query: &KeyQuery,
-    timeout: &mut Duration,
-) -> Result<OpenBucket, Refused> {
-    let bucket = call.keys().await_bucket(name, timeout).await?;
-    match query.bucket_id.map(|id| id.cmp(&bucket.id().0)) {
-        Some(Ordering::Less) => Err(Problem::no_bucket(name)),
-        // Ids rise, so this node has yet to learn of the bucket.
-        Some(Ordering::Greater) => Err(Problem::not_ready(&NotReady::NoConfig)),
-        _ => Ok(bucket.at(query.snapshot)),
-    }
 }
 
 /// The operation of a line, or the reason to refuse it.

@@ -20,7 +20,7 @@ use crate::http::render::body::Body;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{json_response, json_status};
 use crate::service::keys::{
-    Change, Delivery, OpenBucket, ReadFrom, WriteOptions, Written, check_key,
+    Change, Delivery, OpenBucket, ReadFrom, WriteOptions, Written, check_key, shown,
 };
 use crate::service::views;
 use crate::status::CacheState;
@@ -146,7 +146,7 @@ fn pair(text: &[u8], value_bytes: usize) -> Result<(String, String), Refused> {
 )]
 pub(crate) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let (record, cached) = find(call, key(call)?, ReadFrom::Cache).await?;
-    let (value, encoding) = views::text(&record.value_bytes());
+    let (value, encoding) = views::text(&shown(&record).value_bytes());
     let source = if cached { "cache" } else { "database" }.to_owned();
     let data = api::LegacyValue {
         value,

@@ -34,6 +34,8 @@ use crate::service::keys::{
     Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
 };
 
+/// The default `limit` of a collection's items.
+const ITEMS_DEFAULT: usize = 1_000;
 const CONTEXT: HeaderName = HeaderName::from_static("x-torc-context");
 /// The value's expiry in milliseconds since 1970; absent if it never expires.
 const EXPIRES: HeaderName = HeaderName::from_static("x-torc-expires");
@@ -64,6 +66,23 @@ impl KeyRequest {
             query,
             timeout,
         })
+    }
+
+    /// Returns the requested page if the key is a collection.
+    async fn items(&self, call: &Call<'_>, found: &mut Found) -> Result<Option<Record>, KeyError> {
+        let page = (
+            self.query.cursor.as_ref(),
+            self.query.limit.unwrap_or(ITEMS_DEFAULT),
+        );
+        if !found.is_collection() && page.0.is_none() {
+            return Ok(None);
+        }
+        let request = call.request(self.timeout);
+        Box::pin(
+            call.keys()
+                .read_items(request, &self.bucket, (&self.key, found), page),
+        )
+        .await
     }
 
     /// Adds the headers that identify a state of the key.
@@ -98,15 +117,17 @@ impl KeyRequest {
 /// Read a value
 ///
 /// With `wait` and `If-None-Match`, responds as soon as the key changes. The response has the stored `Content-Type`,
-/// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970.
+/// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970. A
+/// collection is returned as a JSON page of its items.
 #[utoipa::path(get, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Read, params::Snapshot, params::ReadHeaders, params::Deadline),
+    params(params::Read, params::Items, params::Snapshot, params::ReadHeaders, params::Deadline),
     responses(
         (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 300, description = "Concurrent values, in a `siblings` bucket", content((Binary = "multipart/mixed"), (api::Siblings = "application/json"))),
         (status = 304, description = "Unchanged"),
         (status = 404, description = "No such key or bucket"),
+        (status = 409, description = "The key is not a collection of the cursor's type"),
         (status = 410, description = "The snapshot has ended"),
         (status = 416, description = "The range is outside the value"),
         (status = 503, description = "No quorum before the deadline"),
@@ -125,8 +146,9 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
             call.request(target.timeout),
             ReadFrom::Replicas(query.quorum),
         );
-        let found = keys.get(request, bucket, key, from).await?;
-        return render(call, &target, found, tags.as_ref(), None);
+        let mut found = keys.get(request, bucket, key, from).await?;
+        let items = target.items(call, &mut found).await?;
+        return render(call, &target, (found, items), tags.as_ref(), None);
     };
     let known = match tags.as_ref().map_or(Known::NotOne, Tags::single) {
         Known::State(digest) => Some(digest),
@@ -137,7 +159,11 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
     let wait = query.deadline.map_or(wait, |deadline| wait.min(deadline));
     let (request, until) = (call.request(target.timeout), WatchUntil { known, wait });
     let watch = keys.watch(request, &call.guard.slot, bucket, key, query.quorum, until);
-    render(call, &target, watch.await?, tags.as_ref(), known)
+    let (mut found, mut items) = (watch.await?, None);
+    if found.record.as_ref().map(Record::digest) != known {
+        items = target.items(call, &mut found).await?;
+    }
+    render(call, &target, (found, items), tags.as_ref(), known)
 }
 
 /// Delete a key
@@ -161,11 +187,11 @@ pub(crate) async fn delete(call: &Call<'_>) -> Reply {
     write(call, &target, Change::Delete, context).await
 }
 
-/// Responds to a read. `watched` is the state that a watch waited on.
+/// Responds to a read. A collection is shown as its `items`. `watched` is the state that a watch waited on.
 fn render(
     call: &Call<'_>,
     target: &KeyRequest,
-    found: Found,
+    (found, items): (Found, Option<Record>),
     known: Option<&Tags<'_>>,
     watched: Option<Digest>,
 ) -> Reply {
@@ -177,7 +203,13 @@ fn render(
         return if is_unchanged {
             Ok(target.unchanged(&digest))
         } else if record.is_visible(now_micros) {
-            render_value(call, target, &record, digest, known)
+            render_value(
+                call,
+                target,
+                items.as_ref().unwrap_or(&record),
+                digest,
+                known,
+            )
         } else {
             Ok(target.gone(&digest))
         };

@@ -21,7 +21,7 @@ use crate::http::openapi::params;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response};
 use crate::service::keys::OpenBucket;
-use crate::service::keys::scan::{EtagKind, LIMIT_MAX, ScanQuery};
+use crate::service::keys::scan::{EtagKind, ScanQuery};
 
 mod by_key;
 mod by_token;
@@ -225,15 +225,7 @@ impl Options {
             }
             "r" | "w" => self.quorum = Some(query::quorum(name, &text)?),
             "deadline" => self.deadline = Some(query::deadline(&text)?),
-            _ => {
-                let limit = text
-                    .parse()
-                    .ok()
-                    .filter(|limit| (1..=LIMIT_MAX).contains(limit));
-                self.limit = Some(
-                    limit.ok_or_else(|| Problem::bad_parameter("limit", &text, "1 to 10000"))?,
-                );
-            }
+            _ => self.limit = Some(query::limit(&text)?),
         }
         let needs_index = match name {
             "reverse" => self.range.reverse,

@@ -18,4 +18,5 @@ pub(crate) mod snapshots;
 pub(crate) mod storage;
 pub(crate) mod tokens;
 pub(crate) mod transaction;
+pub(crate) mod upload;
 pub(crate) mod writes;

@@ -26,6 +26,17 @@ pub(crate) struct Read {
 }
 
 #[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Items {
+    /// For a collection: the `cursor` of the previous page.
+    #[param(pattern = "^[A-Za-z0-9_-]{2,}$")]
+    cursor: Option<String>,
+    /// For a collection: the maximum number of items; 1,000 by default.
+    #[param(minimum = 1, maximum = 10_000)]
+    limit: Option<usize>,
+}
+
+#[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(crate) struct ReadHeaders {
     /// An `ETag`: respond 304 while it is current.

@@ -9,7 +9,7 @@ use torc_protocol::version::Digest;
 use super::header_values::etag_text;
 use super::problem::Problem;
 use crate::memory_budget::BATCH_BYTES_MAX;
-use crate::service::keys::OpenBucket;
+use crate::service::keys::{OpenBucket, shown};
 use crate::service::views;
 
 pub(crate) fn with_key(mut line: Json, key: &[u8]) -> Json {
@@ -22,7 +22,10 @@ pub(crate) fn with_key(mut line: Json, key: &[u8]) -> Json {
 }
 
 pub(crate) fn value_line(bucket: &OpenBucket, key: &[u8], value: &Record, digest: Digest) -> Json {
-    let mut line = tagged(bucket, json!({ "status": 200 }), digest);
+    let (mut line, value) = (
+        tagged(bucket, json!({ "status": 200 }), digest),
+        shown(value),
+    );
     line["content_type"] = json!(torc_client::content_type::to_text(value.content_type()));
     if let Some(expiry) = value.expiry() {
         line["expires_ms"] = json!(expiry / 1_000);

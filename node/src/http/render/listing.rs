@@ -10,7 +10,7 @@ use torc_protocol::record::{Record, Summary};
 use super::header_values::etag_text;
 use super::lines::are_text;
 use super::siblings;
-use crate::service::keys::OpenBucket;
+use crate::service::keys::{OpenBucket, shown};
 use crate::service::views;
 
 /// Renders a key without its value.
@@ -46,6 +46,7 @@ pub(crate) fn scan_key(
         };
         value = only.clone();
     }
+    let value = shown(&value);
     let bytes = value.value_bytes();
     // As in a batch, key and value share one encoding.
     let is_binary = !are_text(key, &bytes);

@@ -92,6 +92,10 @@ async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &
         ("/kv/{bucket}/_batch", _) => ("", r#"{"op":"get","key":"app/k"}"#),
         ("/kv/{bucket}/_fetch", _) => ("", r#"{"key":"app/k","etag":"1-1-1"}"#),
         ("/kv/{bucket}/_txn", _) => ("", r#"{"ops":[{"op":"get","key":"app/k"}]}"#),
+        ("/kv/{bucket}/_upload", _) => (
+            "",
+            r#"{"key":"app/k","upload":"1","offset":0,"collection":{"type":"set","items":[["a"]]}}"#,
+        ),
         ("/kv/{bucket}/_changes", _) => ("", r#"{"prefix":"app/"}"#),
         _ => ("", ""),
     };

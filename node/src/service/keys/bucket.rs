@@ -7,6 +7,7 @@ use torc_protocol::context::{Context, ContextError, ContextKey};
 use torc_protocol::record::Record;
 use torc_protocol::register::revision;
 use torc_protocol::shard_io::View;
+use torc_protocol::types::hidden::is_hidden;
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_protocol::version::Digest;
 use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum, Token};
@@ -288,6 +289,9 @@ pub(super) fn authorize(
     access: Access,
     prefix: &[u8],
 ) -> Result<(), KeyError> {
+    if is_hidden(prefix) && !caller.is_internal {
+        return Err(KeyError::HiddenKey);
+    }
     if caller.is_scoped() {
         caller.require_on(access.role(), name(view, bucket), Some(prefix))?;
     }

@@ -46,9 +46,14 @@ impl Keys {
         let Ok(_thread) = Box::pin(tokio::time::timeout(timeout / 2, thread)).await else {
             return Err(self.busy("computations"));
         };
-        Ok(match Handle::current().runtime_flavor() {
-            RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
-            _ => work(),
-        })
+        Ok(on_own_thread(work))
+    }
+}
+
+/// Runs `work` while the runtime moves its other tasks to another thread. The caller limits how many do so.
+pub(super) fn on_own_thread<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::current().runtime_flavor() {
+        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+        _ => work(),
     }
 }

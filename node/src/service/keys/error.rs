@@ -59,6 +59,12 @@ pub(crate) enum KeyError {
     /// The bucket of this name lacks the setting `changes`.
     NoChangeLog(String),
     EmptyKey,
+    /// The key or prefix is reserved for the pages of collections.
+    HiddenKey,
+    /// The key is not a collection of the type of the cursor.
+    OtherType,
+    /// A collection, a script or a channel is invalid, or exceeds a limit.
+    Command(Box<torc_redis::Error>),
     /// The key's length in bytes.
     KeyTooLong(usize),
     /// The limit in bytes.
@@ -149,5 +155,11 @@ impl From<Denial> for KeyError {
 impl From<ModeError> for KeyError {
     fn from(error: ModeError) -> Self {
         Self::Mode(error)
+    }
+}
+
+impl From<torc_redis::Error> for KeyError {
+    fn from(error: torc_redis::Error) -> Self {
+        Self::Command(Box::new(error))
     }
 }

@@ -61,7 +61,7 @@ impl Keys {
     }
 
     /// Reads keys independently, and passes the results to `visit` in the order of `keys`.
-    pub(super) async fn get_each(
+    pub(crate) async fn get_each(
         &self,
         request: Request<'_>,
         bucket: &OpenBucket,

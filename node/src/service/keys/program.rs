@@ -1,35 +1,52 @@
 //! Atomic read-modify-write of any keys of a `linearizable` bucket. The core queues, runs and commits the function; this
 //! module authorizes it and applies the node's limits.
+//!
+//! A function first runs within limits so low that it can share a commit and a thread with others. If it exceeds them, it
+//! has no effect, and runs again as a *long* one: alone, on a thread of its own, and until `deadline_max`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
-use torc_protocol::io::program::{
-    Draft, DraftError, Evaluation, KeyUse, Need, Program, ProgramOutput,
-};
+use torc_protocol::io::program::{Draft, DraftError, Evaluation, Need, Program, ProgramOutput};
 use torc_protocol::record::Record;
-use torc_protocol::transaction::{InvalidTransaction, TXN_KEYS_MAX, TxnOutcome};
+use torc_protocol::transaction::{InvalidTransaction, TxnOutcome};
 use torc_protocol::version::Digest;
+use torc_redis::{Blocked, Context, Db, Effects, Error, Limits, Stop};
 
+use super::collections::NodeHost;
+use super::compute::on_own_thread;
 use super::quota::NUMBER_BYTES_MAX;
-use super::{Access, KeyError, Keys, OpenBucket, Request};
+use super::turns::Turns;
+use super::{Access, KeyError, KeySet, Keys, OpenBucket, QuotaExceeded, Request};
+use crate::config::{format_duration, format_size};
 use crate::memory_budget::{SMALL, Share};
 use crate::runtime::shard_task::Evaluator;
 use crate::service::auth::Caller;
 
-/// The keys of an operation, and how it uses each.
-#[derive(Debug, Default)]
-pub(crate) struct KeySet {
-    /// It stops growing once it exceeds the limit of a transaction.
-    keys: BTreeMap<Bytes, KeyUse>,
-    /// How often a key was added.
-    uses: usize,
-    /// The size of the operation's values, in bytes.
-    pub(crate) bytes: usize,
-}
+/// The limits of a function that is not long.
+const SHORT_DATA_BYTES: usize = 4 << 20;
+const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(10);
+const SHORT_SCRIPT_BYTES: usize = 4 << 20;
+/// It may run this often to find its keys.
+const SHORT_RUNS_MAX: usize = 32;
+/// The limits of a long function. Its memory is also limited by `limits.bodies`.
+const LONG_DATA_BYTES: usize = 256 << 20;
+const LONG_SCRIPT_TIME: Duration = Duration::from_secs(5);
+const LONG_SCRIPT_BYTES: usize = 64 << 20;
+/// Maximum number of long functions with scripts on a node, and of those without.
+const LONG_MAX: usize = 4;
+/// An element shares its page with others, and a register must hold two versions of a page.
+const ELEMENT_BYTES_MAX: usize = 8 << 20;
+/// A reader holds its keys once their pages have changed under it this often.
+const STALE_RUNS_MAX: usize = 2;
+const ATTEMPTS_MAX: usize = 10;
 
 /// The state of a key at an earlier time, from [`Keys::observe`].
 #[derive(Debug)]
@@ -40,48 +57,36 @@ pub(crate) struct Observed {
     is_live: bool,
 }
 
-/// The result of one run of a function, and the memory of the values that it has put. Its caller takes it once.
-type Run<T> = Mutex<Option<(Result<T, KeyError>, Option<Share>)>>;
+/// Admits long functions. Those with the same script or first key take turns, so that they leave room for others.
+#[derive(Debug)]
+pub(super) struct LongPrograms {
+    turns: Turns<Bytes>,
+    scripts: Semaphore,
+    others: Semaphore,
+}
 
-impl KeySet {
-    pub(crate) fn add(&mut self, key: &Bytes, access: Access, need: Need) {
-        self.uses += 1;
-        if self.keys.len() <= TXN_KEYS_MAX {
-            let writes = access == Access::Write;
-            self.keys
-                .entry(key.clone())
-                .or_default()
-                .merge(KeyUse { need, writes });
+/// One submission of a function.
+struct Attempt<F> {
+    function: Arc<F>,
+    host: NodeHost,
+    template: Context<'static>,
+    is_long: bool,
+    full: Option<QuotaExceeded>,
+    runs: AtomicUsize,
+    /// The memory of what its runs have read and put.
+    share: Mutex<Option<Share>>,
+}
+
+/// The result of one run. Its caller takes it once.
+type Run<T> = Result<Result<(T, Effects), Stop>, KeyError>;
+
+impl Default for LongPrograms {
+    fn default() -> Self {
+        Self {
+            turns: Turns::default(),
+            scripts: Semaphore::new(LONG_MAX),
+            others: Semaphore::new(LONG_MAX),
         }
-    }
-
-    pub(crate) fn access(&self) -> Access {
-        if self.keys.values().any(|it| it.writes) {
-            Access::Write
-        } else {
-            Access::Read
-        }
-    }
-
-    /// Returns the number of distinct keys.
-    pub(crate) fn len(&self) -> usize {
-        self.keys.len()
-    }
-
-    /// Checks the length of each key, and the caller's permission for it.
-    pub(crate) fn authorize(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-    ) -> Result<(), KeyError> {
-        self.keys.iter().try_for_each(|(key, key_use)| {
-            let access = if key_use.writes {
-                Access::Write
-            } else {
-                Access::Read
-            };
-            bucket.authorize_key(request.caller, access, key)
-        })
     }
 }
 
@@ -92,14 +97,60 @@ impl Observed {
     }
 }
 
-impl From<DraftError> for KeyError {
-    fn from(error: DraftError) -> Self {
-        match error {
-            DraftError::ValueTooLarge(limit) => Self::ValueTooLarge(limit),
-            DraftError::ValuesTooLarge => {
-                Self::InvalidTransaction(InvalidTransaction::ValuesTooLarge)
-            }
+impl<F> Attempt<F> {
+    fn run<T>(&self, draft: &mut Draft) -> Run<T>
+    where
+        F: Fn(&mut Db<'_>) -> Result<T, KeyError>,
+    {
+        if self.runs.fetch_add(1, Ordering::Relaxed) >= SHORT_RUNS_MAX && !self.is_long {
+            return Ok(Err(Stop::TooMuchData));
         }
+        let context = Context {
+            host: &self.host,
+            random: rand::random(),
+            ..self.template
+        };
+        let (output, effects) = match Db::run(draft, context, &*self.function) {
+            Ok((output, effects)) => (output?, effects),
+            Err(stop) => return Ok(Err(stop)),
+        };
+        let has_grown = || effects.growth > 0 || draft.has_grown(NUMBER_BYTES_MAX);
+        if let Some(full) = self.full.as_ref().filter(|_| has_grown()) {
+            return Err(KeyError::QuotaExceeded(Box::new(full.clone())));
+        }
+        let bytes = draft.put_bytes() + effects.data_bytes;
+        if bytes > SMALL {
+            self.host.keys.widen(&mut self.share.lock(), bytes)?;
+        }
+        Ok(Ok((output, effects)))
+    }
+}
+
+/// Returns the error for a run that cannot be repeated with other limits.
+fn refusal(stop: Stop, limits: Limits) -> KeyError {
+    let size = |bytes: usize| format_size((bytes >> 20 << 20) as u64);
+    let exceeded =
+        |what: String| Error::new(413, "ERR", format!("nothing was written: {what}")).into();
+    match stop {
+        Stop::Draft(DraftError::ValueTooLarge(limit)) => KeyError::ValueTooLarge(limit),
+        Stop::Draft(DraftError::ValuesTooLarge) => {
+            KeyError::InvalidTransaction(InvalidTransaction::ValuesTooLarge)
+        }
+        Stop::TooMuchData => exceeded(format!(
+            "a command, transaction or script may handle {} of data; use scans or smaller ranges",
+            size(limits.data_bytes)
+        )),
+        Stop::ScriptTime => exceeded(format!(
+            "the script was stopped after {}",
+            format_duration(limits.script_time)
+        )),
+        Stop::ScriptMemory => exceeded(format!(
+            "the script was stopped, because it needs more than {} of memory",
+            size(limits.script_bytes)
+        )),
+        Stop::Stale => Error::new(500, "ERR", "a page of the collection is lost or damaged").into(),
+        Stop::Refused(error) => error.into(),
+        Stop::NeedsWrite(_) | Stop::NeedsSubscribers(_) | Stop::Incomplete => KeyError::Busy,
     }
 }
 
@@ -126,7 +177,33 @@ impl Keys {
         Ok(observed)
     }
 
-    /// Runs `function` on `keys` atomically, and returns its result. It may run several times.
+    /// Returns the maximum length of an element of a collection, or of a message, in bytes.
+    pub(crate) fn element_bytes_max(&self) -> usize {
+        self.settings().limits.value_bytes.min(ELEMENT_BYTES_MAX)
+    }
+
+    /// Returns the context of a run without its host and its random bits.
+    pub(super) fn context(&self, is_long: bool) -> Context<'static> {
+        let (settings, memory) = (self.settings(), self.memory().capacity());
+        let mut limits = Limits {
+            element_bytes: self.element_bytes_max(),
+            data_bytes: SHORT_DATA_BYTES,
+            script_time: SHORT_SCRIPT_TIME,
+            script_bytes: SHORT_SCRIPT_BYTES,
+        };
+        if is_long {
+            limits.data_bytes = LONG_DATA_BYTES.min(memory / 2).max(SHORT_DATA_BYTES);
+            limits.script_time = LONG_SCRIPT_TIME.min(settings.deadline_max / 2);
+            limits.script_bytes = LONG_SCRIPT_BYTES.min(memory / 4).max(SHORT_SCRIPT_BYTES);
+        }
+        Context {
+            limits,
+            sizes: torc_redis::PageSizes::new(settings.collection_page_bytes),
+            ..Context::DETACHED
+        }
+    }
+
+    /// Runs `function` on `keys` atomically, publishes its messages, and returns its result. It may run several times.
     ///
     /// # Errors
     /// An error of `function` writes nothing. Only [`KeyError::Failed`] and [`KeyError::Internal`] can leave the outcome
@@ -136,54 +213,156 @@ impl Keys {
         request: Request<'_>,
         bucket: &OpenBucket,
         mut keys: KeySet,
-        function: impl Fn(&mut Draft) -> Result<T, KeyError> + Send + Sync + 'static,
-    ) -> Result<T, KeyError> {
-        keys.authorize(request, bucket)?;
+        function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+    ) -> Result<(T, Option<Blocked>), KeyError> {
+        keys.authorize(request.caller, bucket)?;
         bucket.require_transactions()?;
-        let access = keys.access();
-        let full = (access == Access::Write)
-            .then(|| self.exceeded_quota(bucket))
-            .flatten();
-        for key_use in keys.keys.values_mut().filter(|_| full.is_some()) {
+        if keys.is_extended {
+            bucket.require_collections()?;
+        }
+        keys.adopt_script_keys(request.caller, bucket, &BTreeMap::new());
+        let (began, function, access) = (Instant::now(), Arc::new(function), keys.access());
+        let (mut is_long, mut stale_runs, mut counts) = (keys.is_slow, 0, None);
+        let mut channels = std::mem::take(&mut keys.channels);
+        for attempts in 1.. {
+            if !channels.is_empty() {
+                let counted = Box::pin(self.count_subscribers(
+                    request.caller,
+                    bucket.name(),
+                    &channels,
+                    true,
+                ))
+                .await?;
+                counts = Some(Arc::new(
+                    channels.drain(..).zip(counted).collect::<HashMap<_, _>>(),
+                ));
+            }
+            let attempt = Arc::new(Attempt {
+                function: Arc::clone(&function),
+                host: NodeHost::new(self, request.caller, bucket, counts.clone()),
+                template: Context {
+                    protocol: keys.protocol,
+                    database: keys.database,
+                    may_write: keys.declares_write() && access == Access::Write,
+                    ..self.context(is_long)
+                },
+                is_long,
+                full: (access == Access::Write)
+                    .then(|| self.exceeded_quota(bucket))
+                    .flatten(),
+                runs: AtomicUsize::new(0),
+                share: Mutex::default(),
+            });
+            let limits = attempt.template.limits;
+            let mut request = request;
+            if is_long {
+                request.timeout = request.timeout.max(self.settings().deadline_max);
+            }
+            let request = request.until(began + request.timeout);
+            match self
+                .submit_attempt(request, bucket, &mut keys, attempt)
+                .await?
+            {
+                Ok((output, effects)) => {
+                    if !effects.published.is_empty() {
+                        Box::pin(self.broadcast_messages(bucket.name(), effects.published)).await;
+                    }
+                    return Ok((output, effects.blocked));
+                }
+                Err(stop) if attempts >= ATTEMPTS_MAX => return Err(refusal(stop, limits)),
+                Err(Stop::TooMuchData | Stop::ScriptTime | Stop::ScriptMemory) if !is_long => {
+                    is_long = true;
+                }
+                Err(Stop::Incomplete) => {}
+                Err(Stop::NeedsWrite(key)) => keys.add(&key, Access::Write, Need::Value),
+                Err(Stop::NeedsSubscribers(unknown)) => channels = unknown,
+                Err(Stop::Stale) => {
+                    stale_runs += 1;
+                    for key_use in keys.keys.values_mut() {
+                        key_use.writes |= stale_runs >= STALE_RUNS_MAX;
+                    }
+                }
+                Err(stop) => return Err(refusal(stop, limits)),
+            }
+        }
+        Err(KeyError::Internal)
+    }
+
+    async fn submit_attempt<T: Send + 'static, F>(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        keys: &mut KeySet,
+        attempt: Arc<Attempt<F>>,
+    ) -> Run<T>
+    where
+        F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+    {
+        let (long, deadline) = (&self.0.long_programs, Instant::now() + request.timeout);
+        let admit = async {
+            let script = keys.script.clone().map(Bytes::from);
+            let threads = if script.is_some() {
+                &long.scripts
+            } else {
+                &long.others
+            };
+            let name = script.or_else(|| keys.keys.keys().next().cloned());
+            (
+                long.turns.take(name.unwrap_or_default()).await,
+                threads.acquire().await,
+            )
+        };
+        let _admitted = if attempt.is_long {
+            let admitted = Box::pin(timeout(request.timeout / 2, admit)).await;
+            Some(admitted.map_err(|_| self.busy("computations"))?)
+        } else {
+            drop(admit);
+            None
+        };
+        let value_bytes_max = self.settings().limits.value_bytes;
+        if keys.keys.is_empty() {
+            // The core needs a key, so a script without any runs here until it names one.
+            let mut draft = Draft::empty(self.now_ms(), value_bytes_max);
+            let mut run = || attempt.run(&mut draft);
+            let result = if attempt.is_long {
+                on_own_thread(run)
+            } else {
+                run()
+            };
+            if !draft.is_incomplete() {
+                return result;
+            }
+            keys.adopt_script_keys(request.caller, bucket, &draft.take_missing().keys);
+            return Ok(Err(Stop::Incomplete));
+        }
+        let mut uses = keys.keys.clone();
+        for key_use in uses.values_mut().filter(|_| attempt.full.is_some()) {
             key_use.need = key_use.need.max(Need::Metadata);
         }
-        let values = keys
-            .keys
-            .values()
-            .filter(|it| it.need == Need::Value)
-            .count();
+        let values = uses.values().filter(|it| it.need == Need::Value).count();
         let _read = self.reserve_for_values(values.saturating_sub(1))?;
-        let service = self.clone();
-        let function = move |draft: &mut Draft| {
-            let mut share = None;
-            let result = function(draft).and_then(|output| {
-                if let Some(full) = full.as_ref().filter(|_| draft.has_grown(NUMBER_BYTES_MAX)) {
-                    return Err(KeyError::QuotaExceeded(Box::new(full.clone())));
-                }
-                if draft.put_bytes() > SMALL {
-                    service.widen(&mut share, draft.put_bytes())?;
-                }
-                Ok(output)
-            });
-            let is_ok = result.is_ok();
-            let output = ProgramOutput::new(Run::new(Some((result, share))));
-            if is_ok { Ok(output) } else { Err(output) }
-        };
         let program = Program {
-            keys: keys.keys,
-            steps: keys.uses,
+            keys: uses,
+            steps: keys.steps,
             bytes: keys.bytes,
-            value_bytes_max: self.settings().limits.value_bytes,
-            is_long: false,
-            function: Box::new(function),
+            value_bytes_max,
+            is_long: attempt.is_long,
+            function: Box::new(move |draft: &mut Draft| {
+                let run = attempt.run(draft);
+                let is_ok = matches!(run, Ok(Ok(_)));
+                let output = ProgramOutput::new(Mutex::new(Some(run)));
+                if is_ok { Ok(output) } else { Err(output) }
+            }),
         };
+        let (op, access) = (ClientOp::Execute(Arc::new(program)), keys.access());
         match self
-            .run_atomic(request, bucket.id(), ClientOp::Execute(Arc::new(program)))
+            .run_atomic(request.until(deadline), bucket.id(), op)
             .await?
         {
             ClientReply::Executed(output) => {
-                let run = output.get::<Run<T>>().and_then(|run| run.lock().take());
-                run.ok_or(KeyError::Internal)?.0
+                let run = output.get::<Mutex<Option<Run<T>>>>();
+                run.and_then(|run| run.lock().take())
+                    .ok_or(KeyError::Internal)?
             }
             ClientReply::Transacted(TxnOutcome::Failed { failure, replayed }) => {
                 Err(KeyError::TransactionFailed { failure, replayed })
@@ -206,8 +385,12 @@ impl Keys {
             let keys = keys.with_tenant(keys.runtime().tenant_of(Some(evaluation.bucket)));
             Box::pin(async move {
                 let (work, timeout) = (evaluation.work(), keys.settings().deadline);
-                // Without a free thread it has no outputs, which fails its programs as overloaded.
-                let _ = keys.compute(work, timeout, || evaluation.run()).await;
+                if evaluation.is_long() {
+                    on_own_thread(|| evaluation.run());
+                } else {
+                    // Without a free thread it has no outputs, which fails its programs as overloaded.
+                    let _ = keys.compute(work, timeout, || evaluation.run()).await;
+                }
                 evaluation
             })
         })

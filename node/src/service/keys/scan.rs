@@ -9,8 +9,8 @@ use torc_protocol::client::{
     ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, ScanItem, ScanOp,
 };
 use torc_protocol::key_range::KeyRange;
+pub(crate) use torc_protocol::scan::EtagKind;
 use torc_protocol::scan::{self, PageScan};
-pub(crate) use torc_protocol::scan::{EtagKind, LIMIT_MAX};
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{BucketId, Config, Quorum};

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
+use torc_protocol::client::ScanItem;
 use torc_protocol::scan::{self, EtagKind, WalkStep, WalkTimeouts};
 use torc_protocol::time::Mono;
 use torc_ring::auth::Role;
@@ -9,6 +10,14 @@ use torc_ring::auth::Role;
 use super::scan::ScanQuery;
 use super::{Access, BulkError, KeyError, Keys, OpenBucket, Request, TokenScan};
 use crate::memory_budget::SMALL;
+use crate::service::auth::Caller;
+
+/// The numbers of some keys.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct KeyCount {
+    pub(crate) all: u64,
+    pub(crate) expiring: u64,
+}
 
 /// An authorized iteration. It ends with an error when its token is revoked.
 pub(crate) struct Walk<'a> {
@@ -19,6 +28,8 @@ pub(crate) struct Walk<'a> {
     /// `deadline_max` after its start.
     deadline: Instant,
     listing: Option<Box<TokenScan>>,
+    /// The number of keys so far that have an expiry.
+    expiring: usize,
 }
 
 impl Keys {
@@ -48,7 +59,23 @@ impl Keys {
             state: scan::Walk::new(bucket.view.clone(), bucket.id(), prefix, timeouts, now),
             deadline: Instant::now() + timeouts.max,
             listing: None,
+            expiring: 0,
         })
+    }
+
+    /// Counts the keys of a bucket, however long that takes. The caller must authorize that.
+    pub(crate) async fn count_keys(&self, bucket: &OpenBucket) -> Result<KeyCount, KeyError> {
+        let request = Request {
+            caller: &Caller::internal(),
+            trace: &Bytes::from_static(b"count"),
+            timeout: self.settings().deadline,
+        };
+        let (mut walk, mut all) = (self.walk(request, bucket, b"")?, 0);
+        while let Some(keys) = walk.step().await? {
+            all += keys.len() as u64;
+        }
+        let expiring = walk.expiring as u64;
+        Ok(KeyCount { all, expiring })
     }
 
     /// Deletes all keys of a bucket, one by one. Only for admins.
@@ -117,7 +144,8 @@ impl Walk<'_> {
         }
     }
 
-    async fn step(&mut self) -> Result<Option<Vec<Bytes>>, KeyError> {
+    /// Like [`Self::next`], without a limit on the total time.
+    pub(super) async fn step(&mut self) -> Result<Option<Vec<Bytes>>, KeyError> {
         let (keys, request, bucket) = (self.keys, self.request, self.bucket);
         let caller = request.caller.refreshed(keys);
         bucket.authorize(&caller, Access::Read, self.state.prefix())?;
@@ -127,7 +155,11 @@ impl Walk<'_> {
                 self.listing = None;
                 let etag = EtagKind::Version;
                 return match keys.scan(request, bucket, &ScanQuery { op, etag }).await {
-                    Ok(page) => Ok(Some(self.state.on_page(&page))),
+                    Ok(page) => {
+                        let expires = |it: &&ScanItem| matches!(it, ScanItem::Key(_, summary, _) if summary.expiry.is_some());
+                        self.expiring += page.items.iter().filter(expires).count();
+                        Ok(Some(self.state.on_page(&page)))
+                    }
                     Err(KeyError::Failed { error, .. }) if self.state.recovers_from(error) => {
                         Ok(Some(Vec::new()))
                     }
@@ -142,6 +174,7 @@ impl Walk<'_> {
             Some(WalkStep::ContinueListing) => self.listing.as_mut().ok_or(KeyError::Internal)?,
         };
         let listed = scan.next(request.timeout).await?;
+        self.expiring += listed.iter().flatten().filter_map(|it| it.expiry).count();
         Ok(self.state.on_listed(&scan.listing, listed))
     }
 

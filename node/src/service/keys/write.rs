@@ -193,7 +193,7 @@ impl OpenBucket {
             ..Update::new(action)
         };
         let value = match change {
-            Change::Put(value) => Some(value),
+            Change::Put(value) => Some(self.stored(value)?),
             Change::Delete => None,
             Change::Increment { addition, ttl } => {
                 self.require_linearizable("`incr`")?;

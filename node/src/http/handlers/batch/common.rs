@@ -54,7 +54,7 @@ pub(super) fn render(bucket: &OpenBucket, completed: &Completed) -> Option<Bytes
             line.superseded = superseded.then_some(true);
             (key, Some(*digest))
         }
-        Completed::Read(key, Ok(found)) => match &found.record {
+        Completed::Read(key, Ok(found)) if !found.is_collection() => match &found.record {
             Some(record) if bucket.keeps_siblings() || record.len() > SMALL / 2 => return None,
             Some(record) if record.is_visible(found.now_micros) => {
                 line.status = 200;

@@ -9,6 +9,18 @@ use super::{Problem, Refused};
 use crate::service::keys::{Access, KeyError, ModeError};
 
 impl Problem {
+    /// Returns the problem of a cursor or an upload that no longer fits its key.
+    #[allow(clippy::unnecessary_box_returns)] // see `Refused`
+    pub(crate) fn collection_changed(detail: &'static str) -> Refused {
+        Self::new(
+            StatusCode::CONFLICT,
+            "collection-changed",
+            "Collection changed",
+            detail,
+        )
+        .boxed()
+    }
+
     /// Adds the regions that lack a majority of live replicas to the detail.
     fn name_regions(&mut self, regions: &[String]) {
         let place = match regions {
@@ -42,6 +54,25 @@ impl From<KeyError> for Refused {
             KeyError::NotOrdered(name) => Problem::not_ordered(&name),
             KeyError::NoChangeLog(name) => Problem::no_change_log(&name).boxed(),
             KeyError::EmptyKey => Problem::empty_key(),
+            KeyError::HiddenKey => Problem::bad(
+                "key-reserved",
+                "Reserved key",
+                "keys with this prefix hold the pages of collections",
+            )
+            .boxed(),
+            KeyError::OtherType => Problem::collection_changed(
+                "the key is not a collection of the cursor's type; start again without the cursor",
+            ),
+            KeyError::Command(error) => {
+                let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
+                Problem::new(
+                    status,
+                    "collection",
+                    "Invalid collection",
+                    error.message().to_owned(),
+                )
+                .boxed()
+            }
             KeyError::KeyTooLong(len) => Problem::key_too_long(len),
             KeyError::ValueTooLarge(limit) => Problem::body_too_large(limit),
             KeyError::QuorumTooLarge { access, given, n } => {

@@ -1,15 +1,15 @@
-//! The patterns of `SCAN`, `KEYS` and `CONFIG GET`. This file is also compiled into a fuzz target.
+//! The patterns of `SCAN`, `KEYS` and `CONFIG GET`.
 //!
 //! Unlike a shell's, they match bytes, and none is invalid: an unclosed `[` runs to the end. Matching never backtracks.
 //! Source: Baeza-Yates and Gonnet, "A New Approach to Text Searching" (1992): shift-and.
 
 /// Maximum length of a pattern in bytes.
-pub(crate) const PATTERN_BYTES_MAX: usize = 4 << 10;
+pub const PATTERN_BYTES_MAX: usize = 4 << 10;
 const WORD_BITS: usize = u64::BITS as usize;
 
 /// An automaton whose state `n` means that `n` parts other than stars have matched. A set of states has one bit each.
 #[derive(Debug)]
-pub(crate) struct Glob {
+pub struct Glob {
     prefix: Vec<u8>,
     /// The last state, which accepts.
     last: usize,
@@ -29,7 +29,7 @@ enum Part {
 
 impl Glob {
     /// Returns `None` if the pattern is too long.
-    pub(crate) fn new(pattern: &[u8]) -> Option<Self> {
+    pub fn new(pattern: &[u8]) -> Option<Self> {
         if pattern.len() > PATTERN_BYTES_MAX {
             return None;
         }
@@ -64,21 +64,22 @@ impl Glob {
     }
 
     /// Returns the bytes with which every match begins.
-    pub(crate) fn prefix(&self) -> Vec<u8> {
+    pub fn prefix(&self) -> Vec<u8> {
         self.prefix.clone()
     }
 
     /// Returns the steps that matching takes for each byte of a text.
-    pub(crate) fn steps(&self) -> usize {
+    pub fn steps(&self) -> usize {
         self.loops.len()
     }
 
     /// Returns the size of its table in bytes.
-    pub(crate) fn table_bytes(&self) -> usize {
+    pub fn table_bytes(&self) -> usize {
         size_of_val(&self.entered[..])
     }
 
-    pub(crate) fn matches(&self, text: &[u8]) -> bool {
+    /// Returns whether all of `text` matches.
+    pub fn matches(&self, text: &[u8]) -> bool {
         if text.len() < self.last {
             return false;
         }

@@ -1,23 +1,23 @@
-//! Parses the arguments of key commands. Each function gets them without the command's name, and after the arity check.
+//! Parses the arguments of the commands that have their own [`Op`]. Each function gets them without the command's name, and after the arity check.
 
 use bytes::Bytes;
 use torc_protocol::register::Expiry;
 
-use super::error::{Error, quoted};
-use super::op::{ExpireIf, Guard, NEVER, Op, Query, Returns, Set, TimeFormat};
-use super::request;
+use crate::args::{integer, is};
+use crate::op::{ExpireIf, Guard, NEVER, Op, Query, Returns, Set, TimeFormat};
+use crate::{Error, quoted};
 
 /// The limits of the HTTP API: 36,500 days, and the end of the year 9999.
 const TTL_MS_MAX: u64 = 36_500 * 86_400_000;
 const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
 const PAST: Expiry = Expiry::At(1);
 
-pub(super) const SECONDS: TimeFormat = time_format(1_000, false);
-pub(super) const MILLIS: TimeFormat = time_format(1, false);
-pub(super) const AT_SECONDS: TimeFormat = time_format(1_000, true);
-pub(super) const AT_MILLIS: TimeFormat = time_format(1, true);
+pub(crate) const SECONDS: TimeFormat = time_format(1_000, false);
+pub(crate) const MILLIS: TimeFormat = time_format(1, false);
+pub(crate) const AT_SECONDS: TimeFormat = time_format(1_000, true);
+pub(crate) const AT_MILLIS: TimeFormat = time_format(1, true);
 
-pub(super) type Parsed = Result<Op, Error>;
+pub(crate) type Parsed = Result<Op, Error>;
 
 const fn time_format(unit_ms: u16, is_absolute: bool) -> TimeFormat {
     TimeFormat {
@@ -26,27 +26,18 @@ const fn time_format(unit_ms: u16, is_absolute: bool) -> TimeFormat {
     }
 }
 
-/// Returns whether an argument is this keyword.
-pub(super) fn is(arg: &[u8], keyword: &str) -> bool {
-    arg.eq_ignore_ascii_case(keyword.as_bytes())
-}
-
-pub(super) fn integer(arg: &[u8]) -> Result<i64, Error> {
-    request::integer(arg).ok_or(Error::NOT_INTEGER)
-}
-
-pub(super) fn read(args: &[Bytes], query: Query) -> Op {
+pub(crate) fn read(args: &[Bytes], query: Query) -> Op {
     Op::Read(args[0].clone(), query)
 }
 
-pub(super) fn get_range(args: &[Bytes]) -> Parsed {
+pub(crate) fn get_range(args: &[Bytes]) -> Parsed {
     Ok(read(
         args,
         Query::Range(integer(&args[1])?, integer(&args[2])?),
     ))
 }
 
-pub(super) fn exists(args: &[Bytes]) -> Op {
+pub(crate) fn exists(args: &[Bytes]) -> Op {
     match args {
         [_] => read(args, Query::Exists),
         _ => Op::Exists(args.to_vec()),
@@ -54,7 +45,7 @@ pub(super) fn exists(args: &[Bytes]) -> Op {
 }
 
 /// Returns a `SET` of a key and a value without an expiry.
-pub(super) fn set_plain(args: &[Bytes], guard: Guard, returns: Returns) -> Op {
+pub(crate) fn set_plain(args: &[Bytes], guard: Guard, returns: Returns) -> Op {
     Op::Set(Set {
         key: args[0].clone(),
         value: args[1].clone(),
@@ -64,7 +55,7 @@ pub(super) fn set_plain(args: &[Bytes], guard: Guard, returns: Returns) -> Op {
     })
 }
 
-pub(super) fn set_expiring(args: &[Bytes], format: TimeFormat, command: &str) -> Parsed {
+pub(crate) fn set_expiring(args: &[Bytes], format: TimeFormat, command: &str) -> Parsed {
     Ok(Op::Set(Set {
         key: args[0].clone(),
         value: args[2].clone(),
@@ -120,7 +111,7 @@ fn comparison(option: &[u8], operand: Option<&Bytes>) -> Option<Guard> {
     })
 }
 
-pub(super) fn set(args: &[Bytes]) -> Parsed {
+pub(crate) fn set(args: &[Bytes]) -> Parsed {
     let (mut guard, mut returns, mut expiry) = (Guard::Always, Returns::Status, None);
     let mut guard_name: Option<&Bytes> = None;
     let mut options = args[2..].iter();
@@ -163,7 +154,7 @@ pub(super) fn set(args: &[Bytes]) -> Parsed {
     }))
 }
 
-pub(super) fn get_ex(args: &[Bytes]) -> Parsed {
+pub(crate) fn get_ex(args: &[Bytes]) -> Parsed {
     let (mut options, mut expiry) = (args[1..].iter(), None);
     while let Some(option) = options.next() {
         expiry = Some(ExpiryOption::parse(
@@ -181,7 +172,7 @@ pub(super) fn get_ex(args: &[Bytes]) -> Parsed {
     Ok(Op::GetEx(args[0].clone(), expiry))
 }
 
-pub(super) fn set_many(args: &[Bytes], if_absent: bool) -> Parsed {
+pub(crate) fn set_many(args: &[Bytes], if_absent: bool) -> Parsed {
     let (pairs, []) = args.as_chunks::<2>() else {
         return Err(Error::arity(if if_absent { "msetnx" } else { "mset" }));
     };
@@ -192,13 +183,13 @@ pub(super) fn set_many(args: &[Bytes], if_absent: bool) -> Parsed {
     Ok(Op::SetMany { pairs, if_absent })
 }
 
-pub(super) fn decrement_by(args: &[Bytes]) -> Parsed {
+pub(crate) fn decrement_by(args: &[Bytes]) -> Parsed {
     let by = integer(&args[1])?.checked_neg();
     let by = by.ok_or(Error::fixed("ERR decrement would overflow"))?;
     Ok(Op::Incr(args[0].clone(), by))
 }
 
-pub(super) fn delete_if(args: &[Bytes]) -> Parsed {
+pub(crate) fn delete_if(args: &[Bytes]) -> Parsed {
     const INVALID: Error = Error::fixed("ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE");
     match args {
         [_] => Ok(Op::Delete(args.to_vec())),
@@ -210,7 +201,7 @@ pub(super) fn delete_if(args: &[Bytes]) -> Parsed {
     }
 }
 
-pub(super) fn rename(args: &[Bytes], if_absent: bool) -> Op {
+pub(crate) fn rename(args: &[Bytes], if_absent: bool) -> Op {
     Op::Rename {
         from: args[0].clone(),
         to: args[1].clone(),
@@ -218,7 +209,7 @@ pub(super) fn rename(args: &[Bytes], if_absent: bool) -> Op {
     }
 }
 
-pub(super) fn expire(args: &[Bytes], format: TimeFormat, command: &str) -> Parsed {
+pub(crate) fn expire(args: &[Bytes], format: TimeFormat, command: &str) -> Parsed {
     let mut only = ExpireIf::default();
     for option in &args[2..] {
         match &option.to_ascii_lowercase()[..] {

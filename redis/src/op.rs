@@ -1,21 +1,21 @@
-//! The meaning of each key command, as a pure function of a [`Draft`].
+//! Parsed commands, and the meaning of those on strings and on keys of any type.
 
 use bytes::Bytes;
+use torc_protocol::io::program::{Entry, KeyUse, Need};
 use torc_protocol::register::Expiry;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::error::Error;
-use super::float::{self, FloatError};
-use super::reply::Reply;
-use super::request::integer;
-use crate::service::keys::{Access, Draft, Entry, KeyError, KeySet, Need};
+use crate::args::integer;
+use crate::float::{self, FloatError};
+use crate::{Command, Db, Error, Eval, Kind, Reply};
 
 /// The expiry of a value that never expires.
-pub(super) const NEVER: Expiry = Expiry::At(0);
+pub(crate) const NEVER: Expiry = Expiry::At(0);
 
-/// A parsed key command. An `Err` in a field is an error that Redis reports only if the key exists.
+/// A parsed command. An `Err` in a field is an error that Redis reports only if the key exists.
 #[derive(Debug)]
-pub(super) enum Op {
+#[allow(missing_docs, reason = "the variants are named after their commands")]
+pub enum Op {
     Read(Bytes, Query),
     GetMany(Vec<Bytes>),
     Exists(Vec<Bytes>),
@@ -38,11 +38,15 @@ pub(super) enum Op {
     },
     Expire(Bytes, Expiry, ExpireIf),
     Persist(Bytes),
+    /// A command that parses its arguments when it runs.
+    Call(&'static Command, Vec<Bytes>),
+    Eval(Eval),
 }
 
 /// A read of one key.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Query {
+#[allow(missing_docs, reason = "named after the options of Redis")]
+pub enum Query {
     Value,
     Length,
     /// From the first to the last offset; negative ones count from the end.
@@ -55,23 +59,26 @@ pub(super) enum Query {
 
 /// The way in which a command takes or returns an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct TimeFormat {
-    pub(super) unit_ms: u16,
-    pub(super) is_absolute: bool,
+pub struct TimeFormat {
+    pub(crate) unit_ms: u16,
+    pub(crate) is_absolute: bool,
 }
 
+/// A command of the `SET` family.
 #[derive(Debug)]
-pub(super) struct Set {
-    pub(super) key: Bytes,
-    pub(super) value: Bytes,
-    pub(super) expiry: Expiry,
-    pub(super) guard: Guard,
-    pub(super) returns: Returns,
+#[allow(missing_docs, reason = "named after the options of Redis")]
+pub struct Set {
+    pub key: Bytes,
+    pub value: Bytes,
+    pub expiry: Expiry,
+    pub guard: Guard,
+    pub returns: Returns,
 }
 
 /// The condition of a `SET` or `DELEX`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Guard {
+#[allow(missing_docs, reason = "named after the options of Redis")]
+pub enum Guard {
     Always,
     Absent,
     Present,
@@ -85,7 +92,8 @@ pub(super) enum Guard {
 
 /// The reply of a command of the `SET` family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Returns {
+#[allow(missing_docs, reason = "named after the options of Redis")]
+pub enum Returns {
     Status,
     Flag,
     OldValue,
@@ -93,34 +101,36 @@ pub(super) enum Returns {
 
 /// The options of `EXPIRE`. No expiry counts as later than any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ExpireIf {
-    pub(super) has_none: bool,
-    pub(super) has_one: bool,
-    pub(super) is_later: bool,
-    pub(super) is_earlier: bool,
+pub struct ExpireIf {
+    pub(crate) has_none: bool,
+    pub(crate) has_one: bool,
+    pub(crate) is_later: bool,
+    pub(crate) is_earlier: bool,
 }
 
 impl Op {
     /// Returns the length of the command's list of keys, or 1 if it has none.
-    pub(super) fn key_count(&self) -> usize {
+    pub fn key_count(&self) -> usize {
         match self {
             Self::GetMany(keys) | Self::Exists(keys) | Self::Delete(keys) => keys.len(),
             Self::SetMany { pairs, .. } => pairs.len(),
+            Self::Call(command, args) => command.keys.of(args).count().max(1),
+            Self::Eval(eval) => eval.keys.len().max(1),
             _ => 1,
         }
     }
 
-    /// Adds the command's keys to `set`.
-    pub(super) fn add_keys(&self, set: &mut KeySet) {
-        let (read, write) = (Access::Read, Access::Write);
-        let mut add = |keys: &[Bytes], access, need| {
+    /// Passes the keys that the command names to `add`. A script or a `SORT` may find others when it runs.
+    pub fn for_each_key(&self, mut add: impl FnMut(&Bytes, KeyUse)) {
+        let (read, write) = (false, true);
+        let mut add = |keys: &[Bytes], writes, need| {
             for key in keys {
-                set.add(key, access, need);
+                add(key, KeyUse { need, writes });
             }
         };
         let one = std::slice::from_ref;
         match self {
-            Self::Read(key, Query::Exists | Query::Type | Query::Expiry(_)) => {
+            Self::Read(key, Query::Exists | Query::Expiry(_)) => {
                 add(one(key), read, Need::Metadata);
             }
             Self::Read(key, _) => add(one(key), read, Need::Value),
@@ -149,93 +159,113 @@ impl Op {
             | Self::IncrFloat(key, _)
             | Self::DeleteIf(key, _) => add(one(key), write, Need::Value),
             Self::Expire(key, ..) | Self::Persist(key) => add(one(key), write, Need::Metadata),
+            Self::Call(command, args) => {
+                for key in command.keys.of(args) {
+                    add(one(key), command.writes, Need::Value);
+                }
+            }
+            Self::Eval(eval) => add(&eval.keys, eval.may_write, Need::Value),
         }
-        set.bytes += match self {
-            Self::Set(Set { value, .. }) | Self::Append(_, value) => value.len(),
-            Self::SetMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
-            _ => 0,
-        };
     }
 
-    /// Evaluates the command. Its own errors are replies; an `Err` is a limit of torc, and fails the whole transaction.
-    pub(super) fn apply(&self, draft: &mut Draft) -> Result<Reply, KeyError> {
+    /// Returns the size of the command's values, in bytes.
+    pub fn value_bytes(&self) -> usize {
+        match self {
+            Self::Set(Set { value, .. }) | Self::Append(_, value) => value.len(),
+            Self::SetMany { pairs, .. } => pairs.iter().map(|(_, value)| value.len()).sum(),
+            Self::Call(_, args) | Self::Eval(Eval { args, .. }) => {
+                args.iter().map(Bytes::len).sum()
+            }
+            _ => 0,
+        }
+    }
+
+    /// Runs the command. Its own errors are replies. A limit of torc [stops](Db::has_stopped) the whole run.
+    pub fn apply(&self, db: &mut Db<'_>) -> Reply {
+        if db.has_stopped() {
+            return Reply::Null;
+        }
+        self.evaluate(db).unwrap_or_else(Reply::Error)
+    }
+
+    pub(crate) fn evaluate(&self, db: &mut Db<'_>) -> Result<Reply, Error> {
         Ok(match self {
-            Self::Read(key, query) => query.reply(draft.get(key), draft.now_ms()),
+            Self::Read(key, query) => query.reply(db.get(key), db.now_ms()),
             Self::GetMany(keys) => {
-                Reply::Array(keys.iter().map(|it| value(draft.get(it))).collect())
+                let values = keys.iter().map(|key| db.string(key).ok().flatten().into());
+                Reply::Array(values.collect())
             }
-            Self::Exists(keys) => Reply::count(keys.iter().filter_map(|it| draft.get(it)).count()),
-            Self::Delete(keys) => {
-                Reply::count(keys.iter().filter_map(|it| draft.delete(it)).count())
-            }
-            Self::Set(set) => set.apply(draft)?,
-            Self::SetMany { pairs, if_absent } => set_many(draft, pairs, *if_absent)?,
+            Self::Exists(keys) => Reply::count(keys.iter().filter_map(|it| db.get(it)).count()),
+            Self::Delete(keys) => Reply::count(keys.iter().filter(|it| db.delete(it)).count()),
+            Self::Set(set) => set.apply(db)?,
+            Self::SetMany { pairs, if_absent } => set_many(db, pairs, *if_absent),
             Self::Append(key, suffix) => {
-                let old = draft.get(key).map_or(&[][..], |entry| &entry.value);
-                let new = [old, suffix].concat();
+                let new = [&db.string(key)?.unwrap_or_default()[..], suffix].concat();
                 let len = new.len();
-                draft.update(key, new.into(), "")?;
+                db.update(key, new.into(), "");
                 Reply::count(len)
             }
-            Self::GetDel(key) => value(draft.delete(key).as_ref()),
-            Self::GetEx(key, expiry) => match (draft.get(key).cloned(), expiry) {
-                (None, _) => Reply::Null,
-                (_, Err(error)) => error.clone().into(),
-                (Some(entry), Ok(expiry)) => {
-                    if *expiry != NEVER || entry.expires_ms.is_some() {
-                        draft.set_expiry(key, *expiry);
-                    }
-                    Reply::Bulk(entry.value)
-                }
-            },
-            Self::Incr(key, by) => {
-                let old = draft.get(key).map_or(Some(0), |it| integer(&it.value));
-                match old.map(|old| old.checked_add(*by)) {
-                    None => Error::NOT_INTEGER.into(),
-                    Some(None) => Error::OVERFLOW.into(),
-                    Some(Some(sum)) => {
-                        draft.update(key, sum.to_string().into(), "text/plain")?;
-                        Reply::Integer(sum)
-                    }
-                }
+            Self::GetDel(key) => {
+                let value = db.string(key)?;
+                db.delete(key);
+                value.into()
             }
-            Self::IncrFloat(key, by) => increment_float(draft, key, by)?,
-            Self::DeleteIf(key, guard) => match (draft.get(key), guard) {
-                (None, _) => Reply::Integer(0),
-                (_, Err(error)) => error.clone().into(),
-                (entry, Ok(guard)) => match guard.holds(entry) {
-                    Ok(holds) => Reply::count(holds && draft.delete(key).is_some()),
-                    Err(error) => error.into(),
-                },
+            Self::GetEx(key, expiry) => {
+                let value = db.string(key)?;
+                if let Some(entry) = db.get(key)
+                    && (expiry.clone()? != NEVER || entry.expires_ms.is_some())
+                {
+                    db.set_expiry(key, expiry.clone()?);
+                }
+                value.into()
+            }
+            Self::Incr(key, by) => {
+                let old = db.string(key)?.map_or(Ok(0), |it| integer(&it))?;
+                let sum = old.checked_add(*by).ok_or(Error::OVERFLOW)?;
+                db.update(key, sum.to_string().into(), "text/plain");
+                Reply::Integer(sum)
+            }
+            Self::IncrFloat(key, by) => increment_float(db, key, by)?,
+            Self::DeleteIf(key, guard) => match db.get(key) {
+                None => Reply::Integer(0),
+                entry => Reply::count(guard.clone()?.holds(entry)? && db.delete(key)),
             },
             Self::Rename {
                 from,
                 to,
                 if_absent,
-            } => rename(draft, from, to, *if_absent),
+            } => rename(db, from, to, *if_absent)?,
             Self::Expire(key, expiry, only) => {
-                let new = draft.expires_ms(*expiry);
+                let new = db.draft().expires_ms(*expiry);
                 let holds = |entry: &Entry| only.holds(entry.expires_ms, new);
-                let is_set = draft.get(key).is_some_and(holds);
+                let is_set = db.get(key).is_some_and(holds);
                 if is_set {
-                    draft.set_expiry(key, *expiry);
+                    db.set_expiry(key, *expiry);
                 }
                 Reply::count(is_set)
             }
             Self::Persist(key) => {
-                let expires = draft.get(key).is_some_and(|it| it.expires_ms.is_some());
+                let expires = db.get(key).is_some_and(|it| it.expires_ms.is_some());
                 if expires {
-                    draft.set_expiry(key, NEVER);
+                    db.set_expiry(key, NEVER);
                 }
                 Reply::count(expires)
             }
+            Self::Call(command, args) => command.run(db, args)?,
+            Self::Eval(eval) => eval.run(db),
         })
     }
 }
 
 impl Query {
-    pub(super) fn reply(self, entry: Option<&Entry>, now_ms: u64) -> Reply {
+    /// Returns the reply for a key in this state at this time, in milliseconds since 1970.
+    pub fn reply(self, entry: Option<&Entry>, now_ms: u64) -> Reply {
         match (self, entry) {
+            (Self::Value | Self::Length | Self::Range(..) | Self::Digest, Some(entry))
+                if entry.is_head() =>
+            {
+                Error::WRONG_TYPE.into()
+            }
             (Self::Value, _) | (Self::Digest, None) => value(entry),
             (Self::Length, _) => Reply::count(entry.map_or(0, |entry| entry.value.len())),
             (Self::Range(..), None) => Reply::bulk(""),
@@ -244,7 +274,7 @@ impl Query {
             }
             (Self::Digest, Some(entry)) => Reply::bulk(digest(&entry.value)),
             (Self::Exists, _) => Reply::count(entry.is_some()),
-            (Self::Type, _) => Reply::Status(entry.map_or("none", |_| "string")),
+            (Self::Type, _) => Reply::Status(entry.map_or("none", Kind::name_of)),
             (Self::Expiry(_), None) => Reply::Integer(-2),
             (Self::Expiry(format), Some(entry)) => {
                 entry.expires_ms.map_or(Reply::Integer(-1), |at| {
@@ -266,21 +296,22 @@ impl Set {
         }
     }
 
-    fn apply(&self, draft: &mut Draft) -> Result<Reply, KeyError> {
-        let old = draft.get(&self.key).cloned();
-        let is_set = match self.guard.holds(old.as_ref()) {
-            Ok(holds) => holds,
-            Err(error) => return Ok(error.into()),
-        };
+    fn apply(&self, db: &mut Db<'_>) -> Result<Reply, Error> {
+        if self.returns == Returns::OldValue {
+            db.string(&self.key)?;
+        }
+        let old = db.get(&self.key).cloned();
+        let is_set = self.guard.holds(old.as_ref())?;
         if is_set {
-            draft.put(&self.key, self.value.clone(), self.expiry)?;
+            db.put(&self.key, self.value.clone(), self.expiry);
         }
         Ok(self.returns.reply(is_set, old.as_ref()))
     }
 }
 
 impl Returns {
-    pub(super) fn reply(self, is_set: bool, old: Option<&Entry>) -> Reply {
+    /// Returns the reply, given whether the key was set, and its earlier value.
+    pub fn reply(self, is_set: bool, old: Option<&Entry>) -> Reply {
         match self {
             Self::Status if is_set => Reply::OK,
             Self::Status => Reply::Null,
@@ -297,6 +328,9 @@ impl Guard {
             (Self::Absent, _) => entry.is_none(),
             (Self::Present, _) => entry.is_some(),
             (Self::Compare { is_equal, .. }, None) => !is_equal,
+            (Self::Compare { .. }, Some(entry)) if entry.is_head() => {
+                return Err(Error::WRONG_TYPE);
+            }
             (
                 Self::Compare {
                     operand,
@@ -355,50 +389,39 @@ fn range(value: &Bytes, first: i64, last: i64) -> Bytes {
     value.slice(start..end)
 }
 
-fn set_many(
-    draft: &mut Draft,
-    pairs: &[(Bytes, Bytes)],
-    if_absent: bool,
-) -> Result<Reply, KeyError> {
-    if if_absent && pairs.iter().any(|(key, _)| draft.get(key).is_some()) {
-        return Ok(Reply::Integer(0));
+fn set_many(db: &mut Db<'_>, pairs: &[(Bytes, Bytes)], if_absent: bool) -> Reply {
+    if if_absent && pairs.iter().any(|(key, _)| db.get(key).is_some()) {
+        return Reply::Integer(0);
     }
     for (key, value) in pairs {
-        draft.put(key, value.clone(), Expiry::Default)?;
+        db.put(key, value.clone(), Expiry::Default);
     }
-    Ok(if if_absent {
+    if if_absent {
         Reply::Integer(1)
     } else {
         Reply::OK
-    })
-}
-
-fn increment_float(draft: &mut Draft, key: &Bytes, by: &[u8]) -> Result<Reply, KeyError> {
-    let old = draft.get(key).map_or(&b"0"[..], |entry| &entry.value);
-    Ok(match float::add(old, by) {
-        Ok(sum) => {
-            let sum = Bytes::from(sum);
-            draft.update(key, sum.clone(), "")?;
-            Reply::Bulk(sum)
-        }
-        Err(FloatError::Invalid) => Error::invalid("value is not a valid float").into(),
-        Err(FloatError::NotFinite) => {
-            Error::invalid("increment would produce NaN or Infinity").into()
-        }
-    })
-}
-
-fn rename(draft: &mut Draft, from: &Bytes, to: &Bytes, if_absent: bool) -> Reply {
-    if draft.get(from).is_none() {
-        return Error::invalid("no such key").into();
     }
-    let is_moved = from != to && !(if_absent && draft.get(to).is_some());
+}
+
+fn increment_float(db: &mut Db<'_>, key: &Bytes, by: &[u8]) -> Result<Reply, Error> {
+    let old = db.string(key)?.unwrap_or(Bytes::from_static(b"0"));
+    let sum = Bytes::from(float::add(&old, by).map_err(|error| match error {
+        FloatError::Invalid => Error::NOT_FLOAT,
+        FloatError::NotFinite => Error::NOT_FINITE,
+    })?);
+    db.update(key, sum.clone(), "");
+    Ok(Reply::Bulk(sum))
+}
+
+fn rename(db: &mut Db<'_>, from: &Bytes, to: &Bytes, if_absent: bool) -> Result<Reply, Error> {
+    db.get(from).ok_or(Error::NO_KEY)?;
+    let is_moved = from != to && !(if_absent && db.get(to).is_some());
     if is_moved {
-        draft.rename(from, to);
+        db.rename(from, to);
     }
-    if if_absent {
+    Ok(if if_absent {
         Reply::count(is_moved)
     } else {
         Reply::OK
-    }
+    })
 }

@@ -1,4 +1,4 @@
-//! The arithmetic of `INCRBYFLOAT`. This file is also compiled into a fuzz target.
+//! The arithmetic of `INCRBYFLOAT`.
 //!
 //! Redis adds x87 `long double`s and prints 17 decimals, so that 0.1 + 0.2 is 0.3. Rust has no such type. Every one is a
 //! whole multiple of 2^-16445, so this module computes with those multiples, and rounds them to 64 significant bits.
@@ -12,15 +12,20 @@ const DECIMALS: u32 = 17;
 /// Redis refuses text of this length.
 const TEXT_BYTES_LIMIT: usize = 5 << 10;
 
+/// The reason that there is no sum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FloatError {
+pub enum FloatError {
+    /// An operand is not a number.
     Invalid,
     /// The sum is infinite or not a number.
     NotFinite,
 }
 
 /// Adds two numbers that are given as C's `strtold` reads them.
-pub(crate) fn add(a: &[u8], b: &[u8]) -> Result<String, FloatError> {
+///
+/// # Errors
+/// Unless both and their sum are finite numbers.
+pub fn add(a: &[u8], b: &[u8]) -> Result<String, FloatError> {
     let (a, b) = (parse(a), parse(b));
     if a == Err(FloatError::Invalid) || b == Err(FloatError::Invalid) {
         return Err(FloatError::Invalid);

@@ -1,0 +1,96 @@
+//! `EVAL`, `EVALSHA` and `SCRIPT`.
+
+use bytes::Bytes;
+use torc_redis::args::is;
+use torc_redis::{Error, Eval, Op, Reply};
+
+use super::session::Session;
+use crate::service::keys::Access;
+
+/// Maximum number of names in `SCRIPT EXISTS`.
+const NAMES_MAX: usize = 256;
+
+/// One of the four commands that call a script.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub(super) has_source: bool,
+    pub(super) access: Access,
+}
+
+impl Session {
+    /// Finds or compiles the script of a call.
+    pub(super) async fn parse_call(&self, call: Call, args: &[Bytes]) -> Result<Op, Error> {
+        let (rest, keys) = (Eval::split(&args[1..])?, self.keys());
+        self.bucket().await?.require_transactions()?;
+        let script = if call.has_source {
+            keys.load_script(self.request(), &args[0], false).await?
+        } else {
+            let found = keys.find_script(self.request(), &args[0]).await?;
+            found.ok_or(Error::fixed(
+                "NOSCRIPT No matching script. Please use EVAL.",
+            ))?
+        };
+        Ok(Op::Eval(Eval::new(
+            script,
+            rest,
+            call.access == Access::Write,
+        )))
+    }
+
+    /// Like [`Self::parse_call`] for `EVALSHA`, if the call is valid, and this node knows the script to be fast.
+    pub(super) fn parse_known_call(&self, call: Call, args: &[Bytes]) -> Option<Op> {
+        let script = self
+            .keys()
+            .cached_script(&args[0])
+            .filter(|it| !it.is_slow())?;
+        let rest = Eval::split(&args[1..]).ok()?;
+        Some(Op::Eval(Eval::new(
+            script,
+            rest,
+            call.access == Access::Write,
+        )))
+    }
+
+    pub(super) async fn eval(&self, call: Call, args: &[Bytes]) -> Result<Reply, Error> {
+        let _slot = self.admit(call.access)?;
+        let op = self.parse_call(call, args).await?;
+        self.run_admitted(&self.bucket().await?, op).await
+    }
+
+    pub(super) async fn script(&self, args: &[Bytes]) -> Result<Reply, Error> {
+        let (_slot, keys) = (self.admit(Access::Read)?, self.keys());
+        match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
+            (b"load", [source]) => {
+                let script = keys.load_script(self.request(), source, true).await?;
+                Ok(Reply::bulk(script.sha.clone()))
+            }
+            (b"exists", names @ [_, ..]) if names.len() <= NAMES_MAX => {
+                let mut flags = Vec::new();
+                for sha in names {
+                    flags.push(Reply::count(
+                        keys.find_script(self.request(), sha).await?.is_some(),
+                    ));
+                }
+                Ok(Reply::Array(flags))
+            }
+            (b"flush", modes)
+                if modes.len() <= 1 && modes.iter().all(|it| is(it, "sync") || is(it, "async")) =>
+            {
+                keys.flush_scripts(self.request()).await?;
+                self.audit_entry("script flush", 200).log_action();
+                Ok(Reply::OK)
+            }
+            (b"flush", _) => Err(Error::fixed(
+                "ERR SCRIPT FLUSH only support SYNC|ASYNC option",
+            )),
+            // A script stops by itself, and none keeps the node from serving.
+            (b"kill", []) => Err(Error::fixed("NOTBUSY No scripts in execution right now.")),
+            (b"load", _) => Err(Error::arity("script|load")),
+            (b"exists", _) => Err(Error::arity("script|exists")),
+            _ => Err(Error::subcommand(
+                &args[0],
+                "SCRIPT LOAD, EXISTS, FLUSH and KILL",
+            )),
+        }
+    }
+}

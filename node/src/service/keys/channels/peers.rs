@@ -1,0 +1,300 @@
+//! Sends pub/sub messages and requests to all members, as queries that need [`torc_ring::Feature::Collections`].
+//!
+//! Invariant: a member gets the items of this node at most once and in order. One batch at a time is in flight to it, none
+//! is sent again, and it ignores a batch that a later one has overtaken.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{Instant, timeout_at};
+use torc_ring::NodeId;
+
+use crate::service::keys::Keys;
+use crate::transport::{Query, Transport};
+
+/// The first byte of a batch. Other queries are JSON.
+const TAG: u8 = 1;
+/// A batch takes no further items once it has this many bytes.
+const BATCH_BYTES: usize = 256 << 10;
+/// Maximum size of the items that wait for one member, in bytes. Further ones are dropped.
+const QUEUED_BYTES_MAX: usize = 32 << 20;
+/// How long a request waits for a member that has been responding, beyond a round trip.
+const WAIT: Duration = Duration::from_secs(1);
+
+/// Bytes, as base64 in JSON.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub(super) struct Blob(pub(super) Bytes);
+
+/// A request to a member. Variants and fields may only be added.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Item {
+    Publish {
+        bucket: Arc<str>,
+        channel: Blob,
+        payload: Blob,
+    },
+    Count {
+        bucket: Arc<str>,
+        channel: Blob,
+        has_patterns: bool,
+    },
+    /// The count is 1 if there are too many names.
+    Names {
+        are_patterns: bool,
+        filter: Blob,
+    },
+    FlushScripts,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct Answer {
+    pub(super) count: u64,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) names: Vec<Blob>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Batch {
+    from: NodeId,
+    /// Differs between the runs of the sender.
+    run: u64,
+    /// Rises within a run.
+    number: u64,
+    items: Vec<Arc<Item>>,
+}
+
+/// An item, the channel for its answer, and its place in the queue.
+type Queued = (Arc<Item>, oneshot::Sender<Answer>, OwnedSemaphorePermit);
+
+#[derive(Debug)]
+struct Link {
+    /// Bounded by `room`.
+    queue: mpsc::UnboundedSender<Queued>,
+    room: Arc<Semaphore>,
+    /// Set from a timeout or a failure until its next response. Nothing waits for it meanwhile.
+    is_silent: Arc<AtomicBool>,
+}
+
+#[derive(Debug)]
+pub(super) struct Peers {
+    run: u64,
+    batches: Arc<AtomicU64>,
+    links: Mutex<HashMap<NodeId, Link>>,
+    /// The run and the number of each member's last batch.
+    received: Mutex<HashMap<NodeId, (u64, u64)>>,
+}
+
+impl Default for Peers {
+    fn default() -> Self {
+        Self {
+            run: rand::random(),
+            batches: Arc::default(),
+            links: Mutex::default(),
+            received: Mutex::default(),
+        }
+    }
+}
+
+impl From<Bytes> for Blob {
+    fn from(bytes: Bytes) -> Self {
+        Self(bytes)
+    }
+}
+
+impl From<Blob> for String {
+    fn from(blob: Blob) -> Self {
+        STANDARD.encode(blob.0)
+    }
+}
+
+impl TryFrom<String> for Blob {
+    type Error = base64::DecodeError;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        Ok(Self(STANDARD.decode(text)?.into()))
+    }
+}
+
+impl Item {
+    fn bytes(&self) -> usize {
+        256 + match self {
+            Self::Publish {
+                channel, payload, ..
+            } => channel.0.len() + payload.0.len(),
+            Self::Count { channel, .. } => channel.0.len(),
+            // Its answer is large, so it ends its batch.
+            Self::Names { .. } | Self::FlushScripts => BATCH_BYTES,
+        }
+    }
+}
+
+impl Peers {
+    /// Starts the task that sends to a member. It ends with the link.
+    fn connect(&self, transport: Transport, from: NodeId, to: NodeId) -> Link {
+        let (queue, mut queued) = mpsc::unbounded_channel::<Queued>();
+        let link = Link {
+            queue,
+            room: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            is_silent: Arc::default(),
+        };
+        let (run, batches, is_silent) = (
+            self.run,
+            Arc::clone(&self.batches),
+            Arc::clone(&link.is_silent),
+        );
+        tokio::spawn(async move {
+            while let Some(first) = queued.recv().await {
+                let (mut bytes, mut taken) = (first.0.bytes(), vec![first]);
+                while bytes < BATCH_BYTES
+                    && let Ok(next) = queued.try_recv()
+                {
+                    bytes += next.0.bytes();
+                    taken.push(next);
+                }
+                let number = batches.fetch_add(1, Ordering::Relaxed);
+                let items = taken.iter().map(|it| Arc::clone(&it.0)).collect();
+                let mut request = vec![TAG];
+                serde_json::to_writer(
+                    &mut request,
+                    &Batch {
+                        from,
+                        run,
+                        number,
+                        items,
+                    },
+                )
+                .expect("strings and numbers serialize");
+                let response = transport.query(to, request.into()).await.ok();
+                let answers: Option<Vec<Answer>> =
+                    response.and_then(|it| serde_json::from_slice(&it).ok());
+                is_silent.store(answers.is_none(), Ordering::Relaxed);
+                for ((_, reply, _), answer) in taken.into_iter().zip(answers.unwrap_or_default()) {
+                    // The request may have stopped waiting.
+                    let _ = reply.send(answer);
+                }
+            }
+        });
+        link
+    }
+}
+
+impl Keys {
+    fn answer(&self, item: &Item) -> Answer {
+        let (channels, mut answer) = (&self.0.channels, Answer::default());
+        match item {
+            Item::Publish {
+                bucket,
+                channel,
+                payload,
+            } => answer.count = channels.deliver(bucket, &channel.0, &payload.0),
+            Item::Count {
+                bucket,
+                channel,
+                has_patterns,
+            } => answer.count = channels.count(bucket, &channel.0, *has_patterns),
+            Item::Names {
+                are_patterns,
+                filter,
+            } => {
+                let filter = torc_redis::args::glob(&filter.0).ok();
+                match filter.and_then(|filter| channels.names(*are_patterns, &filter)) {
+                    Some(names) => answer.names.extend(names.into_iter().map(Blob)),
+                    None => answer.count = 1,
+                }
+            }
+            Item::FlushScripts => self.0.scripts.clear(),
+        }
+        answer
+    }
+
+    /// Returns for each item the combined answers of the members that respond in time, this node included.
+    pub(super) async fn broadcast(&self, items: Vec<Item>) -> Vec<Answer> {
+        let items: Vec<_> = items.into_iter().map(Arc::new).collect();
+        let mut answers: Vec<_> = items.iter().map(|item| self.answer(item)).collect();
+        let deadline = Instant::now() + WAIT + self.runtime().wan_round_trip();
+        for (at, reply, is_silent) in self.enqueue_items(&items) {
+            match timeout_at(deadline, reply).await {
+                Ok(Ok(mut answer)) => {
+                    answers[at].count += answer.count;
+                    answers[at].names.append(&mut answer.names);
+                }
+                _ => is_silent.store(true, Ordering::Relaxed),
+            }
+        }
+        answers
+    }
+
+    /// Queues items for the other members, and returns the answers to wait for, each with the position of its item.
+    fn enqueue_items(
+        &self,
+        items: &[Arc<Item>],
+    ) -> Vec<(usize, oneshot::Receiver<Answer>, Arc<AtomicBool>)> {
+        let (runtime, peers, mut awaited) = (self.runtime(), &self.0.channels.peers, Vec::new());
+        let (Some(view), Some(parts)) = (runtime.view(), runtime.parts()) else {
+            return awaited;
+        };
+        let mut links = peers.links.lock();
+        links.retain(|id, _| view.config.member(*id).is_some());
+        for member in view
+            .config
+            .all_members()
+            .filter(|it| it.id != runtime.node())
+        {
+            let connect = || peers.connect(parts.transport.clone(), runtime.node(), member.id);
+            let link = links.entry(member.id).or_insert_with(connect);
+            for (at, item) in items.iter().enumerate() {
+                let Ok(place) = Arc::clone(&link.room).try_acquire_many_owned(item.bytes() as u32)
+                else {
+                    runtime.metrics().on_shed_count("pubsub", 1);
+                    continue;
+                };
+                let (reply, answer) = oneshot::channel();
+                let is_sent = link.queue.send((Arc::clone(item), reply, place)).is_ok();
+                if is_sent && !link.is_silent.load(Ordering::Relaxed) {
+                    awaited.push((at, answer, Arc::clone(&link.is_silent)));
+                }
+            }
+        }
+        awaited
+    }
+
+    /// Answers the members' batches, and passes other queries on. Runs until it is aborted.
+    pub(crate) async fn serve_queries(
+        self,
+        mut queries: mpsc::Receiver<Query>,
+        others: mpsc::Sender<Query>,
+    ) {
+        while let Some((request, reply)) = queries.recv().await {
+            match request.strip_prefix(&[TAG]) {
+                // The sender may have timed out.
+                Some(batch) => drop(reply.send(self.on_batch(batch).unwrap_or_default())),
+                None => drop(others.send((request, reply)).await),
+            }
+        }
+    }
+
+    fn on_batch(&self, text: &[u8]) -> Option<Bytes> {
+        let (batch, view): (Batch, _) = (serde_json::from_slice(text).ok()?, self.view().ok()?);
+        let mut received = self.0.channels.peers.received.lock();
+        received.retain(|id, _| view.config.member(*id).is_some());
+        if received
+            .get(&batch.from)
+            .is_some_and(|&(run, last)| run == batch.run && last >= batch.number)
+        {
+            return None;
+        }
+        received.insert(batch.from, (batch.run, batch.number));
+        let answers: Vec<_> = batch.items.iter().map(|item| self.answer(item)).collect();
+        Some(serde_json::to_vec(&answers).ok()?.into())
+    }
+}

@@ -1,0 +1,249 @@
+//! Collections outside Redis commands: their documents, their uploads, and the node's cache of their pages.
+
+use std::borrow::Cow;
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quick_cache::Weighter;
+use quick_cache::sync::Cache;
+use tokio::time::Instant;
+use torc_client::collection::CONTENT_TYPE;
+use torc_protocol::client::{ClientError, Value};
+use torc_protocol::io::program::Draft;
+use torc_protocol::record::{Parts, Record};
+use torc_protocol::types::hidden::HEAD_CONTENT_TYPE;
+use torc_redis::document::{Cursor, Document, Part, Uploaded};
+use torc_redis::{Context, Db, Error, Host, Stop};
+use torc_ring::Feature;
+
+use super::key_set::access_of;
+use super::{Access, Found, KeyError, KeySet, Keys, Need, OpenBucket, ReadFrom, Request};
+use crate::service::auth::Caller;
+
+/// Maximum size of the document in a put, in bytes. It becomes a head, so larger ones need an upload.
+const PUT_BYTES_MAX: usize = 64 << 10;
+/// How often a read starts again because its collection has changed.
+const RESTARTS_MAX: usize = 16;
+/// The memory of a cache entry besides its content, in bytes.
+const CACHED_BYTES: u64 = 160;
+
+/// Pages by their keys, each with its hash. A head names the hash of the page that it needs, so none is ever invalidated.
+pub(super) type PageCache = Cache<Bytes, (u64, Bytes), PageWeight>;
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PageWeight;
+
+impl Weighter<Bytes, (u64, Bytes)> for PageWeight {
+    fn weight(&self, _: &Bytes, (_, page): &(u64, Bytes)) -> u64 {
+        CACHED_BYTES + page.len() as u64
+    }
+}
+
+pub(super) fn page_cache(bytes: u64) -> PageCache {
+    Cache::with_weighter((bytes >> 14) as usize, bytes, PageWeight)
+}
+
+/// The node, as one request's commands see it.
+pub(super) struct NodeHost {
+    pub(super) keys: Keys,
+    caller: Caller,
+    bucket: OpenBucket,
+    /// The subscribers of the channels that an earlier run has named.
+    counts: Option<Arc<HashMap<Bytes, u64>>>,
+}
+
+impl NodeHost {
+    pub(super) fn new(
+        keys: &Keys,
+        caller: &Caller,
+        bucket: &OpenBucket,
+        counts: Option<Arc<HashMap<Bytes, u64>>>,
+    ) -> Self {
+        Self {
+            keys: keys.clone(),
+            caller: caller.clone(),
+            bucket: bucket.clone(),
+            counts,
+        }
+    }
+}
+
+impl Host for NodeHost {
+    fn authorize(&self, key: &[u8], writes: bool) -> Result<(), Error> {
+        Ok(self
+            .bucket
+            .authorize_key(&self.caller, access_of(writes), key)?)
+    }
+
+    fn subscribers(&self, channel: &Bytes) -> Result<Option<u64>, Error> {
+        let bucket = self.bucket.name();
+        super::channels::authorize(&self.caller, Access::Write, bucket, channel)?;
+        // A channel whose name differs in each run would never be known.
+        let local = || self.keys.0.channels.count(bucket, channel, true);
+        let count =
+            |counts: &Arc<HashMap<_, _>>| counts.get(channel).copied().unwrap_or_else(local);
+        Ok(self.counts.as_ref().map(count))
+    }
+
+    fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes> {
+        let cached = self.keys.0.pages.get(key)?;
+        (cached.0 == hash).then_some(cached.1)
+    }
+
+    fn cache_page(&self, key: Bytes, hash: u64, page: &Bytes) {
+        // A copy, because a page that was read may share a large network buffer.
+        let page = Bytes::copy_from_slice(page);
+        self.keys.0.pages.insert(key, (hash, page));
+    }
+}
+
+pub(super) fn is_head(record: &Record) -> bool {
+    record.content_type() == HEAD_CONTENT_TYPE
+}
+
+fn with_document(head: &Record, document: Option<&Document>) -> Record {
+    Record::value(Parts {
+        version: head.version(),
+        expiry: head.expiry(),
+        content_type: CONTENT_TYPE.as_bytes(),
+        value: &serde_json::to_vec(&document).expect("strings and numbers serialize"),
+    })
+}
+
+/// Returns a value as HTTP shows it. The document of a collection has its items only if they are all in its head.
+pub(crate) fn shown(record: &Record) -> Cow<'_, Record> {
+    if !is_head(record) {
+        return Cow::Borrowed(record);
+    }
+    let document = Document::of_head(record.value_bytes());
+    Cow::Owned(with_document(record, document.as_ref()))
+}
+
+impl OpenBucket {
+    pub(crate) fn require_collections(&self) -> Result<(), KeyError> {
+        let required = self.view.config.require(Feature::Collections);
+        required.map_err(|error| KeyError::Failed {
+            error: error.into(),
+            access: Access::Write,
+            readiness: Ok(()),
+            lacking_regions: Box::default(),
+        })
+    }
+
+    /// Turns the document of a collection into its head, and leaves other values as they are.
+    pub(super) fn stored(&self, mut value: Value) -> Result<Value, KeyError> {
+        if value.content_type != CONTENT_TYPE {
+            return Ok(value);
+        }
+        self.require_linearizable("a collection")?;
+        self.require_collections()?;
+        if value.bytes.len() > PUT_BYTES_MAX {
+            let message = format!(
+                "a put takes a collection of up to {PUT_BYTES_MAX} bytes; send a larger one to `_upload`, or use `torc import`"
+            );
+            return Err(Error::new(413, "ERR", message).into());
+        }
+        let document: Document = serde_json::from_slice(&value.bytes).map_err(Error::invalid)?;
+        value.bytes = document.to_head()?;
+        value.content_type = Bytes::from_static(HEAD_CONTENT_TYPE);
+        Ok(value)
+    }
+}
+
+impl Keys {
+    /// Returns up to `limit` items of the collection that a read has `found`, as a value to show instead of its head. If
+    /// the collection changes meanwhile, `found` is read again.
+    pub(crate) async fn read_items(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        (key, found): (&Bytes, &mut Found),
+        (cursor, limit): (Option<&Cursor>, usize),
+    ) -> Result<Option<Record>, KeyError> {
+        let deadline = Instant::now() + request.timeout;
+        for _ in 0..RESTARTS_MAX {
+            let head = match found.live() {
+                Some(head) if is_head(head) => head,
+                Some(_) if cursor.is_some() => return Err(KeyError::OtherType),
+                _ => return Ok(None),
+            };
+            let read = |db: &mut Db<'_>| Document::read(db, key, cursor, limit);
+            match self
+                .read_pages(request.until(deadline), bucket, (key, head), read)
+                .await?
+            {
+                Some(None) => return Err(KeyError::OtherType),
+                Some(document) => return Ok(Some(with_document(head, document.as_ref()))),
+                None => {
+                    let from = ReadFrom::Replicas(None);
+                    *found = self
+                        .get(request.until(deadline), bucket, key.clone(), from)
+                        .await?;
+                }
+            }
+        }
+        let maybe_applied = false;
+        Err(self.error(ClientError::Contended { maybe_applied }, Access::Read))
+    }
+
+    /// Repeats `read` until it has all its pages, also in a snapshot. Returns `None` if one has changed.
+    async fn read_pages<T>(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        (key, head): (&Bytes, &Record),
+        read: impl Fn(&mut Db<'_>) -> T,
+    ) -> Result<Option<T>, KeyError> {
+        let (caller, deadline) = (&Caller::internal(), Instant::now() + request.timeout);
+        let host = NodeHost::new(self, caller, bucket, None);
+        let (mut draft, mut share, mut bytes) = (Draft::empty(0, 0), None, 0);
+        draft.put_head(key, head.value_bytes());
+        loop {
+            let context = Context {
+                host: &host,
+                ..self.context(true)
+            };
+            let result = Db::run(&mut draft, context, &read);
+            let missing: Vec<_> = draft.take_missing().pages.into_iter().collect();
+            match result {
+                Err(Stop::Stale) => return Ok(None),
+                Err(_) => return Err(self.out_of_memory()),
+                Ok((output, _)) if missing.is_empty() => return Ok(Some(output)),
+                Ok(_) => {}
+            }
+            let request = Request { caller, ..request }.until(deadline);
+            let fetched = self.get_each(request, bucket, missing, |key, found| {
+                let page = found.live().map(Record::value_bytes);
+                bytes += page.as_ref().map_or(0, Bytes::len);
+                draft.put_page(&key, page);
+                self.widen(&mut share, bytes)
+            });
+            fetched.await?;
+        }
+    }
+
+    /// Stores one part of an upload. `bytes` is its size.
+    pub(crate) async fn upload(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        part: Part,
+        bytes: usize,
+    ) -> Result<Uploaded, KeyError> {
+        bucket.authorize_key(request.caller, Access::Write, &part.key)?;
+        bucket.require_linearizable("a collection")?;
+        let mut keys = KeySet::default();
+        keys.add(&part.staging_key(), Access::Write, Need::Value);
+        if part.commit.is_some() {
+            keys.add(&part.key, Access::Write, Need::Metadata);
+        }
+        (keys.is_extended, keys.bytes, keys.is_slow) = (true, bytes, bytes > PUT_BYTES_MAX);
+        let caller = &Caller::internal();
+        let apply = move |db: &mut Db<'_>| Ok(part.apply(db)?);
+        Ok(self
+            .execute(Request { caller, ..request }, bucket, keys, apply)
+            .await?
+            .0)
+    }
+}

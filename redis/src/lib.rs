@@ -1,0 +1,27 @@
+//! The meaning of Redis commands and scripts, without I/O. `docs/redis.md` is the specification.
+//!
+//! A [`Command`] parses its arguments into an [`Op`], which runs on a [`Db`]: a draft of some keys, with the collections
+//! that are open in it. The caller commits the draft, or reads the keys that were missing and runs the command again.
+
+pub mod args;
+mod collection;
+mod commands;
+mod db;
+pub mod document;
+mod error;
+pub mod float;
+pub mod glob;
+mod op;
+mod parse;
+mod reply;
+mod script;
+mod tree;
+
+pub use self::collection::{Kind, generation_of, is_garbage, page_prefix};
+pub use self::commands::{Command, Keys, Names};
+pub use self::db::{Blocked, Context, Db, Effects, Host, Limits, Stop};
+pub use self::error::{Error, quoted};
+pub use self::op::{ExpireIf, Guard, Op, Query, Returns, Set, TimeFormat};
+pub use self::reply::{Output, Protocol, Reply};
+pub use self::script::{Eval, SCRIPT_BYTES_MAX, Script, registry};
+pub use self::tree::PageSizes;

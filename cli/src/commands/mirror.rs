@@ -254,11 +254,30 @@ impl Mirror {
 
     /// Returns once the target has acknowledged every pending state.
     async fn flush(&mut self) -> anyhow::Result<()> {
-        let entries: Vec<_> = std::mem::take(&mut self.pending).into_values().collect();
+        let pending = std::mem::take(&mut self.pending).into_values();
+        let (partial, whole): (Vec<_>, Vec<_>) = pending.partition(Entry::is_partial);
+        self.write(whole).await?;
+        for entry in partial {
+            let complete = async || {
+                let mut entry = entry.clone();
+                self.source
+                    .complete_entry(&self.bucket, &mut entry)
+                    .await
+                    .map(|()| entry)
+            };
+            let entry = Retries::new("the source", self.options.retry_for)
+                .run(complete)
+                .await?;
+            self.write(vec![entry]).await?;
+        }
+        self.pending_bytes = 0;
+        Ok(())
+    }
+
+    async fn write(&mut self, entries: Vec<Entry>) -> anyhow::Result<()> {
         let deleted = entries.iter().filter(|it| it.values.is_empty()).count();
         let written = entries.len() - deleted;
         self.target.write(entries).await?;
-        self.pending_bytes = 0;
         self.written += written as u64;
         self.deleted += deleted as u64;
         Ok(())

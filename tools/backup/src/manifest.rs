@@ -15,8 +15,8 @@ use crate::settings::Settings;
 const FORMAT: u32 = 1;
 /// The format of a partial backup. Readers of format 1 would ignore `missing`, and treat the backup as whole.
 const FORMAT_PARTIAL: u32 = 2;
-/// Maximum size of a segment's records: a full segment, plus the largest record that a node holds.
-pub(crate) const RAW_BYTES_MAX: u64 = 96 << 20;
+/// Maximum size of a segment's records: a collection is one value, whose length has 32 bits.
+pub(crate) const RAW_BYTES_MAX: u64 = u32::MAX as u64;
 
 #[derive(Serialize, Deserialize)]
 struct Envelope<'a> {

@@ -318,7 +318,7 @@ impl<'a> Restore<'a> {
             entries.retain(|entry| entry.key.starts_with(prefix));
             has_keys |= !entries.is_empty();
             remove_expired(&mut entries);
-            for entry in &entries {
+            for entry in entries.iter().filter(|entry| !entry.is_collection()) {
                 let sizes = entry.values.iter().map(|value| value.bytes.len() as u64);
                 if let Some(size) = sizes.max().filter(|&size| size > largest.0) {
                     largest = (

@@ -1,11 +1,12 @@
 //! Reads a bucket: lists its keys and fetches their values, with retries.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use torc_client::bulk::{Entry, Fetched, PageRequest};
 use torc_client::{Cause, Client, Error as ClientError, Page, Quorum, plural};
 
@@ -222,7 +223,37 @@ impl Source {
                 Arc::clone(self).fetch(batch.items, self.is_lww),
             )
         });
-        tasks.buffered(in_flight)
+        let parts = tasks.buffered(in_flight).map_ok(|batch| {
+            stream::try_unfold(VecDeque::from(batch), |batch| {
+                Arc::clone(self).next_part(batch)
+            })
+        });
+        Box::pin(parts.try_flatten())
+    }
+
+    /// Splits a batch after its next large collection, and reads that collection. Only one is in memory at a time.
+    async fn next_part(
+        self: Arc<Self>,
+        mut batch: VecDeque<Fetched>,
+    ) -> Result<Option<(Vec<Fetched>, VecDeque<Fetched>)>, Error> {
+        let partial = batch.iter().position(|read| read.entry.is_partial());
+        let mut part: Vec<_> = batch
+            .drain(..partial.map_or(batch.len(), |at| at + 1))
+            .collect();
+        let Some(last) = part.last_mut() else {
+            return Ok(None);
+        };
+        self.complete(&mut last.entry).await?;
+        part.retain(|read| !read.entry.values.is_empty());
+        Ok(Some((part, batch)))
+    }
+
+    async fn complete(&self, entry: &mut Entry) -> Result<(), Error> {
+        let mut backoff = Backoff::new(self.retry_timeout);
+        while let Err(error) = self.client.complete_entry(&self.bucket, entry).await {
+            self.retry(&mut backoff, error).await?;
+        }
+        Ok(())
     }
 
     fn quorum(&self, backoff: &Backoff) -> Option<Quorum> {
@@ -270,7 +301,12 @@ impl Source {
             size: 0,
         });
         let unlisted = unlisted.collect();
-        self.fetch(unlisted, false).await
+        let mut fetched = Arc::clone(&self).fetch(unlisted, false).await?;
+        for read in &mut fetched {
+            self.complete(&mut read.entry).await?;
+        }
+        fetched.retain(|read| !read.entry.values.is_empty());
+        Ok(fetched)
     }
 
     /// Returns each key's listed version if the next node stores it. This is only an optimization: after a failure, the

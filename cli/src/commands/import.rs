@@ -10,11 +10,11 @@ use clap::{Args, ValueEnum};
 use torc_client::plural;
 use torc_import::{
     Checked, ColumnType, Columns, CsvDialect, Format, Import, JsonLayout, Options, Progress,
-    Summary,
+    Summary, export_name,
 };
 
 use crate::support::args::DataArgs;
-use crate::support::errors::{REFUSED, Usage};
+use crate::support::errors::{REFUSED, Usage, success_if};
 use crate::support::output::{self, Output};
 use crate::support::{connect, progress};
 
@@ -29,7 +29,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
         clients write to the same keys: each record overwrites its key."
 )]
 pub(crate) struct ImportArgs {
-    /// The export: CSV, JSON or a SQL dump, optionally gzipped; - for standard input
+    /// The export: CSV, JSON, a SQL dump or a Redis RDB file, optionally gzipped; - for standard input; or the
+    /// redis:// or rediss:// URL of a server
     export: PathBuf,
     /// Format of the export [default: detected from the content]
     #[arg(long, value_enum)]
@@ -41,6 +42,9 @@ pub(crate) struct ImportArgs {
     /// with the key and value columns, or else kv]
     #[arg(long, value_name = "NAME")]
     table: Option<String>,
+    /// Redis database to import; keys of other databases are then ignored [default: that of the URL, or 0]
+    #[arg(long, value_name = "NUMBER")]
+    database: Option<u32>,
     /// Name of the key column
     #[arg(long, value_name = "NAME", default_value = "key")]
     key_column: String,
@@ -109,6 +113,7 @@ enum FormatArg {
     #[value(alias = "json")]
     Jsonl,
     Sql,
+    Rdb,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -160,6 +165,7 @@ fn options(args: &ImportArgs) -> Options {
     options.null.clone_from(&args.null);
     options.no_null = args.no_null;
     options.crlf = args.line_ending.as_ref().map(|name| name == "crlf");
+    options.database = args.database;
     options.trim = args.trim;
     options.skip_nulls = args.skip_nulls;
     options.key_type = args.key_type.map(column_type);
@@ -167,23 +173,36 @@ fn options(args: &ImportArgs) -> Options {
     options
 }
 
-pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
-    if args.json_layout.is_some() && matches!(args.format, Some(FormatArg::Csv | FormatArg::Sql)) {
+fn format(args: &ImportArgs) -> anyhow::Result<Format> {
+    if args.json_layout.is_some()
+        && matches!(
+            args.format,
+            Some(FormatArg::Csv | FormatArg::Sql | FormatArg::Rdb)
+        )
+    {
         bail!(Usage("--json-layout is only for JSON exports".to_owned()));
     }
     if (args.dialect.is_some() || args.columns.is_some())
-        && matches!(args.format, Some(FormatArg::Jsonl | FormatArg::Sql))
+        && matches!(
+            args.format,
+            Some(FormatArg::Jsonl | FormatArg::Sql | FormatArg::Rdb)
+        )
     {
         bail!(Usage(
             "--dialect and --columns are only for CSV and tab-separated files".to_owned()
         ));
     }
-    let format = match args.format {
+    Ok(match args.format {
         Some(FormatArg::Csv) => Format::Csv,
         Some(FormatArg::Jsonl) => Format::JsonLines,
         Some(FormatArg::Sql) => Format::Sql,
+        Some(FormatArg::Rdb) => Format::Rdb,
         None => format_from_extension(&args.export).unwrap_or(Format::Csv),
-    };
+    })
+}
+
+pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
+    let format = format(&args)?;
     let options = options(&args);
     let scratch;
     let checkpoint = match args.checkpoint {
@@ -193,7 +212,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
             name.push(".checkpoint");
             name.into()
         }
-        // A pipe has no name under which a later run could find its checkpoint.
+        // A pipe or a server has no name under which a later run could find its checkpoint.
         None => {
             scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
             scratch.path().join("checkpoint")
@@ -212,20 +231,22 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         verify_only: args.verify_only,
         patience: RETRY_TIMEOUT,
     };
-    let failed = || format!("cannot import {}", import.export.display());
-    let export = Checked::new(&import, &options).with_context(failed)?;
-    output::warnings(&export.contents().warnings);
+    let failed = || format!("cannot import {}", export_name(&import.export));
+    let mut export = Checked::new(&import, &options).with_context(failed)?;
     if args.dry_run {
+        report(&export).with_context(failed)?;
         match args.output {
             Output::Json => output::json(export.contents())?,
             Output::Text => output::line(preview(&export)?)?,
         }
-        return Ok(ExitCode::SUCCESS);
+        return Ok(success_if(export.contents().skipped == 0));
     }
     let mut config = connect::in_turn(&args.data.node, args.data.deadline.or(Some(DEADLINE)));
     // Storing the same record twice leaves the same value.
     config.retry_unknown = true;
     let client = connect::client(config)?;
+    export.apply_limits(&client).await.with_context(failed)?;
+    report(&export).with_context(failed)?;
     let mut display = progress::Progress::new();
     let mut skipped = 0;
     let summary = torc_import::run_checked(&export, &client, &mut |step| {
@@ -246,7 +267,7 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
     display.finish();
     args.output.print(&summary, text(&summary))?;
     if summary.is_equal() {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(success_if(summary.skipped == 0));
     }
     if skipped > 0 {
         output::warnings(&[format!(
@@ -256,6 +277,18 @@ pub(crate) async fn run(args: ImportArgs) -> anyhow::Result<ExitCode> {
         )]);
     }
     Ok(ExitCode::from(REFUSED))
+}
+
+/// Prints the warnings, and names every key that cannot be imported.
+fn report(export: &Checked) -> anyhow::Result<()> {
+    output::warnings(&export.contents().warnings);
+    if export.contents().skipped > 0 {
+        let mut reader = export.reader()?;
+        while let Some(skipped) = reader.next_skipped()? {
+            output::note(format!("torc: skipped {skipped}"));
+        }
+    }
+    Ok(())
 }
 
 /// Describes an export and shows the start of its first records.
@@ -272,7 +305,7 @@ fn preview(export: &Checked) -> anyhow::Result<String> {
         "records   {}\nkeys      {}\n{}checksum  {} (export)",
         contents.records,
         contents.keys,
-        expired_line(contents.expired),
+        omitted_lines(contents.expired, contents.skipped),
         contents.checksum_export
     ));
     let show = |bytes: &[u8]| {
@@ -299,15 +332,17 @@ fn format_from_extension(export: &Path) -> Option<Format> {
         "csv" => Some(Format::Csv),
         "json" | "jsonl" | "ndjson" => Some(Format::JsonLines),
         "sql" => Some(Format::Sql),
+        "rdb" => Some(Format::Rdb),
         _ => None,
     }
 }
 
-fn expired_line(keys: u64) -> String {
-    match keys {
+fn omitted_lines(expired: u64, skipped: u64) -> String {
+    let line = |name: &str, keys: u64| match keys {
         0 => String::new(),
-        _ => format!("expired   {keys}\n"),
-    }
+        _ => format!("{name}   {keys}\n"),
+    };
+    line("expired", expired) + &line("skipped", skipped)
 }
 
 fn text(summary: &Summary) -> String {
@@ -319,7 +354,12 @@ fn text(summary: &Summary) -> String {
         different,
         ..
     } = summary;
-    let verdict = if summary.is_equal() {
+    let verdict = if summary.is_equal() && summary.skipped > 0 {
+        format!(
+            "INCOMPLETE: {} skipped; the cluster holds every other unexpired key with its value",
+            plural(summary.skipped, "key")
+        )
+    } else if summary.is_equal() {
         let unexpired = if summary.expired > 0 {
             "unexpired "
         } else {
@@ -335,7 +375,7 @@ fn text(summary: &Summary) -> String {
     };
     format!(
         "records   {records}\nkeys      {keys}\nequal     {equal}\n{}checksum  {} (export)\n          {} (cluster)\n{verdict}",
-        expired_line(summary.expired),
+        omitted_lines(summary.expired, summary.skipped),
         summary.checksum_export,
         summary.checksum_cluster
     )

@@ -25,6 +25,7 @@ pub fn import_file(data: &[u8]) {
         let round_trip = read(serialized.as_slice(), format, &Options::default());
         assert_eq!(round_trip, (records, None), "{format}");
     }
+    rdb_file(data);
     // One dialect for each input keeps the target fast.
     let choice = data.iter().fold(0, |sum, &byte| sum + usize::from(byte));
     let dialect = CsvDialect::ALL[choice % CsvDialect::ALL.len()];
@@ -44,6 +45,28 @@ pub fn import_file(data: &[u8]) {
     let export = [b"key\tvalue\n", &row[..]].concat();
     let round_trip = read(export.as_slice(), Format::Csv, &options);
     assert_eq!(round_trip, (vec![record], None), "{dialect}");
+}
+
+/// Reads the input as an RDB file, and as one value of each server. A checksum of 0 lets mutations pass.
+pub fn rdb_file(data: &[u8]) {
+    let file = |magic: &[u8]| {
+        let (code, value) = data.split_at(data.len().min(1));
+        [magic, code, b"\x01k", value, b"\xff", &[0; 8]].concat()
+    };
+    for file in [data.to_vec(), file(b"REDIS0014"), file(b"VALKEY080")] {
+        read_both_ways(&file, Format::Rdb, &Options::default());
+        let Ok(mut reader) = Reader::new(&file[..], Format::Rdb, &columns()) else {
+            continue;
+        };
+        while let Ok(Some(entry)) = reader.next_entry() {
+            if entry.is_collection() {
+                let document: serde_json::Value =
+                    serde_json::from_slice(&entry.values[0].bytes).expect("valid JSON");
+                let items = document["items"].as_array().expect("items");
+                assert_eq!(document["length"], items.len());
+            }
+        }
+    }
 }
 
 /// Writes a tab-delimited field as the dialect's program does.
@@ -85,14 +108,17 @@ fn read_both_ways(data: &[u8], format: Format, options: &Options) -> Vec<Record>
     whole.0
 }
 
-fn read(input: impl BufRead, format: Format, options: &Options) -> (Vec<Record>, Option<String>) {
-    let columns = Columns {
+fn columns() -> Columns {
+    Columns {
         table: "kv".to_owned(),
         key: "key".to_owned(),
         value: "value".to_owned(),
-    };
+    }
+}
+
+fn read(input: impl BufRead, format: Format, options: &Options) -> (Vec<Record>, Option<String>) {
     let mut records = Vec::new();
-    let mut reader = match Reader::with_options(input, format, &columns, options.clone()) {
+    let mut reader = match Reader::with_options(input, format, &columns(), options.clone()) {
         Ok(reader) => reader,
         Err(error) => return (records, Some(error.to_string())),
     };
@@ -145,6 +171,7 @@ fn serialize(records: &[Record], format: Format) -> Vec<u8> {
                 );
                 text.extend(row.into_bytes());
             }
+            Format::Rdb => unreachable!("not a text format"),
         }
     }
     text

@@ -79,11 +79,6 @@ const CONTAINERS: &[(usize, &[u8], &str)] = &[
         "a Parquet file; export the table as CSV or JSON",
     ),
     (
-        0,
-        b"REDIS00",
-        "a Redis RDB file; export the keys as CSV or JSON",
-    ),
-    (
         16,
         b"\xed\xda\x0c\xed",
         "an etcd snapshot; export with `etcdctl get '' --prefix -w json`",
@@ -127,8 +122,7 @@ impl Input {
                 ));
             }
             if metadata.is_file() {
-                let file = Arc::new(file);
-                return Ok(Self { file, pipe: None });
+                return Ok(Self::from_file(file));
             }
             Box::new(file)
         };
@@ -138,12 +132,17 @@ impl Input {
         })
     }
 
+    pub(crate) fn from_file(file: File) -> Self {
+        let file = Arc::new(file);
+        Self { file, pipe: None }
+    }
+
     /// Returns the file's metadata; for a pipe, that of what has been read.
     pub(crate) fn metadata(&self) -> io::Result<std::fs::Metadata> {
         self.file.metadata()
     }
 
-    /// Reads from the start. A byte order mark overrides `encoding`.
+    /// Reads from the start. A byte order mark overrides `encoding`. An RDB file is not decoded.
     pub(crate) fn text(&self, encoding: Option<&'static Encoding>) -> io::Result<Text> {
         let replay = Replay {
             file: Arc::clone(&self.file),
@@ -165,6 +164,7 @@ impl Input {
         }
         let marked = Encoding::for_bom(start).map(|(encoding, _)| encoding);
         let detected = marked.or(encoding).or_else(|| unmarked_utf16(start));
+        let detected = detected.filter(|_| !crate::rdb::is_rdb(start));
         let stream: Stream = match detected {
             // Invalid bytes after a UTF-8 mark get the same warning as without one.
             Some(detected) if detected == UTF_8 && encoding.is_none() => {

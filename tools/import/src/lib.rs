@@ -1,6 +1,6 @@
 //! Imports another store's export into a cluster.
 //!
-//! Three formats are supported ([`Format`]). They are read one record at a time, so a file may be larger than memory.
+//! Four formats are supported ([`Format`]). They are read one record at a time, so a file may be larger than memory.
 //! The whole export is validated first ([`Checked`]). Records are then written in batches. After each batch, a
 //! checkpoint records how many are stored, and an interrupted run resumes there. Finally every key is read back: the
 //! key count and a checksum of the keys and values must match on both sides.
@@ -10,9 +10,11 @@
 
 mod check;
 mod checkpoint;
+mod collection;
 mod delimited;
 mod input;
 mod json;
+mod rdb;
 mod read;
 mod run;
 #[cfg(test)]
@@ -24,6 +26,8 @@ pub use check::{Checked, Contents};
 pub use checkpoint::Checkpoint;
 pub use delimited::CsvDialect;
 pub use json::JsonObjects;
+pub use rdb::Skipped;
+pub use rdb::live::export_name;
 pub use read::{ColumnType, Columns, Format, JsonLayout, Options, Reader, Record};
 pub use run::{Import, Progress, Summary, run, run_checked};
 pub use store::Store;

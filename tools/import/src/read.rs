@@ -7,8 +7,10 @@ use std::io::{BufRead, Read};
 use torc_client::bulk::Entry;
 
 use crate::Error;
+use crate::check::VALUE_BYTES_MAX;
 use crate::delimited::{CsvDialect, Rows};
 use crate::json::Records;
+use crate::rdb::{Keys, Skipped};
 use crate::sql::{Statements, TableName};
 
 /// Maximum number of fields in a record.
@@ -35,6 +37,8 @@ pub enum Format {
     JsonLines,
     /// A dump with `INSERT INTO … VALUES` (`pg_dump --inserts`, `cockroach dump`), or `COPY … FROM stdin`.
     Sql,
+    /// A snapshot of Redis or Valkey.
+    Rdb,
 }
 
 impl fmt::Display for Format {
@@ -43,6 +47,7 @@ impl fmt::Display for Format {
             Self::Csv => "csv",
             Self::JsonLines => "jsonl",
             Self::Sql => "sql",
+            Self::Rdb => "rdb",
         })
     }
 }
@@ -108,6 +113,8 @@ pub struct Options {
     pub no_null: bool,
     /// Whether the rows of a MySQL export end with CRLF, or with LF; by default as its first row shows.
     pub crlf: Option<bool>,
+    /// The Redis database to read. By default it is that of the URL, or else 0, and other keys count as skipped.
+    pub database: Option<u32>,
 }
 
 /// The options, and what an earlier pass over the export found.
@@ -120,6 +127,14 @@ pub(crate) struct Dialect {
     pub(crate) is_flat_map: bool,
     /// Tables to read; without them, `Columns::table` is matched while reading.
     pub(crate) tables: Option<BTreeSet<TableName>>,
+    /// The cluster's limit on values, once it is known.
+    pub(crate) cluster_value_bytes: Option<usize>,
+}
+
+impl Dialect {
+    pub(crate) fn value_bytes_max(&self) -> usize {
+        self.cluster_value_bytes.unwrap_or(VALUE_BYTES_MAX)
+    }
 }
 
 /// A bounded list of distinct warnings.
@@ -148,6 +163,7 @@ pub struct Reader<R> {
     options: Options,
     read: u64,
     pub(crate) nulls: u64,
+    pub(crate) skipped: u64,
     pub(crate) warnings: Warnings,
 }
 
@@ -155,6 +171,7 @@ enum Source<R> {
     Csv(Box<Rows<R>>),
     Json(Box<Records<R>>),
     Sql(Box<Statements<R>>),
+    Rdb(Box<Keys<R>>),
 }
 
 impl<R: BufRead> Reader<R> {
@@ -205,12 +222,17 @@ impl<R: BufRead> Reader<R> {
                 columns.clone(),
                 dialect.clone(),
             ))),
+            Format::Rdb => {
+                let keys = Keys::new(input, dialect);
+                Source::Rdb(Box::new(keys.map_err(|reason| malformed(0, &reason))?))
+            }
         };
         Ok(Self {
             source,
             options,
             read: 0,
             nulls: 0,
+            skipped: 0,
             warnings,
         })
     }
@@ -256,6 +278,24 @@ impl<R: BufRead> Reader<R> {
         Ok(None)
     }
 
+    /// Reads up to the next key of a Redis export that cannot be imported, or to the end. [`Reader::next_entry`]
+    /// passes over such keys.
+    ///
+    /// # Errors
+    /// When the export is malformed or cannot be read.
+    pub fn next_skipped(&mut self) -> Result<Option<Skipped>, Error> {
+        let Source::Rdb(keys) = &mut self.source else {
+            return Ok(None);
+        };
+        loop {
+            let key = keys.next_key(&mut self.warnings);
+            match key.map_err(|reason| malformed(self.read + 1, &reason))? {
+                Some(Ok(_)) => self.read += 1,
+                other => return Ok(other.and_then(Result::err)),
+            }
+        }
+    }
+
     /// After the last record: fails or warns if the export could also be read in another way.
     pub(crate) fn check_ambiguity(&mut self) -> Result<(), Error> {
         let Source::Json(records) = &self.source else {
@@ -271,6 +311,12 @@ impl<R: BufRead> Reader<R> {
             Source::Csv(rows) => rows.next_entry(warnings),
             Source::Json(records) => records.next_entry(warnings),
             Source::Sql(statements) => statements.next_entry(warnings),
+            Source::Rdb(keys) => loop {
+                match keys.next_key(warnings)? {
+                    Some(Err(_)) => self.skipped += 1,
+                    other => return Ok(other.and_then(Result::ok)),
+                }
+            },
         }
     }
 }

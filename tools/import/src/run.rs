@@ -8,6 +8,7 @@ use torc_client::BATCH_OPERATIONS_MAX;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
+use crate::collection::canonicalize;
 use crate::read::malformed;
 use crate::store::TargetBucket;
 use crate::{Checked, Checkpoint, Columns, Error, Format, Options, Store};
@@ -22,7 +23,7 @@ const TARGET_MARKER: &str = " target=";
 /// The parameters of an import.
 #[derive(Clone, Debug)]
 pub struct Import {
-    /// The export; `-` is standard input.
+    /// The export; `-` is standard input, and a `redis://` or `rediss://` URL is a server.
     pub export: PathBuf,
     /// The export's format.
     pub format: Format,
@@ -64,6 +65,8 @@ pub struct Summary {
     pub missing: u64,
     /// Keys that have a different value in the cluster.
     pub different: u64,
+    /// Keys of a Redis export that cannot be imported. They are not counted in `keys`.
+    pub skipped: u64,
     /// The first few keys that are missing or different, as text.
     pub examples: Vec<String>,
     /// Checksum of the export's keys and values, independent of order.
@@ -73,7 +76,7 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// Returns whether the cluster matches the export.
+    /// Returns whether the cluster matches the export, apart from skipped keys.
     #[must_use]
     pub fn is_equal(&self) -> bool {
         self.equal + self.expired == self.keys && self.checksum_export == self.checksum_cluster
@@ -90,7 +93,11 @@ pub async fn run(
     store: &impl Store,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Summary, Error> {
-    run_checked(&Checked::new(import, &Options::default())?, store, progress).await
+    let mut export = Checked::new(import, &Options::default())?;
+    if let Some(client) = store.client() {
+        export.apply_limits(client).await?;
+    }
+    run_checked(&export, store, progress).await
 }
 
 /// Like [`run()`], for an export that has been checked.
@@ -103,7 +110,16 @@ pub async fn run_checked(
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Summary, Error> {
     let started = SystemTime::now();
+    if export.contents().expired == export.contents().keys {
+        return Err(malformed(0, &"every key is skipped or has expired"));
+    }
     let target = TargetBucket::connect(store, &export.import, &export.largest.key).await?;
+    if let Some(record) = export.first_collection.filter(|_| !target.is_linearizable) {
+        return Err(malformed(
+            record,
+            &"hashes, sets, sorted sets, lists and streams need a bucket with --conflict linearizable",
+        ));
+    }
     if let Some(record) = export
         .first_with_siblings
         .filter(|_| !target.keeps_siblings)
@@ -187,7 +203,7 @@ async fn copy(
     }
     if stored_earlier > 0 {
         progress(Progress::Resumed(stored_earlier));
-    } else if export.largest.size() > LARGE_RECORD_BYTES {
+    } else if export.largest.size() > LARGE_RECORD_BYTES && export.import.format != Format::Rdb {
         // Only the nodes know their limit. If they refuse this record, nothing has been stored.
         let mut written = target.write(std::slice::from_ref(&export.largest), 1).await;
         if let Err(Error::Refused { record, .. }) = &mut written {
@@ -230,6 +246,7 @@ async fn verify(
     let mut summary = Summary {
         records: export.contents().records,
         keys: export.contents().keys,
+        skipped: export.contents().skipped,
         ..Summary::default()
     };
     let mut reader = export.reader()?;
@@ -248,7 +265,12 @@ async fn verify(
             break;
         }
         let keys: Vec<Bytes> = batch.iter().map(|entry| entry.key.clone()).collect();
-        for (mut expected, found) in batch.into_iter().zip(target.read(&keys, number).await?) {
+        for (mut expected, mut found) in batch.into_iter().zip(target.read(&keys, number).await?) {
+            target.complete(&mut found, number).await?;
+            for entry in [&mut expected, &mut found] {
+                // An invalid document stays as it is, and so differs.
+                let _ = canonicalize(entry);
+            }
             let written = written_after(export.last_record(&expected.key));
             let is_found =
                 |value: &EntryValue| found.values.iter().any(|other| satisfies(other, value));
@@ -297,7 +319,11 @@ fn satisfies(found: &EntryValue, expected: &EntryValue) -> bool {
         }
 }
 
-pub(crate) fn may_have_expired(expiry: Expiry, written_after: SystemTime) -> bool {
+pub(crate) fn has_expired(value: &EntryValue) -> bool {
+    matches!(value.expiry, Expiry::At(_)) && may_have_expired(value.expiry, UNIX_EPOCH)
+}
+
+fn may_have_expired(expiry: Expiry, written_after: SystemTime) -> bool {
     let has_passed =
         |start: SystemTime, time: Duration| start.elapsed().is_ok_and(|elapsed| elapsed >= time);
     match expiry {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use torc_client::bulk::Entry;
 use torc_client::{BatchOp, BatchReply, Client, Error as ClientError, Problem};
 
-use crate::{Error, Import};
+use crate::run::has_expired;
+use crate::{Error, Format, Import};
 
 /// Initial pause before a batch is retried.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
@@ -52,6 +53,7 @@ pub(crate) struct TargetBucket<'a, S> {
     /// Differs between clusters, and between a deleted bucket and its successor of the same name.
     pub(crate) identity: String,
     pub(crate) keeps_siblings: bool,
+    pub(crate) is_linearizable: bool,
 }
 
 impl<'a, S: Store> TargetBucket<'a, S> {
@@ -66,6 +68,7 @@ impl<'a, S: Store> TargetBucket<'a, S> {
             import,
             identity: String::new(),
             keeps_siblings: false,
+            is_linearizable: false,
         };
         let Some(client) = store.client() else {
             return Ok(target);
@@ -79,6 +82,7 @@ impl<'a, S: Store> TargetBucket<'a, S> {
         let bucket = target.retry(vec![0], 1, lookup).await?.remove(0);
         target.identity = format!("{}/{}", bucket.cluster, bucket.id);
         target.keeps_siblings = bucket.conflict == "siblings";
+        target.is_linearizable = bucket.conflict == "linearizable";
         Ok(target)
     }
 
@@ -86,7 +90,14 @@ impl<'a, S: Store> TargetBucket<'a, S> {
     pub(crate) async fn write(&self, entries: &[Entry], first: u64) -> Result<(), Error> {
         let all = 0..entries.len();
         let last: HashMap<&Bytes, usize> = all.clone().map(|at| (&entries[at].key, at)).collect();
-        let pending = all.filter(|&at| last[&entries[at].key] == at).collect();
+        let mut pending: Vec<_> = all.filter(|&at| last[&entries[at].key] == at).collect();
+        // Redis does not load an expired key either.
+        pending.retain(|&at| {
+            self.import.format != Format::Rdb || !has_expired(&entries[at].values[0])
+        });
+        if pending.is_empty() {
+            return Ok(());
+        }
         self.retry(pending, first, |pending| {
             self.write_once(pick(entries, pending))
         })
@@ -101,6 +112,22 @@ impl<'a, S: Store> TargetBucket<'a, S> {
             self.read_once(pick(keys, pending))
         })
         .await
+    }
+
+    /// Reads the items of a collection that [`Self::read`] returned without them.
+    pub(crate) async fn complete(&self, entry: &mut Entry, record: u64) -> Result<(), Error> {
+        let Some(client) = self.store.client().filter(|_| entry.is_partial()) else {
+            return Ok(());
+        };
+        let attempt = |_: &[usize]| async {
+            let mut entry = entry.clone();
+            client
+                .complete_entry(&self.import.bucket, &mut entry)
+                .await?;
+            Ok(vec![Ok(entry)])
+        };
+        *entry = self.retry(vec![0], record, attempt).await?.remove(0);
+        Ok(())
     }
 
     async fn write_once(&self, entries: Vec<Entry>) -> Replies<()> {

@@ -28,4 +28,15 @@ mod aside {
         ];
         edits::feed(&seeds, targets::import_file);
     }
+
+    #[test]
+    fn any_rdb_file_is_keys_or_an_error() {
+        let seeds = [
+            include_bytes!("../../../tests/fuzz/seeds/import_file/redis-6.rdb").to_vec(),
+            include_bytes!("../../../tests/fuzz/seeds/import_file/redis-7.rdb").to_vec(),
+            include_bytes!("../../../tests/fuzz/seeds/import_file/redis-8.rdb").to_vec(),
+            include_bytes!("../../../tests/fuzz/seeds/import_file/valkey-9.rdb").to_vec(),
+        ];
+        edits::feed(&seeds, targets::rdb_file);
+    }
 }

@@ -5,6 +5,7 @@ use std::io::BufRead;
 
 use serde_json::value::RawValue;
 
+use crate::collection::{DOCUMENT_BYTES_MAX, starts_document};
 use crate::read::{COLUMNS_MAX, RECORD_BYTES_MAX};
 
 const TRUNCATED: &str =
@@ -198,7 +199,10 @@ impl<R: BufRead> JsonObjects<R> {
                 len += 1;
             }
             let is_complete = len < chunk.len();
-            self.budget = self.budget.checked_sub(len).ok_or_else(too_long)?;
+            // A collection may be larger than any value. Escaping can double its size.
+            if !starts_document(&text) || text.len() > 2 * DOCUMENT_BYTES_MAX {
+                self.budget = self.budget.checked_sub(len).ok_or_else(too_long)?;
+            }
             text.extend_from_slice(&chunk[..len]);
             self.input.consume(len);
             if is_complete {

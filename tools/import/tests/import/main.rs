@@ -2,6 +2,7 @@
 
 mod dialects;
 mod formats;
+mod rdb;
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,4 +1,5 @@
-# Adds the Redis protocol to compose.yaml: `make up RESP=1`.
+# Adds the Redis protocol to compose.yaml: `make up RESP=1`. up.sh chooses the buckets and creates the missing ones.
+# Without up.sh, set TORC_RESP_BUCKETS=redis before the first start.
 x-node: &node
   environment:
     TORC_RESP: 0.0.0.0:6379

@@ -44,7 +44,7 @@ case "${1:-}" in
     remove_added --data
     down --volumes
     rm -f "$ca_file"
-    docker volume rm -f "$images_marker" >/dev/null
+    docker volume rm -f "$images_marker" "$resp_marker" >/dev/null
     say "stopped and removed all data"
     ;;
   --side-data)

@@ -11,6 +11,9 @@ each() { while read -r item; do "$@" "$item" </dev/null; done; }
 
 # An empty volume whose label records which kind of images wrote the side services' volumes.
 images_marker=${project}_images
+# An empty volume whose presence makes the bucket `redis` database 0. Stacks from before 0.4.0 lack it, and keep `default`.
+resp_marker=${project}_resp
+has_volume() { docker volume ls -q | grep -qxF "$1"; }
 side_volumes() {
   docker volume ls -q --filter "label=com.docker.compose.project=$project" |
     sed -nE '/_((rabbitmq|redis|sentinel)-[0-9]+|prometheus)-data$/p'
@@ -21,7 +24,7 @@ docker info >/dev/null 2>&1 || fail "no docker engine answers; 'docker info' say
 
 # Authentication is stored in the cluster, so a secured stack stays secured until its volumes are removed.
 secure=
-if docker volume ls -q | grep -qxF "${project}_nginx-pki"; then secure=1; fi
+if has_volume "${project}_nginx-pki"; then secure=1; fi
 case ${SECURE:-} in
   "") ;;
   1) secure=1 ;;

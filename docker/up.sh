@@ -40,6 +40,10 @@ done
 
 select_images
 
+has_volume "${project}_pki" || docker volume create "$resp_marker" >/dev/null
+if has_volume "$resp_marker"; then : "${TORC_RESP_BUCKETS:=redis}"; fi
+export TORC_RESP_BUCKETS="${TORC_RESP_BUCKETS:-default}"
+
 # --- the image of torc --------------------------------------------------------------------------------
 rust_image=$(sed -nE 's/^FROM (rust:[^ ]+) .*/\1/p' Dockerfile)
 if [ -z "${TORC_BIN:-}" ] && [ "${TORC_TARGET:-}" != runtime ] && ! fetch_image "$rust_image"; then
@@ -115,9 +119,9 @@ if [ "$(serving)" -eq 3 ]; then
   done
 fi
 up --remove-orphans
+admin() { docker exec -i "$(of node-1)" torc "$@" >"$log" 2>&1 || { cat "$log" >&2; fail "failed to set up the cluster: torc $*"; }; }
 if [ -n "$secure" ]; then
   for node in $nodes; do wait_healthy "$node"; done
-  admin() { docker exec -i "$(of node-1)" torc "$@" >"$log" 2>&1 || { cat "$log" >&2; fail "failed to set up authentication: torc $*"; }; }
   admin status --until healthy --timeout "${HEALTHY_SECONDS_MAX}s" </dev/null
   for token in worker:write autoscaler:admin metrics:metrics; do
     admin token create "${token%:*}" --role "${token#*:}" --secret-file /dev/stdin <"secrets/${token%:*}_token"
@@ -128,6 +132,15 @@ if [ -n "$secure" ]; then
   docker exec "$(of nginx)" nginx -s reload 2>"$log" || fail "Nginx failed to load its renewed certificate: $(cat "$log")"
 fi
 wait_healthy
+
+# Only a bootstrap creates the Redis buckets, so an existing cluster may lack them.
+for bucket in $(echo "${resp:+$TORC_RESP_BUCKETS}" | tr , ' '); do
+  admin bucket list </dev/null
+  if ! grep -q "^$bucket " "$log"; then
+    admin status --until healthy --timeout "${HEALTHY_SECONDS_MAX}s" </dev/null
+    admin bucket create "$bucket" --conflict linearizable </dev/null
+  fi
+done
 
 # What the autoscaler adds is made like node-1 and worker-1. Where these were replaced since, it is out of date and goes,
 # one after the other: the autoscaler makes nodes again, on their volumes, and workers when they are wanted.
@@ -165,6 +178,8 @@ bind=${TORC_BIND:-127.0.0.1}
 say "all healthy after $(($(now) - begin)) s. torc: http${secure:+s}://$bind:${TORC_HTTP_PORT:-8080}/"
 say "Console: http${secure:+s}://127.0.0.1:${TORC_CONSOLE_PORT:-9080}/"
 [ -z "$resp" ] || say "Redis protocol: redis${secure:+s}://$bind:${TORC_RESP_PORT:-6379}"
+[ -z "$resp" ] || [ "${TORC_RESP_BUCKETS%%,*}" != default ] ||
+  say "Redis database 0 is the lww bucket 'default', which has only plain strings. For all commands, set TORC_RESP_BUCKETS=redis,default"
 [ -z "$secure" ] || say "CA certificate: docker/$ca_file. Admin token: docker/secrets/admin_token"
 [ "$profile" = core ] || say "Prometheus: http://$bind:${TORC_PROMETHEUS_PORT:-9090}/"
 [ "$profile" != full ] || say "Grafana: http://$bind:${TORC_GRAFANA_PORT:-3000}/ (admin, password in docker/secrets/grafana_password)"

@@ -41,7 +41,7 @@ esac
 [ -n "$helm" ] || kubectl apply --filename "$here/namespace.yaml"
 # From here on torc-0 may make a cluster, if its volume is empty.
 [ -n "$begun" ] \
-  || k create configmap torc-bootstrap --from-literal=pod=torc-0
+  || k create configmap torc-bootstrap --from-literal=pod=torc-0 --from-literal=resp-buckets=redis
 "$here/tokens.sh" generate "$pki"
 # Last, because waiting pods start as soon as it exists.
 [ -n "$secret" ] \

@@ -64,3 +64,12 @@ for pod in $pods; do
   wait_until "$pod is ready" is_ready "$pod"
 done
 k exec torc-0 --container torc -- torc status --until healthy --timeout "${seconds}s"
+
+# Only a bootstrap creates the Redis buckets, so an existing cluster may lack them.
+# shellcheck disable=SC2016 # expanded in the pod
+buckets=$(k exec torc-0 --container torc -- sh -c 'echo "${TORC_RESP_BUCKETS:-}"')
+for bucket in $(echo "$buckets" | tr , ' '); do
+  existing=$(k exec torc-0 --container torc -- torc bucket list)
+  echo "$existing" | grep -q "^$bucket " ||
+    k exec torc-0 --container torc -- torc bucket create "$bucket" --conflict linearizable
+done

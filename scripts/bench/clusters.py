@@ -236,6 +236,10 @@ class Torc(Cluster):
         first = self.nodes[0]
         self.start_node(first)
         self.wait_until("the first node", lambda: request(first.port, "/health/ready")[0] == 200)
+        if self.serves_resp:
+            # The bootstrap has created it as linearizable, and a bucket's conflict mode is fixed.
+            path = f"/buckets/{BUCKET}"
+            self.wait_until("the bucket's deletion", lambda: request(first.admin_port, path, "DELETE")[0] in (204, 404))
         self.start()
         self.wait_until("the bucket to be created", self.create_bucket)
         self.wait_until("the bucket to reach all nodes", lambda: self.is_ready(BUCKET))

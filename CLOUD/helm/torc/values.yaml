@@ -32,8 +32,9 @@ security:
 # The Redis protocol, on port 6379 of the service `torc`.
 resp:
   enabled: false
-  # The buckets of the databases 0, 1 and so on.
-  buckets: [default]
+  # The buckets of the databases 0, 1 and so on; missing ones are created as linearizable. Empty means `redis`, or
+  # the lww bucket `default` in a cluster that was created before 0.4.0.
+  buckets: []
 
 durability: fsync
 # Appended to torc.toml; see `torc config default`.

@@ -13,7 +13,9 @@ data:
     peer = "0.0.0.0:7081"
     {{- if .Values.resp.enabled }}
     resp = "0.0.0.0:6379"
-    resp_buckets = {{ toJson .Values.resp.buckets }}
+    {{- with .Values.resp.buckets }}
+    resp_buckets = {{ toJson . }}
+    {{- end }}
     {{- end }}
     {{- with .Values.region }}
     region = {{ quote . }}

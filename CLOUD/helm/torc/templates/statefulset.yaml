@@ -145,6 +145,20 @@ spec:
             - name: TORC_CA
               value: /pki/ca.pem
             {{- end }}
+            {{- if .Values.resp.enabled }}
+            # Also read by rollout.sh, which creates the missing buckets.
+            - name: TORC_RESP_BUCKETS
+              {{- with .Values.resp.buckets }}
+              value: {{ join "," . | quote }}
+              {{- else }}
+              # A cluster from before 0.4.0 lacks the key, and keeps the bucket `default`.
+              valueFrom:
+                configMapKeyRef:
+                  name: torc-bootstrap
+                  key: resp-buckets
+                  optional: true
+              {{- end }}
+            {{- end }}
             # Made by bring-up.sh, once.
             - name: BOOTSTRAP_POD
               valueFrom:

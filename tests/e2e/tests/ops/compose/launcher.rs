@@ -16,12 +16,16 @@ case "$*" in
   "image inspect "*rabbitmq:*) exit 1 ;;
   pull*) [ -n "$ONLINE" ] || { echo "registry unreachable" >&2; exit 1; } ;;
   "volume ls "*compose.project*) [ ! -e volumes ] || printf '%s\n' torc_rabbitmq-1-data torc_node-1-data ;;
+  "volume ls -q") [ ! -e volumes ] || echo torc_pki; [ ! -e resp ] || echo torc_resp ;;
+  "volume create torc_resp") : >resp ;;
   "volume inspect "*) cat marker ;;
   "volume create "*) [ -e marker ] || echo "${4#*=}" >marker ;;
   "volume rm -f torc_images") rm -f marker ;;
   "volume rm torc_rabbitmq-1-data") rm volumes ;;
   "volume rm "*) echo "unexpected: $*" >&2; exit 1 ;;
-  compose*" up "*) echo "$*" >started; : >volumes ;;
+  exec*"bucket list") echo "default 3"; [ ! -e buckets ] || sed 's/^.* create //' buckets ;;
+  exec*"bucket create"*) echo "$*" >>buckets ;;
+  compose*" up "*) echo "$* buckets=$TORC_RESP_BUCKETS." >started; : >volumes ;;
   "ps -aq "*compose.project*) echo id ;;
   inspect*) echo "/container healthy" ;;
 esac
@@ -128,4 +132,24 @@ fn resp_adds_its_file_and_prints_its_url() {
     let output = Checkout::new().starts("RESP=1 docker/up.sh core; cat started", "core");
     assert!(output.contains("redis://127.0.0.1:6379"), "{output}");
     assert!(output.contains("-f compose.resp.yaml"), "{output}");
+}
+
+#[test]
+fn resp_creates_missing_buckets_and_keeps_a_released_default() {
+    for (before, setting, buckets, created) in [
+        (":", "", "redis", 1),
+        ("docker/up.sh core", "", "redis", 1),
+        ("RESP=1 docker/up.sh core", "", "redis", 1),
+        (": >volumes", "", "default", 0),
+        (": >volumes", "a,default,b", "a,default,b", 2),
+    ] {
+        let script = format!(
+            ": >buckets; {before}; RESP=1 TORC_RESP_BUCKETS={setting} docker/up.sh core; cat started buckets"
+        );
+        let output = Checkout::new().starts(&script, "core");
+        assert!(output.contains(&format!("buckets={buckets}.")), "{output}");
+        let count = output.matches("--conflict linearizable").count();
+        assert_eq!(count, created, "{output}");
+        assert_eq!(output.contains("plain strings"), buckets == "default");
+    }
 }

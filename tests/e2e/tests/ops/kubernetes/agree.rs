@@ -192,6 +192,8 @@ fn scripts_use_existing_commands_and_flags() {
         given.insert(words.join(" "));
     }
     let expected = [
+        "bucket create",
+        "bucket list",
         "pki init",
         "pki issue",
         "ring follow",

@@ -168,6 +168,27 @@ fn resp_reaches_the_settings_the_service_and_the_policy() {
 }
 
 #[test]
+fn resp_buckets_default_to_those_recorded_at_bring_up() {
+    if !has_helm() {
+        return;
+    }
+    let variable = |values| {
+        let set = render(values)("StatefulSet");
+        let all = set["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+        let mut all = all.expect("variables").iter();
+        all.find(|it| it["name"] == "TORC_RESP_BUCKETS").cloned()
+    };
+    assert_eq!(variable("resp.buckets={a}"), None);
+    let given = variable("resp.enabled=true,resp.buckets={a,b}").expect("a variable");
+    assert_eq!(given["value"], "a,b");
+    let recorded = variable("resp.enabled=true").expect("a variable");
+    assert_eq!(
+        recorded["valueFrom"]["configMapKeyRef"],
+        json!({"name": "torc-bootstrap", "key": "resp-buckets", "optional": true})
+    );
+}
+
+#[test]
 fn probes_and_service_follow_the_security_setting() {
     if !has_helm() {
         return;

@@ -20,6 +20,9 @@ case "$*" in
   exec*--help) [ -e released ] || echo --safe-to-stop ;;
   exec*--safe-to-stop*) [ ! -e released ] && [ ! -e "$9.needed" ] ;;
   exec*"torc status"*) [ ! -e "$2.down" ] && [ ! -e unsafe ] ;;
+  exec*TORC_RESP_BUCKETS*) [ ! -e resp ] || cat resp ;;
+  exec*"bucket list") echo "default 3" ;;
+  exec*"bucket create"*) shift 8; echo "$*" >>created ;;
   *) exit 1 ;;
 esac
 "#;
@@ -51,4 +54,15 @@ fn a_rollout_never_stops_a_second_pod() {
         let deleted = fs::read_to_string(directory.path().join("deleted")).expect("read");
         assert_eq!(deleted.trim().replace('\n', " "), expected, "{state}");
     }
+}
+
+#[test]
+fn a_rollout_creates_missing_redis_buckets() {
+    let directory = tempfile::tempdir().expect("a directory");
+    write_executable(&directory.path().join("kubectl"), KUBECTL);
+    let script = "echo redis,default >resp; PATH=$PWD:$PATH \"$ROOT/CLOUD/kubernetes/rollout.sh\"";
+    let output = sh(directory.path(), script).output().expect("run sh");
+    assert!(output.status.success(), "{output:?}");
+    let created = fs::read_to_string(directory.path().join("created")).expect("read");
+    assert_eq!(created, "redis --conflict linearizable\n");
 }

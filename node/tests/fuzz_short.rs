@@ -3,14 +3,12 @@
 // `pub` is for the fuzz targets, which share these files.
 #![allow(missing_docs, unreachable_pub)]
 
+#[path = "../../tests/fuzz/src/collections.rs"]
+mod collections;
 #[path = "../../tests/fuzz/src/edits.rs"]
 mod edits;
 #[path = "../../tests/fuzz/src/fetch.rs"]
 mod fetch;
-#[path = "../src/resp/float.rs"]
-mod float;
-#[path = "../src/resp/glob.rs"]
-mod glob;
 #[path = "../../client/src/fetch/items.rs"]
 mod items;
 #[path = "../src/resp/request.rs"]
@@ -86,6 +84,35 @@ mod aside {
             include_bytes!("../../tests/fuzz/seeds/resp_arguments/floats").to_vec(),
         ];
         edits::feed(&seeds, resp::arguments);
+    }
+
+    #[test]
+    fn collection_is_stored_or_refused() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/redis_stored/zset").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_stored/stream").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_stored/head").to_vec(),
+        ];
+        edits::feed(&seeds, collections::stored);
+    }
+
+    #[test]
+    fn any_command_keeps_a_collection_whole() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/redis_commands/list").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_commands/members").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_commands/stream").to_vec(),
+        ];
+        edits::feed(&seeds, collections::commands);
+    }
+
+    #[test]
+    fn script_libraries_take_any_input() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/redis_libraries/json").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_libraries/msgpack").to_vec(),
+        ];
+        edits::feed(&seeds, collections::libraries);
     }
 
     #[test]

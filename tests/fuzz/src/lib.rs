@@ -33,10 +33,6 @@ use self::settings::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };
 
-#[path = "../../../node/src/resp/float.rs"]
-mod float;
-#[path = "../../../node/src/resp/glob.rs"]
-mod glob;
 #[path = "../../../client/src/fetch/items.rs"]
 mod items;
 #[allow(dead_code)]
@@ -49,6 +45,7 @@ mod records;
 mod request;
 
 pub mod backup;
+pub mod collections;
 pub mod fetch;
 pub mod import;
 pub mod node;

@@ -1,9 +1,9 @@
-//! The parsers of the Redis protocol. The file that includes this one has `float`, `glob` and `request` in scope.
+//! The parsers of the Redis protocol. The file that includes this one has `request` in scope.
 
 use bytes::Bytes;
+use torc_redis::float::{self, FloatError};
+use torc_redis::glob::Glob;
 
-use super::float::{self, FloatError};
-use super::glob::Glob;
 use super::request::{ARG_BYTES, ParseError, Parser};
 
 const COMMAND_BYTES_MAX: usize = 1_024;

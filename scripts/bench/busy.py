@@ -174,6 +174,47 @@ def wide(keys: int) -> tuple[bytes, int]:
     return transaction(*({"op": "incr", "key": f"k{number}"} for number in range(keys)))
 
 
+def member(command: str, name: str, members: int) -> list[str]:
+    """Returns a write that keeps the size of a hash or a sorted set."""
+    field = key(members)
+    return [command, name, field, VALUE] if command == "HSET" else [command, name, str(random.random()), field]
+
+
+def fill(cluster: Torc, command: str) -> None:
+    """Creates a collection of a million members."""
+    for first in range(0, MILLION, 10_000):
+        names = [f"k{number}" for number in range(first, first + 10_000)]
+        words = names if command == "LPUSH" else [word for name in names for word in (name[1:], name)]
+        words = words[::-1] if command == "HSET" else words
+        request = partial(commands, 1, [command, f"{command}{MILLION}", *words])
+        run(cluster, [Crowd(repeating(request, variants=1), 1, is_resp=True)], 0.001)
+
+
+def writers(command: str, members: int, clients: int) -> list[Crowd]:
+    def client() -> Client:
+        name = f"{command}{members}"
+        while True:
+            if command == "LPUSH":
+                yield commands(1, ["LPUSH", name, VALUE])
+                yield commands(1, ["LTRIM", name, "0", str(members - 1)])
+            else:
+                yield commands(1, member(command, name, members))
+            yield 1
+
+    return [Crowd(client, clients, is_resp=True)]
+
+
+def queue() -> Client:
+    while True:
+        yield commands(1, ["LPUSH", "queue", VALUE])
+        yield commands(2, ["RPOP", "queue"])
+        yield 2
+
+
+MILLION = 1_000_000
+WRITES = ("HSET", "ZADD", "LPUSH")
+SCRIPT = "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], 60) end return n"
+LIMITER_SCRIPT = repeating(lambda: commands(1, ["EVAL", SCRIPT, "1", "window"]), variants=1)
 INCR = Crowd(repeating(lambda: commands(1, ["INCR", "hits"]), variants=1), 50, is_resp=True)
 LIMITER = repeating(lambda: commands(6, ["MULTI"], ["INCR", "hits"], ["EXPIRE", "hits", "60"], ["EXEC"]), variants=1)
 SNAPSHOTS = Crowd(repeating(lambda: transaction(*({"op": "get", "key": f"k{n}"} for n in range(200))), variants=1), 32)
@@ -198,6 +239,15 @@ ROWS = {
         [Crowd(repeating(lambda: commands(1, ["SET", f"p{key(2000)}", VALUE])), 50, is_resp=True)],
     ),
     "1000-keys-beside-writes": Row([WIDE, increments(1000, 8)], "alone", [WIDE]),
+    "limiter-script": Row([Crowd(LIMITER_SCRIPT, 50, is_resp=True)], "INCR", [INCR]),
+    "queue": Row([Crowd(queue, 50, is_resp=True)], "INCR", [INCR]),
+    **{
+        f"{command.lower()}-million-{clients}": Row(
+            writers(command, MILLION, clients), "ten members", writers(command, 10, clients)
+        )
+        for command in WRITES
+        for clients in (1, 50)
+    },
 }
 
 
@@ -264,6 +314,9 @@ def main() -> None:
             for first in range(0, 1000, 250):
                 ops = [{"op": "incr", "key": f"k{number}"} for number in range(first, first + 250)]
                 run(cluster, [Crowd(repeating(partial(transaction, *ops), variants=1), 1)], 0.001)
+            for command in WRITES:
+                if any(row.startswith(f"{command.lower()}-") for row in arguments.rows):
+                    fill(cluster, command)
             measure(cluster, arguments.rows, arguments.seconds, arguments.turns)
         except BenchError as error:
             raise SystemExit(str(error)) from None

@@ -79,7 +79,8 @@ check: deps ## run the quick checks: format, clippy, unit tests, transcripts, a 
 test: deps services ## run lint and all tests, as CI does, then list skipped tests
 	@$(ENV) scripts/test.sh full $(LOCKED) $(TEST_ARGS)
 
-test-long: deps services ## run the long version of every test, with new seeds (takes hours)
+test-long: deps ## run the long version of every test, with new seeds (takes hours)
+	@TORC_LONG=1 scripts/services.sh
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
 
 mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants

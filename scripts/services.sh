@@ -45,6 +45,11 @@ look() {
   need node nodejs
   [ -e /usr/share/nodejs/redis ] || packages="$packages node-redis"
   ruby -rredis -e '' 2>/dev/null || packages="$packages ruby ruby-redis"
+  if [ -n "${TORC_LONG:-}" ]; then
+    while read -r package; do
+      dpkg -s "$package" >/dev/null 2>&1 || packages="$packages $package"
+    done <tests/e2e/tests/services/resp/apps/debian-packages.txt
+  fi
   nginx -V 2>&1 | grep -qE -- '--with-stream( |$)' || [ -e /usr/lib/nginx/modules/ngx_stream_module.so ] ||
     packages="$packages libnginx-mod-stream"
   python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"

@@ -14,6 +14,7 @@ pub(super) const CLIENT_GUIDES: &[&str] = &[
     "docs/snapshots.md",
     "docs/changes.md",
     "docs/redis.md",
+    "docs/collections.md",
     "docs/recipes.md",
     "docs/import.md",
 ];

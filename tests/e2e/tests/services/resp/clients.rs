@@ -9,6 +9,7 @@ use super::Nodes;
 
 /// The exit code of `scripts/python.sh` when it cannot install its packages.
 const UNAVAILABLE: i32 = 69;
+const REQUIREMENTS: &str = "../../scripts/requirements.txt";
 /// Where Debian installs Node's packages.
 const NODE_PATH: &str = "/usr/share/nodejs";
 
@@ -103,18 +104,46 @@ fn node_and_ruby_clients_work() {
     assert_eq!(ruby, expected);
 }
 
-#[test]
-fn redis_py_and_django_work() {
-    let nodes = Nodes::start(1, "");
+/// Runs a file of this directory with pytest, in the environment that `requirements` describes.
+fn pytest(nodes: &Nodes, file: &str, requirements: &str) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let urls: Vec<_> = nodes
+        .resp
+        .iter()
+        .map(|it| format!("redis://{it}/0"))
+        .collect();
     let status = process::bound(&root.join("../../scripts/python.sh"))
         .args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"])
-        .arg(root.join("tests/services/resp/python_clients.py"))
-        .env("TORC_TEST_URL", format!("redis://{}/0", nodes.resp[0]))
+        .arg(root.join("tests/services/resp").join(file))
+        .env("REQUIREMENTS", root.join(requirements))
+        .env("TORC_TEST_URL", &urls[0])
+        .env("TORC_TEST_URLS", urls.join(","))
         .status()
         .expect("run pytest");
     if status.code() == Some(UNAVAILABLE) {
         return skip("the Python packages cannot be installed");
     }
     assert!(status.success(), "{status}");
+}
+
+#[test]
+fn redis_py_and_django_work() {
+    pytest(&Nodes::start(1, ""), "python_clients.py", REQUIREMENTS);
+}
+
+mod heavy {
+    use super::*;
+
+    #[test]
+    fn applications_work_unchanged() {
+        let nodes = Nodes::start(2, "deadline = \"20s\"");
+        pytest(&nodes, "apps/test_quick.py", REQUIREMENTS);
+        if std::env::var_os("TORC_LONG").is_some() {
+            pytest(
+                &nodes,
+                "apps/test_long.py",
+                "tests/services/resp/apps/requirements.txt",
+            );
+        }
+    }
 }

@@ -13,9 +13,25 @@ use torc_e2e::{lacks, ports, wait};
 use super::Nodes;
 use super::client::{Client, Reply, encode};
 use super::generate::{Command, Generator};
+use super::grammar::Grammar;
 
 /// torc adds an explanation to these errors.
 const EXTENDED_ERRORS: [&str; 2] = ["-ERR unknown command '", "-ERR unknown subcommand '"];
+/// The order of their replies' items is not defined.
+const UNORDERED: &str =
+    "keys hkeys hvals hrandfield smembers srandmember spop sinter sunion sdiff zrandmember";
+const NOT_IN_MULTI: [&str; 4] = ["keys", "dbsize", "pubsub", "script"];
+const SUBSCRIPTIONS: [&str; 9] = [
+    "reset",
+    "unsubscribe",
+    "subscribe a",
+    "psubscribe a*",
+    "ping",
+    "get a",
+    "punsubscribe",
+    "unsubscribe a",
+    "ping",
+];
 /// The allowed difference between two TTLs, which covers the time between the two servers' commands.
 const TTL_SLACK_SECONDS: u64 = 100;
 
@@ -27,18 +43,17 @@ struct Servers {
 }
 
 impl Servers {
-    fn start() -> Option<Self> {
+    fn start(config: &str) -> Option<Self> {
         let given = std::env::var_os("TORC_TEST_REDIS_SERVER").map(PathBuf::from);
         if given.is_none() && lacks(&["redis-server"]) {
             return None;
         }
-        let nodes = Nodes::with_buckets(1, "", "atomic,second");
-        nodes.cluster.create_linearizable_bucket("second");
+        let nodes = Nodes::with_buckets(1, config, "atomic,second");
         let redis = ports::free();
         let mut command =
             std::process::Command::new(given.unwrap_or_else(|| program("redis-server")));
         command.args(["--port", &redis.port().to_string(), "--bind", "127.0.0.1"]);
-        command.args(["--save", "", "--databases", "2"]);
+        command.args(["--save", "", "--databases", "2", "--hz", "500"]);
         let service = Service::start("redis", nodes.cluster.folder(), &command);
         let mut client = wait::until("Redis", SERVICE_MAX, || Client::try_connect(redis));
         let has_comparisons = client.inline("DELEX k").text() == ":0";
@@ -57,6 +72,12 @@ impl Servers {
             queued: None,
         }
     }
+}
+
+fn sorted(items: &[Reply], width: usize) -> Vec<&[Reply]> {
+    let mut groups: Vec<_> = items.chunks(width).collect();
+    groups.sort();
+    groups
 }
 
 /// One connection to each server.
@@ -97,8 +118,21 @@ impl Pair {
                 let mut replies = self.queued.iter().flatten().zip(ours.iter().zip(theirs));
                 ours.len() == theirs.len() && replies.all(|(name, (a, b))| self.agree(name, a, b))
             }
-            ("keys", Reply::List('*', ours), Reply::List('*', theirs)) => {
-                ours.len() == theirs.len() && ours.iter().all(|key| theirs.contains(key))
+            (_, Reply::List(a, ours), Reply::List(b, theirs))
+                if UNORDERED.split(' ').any(|it| it == name) =>
+            {
+                a == b && sorted(ours, 1) == sorted(theirs, 1)
+            }
+            ("hgetall", Reply::List(a, ours), Reply::List(b, theirs)) => {
+                a == b && sorted(ours, 2) == sorted(theirs, 2)
+            }
+            ("hscan" | "sscan" | "zscan", Reply::List('*', ours), Reply::List('*', theirs)) => {
+                let name = if name == "sscan" {
+                    "smembers"
+                } else {
+                    "hgetall"
+                };
+                ours[0] == theirs[0] && self.agree(name, &ours[1], &theirs[1])
             }
             ("hello", Reply::List(a, ours), Reply::List(b, theirs)) => {
                 // Compare everything except the values of `version`, `id` and `modules`.
@@ -132,6 +166,20 @@ struct Run {
 }
 
 impl Run {
+    fn new(servers: &Servers, protocol: &'static str, round: u64) -> Self {
+        let mut run = Self {
+            pairs: [servers.pair(), servers.pair()],
+            generator: Generator::new(seed() ^ round, servers.has_comparisons),
+            protocol,
+            recent: VecDeque::new(),
+            names: BTreeSet::new(),
+        };
+        for client_index in 0..2 {
+            run.send_lines(client_index, &[&format!("hello {protocol} setname client")]);
+        }
+        run
+    }
+
     fn send(&mut self, client_index: usize, commands: &[Command]) {
         for command in commands {
             self.names.insert(command[0].to_lowercase());
@@ -268,35 +316,66 @@ impl Run {
     }
 }
 
-#[test]
-fn random_commands_get_the_replies_of_redis() {
-    let Some(servers) = Servers::start() else {
+fn steps(count: usize) -> usize {
+    count
+        * if std::env::var_os("TORC_LONG").is_some() {
+            15
+        } else {
+            1
+        }
+}
+
+fn compare_collections(config: &str, protocol: &'static str) {
+    let Some(servers) = Servers::start(config) else {
         return;
     };
-    let steps = if std::env::var_os("TORC_LONG").is_some() {
-        20_000
-    } else {
-        1_500
+    let (mut run, mut grammar) = (Run::new(&servers, protocol, 2), Grammar::new());
+    for _ in 0..steps(3_000) {
+        let (random, word) = (&mut run.generator.random, |word: &str| {
+            vec![word.to_owned()]
+        });
+        let kind = random.below(10);
+        let count = if kind < 2 { random.below(8) } else { 1 };
+        let mut commands: Vec<_> = (0..count).map(|_| grammar.command(random)).collect();
+        if kind == 0 {
+            commands.retain(|it| !NOT_IN_MULTI.contains(&it[0].as_str()));
+            commands = [vec![word("multi")], commands, vec![word("exec")]].concat();
+        }
+        run.send(0, &commands);
+    }
+}
+
+#[test]
+fn collections_and_scripts_get_the_replies_of_redis() {
+    compare_collections("", "3");
+}
+
+#[test]
+fn collections_with_tiny_pages_get_the_replies_of_redis() {
+    compare_collections("deadline = \"20s\"\ncollection_page_bytes = \"64B\"", "2");
+}
+
+#[test]
+fn random_commands_get_the_replies_of_redis() {
+    let Some(servers) = Servers::start("") else {
+        return;
     };
     let mut names = BTreeSet::new();
     for (round, protocol) in [(0, "2"), (1, "3")] {
-        let mut run = Run {
-            pairs: [servers.pair(), servers.pair()],
-            generator: Generator::new(seed() ^ round, servers.has_comparisons),
-            protocol,
-            recent: VecDeque::new(),
-            names,
-        };
-        for client_index in 0..2 {
-            run.send_lines(client_index, &[&format!("hello {protocol} setname client")]);
-        }
-        (0..steps).for_each(|_| run.step());
+        let mut run = Run::new(&servers, protocol, round);
+        (0..steps(1_500)).for_each(|_| run.step());
+        run.send_lines(1, &SUBSCRIPTIONS);
         run.send_lines(0, &["reset", "flushdb", "unlink a", "quit"]);
-        names = run.names;
+        names.append(&mut run.names);
     }
-    let listed = servers.nodes.client().inline("COMMAND LIST");
+    let (listed, grammar) = (
+        servers.nodes.client().inline("COMMAND LIST"),
+        Grammar::new(),
+    );
     let all = listed.items().iter().map(Reply::text);
-    let untested: Vec<_> = all.filter(|name| !names.contains(name)).collect();
+    let untested: Vec<_> = all
+        .filter(|name| !names.contains(name) && !grammar.has(name))
+        .collect();
     if servers.has_comparisons {
         assert_eq!(untested, [""; 0]);
     } else {
@@ -310,7 +389,7 @@ fn random_commands_get_the_replies_of_redis() {
 
 #[test]
 fn commands_and_raw_input_are_read_as_in_redis() {
-    let Some(servers) = Servers::start() else {
+    let Some(servers) = Servers::start("") else {
         return;
     };
     let Pair {

@@ -50,6 +50,7 @@ fn waiting_transactions_end_with_their_token() {
     let nodes = Nodes::with_buckets(3, super::PATIENT, "pair");
     let (node, paused) = (&nodes.cluster.nodes[0], &nodes.cluster.nodes[2]);
     // Some keys need the paused node, and the revocation does not.
+    nodes.delete_bucket("pair");
     node.assert_command("bucket create pair --conflict linearizable -n 2", 0, "");
     let mut clients = [nodes.client(), nodes.client(), nodes.client()];
     let root = require_tokens(node);

@@ -5,15 +5,20 @@ mod buckets;
 mod busy;
 mod client;
 mod clients;
+mod collections;
 mod differential;
 mod endings;
 mod faults;
 mod generate;
+mod grammar;
+mod import;
 mod limits;
 mod nginx;
 mod overload;
+mod queues;
 mod quotas;
 mod released;
+mod scripts;
 
 use std::net::SocketAddr;
 
@@ -34,7 +39,14 @@ struct Nodes {
 
 impl Nodes {
     fn start(size: usize, config: &str) -> Self {
-        Self::with_buckets(size, config, "atomic,default,second,third")
+        let nodes = Self::with_buckets(size, config, "atomic,default,second,third");
+        nodes.delete_bucket("second");
+        nodes.delete_bucket("third");
+        nodes
+    }
+
+    fn delete_bucket(&self, name: &str) {
+        self.cluster.nodes[0].assert_command(&format!("bucket delete {name} --yes"), 0, "");
     }
 
     fn with_buckets(size: usize, config: &str, buckets: &str) -> Self {
@@ -59,7 +71,6 @@ impl Nodes {
         }
         let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
         cluster.form(&peers);
-        cluster.create_linearizable_bucket("atomic");
         Self { cluster, resp }
     }
 

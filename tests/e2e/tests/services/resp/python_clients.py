@@ -45,8 +45,8 @@ def test_commands(client):
     assert client.config_get("databases") == {"databases": "4"}
     assert client.client_info()["name"] == "python"
     assert client.command()["mset"]["step_count"] == 2
-    with pytest.raises(redis.ResponseError, match="no data types but strings"):
-        client.hset("h", "f", "v")
+    with pytest.raises(redis.ResponseError, match="no consumer groups, geo, HyperLogLog"):
+        client.pfadd("h", "v")
 
 
 @pytest.mark.parametrize("transaction", [False, True])

@@ -35,7 +35,9 @@ fn released_replies_are_unchanged() {
     let lines = include_str!("released-0.3.0").lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (command, expected) = line.split_once(" => ").expect("an arrow");
-        let reply = typed(&client.inline(command));
-        assert!(is_match(expected, &reply), "{line}\ngot {reply}");
+        // `LPUSH` has been added since, so another command stands for the unknown ones.
+        let [command, expected] = [command, expected].map(|it| it.replace("LPUSH", "PFADD"));
+        let reply = typed(&client.inline(&command));
+        assert!(is_match(&expected, &reply), "{line}\ngot {reply}");
     }
 }

@@ -1,0 +1,187 @@
+//! Collections outside the Redis protocol: HTTP, backups, exports, mirrors, quotas and storage.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+use torc_e2e::cluster::{Node, READY_MAX};
+use torc_e2e::http::Request;
+use torc_e2e::{process, wait};
+
+use super::Nodes;
+use super::client::Client;
+
+const MEMBERS: usize = 3_000;
+
+/// Sends `start` followed by the words for each of [`MEMBERS`] numbers.
+fn fill(client: &mut Client, start: &str, words: impl Fn(usize) -> String) {
+    for first in (0..MEMBERS).step_by(500) {
+        let words: Vec<_> = (first..first + 500).map(&words).collect();
+        let reply = client
+            .inline(&format!("{start} {}", words.join(" ")))
+            .text();
+        assert!(reply.starts_with(':'), "{reply}");
+    }
+}
+
+fn fill_all(client: &mut Client) {
+    fill(client, "HSET hash", |it| format!("field{it} {it}"));
+    fill(client, "SADD set", |it| format!("member{it}"));
+    fill(client, "ZADD zset", |it| format!("{it}.5 member{it}"));
+    fill(client, "RPUSH list", |it| format!("element{it}"));
+    client.expect(
+        r#"XADD stream 1-1 a "\xff\x00" => 1-1
+        XADD stream 2-1 b 2 => 2-1
+        XDEL stream 2-1 => :1
+        HSET small a 1 => :1
+        EXPIREAT list 4000000000 => :1
+        SET string v => +OK"#,
+    );
+}
+
+/// Returns the content of a database that [`fill_all`] has filled.
+fn content(client: &mut Client) -> Vec<String> {
+    let commands = [
+        "KEYS *",
+        "HGETALL hash",
+        "SMEMBERS set",
+        "ZRANGE zset 0 -1 WITHSCORES",
+        "LRANGE list 0 -1",
+        "EXPIRETIME list",
+        "XRANGE stream - +",
+        "XADD stream 2-1 b 2",
+        "HGETALL small",
+    ];
+    commands.map(|it| client.inline(it).text()).into()
+}
+
+#[track_caller]
+fn run(nodes: &Nodes, words: &str) -> String {
+    let node = &nodes.cluster.nodes[0];
+    let output = process::torc(nodes.cluster.folder())
+        .args(words.split(' '))
+        .current_dir(nodes.cluster.folder())
+        .env("TORC_NODE_URL", node.http.to_string())
+        .env("TORC_ADMIN_URL", node.admin.to_string())
+        .output()
+        .expect("run torc");
+    assert!(output.status.success(), "{words}: {output:?}");
+    String::from_utf8(output.stdout).expect("text")
+}
+
+fn wait_used_bytes(node: &Node, is_met: impl Fn(f64) -> bool) {
+    wait::slowly_until("the size of the bucket", 3 * READY_MAX, || {
+        let used = node.metric("torc_bucket_used_bytes", &[("bucket", "atomic")])?;
+        used.filter(|it| is_met(*it)).ok_or(format!("{used:?}"))
+    });
+}
+
+#[test]
+fn http_reads_a_collection_in_pages_and_deletes_it() {
+    let nodes = Nodes::start(1, "");
+    let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
+    fill(&mut client, "SADD set", |it| format!("member{it}"));
+    let ask = |request: &Request| node.ask(request).expect("a response");
+    let (mut members, mut target) = (BTreeSet::new(), "/kv/atomic/set?limit=700".to_owned());
+    loop {
+        let page = ask(&Request::get(&target)).json();
+        assert_eq!(
+            (&page["type"], &page["length"]),
+            (&json!("set"), &json!(MEMBERS))
+        );
+        let items = page["items"].as_array().expect("items");
+        assert!(items.len() <= 700 && items.iter().all(|it| members.insert(it[0].to_string())));
+        match page["cursor"].as_str() {
+            Some(cursor) => target = format!("/kv/atomic/set?limit=700&cursor={cursor}"),
+            None => break,
+        }
+    }
+    assert_eq!(members.len(), MEMBERS);
+    let listed = ask(&Request::get("/kv/atomic")).json();
+    assert_eq!(listed["keys"].as_array().map(Vec::len), Some(1), "{listed}");
+    assert!(
+        client
+            .inline("INFO keyspace")
+            .text()
+            .contains("db0:keys=1,expires=0")
+    );
+    let hidden = Request::put("/kv/atomic/%FF%FF%00torc.hidden%00p", "v");
+    assert_eq!(ask(&hidden).status, 400);
+
+    assert_eq!(ask(&Request::delete("/kv/atomic/set")).status, 204);
+    client.expect("SCARD set => :0\nRPUSH set a => :1");
+    assert_eq!(ask(&Request::get(&target)).status, 409);
+}
+
+#[test]
+fn backup_export_and_mirror_copy_whole_collections() {
+    let nodes = Nodes::start(1, "deadline = \"20s\"\nlimits.value_bytes = \"16KiB\"");
+    let mut client = nodes.client();
+    run(&nodes, "bucket update atomic --changes 64MiB");
+    fill_all(&mut client);
+    run(&nodes, "backup create dest");
+    client.expect("HSET hash later 1 => :1");
+    run(&nodes, "backup create dest");
+    run(&nodes, "restore dest -b atomic --into second --yes");
+    let expected = content(&mut client);
+    client.expect("SELECT 2 => +OK");
+    assert!(
+        content(&mut client) == expected,
+        "the restored bucket differs"
+    );
+
+    let exported = run(&nodes, "export -b atomic");
+    std::fs::write(nodes.cluster.folder().join("keys.jsonl"), exported).expect("write");
+    client.expect("FLUSHDB => +OK");
+    run(&nodes, "import keys.jsonl -b second");
+    assert!(
+        content(&mut client) == expected,
+        "the imported bucket differs"
+    );
+
+    nodes.cluster.create_linearizable_bucket("third");
+    let mirror = "mirror -b atomic --to-bucket third --cursor-file cursor";
+    run(&nodes, mirror);
+    client.expect("SELECT 0 => +OK\nLPOP list => element0\nDEL set => :1");
+    run(&nodes, mirror);
+    let expected = content(&mut client);
+    client.expect("SELECT 3 => +OK");
+    assert!(
+        content(&mut client) == expected,
+        "the mirrored bucket differs"
+    );
+}
+
+#[test]
+fn collections_count_against_the_quota_until_they_are_deleted_or_expire() {
+    let nodes = Nodes::start(1, "");
+    let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
+    fill_all(&mut client);
+    node.assert_command("bucket update atomic --quota 100KiB", 0, "");
+    wait_used_bytes(node, |it| it > 200_000.0);
+    wait::until("the quota", READY_MAX, || {
+        let reply = client.inline("RPUSH list more").text();
+        reply.starts_with("-OOM").then_some(()).ok_or(reply)
+    });
+    client.expect(
+        "LPOP list => element0
+        HDEL hash field1 => :1
+        DEL hash list => :2
+        PEXPIRE set 1 => :1
+        RENAME small zset => +OK",
+    );
+    wait_used_bytes(node, |it| it < 2_000.0);
+}
+
+#[test]
+fn bootstrap_creates_the_databases_and_a_plain_node_warns() {
+    let nodes = Nodes::with_buckets(1, "", "default,atomic");
+    nodes.client().expect(
+        "HSET h a 1 => -ERR this command must be atomic...
+        SELECT 1 => +OK
+        HSET h a 1 => :1",
+    );
+    wait::until("the warning", READY_MAX, || {
+        let log = nodes.cluster.nodes[0].log();
+        log.contains("--resp-buckets").then_some(()).ok_or(log)
+    });
+}

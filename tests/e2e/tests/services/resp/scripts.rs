@@ -1,0 +1,101 @@
+//! The sandbox and the limits of scripts, and the scope of tokens in scripts and channels.
+
+use serde_json::json;
+
+use super::Nodes;
+use super::access::{create_token, require_tokens};
+use super::client::Client;
+
+#[track_caller]
+fn assert_eval(client: &mut Client, script: &str, expected: &str) {
+    let reply = client.call(&["EVAL", script, "0"]).text();
+    assert!(reply.contains(expected), "{script}: {reply}");
+}
+
+#[test]
+fn script_cannot_leave_the_sandbox_or_change_it() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    for name in [
+        "os",
+        "io",
+        "debug",
+        "require",
+        "loadstring",
+        "dofile",
+        "setfenv",
+        "getfenv",
+    ] {
+        assert_eval(&mut client, &format!("return {name}"), "nonexistent global");
+    }
+    let changes = [
+        "redis.call = nil",
+        "rawset(string, 'len', 1)",
+        "table.insert(math, 1)",
+        "getmetatable('').__index.len = 1",
+        "setmetatable(_G, {})",
+    ];
+    for script in changes {
+        assert_eval(&mut client, script, "-ERR");
+    }
+    assert_eval(&mut client, "\x1bLua", "Error compiling");
+    assert_eval(&mut client, "rawset(_G, 'left', 1) return left", ":1");
+    assert_eval(&mut client, "return left", "nonexistent global");
+    assert_eval(&mut client, "return redis.call('flushdb')", "-ERR");
+    assert_eval(&mut client, "return string.len('abc')", ":3");
+}
+
+#[test]
+fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
+    let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
+    let bodies = [
+        "while true do pcall(function() while true do end end) end",
+        "string.find(string.rep('a', 99), string.rep('a*', 30) .. 'b')",
+        "local text = 'x' while true do text = text .. text end",
+    ];
+    for body in bodies {
+        let (mut client, mut other) = (nodes.client(), nodes.client());
+        let script = format!("redis.call('hset', KEYS[1], 'a', 1) {body}");
+        client
+            .send(&super::client::encode(&["EVAL", &script, "1", "k"]))
+            .expect("send");
+        other.expect("RPUSH other a => :1\nLPOP other => a");
+        let reply = client.receive().expect("a reply").text();
+        assert!(reply.contains("the script was stopped"), "{body}: {reply}");
+        other.expect("EXISTS k => :0");
+    }
+}
+
+#[test]
+fn scoped_token_reaches_only_its_keys_and_channels() {
+    let nodes = Nodes::start(1, "");
+    let (node, mut admin) = (&nodes.cluster.nodes[0], nodes.client());
+    admin.expect("SET secret 3 => +OK\nRPUSH app/list secret => :1");
+    let root = require_tokens(node);
+    let scope = json!({"name": "app", "role": "write", "bucket": "atomic", "prefix": "app/"});
+    let app = create_token(node, &root, &scope);
+    let reader = create_token(node, &root, &json!({"name": "reader", "role": "read"}));
+    let mut client = nodes.client();
+    client.expect(&format!(
+        r#"AUTH {reader} => +OK
+        EVAL_RO "return redis.call('get', 'secret')" 0 => 3
+        EVAL_RO "return redis.call('del', 'secret')" 0 => -ERR Write commands are not allowed...
+        EVAL "return redis.call('del', 'secret')" 0 => -NOPERM...
+        PUBLISH app/news 1 => -NOPERM...
+        AUTH {app} => +OK
+        EVAL "return redis.call('incr', 'app/n')" 0 => :1
+        EVAL "return redis.call('get', KEYS[1])" 1 secret => -NOPERM...
+        EVAL "return redis.call('get', 'secret')" 0 => -NOPERM...
+        EVAL "return redis.call('publish', 'news', 1)" 0 => -NOPERM...
+        SORT app/list BY nosort GET * => -NOPERM...
+        COPY secret app/copy => -NOPERM...
+        BLMOVE app/list other LEFT LEFT 0 => -NOPERM...
+        SUBSCRIBE news => -NOPERM...
+        PSUBSCRIBE app/* => [psubscribe app/* :1]"#
+    ));
+    admin.expect(&format!("AUTH {root} => +OK\nPUBLISH app/news 1 => :1"));
+    assert_eq!(
+        client.receive().expect("a message").text(),
+        "[pmessage app/* app/news 1]"
+    );
+}

@@ -2,7 +2,7 @@
 
 mod open;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,8 @@ pub trait Host: Sync {
     /// # Errors
     /// If the channel is not allowed.
     fn subscribers(&self, channel: &Bytes) -> Result<Option<u64>, Error>;
+    /// Returns the keys that matched a pattern before the run, if they were listed.
+    fn listed_keys(&self, pattern: &[u8]) -> Option<&[Bytes]>;
     /// Returns the page with this key, if the version with this hash is cached.
     fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes>;
     /// Offers a page to the cache. It need not have been committed.
@@ -81,6 +83,8 @@ pub enum Stop {
     NeedsWrite(Bytes),
     /// It needs the number of subscribers of these channels.
     NeedsSubscribers(Vec<Bytes>),
+    /// It needs the keys that match this pattern.
+    NeedsListing(Bytes),
     /// It has lacked a key or a page, and so its result does not matter.
     Incomplete,
     /// It is not allowed, or exceeds another limit.
@@ -126,6 +130,8 @@ pub struct Db<'a> {
     pub(crate) script_time: Duration,
     stop: Option<Stop>,
     unknown_channels: Vec<Bytes>,
+    /// The keys that its scripts may have created.
+    pub(crate) written: BTreeSet<Bytes>,
 }
 
 impl<'a> Db<'a> {
@@ -148,6 +154,7 @@ impl<'a> Db<'a> {
             script_time: Duration::ZERO,
             stop: None,
             unknown_channels: Vec::new(),
+            written: BTreeSet::new(),
         };
         let output = function(&mut db);
         while db.stop.is_none()
@@ -200,7 +207,10 @@ impl<'a> Db<'a> {
             Ok(()) if key_use.writes && !self.context.may_write => {
                 self.stop(Stop::NeedsWrite(key.clone()));
             }
-            Ok(()) => drop(self.draft.require(key, key_use)),
+            Ok(()) => {
+                self.written.extend(key_use.writes.then(|| key.clone()));
+                self.draft.require(key, key_use);
+            }
         }
     }
 
@@ -343,6 +353,10 @@ impl Host for Detached {
 
     fn subscribers(&self, _: &Bytes) -> Result<Option<u64>, Error> {
         Ok(Some(0))
+    }
+
+    fn listed_keys(&self, _: &[u8]) -> Option<&[Bytes]> {
+        Some(&[])
     }
 
     fn cached_page(&self, _: &Bytes, _: u64) -> Option<Bytes> {

@@ -21,8 +21,8 @@ use self::line_output::{Delivery, LineOutput};
 use crate::support::args::DataArgs;
 use crate::support::cursor_file::CursorFile;
 use crate::support::errors::is_output_closed;
-use crate::support::retry::RETRY_FOR;
-use crate::support::{connect, output};
+use crate::support::retry::{RETRY_FOR, Retries};
+use crate::support::{collection, connect, output};
 
 /// The default timeout of a request, which reads up to 1,000 keys.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -61,6 +61,8 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
     let file = args.cursor_file.as_deref();
     let file = file.map(|path| CursorFile::open(path, prefix, None));
     let mut printer = Printer {
+        client: client.clone(),
+        bucket: args.data.bucket.clone(),
         out,
         file: file.transpose()?,
         lines: Vec::new(),
@@ -70,7 +72,7 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
     let saved = printer.file.as_ref().and_then(CursorFile::cursor);
     options.cursor = Some(match saved {
         Some(cursor) => cursor,
-        None => printer.scan(&client, &args.data.bucket, &options).await?,
+        None => printer.scan(&options).await?,
     });
     let mut follower = client.follow(&args.data.bucket, options);
     loop {
@@ -95,6 +97,8 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
 }
 
 struct Printer {
+    client: Client,
+    bucket: String,
     out: LineOutput,
     file: Option<CursorFile>,
     lines: Vec<u8>,
@@ -103,12 +107,8 @@ struct Printer {
 impl Printer {
     /// Prints all keys, and returns the cursor to follow. That is the cursor of an interrupted scan if there was
     /// one, because keys that it printed may have been deleted since.
-    async fn scan(
-        &mut self,
-        client: &Client,
-        bucket: &str,
-        options: &FollowOptions,
-    ) -> anyhow::Result<String> {
+    async fn scan(&mut self, options: &FollowOptions) -> anyhow::Result<String> {
+        let (client, bucket) = (self.client.clone(), &self.bucket.clone());
         let interrupted = self.file.as_ref().and_then(CursorFile::scan_cursor);
         let mut scans = usize::from(interrupted.is_some());
         let mut cursor = match interrupted {
@@ -142,7 +142,7 @@ impl Printer {
         loop {
             match follower.next().await? {
                 FollowEvent::Change(change) => {
-                    for line in batch_lines(change) {
+                    for line in batch_lines(self.complete(change).await?) {
                         self.lines.extend_from_slice(line.text().as_bytes());
                         self.lines.push(b'\n');
                     }
@@ -157,6 +157,29 @@ impl Printer {
                 other => return Ok(other),
             }
         }
+    }
+
+    /// Adds the items of a large collection.
+    async fn complete(&self, change: KeyChange) -> anyhow::Result<KeyChange> {
+        let mut state = match change {
+            KeyChange::Put(state) if state.revision.is_some() && state.values.len() == 1 => state,
+            other => return Ok(other),
+        };
+        let read = || {
+            collection::whole(
+                &self.client,
+                (&self.bucket, &state.key),
+                state.values[0].clone(),
+            )
+        };
+        let Some(value) = Retries::new("the cluster", Some(RETRY_FOR))
+            .run(read)
+            .await?
+        else {
+            return Ok(KeyChange::Delete(state.key));
+        };
+        state.values[0] = value;
+        Ok(KeyChange::Put(state))
     }
 
     async fn checkpoint(&mut self, cursor: &str) -> anyhow::Result<()> {

@@ -64,7 +64,11 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
         }
         result => result?,
     };
-    let Some(value) = read.value else {
+    let value = match read.value {
+        Some(value) => crate::support::collection::whole(&client, (bucket, key), value).await?,
+        None => None,
+    };
+    let Some(value) = value else {
         let key = args.key.to_string_lossy();
         writeln!(
             io::stderr(),

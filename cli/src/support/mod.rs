@@ -1,6 +1,7 @@
 //! Code shared by several commands.
 
 pub(crate) mod args;
+pub(crate) mod collection;
 pub(crate) mod confirm;
 pub(crate) mod connect;
 pub(crate) mod contexts;

@@ -11,8 +11,8 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 use torc_protocol::rng::Rng;
 
 use super::budget::Budget;
-use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, strings};
-use crate::args::format_double;
+use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, keyspace, strings};
+use crate::args::{format_double, is};
 use crate::{Command, Db, Error, Protocol, Reply, Stop, quoted};
 
 /// The budget is checked after this many instructions. One of them can copy a large string.
@@ -247,6 +247,11 @@ fn call(db: &mut Db<'_>, eval: &Eval, args: &[Bytes]) -> Result<Reply, Error> {
     let (name, args) = args.split_first().ok_or(Error::fixed(
         "ERR Please specify at least one argument for this redis lib call",
     ))?;
+    if is(name, "keys") {
+        return keyspace::keys(db, args);
+    } else if is(name, "scan") {
+        return keyspace::scan(db, args);
+    }
     let command = Command::find(name).ok_or_else(|| {
         let name = quoted(name);
         Error::invalid(format!(

@@ -8,6 +8,7 @@ mod cjson;
 mod cmsgpack;
 mod convert;
 mod interpreter;
+mod keyspace;
 mod pattern;
 pub mod registry;
 mod strings;

@@ -91,7 +91,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     {
         Uploaded::Stored => Ok(no_content()),
         Uploaded::Lost => Err(Problem::collection_changed(
-            "the upload lacks the items before `offset`, because it has expired or ended; start again",
+            "`offset` is not the number of items in the upload, which may have expired or ended; start again",
         )),
         Uploaded::KeyExists => Err(Problem::not_applied(Outcome::ConditionFailed(None))),
     }

@@ -103,7 +103,8 @@ impl Message {
 }
 
 impl Inbox {
-    fn push(&self, message: Message) {
+    /// Returns whether the subscriber can still get the message.
+    fn push(&self, message: Message) -> bool {
         let mut queue = self.queue.lock();
         queue.bytes += message.bytes();
         let bytes = queue.bytes;
@@ -117,6 +118,7 @@ impl Inbox {
             queue.messages.push_back(message);
         }
         self.arrival.notify_one();
+        !queue.has_overflowed
     }
 }
 
@@ -161,13 +163,12 @@ impl Channels {
     fn deliver(&self, bucket: &Arc<str>, channel: &Bytes, payload: &Bytes) -> u64 {
         let mut count = 0;
         self.visit(bucket, channel, true, |pattern, inbox| {
-            count += 1;
-            inbox.push(Message {
+            count += u64::from(inbox.push(Message {
                 pattern: pattern.cloned(),
                 bucket: Arc::clone(bucket),
                 channel: channel.clone(),
                 payload: payload.clone(),
-            });
+            }));
         });
         count
     }

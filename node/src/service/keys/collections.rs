@@ -51,6 +51,8 @@ pub(super) struct NodeHost {
     bucket: OpenBucket,
     /// The subscribers of the channels that an earlier run has named.
     counts: Option<Arc<HashMap<Bytes, u64>>>,
+    /// The keys of the patterns that an earlier run has named.
+    pub(super) listings: HashMap<Bytes, Arc<[Bytes]>>,
 }
 
 impl NodeHost {
@@ -65,6 +67,7 @@ impl NodeHost {
             caller: caller.clone(),
             bucket: bucket.clone(),
             counts,
+            listings: HashMap::new(),
         }
     }
 }
@@ -84,6 +87,10 @@ impl Host for NodeHost {
         let count =
             |counts: &Arc<HashMap<_, _>>| counts.get(channel).copied().unwrap_or_else(local);
         Ok(self.counts.as_ref().map(count))
+    }
+
+    fn listed_keys(&self, pattern: &[u8]) -> Option<&[Bytes]> {
+        self.listings.get(pattern).map(|keys| &keys[..])
     }
 
     fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes> {

@@ -46,7 +46,9 @@ const LONG_MAX: usize = 4;
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
 /// A reader holds its keys once their pages have changed under it this often.
 const STALE_RUNS_MAX: usize = 2;
-const ATTEMPTS_MAX: usize = 10;
+const ATTEMPTS_MAX: usize = 16;
+/// As many as a transaction may use.
+const LISTED_KEYS_MAX: usize = 10_000;
 
 /// The state of a key at an earlier time, from [`Keys::observe`].
 #[derive(Debug)]
@@ -150,6 +152,9 @@ fn refusal(stop: Stop, limits: Limits) -> KeyError {
         )),
         Stop::Stale => Error::new(500, "ERR", "a page of the collection is lost or damaged").into(),
         Stop::Refused(error) => error.into(),
+        Stop::NeedsListing(_) => {
+            exceeded("the script lists keys with too many patterns".to_owned())
+        }
         Stop::NeedsWrite(_) | Stop::NeedsSubscribers(_) | Stop::Incomplete => KeyError::Busy,
     }
 }
@@ -223,7 +228,7 @@ impl Keys {
         keys.adopt_script_keys(request.caller, bucket, &BTreeMap::new());
         let (began, function, access) = (Instant::now(), Arc::new(function), keys.access());
         let (mut is_long, mut stale_runs, mut counts) = (keys.is_slow, 0, None);
-        let mut channels = std::mem::take(&mut keys.channels);
+        let (mut channels, mut listings) = (std::mem::take(&mut keys.channels), HashMap::new());
         for attempts in 1.. {
             if !channels.is_empty() {
                 let counted = Box::pin(self.count_subscribers(
@@ -237,9 +242,11 @@ impl Keys {
                     channels.drain(..).zip(counted).collect::<HashMap<_, _>>(),
                 ));
             }
+            let mut host = NodeHost::new(self, request.caller, bucket, counts.clone());
+            host.listings.clone_from(&listings);
             let attempt = Arc::new(Attempt {
                 function: Arc::clone(&function),
-                host: NodeHost::new(self, request.caller, bucket, counts.clone()),
+                host,
                 template: Context {
                     protocol: keys.protocol,
                     database: keys.database,
@@ -276,6 +283,12 @@ impl Keys {
                 Err(Stop::Incomplete) => {}
                 Err(Stop::NeedsWrite(key)) => keys.add(&key, Access::Write, Need::Value),
                 Err(Stop::NeedsSubscribers(unknown)) => channels = unknown,
+                Err(Stop::NeedsListing(pattern)) => {
+                    let listed = Box::pin(self.list_matching(request, bucket, &pattern)).await?;
+                    listings.insert(pattern, listed.into());
+                    // Listing has used some of the time.
+                    is_long = true;
+                }
                 Err(Stop::Stale) => {
                     stale_runs += 1;
                     for key_use in keys.keys.values_mut() {
@@ -286,6 +299,31 @@ impl Keys {
             }
         }
         Err(KeyError::Internal)
+    }
+
+    /// Lists the keys for a script, which must be able to read them all.
+    async fn list_matching(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        pattern: &[u8],
+    ) -> Result<Vec<Bytes>, KeyError> {
+        let (glob, mut found) = (torc_redis::args::glob(pattern)?, Vec::new());
+        let mut walk = self.walk(request, bucket, &glob.prefix())?;
+        while let Some(mut keys) = walk.next().await.map_err(Error::from)? {
+            let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
+            let filter = || keys.retain(|key| glob.matches(key));
+            self.compute(work, self.settings().deadline, filter).await?;
+            // Copies, because a key may share the buffer of its page.
+            found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
+            if found.len() > LISTED_KEYS_MAX {
+                let message = format!(
+                    "nothing was written: a script may list {LISTED_KEYS_MAX} keys; use SCAN outside it"
+                );
+                return Err(Error::new(413, "ERR", message).into());
+            }
+        }
+        Ok(found)
     }
 
     async fn submit_attempt<T: Send + 'static, F>(

@@ -129,6 +129,9 @@ fn backup_export_and_mirror_copy_whole_collections() {
         "the restored bucket differs"
     );
 
+    for command in ["get list -b atomic", "changes -b atomic --prefix list"] {
+        assert!(run(&nodes, command).contains("element2999"), "{command}");
+    }
     let exported = run(&nodes, "export -b atomic");
     std::fs::write(nodes.cluster.folder().join("keys.jsonl"), exported).expect("write");
     client.expect("FLUSHDB => +OK");

@@ -1,7 +1,7 @@
 //! Reads and writes the collections of the Redis protocol as JSON documents. `docs/collections.md` has the format.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -32,7 +32,9 @@ const PART_BYTES: usize = 256 << 10;
 const PART_ITEMS: usize = 10_000;
 /// A smaller collection is uploaded in its own order, which Redis commands may show.
 const SORTED_ITEMS_MIN: usize = 1_000;
-/// How often a read or an upload starts again because the key or the upload has changed.
+/// A temporary snapshot lasts 30 s.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+/// How often an upload starts again because its earlier parts are gone.
 const RESTARTS_MAX: usize = 3;
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -78,17 +80,22 @@ fn to_json(value: &impl Serialize) -> Bytes {
     json.expect("strings and numbers serialize").into()
 }
 
+/// Decodes an item.
+fn strings(item: &RawValue) -> Option<Vec<Vec<u8>>> {
+    let texts: Vec<serde_json::Value> = serde_json::from_str(item.get()).ok()?;
+    let decode = |text| match text {
+        serde_json::Value::String(text) => Some(text.into_bytes()),
+        other => STANDARD.decode(other["base64"].as_str()?).ok(),
+    };
+    texts.into_iter().map(decode).collect()
+}
+
 /// Sorts the members of a large collection as nodes store them, so that a part changes few pages.
 fn in_storage_order(mut document: Document<Vec<&RawValue>>) -> Document<Vec<&RawValue>> {
     if !matches!(&*document.kind, "list" | "stream") && document.items.len() > SORTED_ITEMS_MIN {
-        document.items.sort_by_cached_key(|item| {
-            let strings: Vec<serde_json::Value> = serde_json::from_str(item.get()).ok()?;
-            let name = strings.first()?;
-            Some(match name.as_str() {
-                Some(text) => xxh3_64(text.as_bytes()),
-                None => xxh3_64(&STANDARD.decode(name["base64"].as_str()?).ok()?),
-            })
-        });
+        document
+            .items
+            .sort_by_cached_key(|item| Some(xxh3_64(strings(item)?.first()?)));
     }
     document
 }
@@ -111,6 +118,34 @@ impl Entry {
         self.is_collection() && parse(&self.values[0].bytes).is_ok_and(|it| it.cursor.is_some())
     }
 
+    /// Returns the length that a node compares with `limits.value_bytes`: that of its largest value, or of the largest
+    /// element or stream entry of a collection.
+    pub fn largest_part(&self) -> usize {
+        if !self.is_collection() {
+            return self
+                .values
+                .iter()
+                .map(|it| it.bytes.len())
+                .max()
+                .unwrap_or(0);
+        }
+        let Ok(document) =
+            serde_json::from_slice::<Document<Vec<&RawValue>>>(&self.values[0].bytes)
+        else {
+            return 0;
+        };
+        let sizes = document.items.iter().filter_map(|item| {
+            let strings = strings(item)?;
+            let lengths = strings.iter().map(Vec::len);
+            if document.kind == "stream" {
+                Some(lengths.skip(1).sum())
+            } else {
+                lengths.max()
+            }
+        });
+        sizes.max().unwrap_or(0)
+    }
+
     pub(crate) fn needs_upload(&self) -> bool {
         self.is_collection() && self.values[0].bytes.len() > BATCH_LINE_BYTES_MAX
     }
@@ -120,25 +155,43 @@ impl Client {
     /// Reads all items of an entry that [is partial](Entry::is_partial), as large collections are in batches, scans
     /// and changes. The entry then has the key's present value, which may be another or none.
     ///
-    /// The items are of one moment only with [`Client::at_snapshot`].
+    /// The items are of one moment. If the collection changes between two pages, they come from a temporary snapshot.
     ///
     /// # Errors
     /// When no node responds, or a request is refused. The entry is then unchanged.
     pub async fn complete_entry(&self, bucket: &str, entry: &mut Entry) -> Result<(), Error> {
-        let mut restarts = 0;
-        while entry.is_partial() {
-            match self.read_pages(bucket, &entry.key).await {
-                Ok(value) => entry.values = value.into_iter().collect(),
-                Err(error) if has_changed(&error) && restarts < RESTARTS_MAX => restarts += 1,
-                Err(error) => return Err(error),
-            }
+        if !entry.is_partial() {
+            return Ok(());
         }
+        let value = match self.read_pages(bucket, &entry.key, None).await {
+            Err(error) if has_changed(&error) => {
+                let id = self.create_temporary_snapshot(bucket).await?.id;
+                let client = self.at_snapshot(&id);
+                let value = client.read_pages(bucket, &entry.key, Some(&id)).await;
+                // Otherwise it expires.
+                let _ = self.delete_temporary_snapshot(&id).await;
+                value?
+            }
+            value => value?,
+        };
+        entry.values = value.into_iter().collect();
         Ok(())
     }
 
-    async fn read_pages(&self, bucket: &str, key: &[u8]) -> Result<Option<EntryValue>, Error> {
+    /// Fails with `collection-changed` unless all pages have one ETag. Renews the `temporary` snapshot meanwhile.
+    async fn read_pages(
+        &self,
+        bucket: &str,
+        key: &[u8],
+        temporary: Option<&str>,
+    ) -> Result<Option<EntryValue>, Error> {
         let (mut items, mut cursor) = (Vec::<Box<RawValue>>::new(), None::<String>);
+        let (mut etag, mut renewed) = (None, Instant::now());
         loop {
+            if let Some(id) = temporary.filter(|_| renewed.elapsed() > RENEWAL_INTERVAL) {
+                self.renew_temporary_snapshot(id).await?;
+                renewed = Instant::now();
+            }
             let mut operation =
                 self.read_operation(Method::GET, bucket, key, &ReadOptions::default());
             operation.parameters = operation.parameters.map(|it| Arc::new(it.only("snapshot")));
@@ -150,6 +203,11 @@ impl Client {
             let Some(Value { mut bytes, meta }) = read(response)?.value else {
                 return Ok(None);
             };
+            if *etag.get_or_insert_with(|| meta.etag.clone()) != meta.etag {
+                let mut problem = problem(409, "the collection has changed between two pages");
+                problem.kind = "urn:torc:collection-changed".into();
+                return Err(Error::Refused { node, problem });
+            }
             let content_type = meta.content_type.unwrap_or_default();
             if content_type == CONTENT_TYPE {
                 let what = "a page of a collection";

@@ -130,7 +130,7 @@ pub struct Db<'a> {
     pub(crate) script_time: Duration,
     stop: Option<Stop>,
     unknown_channels: Vec<Bytes>,
-    /// The keys that its scripts may have created.
+    /// The keys that it may have created, for `KEYS` in a script.
     pub(crate) written: BTreeSet<Bytes>,
 }
 

@@ -185,6 +185,7 @@ impl Op {
         if db.has_stopped() {
             return Reply::Null;
         }
+        self.for_each_key(|key, key_use| db.written.extend(key_use.writes.then(|| key.clone())));
         self.evaluate(db).unwrap_or_else(Reply::Error)
     }
 

@@ -318,9 +318,9 @@ impl<'a> Restore<'a> {
             entries.retain(|entry| entry.key.starts_with(prefix));
             has_keys |= !entries.is_empty();
             remove_expired(&mut entries);
-            for entry in entries.iter().filter(|entry| !entry.is_collection()) {
-                let sizes = entry.values.iter().map(|value| value.bytes.len() as u64);
-                if let Some(size) = sizes.max().filter(|&size| size > largest.0) {
+            for entry in &entries {
+                let size = entry.largest_part() as u64;
+                if size > largest.0 {
                     largest = (
                         size,
                         format!("{}/{}", bucket.name, entry.key.escape_ascii()),

@@ -53,12 +53,21 @@ impl<'a> Text<'a> {
     }
 }
 
+/// Returns the length of an item that a node limits: all fields of a stream entry, or else its longest string.
+fn element_bytes(kind: Kind, item: &[impl AsRef<[u8]>]) -> usize {
+    let lengths = item.iter().map(|it| it.as_ref().len());
+    match kind {
+        Kind::Stream => lengths.skip(1).sum(),
+        _ => lengths.max().unwrap_or(0),
+    }
+}
+
 /// Builds a document one item at a time.
 pub(crate) struct Builder {
     pub(crate) kind: Kind,
     pub(crate) length: u64,
     pub(crate) last_id: Option<StreamId>,
-    /// The size of the largest string in any item.
+    /// The size of the largest string in any item, or of the largest stream entry.
     pub(crate) largest_element: usize,
     items: Vec<u8>,
 }
@@ -76,8 +85,8 @@ impl Builder {
 
     /// Adds an item, unless the document is too large.
     pub(crate) fn push(&mut self, item: &[impl AsRef<[u8]>]) {
+        self.largest_element = self.largest_element.max(element_bytes(self.kind, item));
         for (index, string) in item.iter().map(AsRef::as_ref).enumerate() {
-            self.largest_element = self.largest_element.max(string.len());
             if self.is_too_large() {
                 return;
             }
@@ -155,7 +164,7 @@ fn digest(json: &[u8]) -> Result<(u128, usize), String> {
     for item in document.items {
         let item: Vec<Text<'_>> = serde_json::from_str(item.get()).map_err(|it| it.to_string())?;
         let mut item = (item.into_iter().map(Text::into_bytes)).collect::<Result<Vec<_>, _>>()?;
-        largest = item.iter().map(Vec::len).fold(largest, usize::max);
+        largest = largest.max(element_bytes(kind, &item));
         match (kind, &mut item[..]) {
             (Kind::Hash, [_, _]) | (Kind::Set | Kind::List, [_]) => {}
             // Adding 0 turns -0 into 0.
@@ -258,6 +267,12 @@ mod tests {
             );
         }
         assert_ne!(of("set", r#"[["a"]]"#), of("list", r#"[["a"]]"#));
+    }
+
+    #[test]
+    fn stream_entry_counts_as_one_element() {
+        let json = br#"{"type":"stream","items":[["1-1","a","12","b","345"]]}"#;
+        assert_eq!(digest(json).unwrap().1, 7);
     }
 
     #[test]

@@ -1,14 +1,15 @@
 //! Collections outside the Redis protocol: HTTP, backups, exports, mirrors, quotas and storage.
 
 use std::collections::BTreeSet;
+use std::thread;
 
-use serde_json::json;
+use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::{process, wait};
 
 use super::Nodes;
-use super::client::Client;
+use super::client::{Client, Reply};
 
 const MEMBERS: usize = 3_000;
 
@@ -51,7 +52,16 @@ fn content(client: &mut Client) -> Vec<String> {
         "XADD stream 2-1 b 2",
         "HGETALL small",
     ];
-    commands.map(|it| client.inline(it).text()).into()
+    let text = |command: &str| {
+        let mut reply = client.inline(command);
+        if let (Reply::List(_, items), "KEYS *" | "SMEMBERS set") = (&mut reply, command) {
+            items.sort();
+        } else if let (Reply::List(_, items), "HGETALL hash") = (&mut reply, command) {
+            items.as_chunks_mut::<2>().0.sort();
+        }
+        reply.text()
+    };
+    commands.map(text).into()
 }
 
 #[track_caller]
@@ -152,6 +162,31 @@ fn backup_export_and_mirror_copy_whole_collections() {
         content(&mut client) == expected,
         "the mirrored bucket differs"
     );
+}
+
+#[test]
+fn busy_collection_is_read_as_of_one_moment() {
+    const ELEMENTS: usize = 25_000;
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    let push = format!(
+        r#"EVAL "for i = 1, {} do redis.call('rpush', 'list', ARGV[1] .. i) end" 0"#,
+        ELEMENTS / 25
+    );
+    for part in 0..25 {
+        client.expect(&format!("{push} {part}: => $-1"));
+    }
+    let printed = thread::scope(|scope| {
+        let reader = scope.spawn(|| run(&nodes, "get list -b atomic"));
+        while !reader.is_finished() {
+            client.inline("LMOVE list list LEFT RIGHT");
+        }
+        reader.join().expect("the list")
+    });
+    let document: Value = serde_json::from_str(&printed).expect("JSON");
+    let items = document["items"].as_array().expect("items");
+    let distinct: BTreeSet<_> = items.iter().map(Value::to_string).collect();
+    assert_eq!((items.len(), distinct.len()), (ELEMENTS, ELEMENTS));
 }
 
 #[test]

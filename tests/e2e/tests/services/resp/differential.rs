@@ -403,6 +403,11 @@ fn commands_and_raw_input_are_read_as_in_redis() {
             assert!(!servers.has_comparisons, "{ours:?}");
             continue;
         };
+        // Redis 7.2 has added an option to these.
+        if ours[0].text().ends_with("rank") && theirs[1].text() == ":3" {
+            assert_eq!((&ours[1].text()[..], &ours[3..6]), (":-3", &theirs[3..6]));
+            continue;
+        }
         // The name, the arity, and the positions of the keys.
         assert_eq!((&ours[..2], &ours[3..6]), (&theirs[..2], &theirs[3..6]));
     }

@@ -42,6 +42,11 @@ fn script_cannot_leave_the_sandbox_or_change_it() {
     assert_eval(&mut client, "rawset(_G, 'left', 1) return left", ":1");
     assert_eval(&mut client, "return left", "nonexistent global");
     assert_eval(&mut client, "return redis.call('flushdb')", "-ERR");
+    assert_eval(
+        &mut client,
+        "return select('#', pcall(unpack, {}, 1, 99))",
+        ":100",
+    );
     assert_eval(&mut client, "return string.len('abc')", ":3");
 }
 

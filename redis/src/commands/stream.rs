@@ -29,7 +29,7 @@ pub(super) static COMMANDS: &[Command] = &[
     reads("xrange", -4, |db, args| range(db, args, false)),
     reads("xrevrange", -4, |db, args| range(db, args, true)),
     reads("xread", -4, read).with_keys(Keys::Streams).blocking(),
-    reads("xinfo", -3, info).with_keys(Keys::Range(2, 2, 1)),
+    reads("xinfo", -2, info).with_keys(Keys::Range(2, 2, 1)),
 ];
 
 /// The milliseconds in the upper half, and the sequence number in the lower.
@@ -426,7 +426,7 @@ fn info(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
             "XINFO STREAM without options, and GROUPS",
         ));
     }
-    let mut stream = db.open(&args[1], Stream)?;
+    let mut stream = db.open(args.get(1).ok_or_else(|| Error::arity("xinfo"))?, Stream)?;
     if !stream.exists() {
         return Err(Error::NO_KEY);
     } else if is(&args[0], "groups") {

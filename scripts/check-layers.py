@@ -38,7 +38,7 @@ LAYERS = {
     ),
     "cli/src": "support commands main self",
     "cli/src/support": (
-        "errors escape output progress records args confirm contexts connect runtime signals"
+        "collection errors escape output progress records args confirm contexts connect runtime signals"
         " cursor_file retry daemon text_reader tokens writes transfer ring_change local self"
     ),
     "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",

@@ -128,7 +128,8 @@ fn format_1_opens_intact_and_is_upgraded_only_by_finalizing() {
     );
 
     cluster.nodes[1].stop();
-    cluster.nodes[0].assert_command("upgrade finalize --yes", 1, "`node-2` is unreachable");
+    // Until the majority counts as lost, the refusal names the unreachable node instead.
+    cluster.nodes[0].wait_command("upgrade finalize --yes", "no majority of the members");
     cluster.nodes[1].start(&Formation::Known);
     cluster.nodes[0].assert_command("upgrade finalize", 2, "--yes");
     assert!(cluster.nodes.iter().all(is_format_1));

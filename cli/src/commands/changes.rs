@@ -60,7 +60,9 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
     let prefix = args.prefix.as_deref().unwrap_or_default().as_bytes();
     let file = args.cursor_file.as_deref();
     let file = file.map(|path| CursorFile::open(path, prefix, None));
+    let retry_for = (!args.follow).then_some(RETRY_FOR);
     let mut printer = Printer {
+        retry_for,
         client: client.clone(),
         bucket: args.data.bucket.clone(),
         out,
@@ -68,7 +70,7 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
         lines: Vec::new(),
     };
     let mut options = FollowOptions::prefix(Bytes::copy_from_slice(prefix));
-    options.retry_for = (!args.follow).then_some(RETRY_FOR);
+    options.retry_for = retry_for;
     let saved = printer.file.as_ref().and_then(CursorFile::cursor);
     options.cursor = Some(match saved {
         Some(cursor) => cursor,
@@ -97,6 +99,8 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
 }
 
 struct Printer {
+    /// How long an outage may last; `None` for any time.
+    retry_for: Option<Duration>,
     client: Client,
     bucket: String,
     out: LineOutput,
@@ -172,7 +176,7 @@ impl Printer {
                 state.values[0].clone(),
             )
         };
-        let Some(value) = Retries::new("the cluster", Some(RETRY_FOR))
+        let Some(value) = Retries::new("the cluster", self.retry_for)
             .run(read)
             .await?
         else {

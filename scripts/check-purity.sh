@@ -19,6 +19,7 @@ hashring
 proc-macro2 quote syn unicode-ident
 serde serde_core serde_derive
 siphasher
+smallvec
 thiserror thiserror-impl
 unty virtue virtue-next
 xxhash-rust
@@ -27,7 +28,7 @@ xxhash-rust
 # hashring, siphasher: places the virtual nodes                 xxhash-rust: tokens
 # blake3 (and its arrayvec, cfg-if, constant_time_eq, cpufeatures): codes of causal contexts; cpufeatures
 # asks libc, on ARM only, which instructions the processor has, and the results are the same with all
-# base64: contexts as text
+# base64: contexts as text                                      smallvec: short lists without allocations
 # serde*: derives of the config value                           thiserror*: error enums
 # proc-macro2, quote, syn, unicode-ident, virtue*, *_derive, *-impl: (macro)
 

@@ -288,7 +288,7 @@ impl Inner {
         key: &RecordKey,
         options: &ReadOptions,
     ) -> Result<Option<Record>, ReadFailure> {
-        let at = schema::record_key(key.bucket, key.token, &key.key);
+        let at = schema::inline_record_key(key.bucket, key.token, &key.key);
         let found = self
             .db
             .get_pinned_cf_opt(self.family(RECORDS), &at, options)

@@ -4,6 +4,7 @@
 //! All numbers are big endian, so that RocksDB's byte order is the order of the numbers.
 
 use bytes::{BufMut, Bytes, BytesMut};
+use smallvec::SmallVec;
 use torc_protocol::changes::Lane;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::RecordKey;
@@ -100,10 +101,15 @@ impl States {
 
 /// bucket u32 ‖ token u64 ‖ key.
 pub(crate) fn record_key(bucket: BucketId, token: Token, key: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(RECORD_KEY_HEAD + key.len());
-    out.put_u32(bucket.0);
-    out.put_u64(token.0);
-    out.put_slice(key);
+    inline_record_key(bucket, token, key).into_vec()
+}
+
+/// Like [`record_key`], without an allocation for keys of the usual length.
+pub(crate) fn inline_record_key(bucket: BucketId, token: Token, key: &[u8]) -> SmallVec<[u8; 128]> {
+    let mut out = SmallVec::with_capacity(RECORD_KEY_HEAD + key.len());
+    for part in [&bucket.0.to_be_bytes()[..], &token.0.to_be_bytes(), key] {
+        out.extend_from_slice(part);
+    }
     out
 }
 

@@ -117,7 +117,7 @@ impl Writer {
                 record,
                 newest,
             } => {
-                let at = schema::record_key(key.bucket, key.token, &key.key);
+                let at = schema::inline_record_key(key.bucket, key.token, &key.key);
                 if *newest {
                     out.put_cf(inner.family(RECORDS), at, record.as_bytes());
                 } else {

@@ -13,8 +13,6 @@
 //!
 //! Source: Preguiça, Baquero et al., "Dotted Version Vectors" (2010), for contexts in place of clocks.
 
-use std::fmt::Write as _;
-
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::BufMut;
@@ -229,13 +227,16 @@ fn dots_of(body: &[u8]) -> Result<Causal, ContextError> {
 /// The entity tag of a state, quotes included: `"hlc-node-hash"`, each of 16 hexadecimal digits.
 #[must_use]
 pub fn etag(digest: Digest) -> String {
-    // Preallocate: `format!` would reallocate three times per response.
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    // Every response has one, and `format!` would take several times as long.
     let mut text = String::with_capacity(3 * 16 + 4);
-    let _ = write!(
-        text,
-        "\"{:016x}-{:016x}-{:016x}\"",
-        digest.version.hlc.0, digest.version.node.0, digest.hash
-    );
+    let Digest { version, hash } = digest;
+    for (before, number) in [('"', version.hlc.0), ('-', version.node.0), ('-', hash)] {
+        text.push(before);
+        let digit = |at: u32| char::from(DIGITS[(number >> (4 * at)) as usize & 15] & 0x7f);
+        text.extend((0..16).rev().map(digit));
+    }
+    text.push('"');
     text
 }
 

@@ -6,7 +6,11 @@
 
 use std::sync::Arc;
 
+use smallvec::SmallVec;
 use torc_ring::{NodeId, Owners};
+
+/// A list with an item for each replica. With the usual three, it needs no allocation.
+pub(crate) type PerReplica<T> = SmallVec<[T; 3]>;
 
 /// The state of a quorum after the responses so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,10 +160,11 @@ impl Need {
     }
 }
 
-/// The responses of one partition's replicas. Clones share the replica list.
+/// The responses of one partition's replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    nodes: Arc<[NodeId]>,
+    /// Two regions fit without an allocation.
+    nodes: SmallVec<[NodeId; 6]>,
     current: Group,
     target: Option<Group>,
     /// The parts that a regional quorum counts.

@@ -49,7 +49,8 @@ impl RequestIds {
         for (at, digit) in text.iter_mut().enumerate() {
             *digit = DIGITS[(id >> (60 - 4 * at)) as usize & 15];
         }
-        Bytes::copy_from_slice(&text)
+        // A copy would need a second allocation at its first clone.
+        Bytes::from_owner(text)
     }
 }
 

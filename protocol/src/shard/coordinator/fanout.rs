@@ -14,7 +14,7 @@ use crate::io::client::ClientError;
 use crate::io::shard::Event;
 use crate::shard::coordinator::OpCx;
 use crate::shard::effects::RequestHeader;
-use crate::types::quorum::{Need, Tally};
+use crate::types::quorum::{Need, PerReplica, Tally};
 use crate::types::time::{MS, Mono};
 use crate::wire::message::RequestKind;
 
@@ -65,9 +65,9 @@ pub(super) struct Fanout<Q: Query> {
     /// The time of the next hedge or resend.
     pub(super) hedge_at: Mono,
     /// The replicas in order of preference.
-    candidates: Vec<NodeId>,
+    candidates: PerReplica<NodeId>,
     /// The replicas that were asked, in that order.
-    calls: Vec<(NodeId, Call<Q::Response>)>,
+    calls: PerReplica<(NodeId, Call<Q::Response>)>,
     refused: Vec<NodeId>,
     retries: Vec<NodeId>,
     rounds: u32,
@@ -75,12 +75,12 @@ pub(super) struct Fanout<Q: Query> {
 
 impl<Q: Query> Fanout<Q> {
     /// Sends nothing yet. `candidates` are in order of preference.
-    pub(super) fn new(query: Q, candidates: Vec<NodeId>) -> Self {
+    pub(super) fn new(query: Q, candidates: impl Into<PerReplica<NodeId>>) -> Self {
         Self {
             query,
             hedge_at: Mono(0),
-            candidates,
-            calls: Vec::new(),
+            candidates: candidates.into(),
+            calls: PerReplica::new(),
             refused: Vec::new(),
             retries: Vec::new(),
             rounds: 0,
@@ -88,8 +88,8 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Discards all requests and responses, and replaces the candidates.
-    pub(super) fn reset(&mut self, candidates: Vec<NodeId>) {
-        self.candidates = candidates;
+    pub(super) fn reset(&mut self, candidates: impl Into<PerReplica<NodeId>>) {
+        self.candidates = candidates.into();
         self.calls.clear();
         self.refused.clear();
         self.retries.clear();

@@ -17,7 +17,7 @@ use crate::shard::coordinator::fanout::{
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
-use crate::types::quorum::{Need, Tally, Verdict};
+use crate::types::quorum::{Need, PerReplica, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
@@ -123,7 +123,7 @@ pub(crate) struct Get {
     plan: ReadPlan,
     fanout: Fanout<ReadQuery>,
     /// The floor at which each response was read.
-    floors: Vec<(NodeId, Hlc)>,
+    floors: PerReplica<(NodeId, Hlc)>,
     phase: Phase,
 }
 
@@ -150,7 +150,7 @@ impl Get {
             r,
             fanout: Fanout::new(query, cx.best_first(&plan.need)),
             plan,
-            floors: Vec::new(),
+            floors: PerReplica::new(),
             phase: Phase::Collect,
         };
         get.ask_first(cx);
@@ -165,7 +165,7 @@ impl Get {
         self.read_again(cx, order);
     }
 
-    fn read_again(&mut self, cx: &mut OpCx<'_>, order: Vec<NodeId>) {
+    fn read_again(&mut self, cx: &mut OpCx<'_>, order: impl Into<PerReplica<NodeId>>) {
         self.fanout.reset(order);
         self.fanout.query.wants_values = false;
         self.floors.clear();

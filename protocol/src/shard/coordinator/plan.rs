@@ -11,7 +11,7 @@ use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::get::{ReadPlan, ReadRecipient};
 use crate::shard::coordinator::put::{WriteOptions, WritePlan};
 use crate::shard::coordinator::register::has_registers;
-use crate::types::quorum::Need;
+use crate::types::quorum::{Need, PerReplica};
 use crate::wire::message::RecordKey;
 
 impl OpCx<'_> {
@@ -116,16 +116,16 @@ impl OpCx<'_> {
     /// Returns the replicas in order of preference: this node, the same zone, low latency; remote, silent and dead ones last.
     /// During a ring change, replicas in both rings come first. They count towards both quorums, and hold data that new
     /// replicas may still lack, which the read would have to write back before responding.
-    pub(super) fn best_first(&self, need: &Need) -> Vec<NodeId> {
-        self.rank(need.nodes().to_vec(), |node| need.rings_of(node))
+    pub(super) fn best_first(&self, need: &Need) -> PerReplica<NodeId> {
+        self.rank(need.nodes().iter().copied(), |node| need.rings_of(node))
     }
 
     /// Sorts nodes as [`Self::best_first`] does; `rings_of` returns the number of rings that a node is in.
     pub(super) fn rank(
         &self,
-        mut owners: Vec<NodeId>,
+        owners: impl Iterator<Item = NodeId>,
         rings_of: impl Fn(NodeId) -> usize,
-    ) -> Vec<NodeId> {
+    ) -> PerReplica<NodeId> {
         let zone_of = |node| {
             let member = self
                 .topo
@@ -134,7 +134,7 @@ impl OpCx<'_> {
                 .and_then(|view| view.config.member(node));
             member.is_some_and(|member| member.zone == self.topo.settings.zone)
         };
-        owners.sort_by_cached_key(|&node| {
+        let ranks = owners.map(|node| {
             let dead = self.topo.dead.contains(&node);
             (
                 dead,
@@ -147,7 +147,9 @@ impl OpCx<'_> {
                 node,
             )
         });
-        owners
+        let mut ranks: PerReplica<_> = ranks.collect();
+        ranks.sort_unstable();
+        ranks.into_iter().map(|(.., node)| node).collect()
     }
 
     /// Returns the quorum for listing a partition. Registers always need a majority.

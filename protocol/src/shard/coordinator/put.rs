@@ -155,7 +155,8 @@ impl Put {
         );
         self.stand_ins = stand_ins;
         let mut remote = Vec::new();
-        for owner in self.tally.nodes().to_vec() {
+        for at in 0..self.tally.nodes().len() {
+            let owner = self.tally.nodes()[at];
             let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             if acked == Some(owner) {
                 self.tally.ack(owner);

@@ -21,7 +21,7 @@ use crate::shard::coordinator::transaction::{Response, Settle};
 use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
-use crate::types::quorum::Need;
+use crate::types::quorum::{Need, PerReplica};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
@@ -93,7 +93,7 @@ pub(crate) struct RegisterOp {
     request: ProposerRequest,
     acceptors: Need,
     phase: Phase,
-    tried: Vec<NodeId>,
+    tried: PerReplica<NodeId>,
     /// The error from the last proposer that gave up.
     failure: Option<ClientError>,
     wait: Option<Box<Wait>>,
@@ -179,7 +179,7 @@ impl RegisterOp {
             request: ProposerRequest::Read,
             acceptors,
             phase: Phase::Paused,
-            tried: Vec::new(),
+            tried: PerReplica::new(),
             failure: None,
             wait: None,
             was_queued: false,

@@ -78,7 +78,7 @@ pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Re
     }
 
     // Closes apply to replicas; a fallback replica is bound only by its promise.
-    match replica::admit_write(cx, tree, record, WritePurpose::Client, Hlc(0)) {
+    match replica::admit_write(cx, tree, record.version(), WritePurpose::Client, Hlc(0)) {
         Err(Refusal::Closed | Refusal::Inheriting) | Ok(()) => None,
         Err(refusal) => Some(refusal),
     }

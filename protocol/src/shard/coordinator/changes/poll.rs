@@ -114,7 +114,7 @@ impl Poll {
         };
         Ok(Self {
             quorums,
-            fanout: Fanout::new(query, reachable(cx.topo, cursor).collect()),
+            fanout: Fanout::new(query, reachable(cx.topo, cursor).collect::<Vec<_>>()),
             pages: BTreeMap::new(),
             started: now,
         })

@@ -7,6 +7,7 @@ use crate::conflict;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::types::hlc::Hlc;
+use crate::types::quorum::PerReplica;
 use crate::types::record::Record;
 use crate::types::version::Digest;
 
@@ -31,7 +32,7 @@ impl Get {
 
     /// Returns each response's effective digest. A version at or below the highest floor counts as absent if only
     /// replicas with lower floors hold it, since below a floor a missing record means a deleted one.
-    pub(super) fn judged(&self, cx: &OpCx<'_>) -> Vec<(NodeId, Option<Digest>)> {
+    pub(super) fn judged(&self, cx: &OpCx<'_>) -> PerReplica<(NodeId, Option<Digest>)> {
         let highest = self.floor(cx);
         let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
         let answers = || {

@@ -3,6 +3,7 @@
 //!
 //! Source: Skrzypczak, Schintke and Schütt, "RMWPaxos" (2020).
 
+use smallvec::SmallVec;
 use torc_ring::NodeId;
 
 use crate::io::shard::Event;
@@ -37,8 +38,8 @@ pub(super) struct Votes {
     /// Each of its rounds goes to all remaining acceptors, after the first majority did not suffice.
     fanout: Fanout<VoteQuery>,
     /// The voters for each ballot.
-    ballots: Vec<(Option<Version>, Tally)>,
-    values: Vec<(Option<Version>, Option<Record>)>,
+    ballots: SmallVec<[(Option<Version>, Tally); 1]>,
+    values: SmallVec<[(Option<Version>, Option<Record>); 1]>,
     replied: Tally,
     /// The highest floor of an acceptor that has no register.
     floor: Hlc,
@@ -78,8 +79,8 @@ impl Votes {
         fanout.hedge_at = cx.now.mono.plus(delays.max().unwrap_or(0));
         Self {
             fanout,
-            ballots: Vec::new(),
-            values: Vec::new(),
+            ballots: SmallVec::new(),
+            values: SmallVec::new(),
             replied: acceptors.tally(),
             floor: Hlc(0),
         }

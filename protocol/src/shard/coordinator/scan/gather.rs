@@ -60,7 +60,7 @@ impl Gather {
             _ => 0,
         };
         let mut gather = Self {
-            fanout: Fanout::new(request, cx.rank(nodes.into_iter().collect(), rings_of)),
+            fanout: Fanout::new(request, cx.rank(nodes.into_iter(), rings_of)),
             quorums,
             pages: Vec::new(),
             retry_at: None,

@@ -134,7 +134,7 @@ keys! {
     /// Maximum deadline that a request may specify.
     DEADLINE_MAX: Key<Duration> = ("deadline_max", Time(1..=600 * SECOND), "\"60s\"");
     /// Maximum rate per second at which this node receives, and at which it sends, partitions during a ring change. It
-    /// is throttled, to no less than 1/128, while over 1% of requests take more than twice the p99 latency from before
+    /// is throttled, to no less than 1/16, while over 1% of requests take more than twice the p99 latency from before
     /// the change. 0B disables the limit and the throttling.
     TRANSFER_RATE: Key<u64> = ("transfer_rate", Size(0..=100 * GIB), "\"64MiB\"");
 

@@ -7,6 +7,8 @@
 //! in Robbins and Monro, "A Stochastic Approximation Method", 1951. A minimum share ensures that a ring
 //! change finishes under any load. Slow operations come in bursts with one cause, so halvings below the
 //! minimum are kept as a debt that must be repaid before the rate rises again.
+//!
+//! If operations stay slow at the minimum rate, the transfer is not the cause, and their latency becomes the baseline.
 
 use crate::types::time::{MS, Mono, SECOND};
 
@@ -16,9 +18,9 @@ pub(crate) const WHOLE: u32 = 1 << 16;
 const SLOW: u32 = 99;
 /// Maximum number of times that the rate is halved. A ring change starts at this minimum rate, because its
 /// impact is not known yet.
-const HALVINGS_MAX: u32 = 7;
+const HALVINGS_MAX: u32 = 4;
 /// Maximum number of further halvings kept as debt.
-const OWED_MAX: u32 = 9;
+const OWED_MAX: u32 = 12;
 /// Throttling ends after this many microseconds without a client operation.
 const QUIET: u64 = SECOND;
 /// An operation is slow if it takes more than this multiple of the baseline.
@@ -33,13 +35,23 @@ const SAMPLES_MIN: u32 = 256;
 const PER_OCTAVE: u32 = 4;
 const CLASSES: usize = 96;
 
-/// Tracks this shard's client latency, and derives the share of the transfer rate from it.
+/// A histogram of latencies.
 #[derive(Clone, Debug)]
-pub(crate) struct Foreground {
-    /// Latency histogram of the current baseline window.
+struct Window {
     classes: [u32; CLASSES],
     samples: u32,
     since: Mono,
+}
+
+/// Tracks this shard's client latency, and derives the share of the transfer rate from it.
+#[derive(Clone, Debug)]
+pub(crate) struct Foreground {
+    /// The current baseline window.
+    window: Window,
+    /// The operations since the rate fell to its minimum.
+    throttled: Option<Window>,
+    /// The baseline that they have set for this ring change, in microseconds.
+    raised: u64,
     /// The 99th percentiles of the previous two windows, in microseconds, newest first.
     windows: [Option<u64>; 2],
     /// Whether a ring change is in progress.
@@ -53,9 +65,9 @@ pub(crate) struct Foreground {
 impl Default for Foreground {
     fn default() -> Self {
         Self {
-            classes: [0; CLASSES],
-            samples: 0,
-            since: Mono(0),
+            window: Window::new(Mono(0)),
+            throttled: None,
+            raised: 0,
             windows: [None; 2],
             moving: false,
             slowness: 0,
@@ -72,12 +84,17 @@ impl Foreground {
         if self.moving
             && let Some(calm) = self.calm()
         {
-            let is_slow = micros > calm.saturating_mul(SLOWER_MAX).max(UNNOTICED);
+            let is_slow = micros
+                > calm
+                    .max(self.raised)
+                    .saturating_mul(SLOWER_MAX)
+                    .max(UNNOTICED);
             self.slowness = if is_slow {
                 (self.slowness + SLOW).min((HALVINGS_MAX + OWED_MAX) * SLOW)
             } else {
                 self.slowness.saturating_sub(1)
             };
+            self.relearn(now, micros);
         } else {
             // A joining node has no baseline, so it takes one from its first operations, while the rate is minimal.
             self.remember(now, micros);
@@ -90,7 +107,7 @@ impl Foreground {
             return;
         }
         self.moving = moving;
-        self.seen = now;
+        (self.seen, self.throttled, self.raised) = (now, None, 0);
         self.slowness = if moving { HALVINGS_MAX * SLOW } else { 0 };
     }
 
@@ -110,18 +127,52 @@ impl Foreground {
 
     /// Adds a sample to the baseline window.
     fn remember(&mut self, now: Mono, micros: u64) {
-        if self.samples >= SAMPLES_MIN && now.since(self.since) >= WINDOW {
-            self.windows = [Some(self.p99()), self.windows[0]];
-            (self.classes, self.samples, self.since) = ([0; CLASSES], 0, now);
+        if self.window.is_complete(now) {
+            self.windows = [Some(self.window.p99()), self.windows[0]];
+            self.window = Window::new(now);
         }
-        self.classes[class(micros)] += 1;
-        self.samples += 1;
+        self.window.add(micros);
+    }
+
+    /// Raises the baseline after a whole window at the minimum rate. Failures do not become one.
+    fn relearn(&mut self, now: Mono, micros: u64) {
+        if self.slowness < HALVINGS_MAX * SLOW {
+            self.throttled = None;
+            return;
+        }
+        let window = self.throttled.get_or_insert_with(|| Window::new(now));
+        window.add(micros);
+        if window.is_complete(now) {
+            if window.p99() < upper(CLASSES - 1) {
+                self.raised = window.p99();
+            }
+            self.throttled = None;
+        }
     }
 
     /// Returns the baseline in microseconds: the lower p99 of the last two windows.
     fn calm(&self) -> Option<u64> {
         let known = self.windows.iter().flatten().min().copied();
-        known.or_else(|| (self.samples >= SAMPLES_MIN).then(|| self.p99()))
+        known.or_else(|| (self.window.samples >= SAMPLES_MIN).then(|| self.window.p99()))
+    }
+}
+
+impl Window {
+    fn new(since: Mono) -> Self {
+        Self {
+            classes: [0; CLASSES],
+            samples: 0,
+            since,
+        }
+    }
+
+    fn add(&mut self, micros: u64) {
+        self.classes[class(micros)] += 1;
+        self.samples += 1;
+    }
+
+    fn is_complete(&self, now: Mono) -> bool {
+        self.samples >= SAMPLES_MIN && now.since(self.since) >= WINDOW
     }
 
     /// Returns the upper bound of the histogram bucket that holds this window's p99, in microseconds.
@@ -186,11 +237,11 @@ mod tests {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
         clients.set_moving(Mono(now * MS), true);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
         let now = serve(&mut clients, now, 800, 4_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE, "none was slow");
         let now = serve(&mut clients, now, 7, 9_000);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
         let now = serve(&mut clients, now, 800, 4_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE);
     }
@@ -230,7 +281,7 @@ mod tests {
     fn idle_shard_is_not_throttled() {
         let mut clients = Foreground::default();
         clients.set_moving(Mono(0), true);
-        assert_eq!(clients.share(Mono(QUIET - 1)), WHOLE / 128);
+        assert_eq!(clients.share(Mono(QUIET - 1)), WHOLE / 16);
         assert_eq!(clients.share(Mono(QUIET)), WHOLE);
     }
 
@@ -242,7 +293,7 @@ mod tests {
         for operation in 1..100 {
             let at = Mono((now + operation * 250) * MS);
             clients.observe(at, 250 * MS);
-            assert_eq!(clients.share(at.plus(249 * MS)), WHOLE / 128);
+            assert_eq!(clients.share(at.plus(249 * MS)), WHOLE / 16);
         }
     }
 
@@ -251,11 +302,11 @@ mod tests {
         let mut clients = Foreground::default();
         clients.set_moving(Mono(0), true);
         let now = serve(&mut clients, 0, u64::from(SAMPLES_MIN), 8_000);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
         let now = serve(&mut clients, now, 700, 8_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE);
         let now = serve(&mut clients, now, 7, 30_000);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
     }
 
     #[test]
@@ -295,7 +346,7 @@ mod tests {
         assert_eq!(share(33), WHOLE - WHOLE / 2 * 33 / 99);
         assert_eq!(share(99), WHOLE / 2);
         assert_eq!(share(99 + 66), WHOLE / 2 - WHOLE / 4 * 66 / 99);
-        assert_eq!(share(99 * 30), WHOLE / 128);
+        assert_eq!(share(99 * 30), WHOLE / 16);
     }
 
     #[test]
@@ -305,7 +356,7 @@ mod tests {
             let now = serve(&mut clients, 0, 1_000 - slow - slower, 3_000);
             let now = serve(&mut clients, now, slow, 20_000);
             serve(&mut clients, now, slower, 80_000);
-            clients.p99()
+            clients.window.p99()
         };
         assert!((3_000..4_000).contains(&of(10, 0)));
         assert!((20_000..25_000).contains(&of(11, 0)));
@@ -314,15 +365,28 @@ mod tests {
     }
 
     #[test]
+    fn latency_that_the_minimum_rate_does_not_cure_becomes_the_baseline() {
+        for (micros, share) in [(20_000, WHOLE), (u64::MAX, WHOLE / 16)] {
+            let mut clients = Foreground::default();
+            let now = serve(&mut clients, 0, 2_000, 3_000);
+            clients.set_moving(Mono(now * MS), true);
+            let now = serve(&mut clients, now, 4_000, micros);
+            assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
+            let now = serve(&mut clients, now, 3_000, micros);
+            assert_eq!(clients.share(Mono(now * MS)), share);
+        }
+    }
+
+    #[test]
     fn throttle_debt_is_bounded() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
         clients.set_moving(Mono(now * MS), true);
-        let now = serve(&mut clients, now, 5_000, 50_000);
-        // Seven halvings plus nine of debt, at 99 operations each.
-        let now = serve(&mut clients, now, 9 * 99, 3_000);
-        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 128);
-        let now = serve(&mut clients, now, 7 * 99, 3_000);
+        let now = serve(&mut clients, now, 2_000, 50_000);
+        // Four halvings plus twelve of debt, at 99 operations each.
+        let now = serve(&mut clients, now, 12 * 99, 3_000);
+        assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
+        let now = serve(&mut clients, now, 4 * 99, 3_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE);
     }
 }

@@ -255,7 +255,7 @@ fn floor_is_reset_then_restored_from_a_peer() {
 /// A cluster in which B lacks 8 MiB; anti-entropy alone would take more than two minutes for it.
 fn with_much_to_recover() -> Cluster {
     let mut cluster = Cluster::with(3, |_, settings| {
-        settings.transfer_rate = 32 << 20;
+        settings.transfer_rate = 8 << 20;
         settings.repair_rate = 64 << 10;
     });
     for number in 0..512 {

@@ -2,6 +2,7 @@
 //!
 //! While one group is being written and synced, the next one gathers in the queue. So one fsync serves every batch that
 //! waited for it, and a lone batch is not delayed. (Gray and Reuter, "Transaction Processing", 1993, section 9.4.7.)
+//! On a slow disk, a group may also wait for the clients of the previous one (`gather.rs`).
 //!
 //! Without an fsync, a write costs less than waking a thread, so a shard writes the queued batches on its own
 //! thread ([`Committer::commit_here`]) unless the disk is slow.
@@ -19,6 +20,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use torc_protocol::store::{Batch, CommitId, StoreError, Sync as SyncPolicy, Write};
 
+use crate::gather::Gather;
 use crate::pace;
 use crate::syncer::{SyncLog, Syncer};
 
@@ -75,8 +77,8 @@ struct Queue {
     waiting: VecDeque<Waiting>,
     bytes: usize,
     stopping: bool,
-    /// Whether the committer thread is asleep and must be woken.
-    asleep: bool,
+    /// While the committer thread is asleep: the number of batches at which it must be woken.
+    wake_at: Option<usize>,
 }
 
 pub(crate) struct Waiting {
@@ -247,24 +249,39 @@ impl Shared {
     /// Wakes the committer thread if batches are queued.
     fn wake_if_queued(&self) {
         let mut queue = self.queue.lock();
-        if !queue.waiting.is_empty() && std::mem::take(&mut queue.asleep) {
+        let count = queue.waiting.len();
+        if queue.wake_at.take_if(|at| *at <= count).is_some() {
             drop(queue);
             self.wake.notify_one();
         }
     }
 
-    /// Blocks until a batch is queued. Returns false once the queue is stopped and empty.
-    fn wait(&self) -> bool {
+    /// Blocks until a batch is queued. Returns their number, or `None` once the queue is stopped and empty.
+    fn wait(&self) -> Option<usize> {
         let mut queue = self.queue.lock();
         while queue.waiting.is_empty() {
             if queue.stopping {
-                return false;
+                return None;
             }
-            queue.asleep = true;
+            queue.wake_at = Some(1);
             self.wake.wait(&mut queue);
-            queue.asleep = false;
+            queue.wake_at = None;
         }
-        true
+        Some(queue.waiting.len())
+    }
+
+    /// Blocks until `count` batches are queued, or for `time`. Returns their number, or `count` if a group is full.
+    fn wait_for(&self, count: usize, time: Duration) -> usize {
+        let mut queue = self.queue.lock();
+        if queue.stopping || queue.bytes >= self.limits.group_bytes {
+            return count;
+        }
+        if queue.waiting.len() < count {
+            queue.wake_at = Some(count);
+            self.wake.wait_for(&mut queue, time);
+            queue.wake_at = None;
+        }
+        queue.waiting.len()
     }
 
     /// Dequeues the next group, which is empty if another thread took everything.
@@ -294,14 +311,17 @@ impl Shared {
 
     /// The committer's thread.
     fn run(&self) {
-        let mut last_group = 0;
-        while self.wait() {
+        let (mut last_group, mut gather) = (0, Gather::default());
+        while let Some(queued) = self.wait() {
+            if !self.syncs_apart {
+                gather.run(queued, |count, time| self.wait_for(count, time));
+            }
             // Waking up can preempt a shard that has more to submit. Under load, larger groups are worth the delay.
             if last_group >= BUSY_GROUP {
                 std::thread::yield_now();
             }
             if let Some(writer) = self.writer.lock().as_mut() {
-                last_group = writer.commit(self);
+                last_group = writer.commit(self, &mut gather);
             }
         }
         // Release the backend even if clones of the committer are still alive.
@@ -339,14 +359,16 @@ struct GroupWriter {
 
 impl GroupWriter {
     /// Writes one group, and returns its number of batches.
-    fn commit(&mut self, shared: &Shared) -> usize {
+    fn commit(&mut self, shared: &Shared, gather: &mut Gather) -> usize {
         let _guard = AbortOnPanic;
         shared.take(&mut self.group);
         let batches = self.group.len();
         if batches > 0 {
             let started = Instant::now();
             self.backend.write(&self.group, &mut self.outcomes);
-            self.deliver_outcomes(started.elapsed(), None);
+            let took = started.elapsed();
+            gather.on_group(batches, shared.queue.lock().waiting.len(), took);
+            self.deliver_outcomes(took, None);
         }
         batches
     }

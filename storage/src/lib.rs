@@ -25,6 +25,7 @@ mod error;
 mod fold;
 mod format;
 mod garbage;
+mod gather;
 mod hints;
 mod index;
 mod log_file;

@@ -205,6 +205,8 @@ pub struct Storage {
     pub record_cache: usize,
     /// Memtable in bytes.
     pub write_buffer: usize,
+    /// Whether the memtable grows with the data up to that size, because the setting is not given.
+    pub write_buffer_grows: bool,
     /// Free space below which writes are refused, in bytes.
     pub reserve: u64,
 }

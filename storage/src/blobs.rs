@@ -76,7 +76,7 @@ pub(crate) fn files(db: &DB, directory: &Path) -> Result<Vec<PathBuf>, rocksdb::
 impl Inner {
     /// Makes flushes and compactions write blob files from now on.
     pub(crate) fn enable_blobs(&self) {
-        self.set_blob_options(&[("enable_blob_files", "true")]);
+        self.set_record_options(&[("enable_blob_files", "true")]);
     }
 
     pub(crate) fn blob_bytes(&self) -> BlobBytes {
@@ -130,7 +130,7 @@ impl Inner {
             }
         };
         if seen.is_some() {
-            self.set_blob_options(&[("enable_blob_garbage_collection", "false")]);
+            self.set_record_options(&[("enable_blob_garbage_collection", "false")]);
         }
         result
     }
@@ -155,7 +155,7 @@ impl Inner {
         let count = fitting.count().min(files.len() / 4).max(1);
         // RocksDB rounds the number of files down.
         let cutoff = ((count as f64 + 0.5) / files.len() as f64).min(1.0);
-        self.set_blob_options(&[
+        self.set_record_options(&[
             ("enable_blob_garbage_collection", "true"),
             ("blob_garbage_collection_force_threshold", "0"),
             ("blob_garbage_collection_age_cutoff", &cutoff.to_string()),
@@ -164,9 +164,9 @@ impl Inner {
     }
 
     /// RocksDB applies the options even if it cannot record them in its OPTIONS file, which torc never reads.
-    fn set_blob_options(&self, options: &[(&str, &str)]) {
+    pub(crate) fn set_record_options(&self, options: &[(&str, &str)]) {
         if let Err(error) = self.db.set_options_cf(self.family(RECORDS), options) {
-            tracing::warn!(%error, "failed to record RocksDB's blob options");
+            tracing::warn!(%error, "failed to record RocksDB's options");
         }
     }
 }

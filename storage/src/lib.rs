@@ -55,6 +55,7 @@ mod testing;
 mod tune;
 mod usage;
 mod wal;
+mod write_buffer;
 mod writer;
 
 pub use commit::{Committer, Deliver, Observe, Outcome};

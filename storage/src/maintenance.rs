@@ -1,5 +1,5 @@
 //! The store's maintenance thread. It syncs the mark and, under [`Durability::Interval`], the WAL. It also
-//! probes the disk and detects stuck compactions.
+//! probes the disk, detects stuck compactions, and grows the memtable.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -12,6 +12,7 @@ use crate::error::FatalStep;
 use crate::options::Durability;
 use crate::pending::Source;
 use crate::rocks::Inner;
+use crate::{tune, write_buffer};
 
 /// How often the mark is synced when it has changed: the window in which a power cut may hide a loss.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -60,7 +61,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
     let mut log_due = interval.map(|every| Instant::now() + every);
     let mut probe_due = Instant::now() + PROBE_EVERY;
     let mut look_due = Instant::now();
-    let mut backlog = Backlog::default();
+    let (mut backlog, mut buffer) = (Backlog::default(), 0);
     loop {
         let next = log_due.map_or(mark_due, |due| due.min(mark_due));
         {
@@ -95,7 +96,23 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             inner.space.note_stuck(backlog.look(&inner));
+            grow_write_buffer(&inner, &mut buffer);
         }
+    }
+}
+
+/// `current` is the size that was last set, or 0 at first.
+fn grow_write_buffer(inner: &Inner, current: &mut u64) {
+    let options = &inner.options;
+    if !options.write_buffer_grows || *current >= options.write_buffer as u64 {
+        return;
+    }
+    let size = write_buffer::size(options, write_buffer::data_bytes(&inner.place.db()));
+    if size > *current {
+        *current = size;
+        let changes =
+            tune::for_write_buffer(options, size).map(|(name, it)| (name, it.to_string()));
+        inner.set_record_options(&changes.each_ref().map(|(name, it)| (*name, it.as_str())));
     }
 }
 

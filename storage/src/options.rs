@@ -32,6 +32,10 @@ pub struct Options {
     /// Memtable size in bytes, at least 1 MiB. It is reduced at random by up to a quarter, so that replicas do
     /// not all flush at once. A little more than twice this much memory may be in use.
     pub write_buffer: usize,
+    /// Whether the memtable starts at 32 MiB, and grows with the data up to [`Options::write_buffer`].
+    pub write_buffer_grows: bool,
+    /// Number of threads that compact, at least 1. A disk with little free space gets only one.
+    pub compaction_threads: u8,
     /// Free disk space in bytes below which client writes are refused. Deletes are accepted down to a quarter
     /// of it, and node state until the disk is full. Should be several times [`Options::write_buffer`].
     pub reserve: u64,
@@ -64,6 +68,8 @@ impl Options {
             block_cache: 64 << 20,
             record_cache: 64 << 20,
             write_buffer: 32 << 20,
+            write_buffer_grows: false,
+            compaction_threads: 1,
             reserve: 512 << 20,
             open_tables: 512,
             queue_batches: 16_384,

@@ -21,7 +21,7 @@ use crate::mark;
 
 const LOCK: &str = "LOCK";
 const FORMAT: &str = "FORMAT";
-const DB: &str = "db";
+pub(crate) const DB: &str = "db";
 const SCRATCH: &str = "scratch";
 const PREFIX: &str = "torc data, format ";
 

@@ -1,6 +1,5 @@
 //! RocksDB's options, each with its reason.
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 
 use rocksdb::statistics::StatsLevel;
@@ -12,7 +11,7 @@ use crate::background;
 use crate::blobs::BLOB_BYTES_MIN;
 use crate::options::Options;
 use crate::schema::{CHANGES, HINTS, INDEX, RECORDS, STATE};
-use crate::{merge, space};
+use crate::{merge, place, space, write_buffer};
 
 /// Number of successive merge operands of a key in the memtable at which they are folded into one value. Bounds
 /// the merge work of reading a hot key.
@@ -68,7 +67,14 @@ pub(crate) fn database(options: &Options) -> Rocks {
     // Flush all column families together, so that none is ahead of the others after a crash, and none keeps an
     // old WAL alive after a flush.
     rocks.set_atomic_flush(true);
-    rocks.set_max_background_jobs(2);
+    // One job flushes. The compaction of level 0 is a single job, which only subcompactions divide.
+    let threads = if has_ample_space(options) {
+        options.compaction_threads.max(1)
+    } else {
+        1
+    };
+    rocks.set_max_background_jobs(i32::from(threads) + 1);
+    rocks.set_max_subcompactions(threads.into());
     // RocksDB reserves a few descriptors for itself, and treats an SST file that it cannot open as corrupt.
     let files = options.open_tables.max(64) + 10;
     rocks.set_max_open_files(i32::try_from(files).unwrap_or(i32::MAX));
@@ -103,7 +109,9 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks.set_max_write_buffer_number(crate::stall::ROCKSDB_MEMTABLES_MAX);
     match name {
         RECORDS => {
-            rocks.set_write_buffer_size(staggered(options.write_buffer).max(SMALL_BUFFER));
+            let data_bytes = write_buffer::data_bytes(&options.path.join(place::DB));
+            let buffer = write_buffer::size(options, data_bytes);
+            rocks.set_write_buffer_size(write_buffer::staggered(buffer) as usize);
             rocks.set_merge_operator(merge::NAME, merge::full_merge, merge::full_merge);
             rocks.set_max_successive_merges(SUCCESSIVE_MERGES_MAX);
             rocks = rocks
@@ -114,13 +122,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks.set_memtable_prefix_bloom_ratio(0.05);
             // Make level 1 as large as a full level 0, so that a compaction rewrites no more than necessary and
             // needs only a few memtables' worth of disk space.
-            let buffer = options.write_buffer.max(SMALL_BUFFER) as u64;
-            // Half suffices: free space has changed since the memtable was sized from it.
-            let tables = if buffer / 2 <= write_buffer_max(&options.path) {
-                LEVEL0_TABLES
-            } else {
-                LEVEL0_TABLES_CRAMPED
-            };
+            let tables = level0_tables(options);
             rocks.set_level_zero_file_num_compaction_trigger(tables as i32);
             rocks.set_max_bytes_for_level_base(tables * buffer);
             rocks.set_target_file_size_base(file_bytes(options));
@@ -163,6 +165,29 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks
 }
 
+fn has_ample_space(options: &Options) -> bool {
+    // Half suffices: free space has changed since the memtable was sized from it.
+    options.write_buffer.max(SMALL_BUFFER) as u64 / 2 <= write_buffer_max(&options.path)
+}
+
+fn level0_tables(options: &Options) -> u64 {
+    if has_ample_space(options) {
+        LEVEL0_TABLES
+    } else {
+        LEVEL0_TABLES_CRAMPED
+    }
+}
+
+/// Returns the options of records that change with the nominal size of their memtable.
+pub(crate) fn for_write_buffer(options: &Options, size: u64) -> [(&'static str, u64); 3] {
+    let tables = level0_tables(options);
+    [
+        ("write_buffer_size", write_buffer::staggered(size)),
+        ("level0_file_num_compaction_trigger", tables),
+        ("max_bytes_for_level_base", tables * size),
+    ]
+}
+
 /// Maximum input of one compaction: RocksDB's default of 25 SST files.
 pub(crate) fn compaction_bytes_max(options: &Options) -> u64 {
     25 * file_bytes(options)
@@ -179,14 +204,6 @@ pub fn write_buffer_max(path: &Path) -> u64 {
     let path = std::path::absolute(path).unwrap_or_default();
     let free = path.ancestors().find_map(|it| space::free_bytes(it).ok());
     free.unwrap_or(0) / AMPLE_MEMTABLES
-}
-
-/// Reduces a memtable size at random by up to a quarter. Replicas take the same writes, so with equal sizes
-/// they would all flush and compact at once, and every quorum would include a slow replica.
-fn staggered(buffer: usize) -> usize {
-    // It only has to differ between processes.
-    let chance = RandomState::new().hash_one(0) % 256;
-    buffer - buffer / 1024 * chance as usize
 }
 
 fn tables(family: &str, cache: &Cache) -> BlockBasedOptions {

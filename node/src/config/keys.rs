@@ -195,7 +195,7 @@ keys! {
     /// Size of the in-memory cache of frequently read records. 0B disables it. Default: derived from `memory`.
     STORAGE_RECORD_CACHE: OptionalKey<u64> = ("storage.record_cache", Size(0..=TIB), "\"64MiB\"");
     /// Size of RocksDB's memtable. Each start reduces it by a random amount of up to 25%, so that replicas do not flush
-    /// at the same time. Default: derived from `memory` and the free disk space.
+    /// at the same time. Default: grows with the data, up to a size that is derived from `memory` and the free disk space.
     STORAGE_WRITE_BUFFER: OptionalKey<u64> = ("storage.write_buffer", Size(MIB..=16 * GIB), "\"32MiB\"");
     /// Minimum free disk space; below it, writes are refused. Default: derived from `memory` and the free disk space.
     STORAGE_RESERVE: OptionalKey<u64> = ("storage.reserve", Size(0..=TIB), "\"64MiB\"");

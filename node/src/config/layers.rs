@@ -259,6 +259,7 @@ impl Layers {
                 block_cache: self.size_or(&keys::STORAGE_BLOCK_CACHE, shares.block_cache)?,
                 record_cache: self.size_or(&keys::STORAGE_RECORD_CACHE, shares.record_cache)?,
                 write_buffer: self.size_or(&keys::STORAGE_WRITE_BUFFER, shares.write_buffer)?,
+                write_buffer_grows: self.optional(&keys::STORAGE_WRITE_BUFFER)?.is_none(),
                 reserve: self
                     .optional(&keys::STORAGE_RESERVE)?
                     .unwrap_or(shares.disk_reserve()),

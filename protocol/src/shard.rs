@@ -126,6 +126,8 @@ pub struct Shard {
     drain: Option<RingVersion>,
     /// When the regions' lag was last reported.
     lag_reported: Mono,
+    /// Due timers wait for the next [`Input::Tick`].
+    timers_deferred: bool,
 }
 
 impl Shard {
@@ -160,6 +162,7 @@ impl Shard {
             snapshots: Snapshots::new(settings.seed),
             drain: None,
             lag_reported: now.mono,
+            timers_deferred: false,
             topo,
         }
     }
@@ -265,9 +268,15 @@ impl Shard {
                 self.hints.housekeeping(cx!(self));
                 self.take_early();
             }
-            Input::Tick => {}
+            Input::Tick => self.timers_deferred = false,
         }
         self.finish();
+    }
+
+    /// Keeps due timers from firing before the next [`Input::Tick`]. A caller with several inputs at hand uses this,
+    /// so that a request is not hedged or repeated while its reply is among them.
+    pub fn defer_timers(&mut self) {
+        self.timers_deferred = true;
     }
 
     /// Like [`Self::handle`], for an input with a value that exceeds the node's memory budget. A read that would
@@ -309,7 +318,9 @@ impl Shard {
             self.holder.advance(local!(self));
         }
         self.route_notices();
-        while let Some(timer) = self.fx.next_due(self.now.mono) {
+        while !self.timers_deferred
+            && let Some(timer) = self.fx.next_due(self.now.mono)
+        {
             self.on_timer(timer);
             self.route_notices();
         }

@@ -169,19 +169,23 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         let now = task.tools.handle.now();
         task.tools.handle.on_turn(task.tools.index, now);
         task.turn_bytes = 0;
+        let has_due_timers = task.shard.next_deadline().is_some_and(|at| at <= now.mono);
+        if has_due_timers {
+            task.shard.defer_timers();
+        }
         for item in mail.drain(..) {
             task.on_mail(now, item);
         }
         for batch in peers.drain(..) {
             task.on_peer_batch(now, batch);
         }
+        if has_due_timers || alarm.is_elapsed() {
+            task.handle(now, Input::Tick);
+        }
         for submission in submissions.drain(..) {
             task.on_submission(now, submission);
         }
         task.handle_large_inputs(now);
-        if alarm.is_elapsed() {
-            task.handle(now, Input::Tick);
-        }
         task.end_unwanted(now);
         // Must follow everything that can submit a batch, which would otherwise wait until the next turn.
         task.commit_all(now);

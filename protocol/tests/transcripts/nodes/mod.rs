@@ -183,6 +183,10 @@ impl Cluster {
         self.collect(id);
     }
 
+    pub fn defer_timers(&mut self, id: NodeId) {
+        self.node(id).shard.defer_timers();
+    }
+
     pub fn configure(&mut self, id: NodeId) {
         let view = self.view(id);
         self.input(id, Input::Config(view));

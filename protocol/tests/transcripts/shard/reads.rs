@@ -123,6 +123,26 @@ fn read_hedges_past_a_slow_replica() {
 }
 
 #[test]
+fn deferred_timers_let_a_late_reply_prevent_the_hedge() {
+    for defers in [false, true] {
+        let mut cluster = Cluster::new(3);
+        cluster.write(A, KEY, b"v");
+        let read = cluster.client(A, get(KEY));
+        cluster.now.mono = cluster.now.mono.plus(600 * MS);
+        cluster.now.wall.0 += 600 * MS;
+        if defers {
+            cluster.defer_timers(A);
+        }
+        // An unrelated input precedes the reply.
+        cluster.client(A, get(b"other"));
+        cluster.settle();
+        cluster.advance(MS);
+        assert_eq!(cluster.found(read).as_deref(), Some(&b"v"[..]));
+        assert_eq!(cluster.events(A).contains(&Event::Hedged), !defers);
+    }
+}
+
+#[test]
 fn a_read_without_answers_fails_at_its_deadline_with_numbers() {
     let mut cluster = Cluster::new(3);
     cluster.cut(A, B);

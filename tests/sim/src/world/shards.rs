@@ -78,7 +78,12 @@ impl World {
                 slot.replaced.extend(replaced.filter(|_| may_hold));
             }
         }
+        // A node fires due timers either after an input, or only after all that are waiting.
+        let defers_timers = self.plan.seed % 2 == 1;
         let Some(slot) = self.slot(at) else { return };
+        if defers_timers {
+            slot.shard.defer_timers();
+        }
         let is_joint = matches!(&input, Input::Config(view) if view.config.target.is_some());
         slot.shard.handle(now, input);
         if is_joint {

@@ -17,8 +17,8 @@ use self::route::Subject::{Handler, Key, Prefix};
 use self::route::{IntoReply, Route, routes};
 use super::context::Call;
 use super::handlers::{
-    backup, batch, buckets, changes, cluster, compat, console, fetch, health, keys, lifecycle,
-    list, monitor, ring_change, snapshots, storage, tokens, transaction, upload, writes,
+    backup, batch, buckets, changes, cluster, compat, console, fetch, get_many, health, keys,
+    lifecycle, list, monitor, ring_change, snapshots, storage, tokens, transaction, upload, writes,
 };
 use super::render::body::Body;
 use super::render::browser::{self, VALUE_POLICY};
@@ -33,6 +33,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Write(Prefix) => list::delete(call).await;
         Both, Read(Handler) => batch::serve(call, body).await;
         Both, Read(Handler) => fetch::serve(call, body).await;
+        Both, Read(Handler) => get_many::serve(call, body).await;
         Both, Write(Handler) => upload::serve(call, body).await;
         Both, Read(Handler) => transaction::serve(call, body).await;
         Both, Read(Handler) => changes::serve(call, body).await;

@@ -120,7 +120,7 @@ impl KeyRequest {
 /// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970. A
 /// collection is returned as a JSON page of its items.
 #[utoipa::path(get, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Read, params::Items, params::Snapshot, params::ReadHeaders, params::Deadline),
+    params(params::ReadQuorum, params::Wait, params::Items, params::Snapshot, params::ReadHeaders, params::Deadline),
     responses(
         (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),

@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 pub(crate) mod compat;
 pub(crate) mod console;
 pub(crate) mod fetch;
+pub(crate) mod get_many;
 pub(crate) mod health;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;

@@ -14,12 +14,17 @@ pub(crate) struct Deadline {
 
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
-pub(crate) struct Read {
+pub(crate) struct ReadQuorum {
     /// Replicas to wait for: `one`, `quorum`, `all`, `local`, `each` or a number. Defaults to the bucket's setting.
     #[param(
         pattern = "^([Oo][Nn][Ee]|[Qq][Uu][Oo][Rr][Uu][Mm]|[Aa][Ll][Ll]|[Ll][Oo][Cc][Aa][Ll]|[Ee][Aa][Cc][Hh]|0*[1-9][0-9]?)$"
     )]
     r: Option<String>,
+}
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Wait {
     /// Wait this long, at most `5m`, for a version other than that in `If-None-Match`.
     #[param(pattern = "^0*[1-9][0-9]*(ms|s|m|h|d)$")]
     wait: Option<String>,

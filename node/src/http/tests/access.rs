@@ -91,6 +91,7 @@ async fn call(facade: &Facade, side: Side, route: &Route, method: &str, token: &
         ("/temporary-snapshots", _) => ("?bucket=default", ""),
         ("/kv/{bucket}/_batch", _) => ("", r#"{"op":"get","key":"app/k"}"#),
         ("/kv/{bucket}/_fetch", _) => ("", r#"{"key":"app/k","etag":"1-1-1"}"#),
+        ("/kv/{bucket}/_get", _) => ("", "app/k"),
         ("/kv/{bucket}/_txn", _) => ("", r#"{"ops":[{"op":"get","key":"app/k"}]}"#),
         ("/kv/{bucket}/_upload", _) => (
             "",
@@ -203,6 +204,7 @@ fn route_permissions_follow_the_policy() {
                 || may_change
                 || path.ends_with("/_batch")
                 || path.ends_with("/_fetch")
+                || path.ends_with("/_get")
                 || path.ends_with("/_txn")
                 || path.ends_with("/_changes")
                 || path.starts_with("/temporary-snapshots"),

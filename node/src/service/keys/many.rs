@@ -1,17 +1,64 @@
 //! Reads and deletes of a few keys, within one deadline.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::future::join_all;
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::time::Instant;
 use torc_protocol::record::Record;
 use torc_protocol::register::{Condition, Outcome, Tags};
+use torc_ring::Quorum;
 
 use super::bulk::IN_FLIGHT;
 use super::{
     Change, Found, KeyError, Keys, OpenBucket, Precondition, ReadFrom, Request, WriteOptions,
 };
+use crate::memory_budget::SMALL;
+
+/// [`Keys::get_small`] gives up on the remaining keys after this long without a result.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
 
 impl Keys {
+    /// Reads keys independently, and returns the small values and absent keys. The result is `None` for any other key,
+    /// for one that fails or is much slower than the others, and for all keys under a rate limit.
+    pub(crate) async fn get_small(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        keys: &[Bytes],
+        r: Option<Quorum>,
+    ) -> Vec<Option<Found>> {
+        let mut results: Vec<Option<Found>> = keys.iter().map(|_| None).collect();
+        if keys.is_empty() || bucket.keeps_siblings() || self.limits_rate(request.caller) {
+            return results;
+        }
+        let deadline = Instant::now() + request.timeout;
+        let get = |at: usize| {
+            let get = self.get(
+                request.until(deadline),
+                bucket,
+                keys[at].clone(),
+                ReadFrom::Replicas(r),
+            );
+            get.map(move |found| (at, found))
+        };
+        let mut reads = futures_util::stream::iter(0..keys.len())
+            .map(get)
+            .buffer_unordered(self.concurrency(keys.len()));
+        let is_small = |found: &Found| {
+            !found.is_collection() && found.record.as_ref().map_or(0, Record::len) <= SMALL
+        };
+        let mut next = reads.next().await;
+        while let Some((at, found)) = next {
+            results[at] = found.ok().filter(is_small);
+            next = tokio::time::timeout(STRAGGLER_WAIT, reads.next())
+                .await
+                .unwrap_or(None);
+        }
+        results
+    }
+
     /// Reads keys concurrently. In a `linearizable` bucket, the results are those of reading one after the other.
     pub(crate) async fn get_in_order(
         &self,

@@ -9,6 +9,7 @@ mod console;
 mod examples;
 mod expiry;
 mod fetch;
+mod get_many;
 mod hot_counter;
 mod locks;
 mod logs;

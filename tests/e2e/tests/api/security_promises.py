@@ -61,7 +61,7 @@ class TestPromises:
         assert not any(path.startswith(("/kv", "/tokens")) for _, path in allowed["metrics"])
         assert {("get", "/metrics"), ("get", "/status"), ("get", "/buckets")} < allowed["metrics"]
         assert {("get", "/metrics/history"), ("get", "/top")} < allowed["metrics"] - allowed["write"]
-        posts = {("post", "/kv/{bucket}/" + name) for name in ["_batch", "_fetch", "_txn", "_changes"]}
+        posts = {("post", "/kv/{bucket}/" + name) for name in ["_batch", "_fetch", "_get", "_txn", "_changes"]}
         temporary = {("post", "/temporary-snapshots")} | {(it, "/temporary-snapshots/{id}") for it in ["put", "delete"]}
         assert {route for route in allowed["read"] if route[0] != "get"} == posts | temporary
         assert all(path.startswith(("/kv", "/writes")) for _, path in allowed["write"] - any_token - temporary)

@@ -20,7 +20,7 @@ use crate::transport::{Call, Response, SendError, Transport};
 /// The header that tells the node how much time it has.
 const DEADLINE: HeaderName = HeaderName::from_static("x-torc-deadline");
 /// Extra time after the deadline, in which a node can report its own timeout.
-const GRACE: Duration = Duration::from_millis(250);
+pub(crate) const GRACE: Duration = Duration::from_millis(250);
 /// The initial backoff before another round over all candidates. It doubles each round, with up to 50% jitter.
 const BACKOFF_INITIAL: Duration = Duration::from_millis(40);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);

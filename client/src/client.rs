@@ -10,13 +10,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use parking_lot::Mutex;
 
 use crate::call::{Idempotency, Operation, Retry};
+use crate::combine::Combiner;
 use crate::credentials::Credentials;
 use crate::error::Error;
 use crate::nodes::{Nodes, host_and_port};
 use crate::options::{ClientConfig, Query, ReadOptions, Routing, WriteOptions};
 use crate::problem::Problem;
 use crate::ring::{RingReport, RingView, Routes};
-use crate::text::encode;
+use crate::text::push_encoded;
 use crate::transport::{Call, Response, Transport};
 
 /// The causal context of what was read or written.
@@ -38,6 +39,7 @@ pub struct Client {
     pub(crate) value_condition: Option<Box<crate::ValueCondition>>,
     /// Query parameters that it adds to every request for keys.
     parameters: Option<Arc<Query>>,
+    combines_reads: bool,
 }
 
 #[derive(Clone)]
@@ -51,6 +53,7 @@ struct Inner {
     nodes: Nodes,
     transport: Transport,
     routes: Mutex<RoutesState>,
+    combiner: Combiner,
 }
 
 #[derive(Default)]
@@ -141,10 +144,12 @@ impl Client {
                 nodes,
                 transport,
                 routes: Mutex::default(),
+                combiner: Combiner::default(),
             }),
             last_node: None,
             value_condition: None,
             parameters: None,
+            combines_reads: true,
         })
     }
 
@@ -157,6 +162,16 @@ impl Client {
             last_node: Some(Arc::default()),
             value_condition: None,
             parameters: self.parameters.clone(),
+            combines_reads: false,
+        }
+    }
+
+    /// Returns a client that shares this one's connections, and sends each [`Client::get`] as a request of its own.
+    #[must_use]
+    pub fn with_single_reads(&self) -> Self {
+        Self {
+            combines_reads: false,
+            ..self.clone()
         }
     }
 
@@ -166,6 +181,7 @@ impl Client {
         parameters.set(name, value);
         Self {
             parameters: Some(Arc::new(parameters)),
+            combines_reads: false,
             ..self.clone()
         }
     }
@@ -175,7 +191,20 @@ impl Client {
         &self.inner.config
     }
 
-    /// Reads a key.
+    pub(crate) fn nodes(&self) -> &Nodes {
+        &self.inner.nodes
+    }
+
+    pub(crate) fn transport(&self) -> &Transport {
+        &self.inner.transport
+    }
+
+    pub(crate) fn combiner(&self) -> &Combiner {
+        &self.inner.combiner
+    }
+
+    /// Reads a key. Concurrent reads of a bucket share requests, unless the client is one
+    /// [with single reads](Self::with_single_reads).
     ///
     /// # Errors
     /// When no node responds, or the request is refused.
@@ -185,7 +214,18 @@ impl Client {
         key: &[u8],
         options: &ReadOptions,
     ) -> Result<Read, Error> {
-        let operation = self.read_operation(Method::GET, bucket, key, options);
+        let (_running, is_concurrent) = self.combiner().begin();
+        let mut waited = Duration::ZERO;
+        if is_concurrent && self.combines_reads {
+            let began = Instant::now();
+            if let Some(read) = self.get_combined(bucket, key, options).await {
+                return Ok(read);
+            }
+            waited = began.elapsed();
+        }
+        let mut operation = self.read_operation(Method::GET, bucket, key, options);
+        // With a short deadline, the grace period of a combined request would leave no time for another node.
+        operation.deadline -= waited.min(operation.deadline / 2);
         let response = self.run(&operation, Some((bucket, key))).await?;
         read(response)
     }
@@ -403,7 +443,7 @@ impl Client {
     }
 
     /// Returns the cached routes, and starts a background refresh if one is due.
-    fn routes(&self) -> Option<Arc<Routes>> {
+    pub(crate) fn routes(&self) -> Option<Arc<Routes>> {
         if self.inner.config.routing != Routing::Ring {
             return None;
         }
@@ -493,7 +533,12 @@ impl fmt::Debug for Client {
 }
 
 fn key_target(bucket: &str, key: &[u8]) -> String {
-    format!("/kv/{}/{}", encode(bucket.as_bytes()), encode(key))
+    let mut target = String::with_capacity(16 + bucket.len() + key.len());
+    target.push_str("/kv/");
+    push_encoded(&mut target, bucket.as_bytes());
+    target.push('/');
+    push_encoded(&mut target, key);
+    target
 }
 
 pub(crate) fn header_value(text: &str) -> Result<HeaderValue, Error> {

@@ -8,6 +8,8 @@
 //!   write with an unknown outcome fails with [`Error::Unknown`], because a retried blind write gets a new version and
 //!   may overwrite another client's write in between.
 //!
+//! Concurrent reads of a bucket share requests; [`Client::with_single_reads`] turns that off.
+//!
 //! In a cluster with several regions, a client stays in the region of its first node. It uses configured nodes in other
 //! regions only when those in its own fail.
 //!
@@ -35,6 +37,7 @@ mod change;
 mod changes;
 mod client;
 pub mod collection;
+mod combine;
 pub mod content_type;
 mod credentials;
 mod error;

@@ -16,11 +16,17 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'~');
 
 pub(crate) fn encode(bytes: &[u8]) -> String {
+    let mut text = String::new();
+    push_encoded(&mut text, bytes);
+    text
+}
+
+pub(crate) fn push_encoded(text: &mut String, bytes: &[u8]) {
     // These two would be treated as relative path segments.
     match bytes {
-        b"." => "%2E".to_owned(),
-        b".." => "%2E%2E".to_owned(),
-        _ => percent_encode(bytes, ENCODED).to_string(),
+        b"." => text.push_str("%2E"),
+        b".." => text.push_str("%2E%2E"),
+        _ => text.extend(percent_encode(bytes, ENCODED)),
     }
 }
 

@@ -591,3 +591,37 @@ async fn admin_client_computes_status_from_a_node_view() {
     assert!(admin.ready().await.expect("a response").is_err());
     assert!(admin.owners("default", b"k").await.is_err());
 }
+
+#[tokio::test]
+async fn concurrent_reads_fall_back_when_a_node_cannot_combine_them() {
+    for combined in [
+        Action::Respond(405, String::new(), String::new()),
+        Action::HangUp,
+    ] {
+        let node = FakeNode::start(move |line| match line.split_once(' ') {
+            Some(("POST", _)) => combined.clone(),
+            _ => Action::Respond(200, String::new(), line.to_owned()),
+        })
+        .await;
+        let (client, options) = (client(&[node.name()], |_| {}), ReadOptions::default());
+        let keys = ["a", "b", "c", "d", "e"];
+        for _ in 0..2 {
+            let reads = keys.map(|key| client.get("default", key.as_bytes(), &options));
+            for (key, read) in keys.iter().zip(futures_util::future::join_all(reads).await) {
+                let value = read.expect("a read").value.expect("a value");
+                assert_eq!(value.bytes, format!("GET /kv/default/{key}"));
+            }
+        }
+        let mut posts = node.requests();
+        posts.retain(|(line, ..)| line.starts_with("POST"));
+        let posts: Vec<_> = posts
+            .iter()
+            .map(|(line, _, body)| (line.as_str(), &body[..]))
+            .collect();
+        assert_eq!(
+            posts,
+            [("POST /kv/default/_get", &b"c\nd\ne\n"[..])],
+            "then it pauses"
+        );
+    }
+}

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Seque
 from contextlib import asynccontextmanager
 from typing import Any, Concatenate, ParamSpec, Self, Unpack, cast
 
+from ._combine import Combiner
 from ._follow import Change, Follower
 from ._http import AsyncTransport, Request, TransportError
 from ._lock import Lease, Lock
@@ -15,7 +16,7 @@ from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._transaction import AsyncTransaction, Runs
-from ._types import Data, Entry, ScanOptions, Snapshot, Value
+from ._types import Data, Entry, Quorum, ScanOptions, Snapshot, Value
 from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
@@ -48,11 +49,13 @@ async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
 class AsyncBucket:
     """The keys of one bucket; see `AsyncClient.bucket`."""
 
-    def __init__(self, http: AsyncTransport, operations: Operations) -> None:
+    def __init__(
+        self, http: AsyncTransport, operations: Operations, reads: Combiner[asyncio.Event] | None = None
+    ) -> None:
         self._http = http
+        self._reads = reads or Combiner(False, asyncio.Event)
         self._operations = operations
 
-    get = method(Operations.get)
     siblings = method(Operations.siblings)
     put = method(Operations.put)
     delete = method(Operations.delete)
@@ -62,6 +65,22 @@ class AsyncBucket:
     update = method(Operations.update)
     batch = method(Operations.batch)
     transact = method(Operations.transact)
+
+    async def get(self, key: Data, *, r: Quorum | None = None) -> Value | None:
+        """Returns the key's value, or None if it has none."""
+        with self._reads.reading(self._operations, key) as member:
+            if member:
+                group = self._reads.join(member, asyncio.get_running_loop(), self._operations.bucket, r)
+                if group.members[0] is member:
+                    with self._reads.leading(group):
+                        await asyncio.sleep(0)
+                        await self._run(self._reads.send(group, self._operations, r))
+                else:
+                    # The leader's request has a timeout.
+                    await group.done.wait()
+                if member.is_answered:
+                    return member.value
+            return await self._run(self._operations.get(key, r=r))
 
     def at(self, snapshot: Snapshot | str) -> "AsyncBucket":
         """See `Bucket.at`."""
@@ -214,12 +233,14 @@ class AsyncClient:
         token: str | None = None,
         ca: str | os.PathLike[str] | None = None,
         timeout: float = 5,
+        combine_reads: bool = True,
     ) -> None:
         self._nodes = Nodes(nodes, token, ca, timeout)
         self._http = AsyncTransport(self._nodes.tls)
+        self._reads = Combiner(combine_reads, asyncio.Event)
 
     def bucket(self, name: str = "default") -> AsyncBucket:
-        return AsyncBucket(self._http, Operations(self._nodes, name))
+        return AsyncBucket(self._http, Operations(self._nodes, name), self._reads)
 
     async def aclose(self) -> None:
         self._http.close()

@@ -94,7 +94,7 @@ class Nodes:
         self.tls = ssl.create_default_context(cafile=ca) if scheme == "https://" else None
         self.authorization = f"Bearer {token.strip()}" if token else None
         self.timeout = self.first_read_timeout = timeout
-        self.rounds = 3
+        self.attempts = 3 * len(self.nodes)
         self.preferred = Preferred()
         # The region of the last node that served a request of this copy.
         self.region: str | None = None
@@ -111,9 +111,16 @@ class Nodes:
         """Returns a copy that leaves a hung node sooner, for callers that retry by themselves."""
         nodes = copy.copy(self)
         nodes.timeout = nodes.first_read_timeout = min(self.timeout, timeout)
-        nodes.rounds = 2
+        nodes.attempts = 2 * len(self.nodes)
         if len(self.nodes) > 1:
             nodes.first_read_timeout = min(nodes.timeout, PROBE_TIMEOUT)
+        return nodes
+
+    def brief(self) -> Self:
+        """Returns a copy that makes one short attempt, for a request that has a fallback."""
+        nodes = copy.copy(self)
+        nodes.timeout = nodes.first_read_timeout = self.timeout / 4
+        nodes.attempts = 1
         return nodes
 
     def for_operations(self, count: int) -> Self:
@@ -160,7 +167,7 @@ class Nodes:
         is_keyed = writes and "Idempotency-Key" in fields
         # The error of an attempt of this call that may have taken effect.
         unknown = None
-        for attempt in range(self.rounds * len(self.nodes)):
+        for attempt in range(self.attempts):
             rounds, offset = divmod(attempt, len(self.nodes))
             if rounds and not offset:
                 yield random.uniform(0.25, 0.5) * rounds

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, Self, Unpack, cast
 
+from ._combine import KEYS_MAX, Combiner
 from ._follow import Change, Follower
 from ._http import Request, Transport, TransportError
 from ._lock import Lease, Lock
@@ -17,10 +18,13 @@ from ._mirror import Mirror, Updater
 from ._nodes import Nodes, Steps, T
 from ._operations import Operations
 from ._transaction import Runs, Transaction
-from ._types import Data, Entry, ScanOptions, Snapshot, Value
+from ._types import Data, Entry, Quorum, ScanOptions, Snapshot, Value
 from ._watch import PrefixWatch, next_value
 
 P = ParamSpec("P")
+
+# A sleep of this length lets other threads run.
+YIELD_SECONDS = 1e-6
 
 
 def method(operation: Callable[Concatenate[Operations, P], Steps[T]]) -> Callable[Concatenate["Bucket", P], T]:
@@ -34,11 +38,11 @@ def method(operation: Callable[Concatenate[Operations, P], Steps[T]]) -> Callabl
 class Bucket:
     """The keys of one bucket; see `Client.bucket`."""
 
-    def __init__(self, http: Transport, operations: Operations) -> None:
+    def __init__(self, http: Transport, operations: Operations, reads: Combiner[threading.Event] | None = None) -> None:
         self._http = http
+        self._reads = reads or Combiner(False, threading.Event)
         self._operations = operations
 
-    get = method(Operations.get)
     siblings = method(Operations.siblings)
     put = method(Operations.put)
     delete = method(Operations.delete)
@@ -48,6 +52,23 @@ class Bucket:
     update = method(Operations.update)
     batch = method(Operations.batch)
     transact = method(Operations.transact)
+
+    def get(self, key: Data, *, r: Quorum | None = None) -> Value | None:
+        """Returns the key's value, or None if it has none."""
+        with self._reads.reading(self._operations, key) as member:
+            if member:
+                group = self._reads.join(member, self._operations.bucket, r)
+                if group.members[0] is member:
+                    with self._reads.leading(group):
+                        size = 0
+                        while size < (size := len(group.members)) < KEYS_MAX:
+                            time.sleep(YIELD_SECONDS)
+                        self._run(self._reads.send(group, self._operations, r))
+                elif not group.is_closed:
+                    group.done.wait(self._operations.nodes.timeout)
+                if member.is_answered:
+                    return member.value
+            return self._run(self._operations.get(key, r=r))
 
     def at(self, snapshot: Snapshot | str) -> "Bucket":
         """Returns this bucket as of a snapshot, for `get`, `siblings`, `scan` and batches of reads."""
@@ -194,12 +215,14 @@ class Client:
         token: str | None = None,
         ca: str | os.PathLike[str] | None = None,
         timeout: float = 5,
+        combine_reads: bool = True,
     ) -> None:
         self._nodes = Nodes(nodes, token, ca, timeout)
         self._http = Transport(self._nodes.tls)
+        self._reads = Combiner(combine_reads, threading.Event)
 
     def bucket(self, name: str = "default") -> Bucket:
-        return Bucket(self._http, Operations(self._nodes, name))
+        return Bucket(self._http, Operations(self._nodes, name), self._reads)
 
     def close(self) -> None:
         self._http.close()

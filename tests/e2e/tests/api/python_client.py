@@ -751,6 +751,43 @@ def app(environ, respond):
             server.terminate()
             server.wait(60)
 
+    def test_concurrent_reads_are_combined(self, torc, key, pool, monkeypatch):
+        names = [f"{key}/{name}" for name in ["a", "a", "..\n\u00e9", "large", "deleted", "absent", *"bcdefghijklm"]]
+        with torc.Client(NODES, timeout=60, combine_reads=False) as client:
+            atomic = client.bucket("atomic")
+            for name in names[:5] + names[6:]:
+                atomic.put(name, name * (1000 if name.endswith("large") else 1), ttl=3600)
+            atomic.delete(f"{key}/deleted")
+            expected = [atomic.get(name) for name in names]
+        decode, answered = torc._combine.decode, []
+
+        def counting(body, members):
+            decode(body, members)
+            answered.extend(member for member in members if member.is_answered)
+
+        monkeypatch.setattr(torc._combine, "decode", counting)
+
+        async def read_all():
+            async with torc.AsyncClient(NODES, timeout=60) as client:
+                reads = [asyncio.create_task(client.bucket("atomic").get(name)) for name in names]
+                assert await asyncio.gather(*reads) == expected
+                assert answered
+                # The third read leads the group.
+                reads = [asyncio.create_task(client.bucket("atomic").get(name)) for name in names]
+                await asyncio.sleep(0)
+                reads.pop(2).cancel()
+                assert await asyncio.gather(*reads) == expected[:2] + expected[3:]
+
+        asyncio.run(read_all())
+        answered.clear()
+        with torc.Client(NODES, timeout=60) as client:
+
+            def is_combined():
+                assert list(pool.map(client.bucket("atomic").get, names * 5)) == expected * 5
+                return answered
+
+            security.until(is_combined)
+
     def test_threads(self, torc, key, pool, no_leaks, monkeypatch):
         # More threads than idle connections, so that some are being closed all the time.
         monkeypatch.setattr("torc._http.IDLE_CONNECTIONS_MAX", 8)

@@ -19,6 +19,8 @@ pub struct Properties {
     pub stalled: bool,
     /// Microseconds that writes have waited for flush and compaction; counter.
     pub stall_us: u64,
+    /// Keys that were written or deleted, including index entries and node state; counter.
+    pub keys_written: u64,
     /// Blocks found in the cache; counter.
     pub block_cache_hits: u64,
     /// Blocks not found in the cache; counter.
@@ -64,6 +66,7 @@ impl Properties {
                 || of_family(names::ACTUAL_DELAYED_WRITE_RATE, RECORDS) > 0,
             stall_us: inner.rocks.get_ticker_count(Ticker::StallMicros)
                 + inner.stall.waited_micros.load(Ordering::Relaxed),
+            keys_written: inner.rocks.get_ticker_count(Ticker::NumberKeysWritten),
             block_cache_hits: inner.rocks.get_ticker_count(Ticker::BlockCacheHit),
             block_cache_misses: inner.rocks.get_ticker_count(Ticker::BlockCacheMiss),
             block_cache_bytes: inner.cache.get_usage() as u64,

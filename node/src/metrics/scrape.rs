@@ -282,6 +282,11 @@ impl Scrape {
                 p.block_cache_misses,
             ),
             (
+                "torc_rocksdb_keys_written",
+                "Keys written to or deleted from RocksDB, including index entries and node state",
+                p.keys_written,
+            ),
+            (
                 "torc_record_cache_hits",
                 "Record cache hits, served without RocksDB",
                 p.record_cache_hits,

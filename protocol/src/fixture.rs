@@ -10,11 +10,11 @@ use crate::io::shard::{Event, Output, View};
 use crate::shard::ShardSettings;
 use crate::shard::coordinator::{Caller, Latencies, OpCx, OpHeader};
 use crate::shard::effects::{Cx, Effects, RequestHeader};
-use crate::shard::local::LocalCx;
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
 use crate::shard::local::unsettled::Unsettled;
+use crate::shard::local::{Known, LocalCx};
 use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
@@ -72,7 +72,7 @@ pub(crate) fn local_cx(members: u64) -> LocalCx<'static> {
         now,
         fx,
         topo,
-        newest: leak(Newest::restore(&topo.settings, now)),
+        known: leak(Known::new(topo, Newest::restore(&topo.settings, now))),
         trees: leak(Trees::default()),
         floors: leak(Floors::default()),
         unsettled: leak(Unsettled::default()),

@@ -339,4 +339,20 @@ mutants! {
     SnapshotAppliesIntents = 286,
     /// An evaluation takes effect although a key that it required was not read.
     IncompleteEvaluationCommits = 290,
+    /// A majority of quick promises suffices.
+    QuickPrepareOfMajority = 300,
+    /// An acceptor does not keep a quick promise.
+    QuickPromiseIgnored = 301,
+    /// A restart ends the quick promises.
+    RestartForgetsPromises = 302,
+    /// A new replica does not inherit the quick promises.
+    QuickPromisesNotInherited = 303,
+    /// A proposer continues a cached ballot from its own replica's register, even if that is an older one.
+    StaleRegisterContinued = 304,
+    /// An acceptor reads no stored promise.
+    StoredPromiseUnread = 305,
+    /// An accept overwrites a register that was copied after the acceptor's read.
+    AcceptOverwritesCopy = 306,
+    /// A deleted key still counts as having its index entry.
+    DeletedKeyKeepsEntry = 307,
 }

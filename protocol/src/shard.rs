@@ -19,6 +19,7 @@ use crate::shard::effects::{Effects, Notice, Owner, Timer};
 use crate::shard::gc::TombstoneGc;
 use crate::shard::handoff::Hints;
 use crate::shard::indexer::Indexer;
+use crate::shard::local::Known;
 use crate::shard::local::floors::{Floors, Mark};
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
@@ -50,7 +51,7 @@ macro_rules! local {
             now: $shard.now,
             fx: &mut $shard.fx,
             topo: &$shard.topo,
-            newest: &mut $shard.newest,
+            known: &mut $shard.known,
             trees: &mut $shard.trees,
             floors: &mut $shard.floors,
             unsettled: &mut $shard.unsettled,
@@ -102,7 +103,7 @@ pub struct Shard {
     now: Now,
     fx: Effects,
     topo: Topology,
-    newest: Newest,
+    known: Known,
     trees: Trees,
     floors: Floors,
     unsettled: Unsettled,
@@ -142,7 +143,7 @@ impl Shard {
         Self {
             now,
             fx,
-            newest: Newest::restore(settings, now),
+            known: Known::new(&topo, Newest::restore(settings, now)),
             trees: Trees::default(),
             floors: Floors::default(),
             unsettled: Unsettled::default(),
@@ -391,7 +392,7 @@ impl Shard {
         let ok = result.is_ok();
         self.fx.gate.on_committed();
         self.holder.on_committed(local!(self), id);
-        self.newest.on_committed(id, ok);
+        self.known.on_committed(id, ok);
         self.unsettled.on_committed(id, ok);
         self.replica.scanner.on_committed(local!(self), id, ok);
         match Owner::of(id.0) {
@@ -494,7 +495,8 @@ impl Shard {
         let next = self.now.mono.plus(HOUSEKEEPING);
         self.fx.schedule(next, Timer::Housekeeping);
         self.clock.housekeeping(cx!(self));
-        self.clock.check_stored(cx!(self), self.newest.stored());
+        self.clock
+            .check_stored(cx!(self), self.known.newest.stored());
         self.replica.expire_watches(self.now.mono);
         self.early.housekeeping(self.now.mono);
         self.hints.housekeeping(cx!(self));

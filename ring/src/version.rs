@@ -89,6 +89,7 @@ features! {
     BusyKeys => "queues at busy keys, and transactions of more than 256 keys",
     Snapshots => "snapshots",
     Collections => "collections, scripts and pub/sub",
+    QuickPrepare => "writing a new key of a `linearizable` bucket with one fsync",
 }
 
 impl Feature {

@@ -8,29 +8,57 @@ use bytes::Bytes;
 use crate::io::store::{Batch, CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Effects, Notice, Owner};
+use crate::shard::local::copies::Copies;
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;
+use crate::shard::local::promises::Promises;
 use crate::shard::local::trees::Trees;
 use crate::shard::local::unsettled::Unsettled;
 use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::record::Kind;
 use crate::types::time::Now;
+use crate::wire::register::PROMISE_KEY;
 
 mod change_log;
+pub(crate) mod copies;
 mod feed;
 pub(crate) mod floors;
 mod index;
 pub(crate) mod newest;
+pub(crate) mod promises;
 pub(crate) mod trees;
 pub(crate) mod unsettled;
+
+/// What is known about the stored records, and saves reads and writes.
+#[derive(Debug)]
+pub(crate) struct Known {
+    pub(crate) newest: Newest,
+    pub(crate) promises: Promises,
+    pub(crate) copies: Copies,
+}
+
+impl Known {
+    pub(crate) fn new(topo: &Topology, newest: Newest) -> Self {
+        Self {
+            promises: Promises::new(topo, newest.earlier()),
+            copies: Copies::default(),
+            newest,
+        }
+    }
+
+    pub(crate) fn on_committed(&mut self, id: CommitId, ok: bool) {
+        self.newest.on_committed(id, ok);
+        self.copies.on_committed(id);
+    }
+}
 
 /// Borrowed for one call by a component that reads or writes stored records.
 pub(crate) struct LocalCx<'a> {
     pub(crate) now: Now,
     pub(crate) fx: &'a mut Effects,
     pub(crate) topo: &'a Topology,
-    pub(crate) newest: &'a mut Newest,
+    pub(crate) known: &'a mut Known,
     pub(crate) trees: &'a mut Trees,
     pub(crate) floors: &'a mut Floors,
     pub(crate) unsettled: &'a mut Unsettled,
@@ -80,8 +108,12 @@ impl LocalCx<'_> {
                 newest,
             } = write
             {
-                *newest = self.newest.is_above(key, record);
-                let (slot, version) = (self.newest.of(key), record.version().hlc);
+                // The acceptor may know more than the bounds do.
+                *newest |= self.known.newest.is_above(key, record);
+                if key.key == PROMISE_KEY {
+                    self.known.promises.on_write(key, record.version());
+                }
+                let (slot, version) = (self.known.newest.of(key), record.version().hlc);
                 *slot = version.max(*slot);
                 greatest = greatest.max(version);
                 has_register |= record.kind() == Kind::Register;
@@ -96,10 +128,13 @@ impl LocalCx<'_> {
             self.unsettled
                 .append_markers(id, self.now.mono, &mut writes);
         }
-        if has_register && owner != Owner::Acceptor && !self.topo.settings.always_fsyncs {
-            self.fx.notify(Notice::UnsyncedCopy(id));
+        if has_register && owner != Owner::Acceptor {
+            self.known.copies.on_submitted(id);
+            if !self.topo.settings.always_fsyncs {
+                self.fx.notify(Notice::UnsyncedCopy(id));
+            }
         }
-        if let Some(bound) = self.newest.bound(id, greatest) {
+        if let Some(bound) = self.known.newest.bound(id, greatest) {
             let key = StateKey::NewestBound(self.topo.settings.index);
             let value = Bytes::copy_from_slice(&bound.0.to_be_bytes());
             writes.push(Write::StatePut { key, value });

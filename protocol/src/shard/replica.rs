@@ -2,7 +2,7 @@
 //!
 //! Invariants: a response is sent only after the commit or read that it reports, and carries the ring
 //! version under which the request was accepted. A write reads first only if a newer version may be stored:
-//! [`LocalCx::newest`] holds an upper bound on the stored versions per key hash, so a version above it is
+//! [`crate::shard::local::newest::Newest`] holds an upper bound on the stored versions per key hash, so a version above it is
 //! certainly the newest, and the ack can say so.
 
 use std::collections::BTreeMap;
@@ -30,6 +30,7 @@ use crate::wire::message::{
 
 mod acceptor;
 mod archive;
+mod batch;
 pub(crate) mod early;
 mod log_server;
 mod minter;
@@ -502,7 +503,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
             record,
             floor,
             ..
-        } => admit_write(cx, (bucket, partition), record, *purpose, *floor),
+        } => admit_write(cx, (bucket, partition), record.version(), *purpose, *floor),
         _ => Ok(()),
     }
 }
@@ -511,7 +512,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
 pub(crate) fn admit_write(
     cx: &LocalCx<'_>,
     tree: TreeId,
-    record: &Record,
+    version: Version,
     purpose: WritePurpose,
     floor: Hlc,
 ) -> Result<(), Refusal> {
@@ -520,11 +521,11 @@ pub(crate) fn admit_write(
     }
     if purpose == WritePurpose::Client {
         let horizon = cx.now.wall.0.saturating_add(cx.topo.settings.drift_max);
-        if !cx.topo.clock_orders || record.version().hlc.micros() > horizon {
+        if !cx.topo.clock_orders || version.hlc.micros() > horizon {
             return Err(Refusal::ClockDrift);
         }
     }
-    cx.admit_version(tree, record.version(), purpose, floor)
+    cx.admit_version(tree, version, purpose, floor)
 }
 
 /// Returns the refusal for a sender with a different ring version or a newer config.

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use torc_ring::layout::IndexOrigin;
 use torc_ring::{
-    Bucket, BucketId, Config, ConfigVersion, NodeId, Owners, PartitionId, Quorum, RingVersion,
+    Bucket, BucketId, Config, ConfigVersion, ConflictMode, NodeId, Owners, PartitionId, Quorum,
+    RingVersion,
 };
 
 use crate::conflict;
@@ -300,6 +301,11 @@ impl Topology {
     pub(crate) fn has_siblings(&self, bucket: BucketId) -> bool {
         let bucket = self.view.as_ref().and_then(|view| view.bucket(bucket));
         bucket.is_some_and(|bucket| conflict::needs_both_states(bucket.conflict))
+    }
+
+    pub(crate) fn has_registers(&self, bucket: BucketId) -> bool {
+        let bucket = self.view.as_ref().and_then(|view| view.bucket(bucket));
+        bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable)
     }
 
     /// Returns a partition's replicas if it is not moving, this node is one of them, and none is recovering.

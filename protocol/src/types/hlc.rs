@@ -214,6 +214,12 @@ impl HlcClock {
         Ok(next)
     }
 
+    /// Returns whether the durable bound is above `hlc`, and keeps the bound renewed.
+    pub(crate) fn covers(&mut self, hlc: Hlc) -> bool {
+        self.wanted = true;
+        hlc < self.bound
+    }
+
     /// Returns whether a timestamp has been requested since the start.
     pub(crate) fn is_in_use(&self) -> bool {
         self.in_use

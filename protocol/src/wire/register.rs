@@ -99,6 +99,14 @@ pub enum AcceptorRequest {
         /// The receipts.
         request: Box<ArchiveRequest>,
     },
+    /// Promise in memory to accept no lower ballot. It counts only if every acceptor does. Needs
+    /// [`torc_ring::Feature::QuickPrepare`].
+    QuickPrepare {
+        /// The ballot.
+        ballot: Version,
+        /// The proposer's time.
+        clock: Hlc,
+    },
 }
 
 /// A request from a coordinator to the replica that proposes for it.
@@ -163,7 +171,7 @@ pub enum RegisterReply {
         /// The value or tombstone, if it was requested and there is one.
         value: Option<Record>,
     },
-    /// The promise is durable; this register was accepted before it.
+    /// The promise is made, and is durable unless it is a quick one; this register was accepted before it.
     Promised(Option<Record>),
     /// The register is durable, or the ballot is confirmed.
     Accepted,
@@ -195,9 +203,24 @@ pub enum RegisterReply {
     Held(Option<Record>, bool),
     /// Answers [`ProposerRequest::Probe`] if the request waits for an intent or a hold.
     Queued,
+    /// Answers [`AcceptorRequest::QuickPrepare`] if only a durable promise is possible.
+    NotQuickly,
 }
 
 impl AcceptorRequest {
+    /// Returns the ballot of the round that the request belongs to.
+    #[must_use]
+    pub fn ballot(&self) -> Option<Version> {
+        match self {
+            Self::Read { .. } | Self::Deleted(_) => None,
+            Self::Accept { record, .. } => Some(record.version()),
+            Self::Confirm(ballot)
+            | Self::Prepare { ballot, .. }
+            | Self::QuickPrepare { ballot, .. }
+            | Self::Archive { ballot, .. } => Some(*ballot),
+        }
+    }
+
     /// Returns the size of the payload in bytes.
     #[must_use]
     pub fn weight(&self) -> usize {

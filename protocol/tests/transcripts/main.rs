@@ -21,6 +21,7 @@ mod many_buckets;
 mod multi_step;
 mod nodes;
 mod queued;
+mod quick_prepare;
 mod read_only;
 mod receipts;
 mod recovery;

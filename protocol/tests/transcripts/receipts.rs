@@ -83,6 +83,7 @@ fn few_receipts_and_plain_updates_skip_the_archive() {
 fn another_majority_finds_archived_receipts() {
     let (mut cluster, [first, second, third]) = cluster_with(EAGER);
     cluster.isolate(third);
+    cluster.believe_dead(first, &[third]);
     let outcomes = count(&mut cluster, first, 0..20);
 
     cluster.heal();
@@ -117,8 +118,10 @@ fn archived_receipts_are_invisible_and_collected() {
         cluster.apply_view(node, &view);
     }
     cluster.isolate(third);
+    cluster.believe_dead(first, &[third]);
     let outcomes = count(&mut cluster, first, 0..20);
     cluster.heal();
+    cluster.believe_dead(first, &[]);
     cluster.repair();
     cluster.input(third, Input::Repair);
     cluster.advance(5 * SECOND);

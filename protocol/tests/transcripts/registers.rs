@@ -99,7 +99,7 @@ fn updates_share_rounds_and_skip_prepare() {
     cluster.settle();
     assert_eq!(read(&mut cluster, owners[2]), Some("31".into()));
     assert_eq!(
-        owners.map(|node| steps(&cluster, node, "prepare")),
+        owners.map(|node| steps(&cluster, node, "quick_prepare")),
         [1, 0, 0]
     );
     assert_eq!(
@@ -123,7 +123,8 @@ fn rival_completes_a_half_accepted_update() {
     assert_ne!(cluster.stored(third, b"k"), cluster.stored(second, b"k"));
 
     cluster.isolate(first);
-    cluster.advance(150 * MS);
+    // The failover, and the wait for the third quick promise.
+    cluster.advance(150 * MS + 5 * MS);
     assert!(matches!(
         cluster.reply(request),
         Some(ClientReply::Updated(Outcome::Counted(_, 1)))
@@ -141,7 +142,9 @@ fn repaired_state_below_a_promise_is_not_chosen() {
 
     // The second replica promises a higher ballot, and only the third accepts it.
     run(&mut cluster, third, put(b"other", b""));
-    cluster.believe_dead(third, &[first]);
+    for node in [second, third] {
+        cluster.believe_dead(node, &[first]);
+    }
     cluster.hold_commits(&[second]);
     cluster.client(third, put(b"k", b"higher"));
     cluster.settle();
@@ -231,7 +234,9 @@ fn unconfirmed_clock_updates_no_register() {
         run(&mut cluster, second, incr()),
         Some(ClientReply::Updated(_))
     ));
-    assert_eq!(steps(&cluster, first, "prepare"), 0);
+    for step in ["quick_prepare", "prepare"] {
+        assert_eq!(steps(&cluster, first, step), 0);
+    }
 }
 
 #[test]
@@ -260,7 +265,7 @@ fn deleted_registers_and_stray_promises_leave_the_disk_and_revisions_keep_rising
     cluster.isolate(first);
     cluster.client(first, put(b"only promised", b"v"));
     cluster.advance(3 * SECOND);
-    assert_eq!(owners.map(|node| cluster.records(node).len()), [7, 6, 6]);
+    assert_eq!(owners.map(|node| cluster.records(node).len()), [4, 3, 3]);
 
     cluster.heal();
     cluster.repair();

@@ -711,6 +711,11 @@ fn registers() -> Vec<(&'static str, PeerBody)> {
                 clock,
             }),
         ),
+        (
+            "acceptor quick prepare",
+            acceptor(A::QuickPrepare { ballot, clock }),
+        ),
+        ("register not quickly", replied(R::NotQuickly)),
         ("acceptor accept", acceptor(A::Accept { record, clock })),
         ("acceptor confirm", acceptor(A::Confirm(ballot))),
         ("acceptor deleted", acceptor(A::Deleted(digest()))),

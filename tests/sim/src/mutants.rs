@@ -50,6 +50,13 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::BallotSurvivesConfig
         | Mutant::RepairedStateVotes
         | Mutant::PromiseLost
+        | Mutant::QuickPrepareOfMajority
+        | Mutant::QuickPromiseIgnored
+        | Mutant::RestartForgetsPromises
+        | Mutant::QuickPromisesNotInherited
+        | Mutant::StaleRegisterContinued
+        | Mutant::StoredPromiseUnread
+        | Mutant::AcceptOverwritesCopy
         | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
         | Mutant::OffsetAgesIdempotencyKeys
@@ -128,7 +135,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ScanBeforeIndexBuilt
         | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
         Mutant::UndecidedDeletionUnindexed => &[I::Indexed, I::Order],
-        Mutant::RepairSkipsIndex => &[I::Indexed, I::Order, I::Causal],
+        Mutant::RepairSkipsIndex | Mutant::DeletedKeyKeepsEntry => {
+            &[I::Indexed, I::Order, I::Causal]
+        }
         Mutant::NobodyAborts | Mutant::UnsettledNotMarked | Mutant::LeaseNeverExpires => {
             &[I::Settled, I::Progress]
         }
@@ -204,6 +213,13 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::BallotSurvivesConfig
         | Mutant::RepairedStateVotes
         | Mutant::PromiseLost
+        | Mutant::QuickPrepareOfMajority
+        | Mutant::QuickPromiseIgnored
+        | Mutant::RestartForgetsPromises
+        | Mutant::QuickPromisesNotInherited
+        | Mutant::StaleRegisterContinued
+        | Mutant::StoredPromiseUnread
+        | Mutant::AcceptOverwritesCopy
         | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
         | Mutant::StragglersForgotten
@@ -232,6 +248,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::ScanVotesUnsynced
         | Mutant::CopyVotesUnsynced
         | Mutant::UndecidedDeletionUnindexed
+        | Mutant::DeletedKeyKeepsEntry
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
         _ if (Mutant::AbortWithoutReceipt..=Mutant::WithdrawalIgnoresDecide).contains(&mutant) => {
             crate::plan::TRANSACTION_SEEDS.start
@@ -259,4 +276,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::RingChangeForgetsLag,
     Mutant::LapsedHoldCounts,
     Mutant::SnapshotOfMinority,
+    Mutant::RestartForgetsPromises,
+    Mutant::QuickPromisesNotInherited,
+    Mutant::AcceptOverwritesCopy,
 ];

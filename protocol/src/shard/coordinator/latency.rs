@@ -22,6 +22,8 @@ const IN_VAIN: u32 = 2;
 /// The mean time of a bucket's pages is forgotten after this many microseconds without one.
 const PAGE_MEAN_LIFETIME: u64 = 5 * SECOND;
 
+/// Bounds of the time for which nothing waits for a peer that was late, in microseconds.
+const LATE: std::ops::RangeInclusive<u64> = (20 * MS)..=(5 * SECOND);
 /// Timers add at most this much for a round trip, in microseconds.
 const ROUND_TRIP_MAX: u64 = 2_000 * MS;
 /// The slowest rate at which a link between regions is expected to carry one value, in bytes per second.
@@ -38,7 +40,9 @@ pub(crate) struct Latencies {
     /// The exponentially weighted mean of the time that any node takes for a page of a bucket, in microseconds, and the
     /// time of the last one.
     page_means: BTreeMap<BucketId, (u64, Mono)>,
-    /// Limits the resends to those peers.
+    /// The peers that were last late with a quick promise: since when, and for how many microseconds that counts.
+    late: BTreeMap<NodeId, (Mono, u64)>,
+    /// Limits the resends to peers in other regions.
     pub(super) resends: ResendBudget,
 }
 
@@ -154,6 +158,27 @@ impl Latencies {
         if let Some(peer) = self.peers.get_mut(&node) {
             peer.in_vain = IN_VAIN;
         }
+    }
+
+    /// Records that a quick prepare has waited for `node` in vain. Each repetition counts for twice as long.
+    pub(crate) fn mark_late(&mut self, node: NodeId, now: Mono) {
+        if self.is_late(node, now) {
+            return;
+        }
+        if self.late.len() >= PEERS_MAX {
+            self.late.clear();
+        }
+        let (since, pause) = self.late.entry(node).or_default();
+        (*since, *pause) = (now, (2 * *pause).clamp(*LATE.start(), *LATE.end()));
+    }
+
+    pub(crate) fn mark_punctual(&mut self, node: NodeId) {
+        self.late.remove(&node);
+    }
+
+    pub(crate) fn is_late(&self, node: NodeId, now: Mono) -> bool {
+        let late = self.late.get(&node);
+        late.is_some_and(|&(since, pause)| now.since(since) < pause)
     }
 
     /// Whether `node` has ever responded.

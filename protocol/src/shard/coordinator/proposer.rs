@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use torc_ring::{BucketId, ConflictMode, Feature, NodeId};
+use torc_ring::{BucketId, Feature, NodeId};
 
 use self::cache::BallotCache;
 use self::leases::Leases;
@@ -27,6 +27,7 @@ use crate::wire::register::{Lease, ProposerRequest, RegisterReply};
 mod cache;
 mod leases;
 mod mutants;
+mod prepare;
 mod proposal;
 mod queue;
 mod replies;
@@ -74,12 +75,7 @@ impl Proposer {
         else {
             return;
         };
-        let bucket = cx
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(key.bucket));
-        let is_known = bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable);
+        let is_known = cx.topo.has_registers(key.bucket);
         let current = self.by_key.get(&key).copied();
         let serving = current
             .and_then(|id| self.proposals.get(&id))

@@ -155,7 +155,13 @@ impl TombstoneGc {
         if asker.ring > cx.topo.ring_version() && self.early.len() < EARLY_MAX {
             self.early.push(asker);
         } else if asker.ring == cx.topo.ring_version() {
-            let upto = cx.floors.mark(asker.tree).close;
+            let mut upto = cx.floors.mark(asker.tree).close;
+            // Transfers copy only stored promises.
+            if cx.topo.has_registers(asker.tree.0)
+                && !cx.topo.has(Mutant::QuickPromisesNotInherited)
+            {
+                upto = upto.max(cx.known.promises.highest_quick());
+            }
             asker.answer(cx, FloorAnswer::Closed { upto });
         }
     }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use torc_ring::{ConflictMode, NodeId};
+use torc_ring::NodeId;
 
 use crate::conflict::sibling_set::{may_die_at, without_collected};
 use crate::io::store::{CommitId, StateKey, Sync, Write};
@@ -546,8 +546,7 @@ impl LocalCx<'_> {
     /// Older tombstones and expired values can still be collected, which frees space.
     pub(crate) fn limit(&self, tree: TreeId) -> Hlc {
         let limit = limit_of(self.topo, self.now, self.floors.place(tree));
-        let bucket = self.topo.view.as_ref().and_then(|view| view.bucket(tree.0));
-        if bucket.is_none_or(|bucket| bucket.conflict != ConflictMode::Linearizable) {
+        if !self.topo.has_registers(tree.0) {
             return limit;
         }
         // A deleted register still holds its idempotency keys.

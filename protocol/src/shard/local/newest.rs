@@ -69,6 +69,11 @@ impl Newest {
         }
     }
 
+    /// Returns an upper bound of the versions that previous runs have stored.
+    pub(crate) fn earlier(&self) -> Hlc {
+        self.earlier
+    }
+
     /// Returns a close upper bound of the stored versions.
     pub(crate) fn stored(&self) -> Hlc {
         self.stored

@@ -1,37 +1,41 @@
 //! The Paxos acceptor of consensus registers.
 //!
 //! Invariant: the requests for one key are served in batches, one at a time: load the register and the
-//! promise, decide, fsync, reply. No reply therefore rests on a vote that is not durable.
+//! promise, decide, fsync, reply. No reply therefore rests on a vote that is not durable, except for a quick promise
+//! (`local/promises.rs`).
 //!
 //! Scans and repair bypass these batches: repair may copy a register while a promise is being stored, and a
 //! scan may vote for the copy. So a promise reports the register as it is after the promise's commit.
 
 use std::collections::BTreeMap;
 
-use torc_ring::{BucketId, NodeId, RingVersion};
+use smallvec::SmallVec;
+use torc_ring::{BucketId, RingVersion};
 
 use super::archive::{self, Archive};
-use super::{Requester, accept_at, admit_write, refusal_of, refuse, stale};
-use crate::conflict::register;
+use super::batch::{Batch, Deferred};
+use super::{Requester, accept_at, refusal_of, refuse, stale};
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
+use crate::shard::local::copies::Quiet;
 use crate::shard::local::{LocalCx, trees};
-use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::record::{Kind, Record};
+use crate::types::record::Record;
 use crate::types::version::{Digest, Version};
-use crate::wire::message::{RecordKey, Refusal, ReplyKind, WritePurpose};
+use crate::wire::message::{RecordKey, Refusal, ReplyKind};
 use crate::wire::register::{AcceptorRequest, RegisterReply, promise_key};
 
 /// Memory of a queued request besides its payload, in bytes.
 const REQUEST_BYTES: usize = 4 << 10;
 
+type Queue = Vec<(Requester, AcceptorRequest)>;
+
 /// The acceptor of all registers in a shard.
 #[derive(Debug, Default)]
 pub(crate) struct Acceptor {
     /// The next batch of each key that has a load or a commit in flight.
-    queues: BTreeMap<RecordKey, Vec<(Requester, AcceptorRequest)>>,
+    queues: BTreeMap<RecordKey, Queue>,
     queued_bytes: usize,
     loads: BTreeMap<ReadId, Load>,
     commits: BTreeMap<CommitId, Batch>,
@@ -50,53 +54,21 @@ struct Load {
     /// The register is read first, then the promise.
     reads_promise: bool,
     register: Option<Record>,
+    /// The state of copies when the load began.
+    quiet: Option<Quiet>,
+    was_drained: bool,
     /// The durable promises of the previous batch, whose replies wait for the register.
     promises: Vec<(Requester, Version)>,
-}
-
-/// A reply that waits for a commit.
-#[derive(Debug)]
-struct Deferred {
-    from: Requester,
-    name: &'static str,
-    reply: RegisterReply,
-    /// The ballot, if the request is a prepare.
-    prepared: Option<Version>,
-}
-
-/// A key's state while a batch is decided and committed.
-#[derive(Debug)]
-struct Batch {
-    key: RecordKey,
-    ring: RingVersion,
-    register: Option<Record>,
-    /// The highest ballot that was promised or accepted.
-    promised: Option<Version>,
-    new_register: bool,
-    new_promise: Option<Record>,
-    /// The floor at which the state was read.
-    floor: Hlc,
-    replies: Vec<Deferred>,
 }
 
 pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
     match request {
         AcceptorRequest::Read { with_value: true } => "read",
         AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
-        AcceptorRequest::Prepare { .. } => "promise",
+        AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => "promise",
         AcceptorRequest::Accept { .. } | AcceptorRequest::Deleted(_) => "accept",
         AcceptorRequest::Archive { .. } => archive::NAME,
     }
-}
-
-/// Checks whether a round may write. A ballot may be ahead of every clock, so it is the proposer's time that
-/// must be admissible.
-pub(super) fn admit_round(cx: &LocalCx<'_>, tree: TreeId, clock: Hlc) -> Result<(), Refusal> {
-    let record = Record::tombstone(Version {
-        hlc: clock,
-        node: NodeId(u64::MAX),
-    });
-    admit_write(cx, tree, &record, WritePurpose::Client, Hlc(0))
 }
 
 impl Acceptor {
@@ -171,6 +143,8 @@ impl Acceptor {
                 floor,
                 reads_promise: false,
                 register: None,
+                quiet: cx.known.copies.quiet(),
+                was_drained: cx.topo.drained >= ring,
                 promises,
             },
         );
@@ -216,12 +190,23 @@ impl Acceptor {
             };
             accept_at(cx, &from, tree, "promise", ReplyKind::Register(reply));
         }
-        if !self.end_if_drained(cx, &load.key) {
-            (load.reads_promise, load.register) = (true, found);
-            let id = cx
-                .fx
-                .read(Owner::Acceptor, Query::Record(promise_key(&load.key)));
+        let queue = self.queues.get(&load.key).expect("a busy key has a queue");
+        if queue.is_empty() {
+            self.queues.remove(&load.key);
+            return self.retire_if_idle(cx, &load.key);
+        }
+        // A stored promise matters only if it may be above the register, and above the ballot of a request.
+        let place = promise_key(&load.key);
+        let bound = cx.known.promises.stored_bound(&place);
+        let may_matter = bound > found.as_ref().map(Record::version)
+            && queue.iter().any(|(_, request)| request.ballot() <= bound)
+            && !cx.topo.has(Mutant::StoredPromiseUnread);
+        (load.reads_promise, load.register) = (true, found);
+        if may_matter {
+            let id = cx.fx.read(Owner::Acceptor, Query::Record(place));
             self.loads.insert(id, load);
+        } else {
+            self.serve(cx, load, None);
         }
     }
 
@@ -237,7 +222,7 @@ impl Acceptor {
             let is_shed = match request {
                 // This node's own coordinator sheds the read when it gets the value.
                 AcceptorRequest::Read { with_value } => *with_value && from.node != cx.topo.node(),
-                AcceptorRequest::Prepare { .. } => true,
+                AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => true,
                 _ => false,
             };
             if is_shed {
@@ -263,7 +248,7 @@ impl Acceptor {
         is_drained
     }
 
-    fn take_queue(&mut self, key: &RecordKey) -> Vec<(Requester, AcceptorRequest)> {
+    fn take_queue(&mut self, key: &RecordKey) -> Queue {
         let queue = self.queues.remove(key).unwrap_or_default();
         self.queued_bytes -= queue
             .iter()
@@ -278,6 +263,8 @@ impl Acceptor {
             ring,
             floor,
             register,
+            quiet,
+            was_drained,
             ..
         } = load;
         let tree = cx.topo.tree_of(&key);
@@ -297,12 +284,14 @@ impl Acceptor {
             new_register: false,
             new_promise: None,
             floor,
-            replies: Vec::new(),
+            was_drained,
+            replies: SmallVec::new(),
         };
         for (from, request) in queue {
             let name = name_of(&request);
             let (writes, prepared) = match request {
-                AcceptorRequest::Prepare { ballot, .. } => (true, Some(ballot)),
+                AcceptorRequest::Prepare { ballot, .. }
+                | AcceptorRequest::QuickPrepare { ballot, .. } => (true, Some(ballot)),
                 AcceptorRequest::Accept { .. } => (true, None),
                 _ => (false, None),
             };
@@ -333,10 +322,17 @@ impl Acceptor {
             );
             return self.retire_if_idle(cx, &batch.key);
         }
-        let mut writes = Vec::new();
+        // Without a copy since the load, an accepted register is the newest, and needs no merge.
+        let is_current = (quiet.is_some() && quiet == cx.known.copies.quiet())
+            || cx.topo.has(Mutant::AcceptOverwritesCopy);
+        let mut writes = Vec::with_capacity(3);
         for (key, record) in batch.records() {
             cx.floors.touch(tree, &key, record);
-            writes.push(Write::merge(key, record.clone()));
+            writes.push(Write::Merge {
+                newest: is_current && key == batch.key,
+                record: record.clone(),
+                key,
+            });
         }
         let id = if batch.client_digest() == before {
             cx.commit_without_feed(Owner::Acceptor, writes, Sync::Fsync)
@@ -359,8 +355,12 @@ impl Acceptor {
         let mut batch = self.commits.remove(&id)?;
         for (key, record) in batch.records() {
             trees::wrote(cx, &key);
-            if result == Err(StoreError::Full) {
-                cx.note_full(cx.topo.tree_of(&key), record.version().hlc);
+            let (tree, ballot) = (cx.topo.tree_of(&key), record.version());
+            match result {
+                Ok(()) => cx.known.promises.on_durable(&batch.key, ballot),
+                Err(StoreError::Full) => cx.note_full(tree, ballot.hlc),
+                Err(_) if key == batch.key => cx.known.promises.on_failed_accept(tree, ballot.hlc),
+                Err(_) => {}
             }
         }
         let mut promises = Vec::new();
@@ -396,84 +396,5 @@ impl Acceptor {
 
     pub(super) fn has_writes(&self) -> bool {
         !self.commits.is_empty() || self.archive.has_writes()
-    }
-}
-
-impl Batch {
-    fn client_digest(&self) -> Option<Digest> {
-        self.register.as_ref().and_then(Record::client_digest)
-    }
-
-    /// Returns the records to be written.
-    fn records(&self) -> impl Iterator<Item = (RecordKey, &Record)> {
-        let register = self
-            .register
-            .iter()
-            .filter(|_| self.new_register)
-            .map(|record| (self.key.clone(), record));
-        register.chain(
-            self.new_promise
-                .iter()
-                .map(|record| (promise_key(&self.key), record)),
-        )
-    }
-
-    fn decide(
-        &mut self,
-        cx: &LocalCx<'_>,
-        request: AcceptorRequest,
-    ) -> Result<RegisterReply, Refusal> {
-        let tree = cx.topo.tree_of(&self.key);
-        // Closing a partition promises all ballots up to the close, so their records can be collected.
-        let closed = Version {
-            hlc: cx.floors.mark(tree).close,
-            node: NodeId(u64::MAX),
-        };
-        let highest = self
-            .promised
-            .map_or(closed, |promised| promised.max(closed));
-        Ok(match request {
-            AcceptorRequest::Read { with_value } => {
-                let ballot = self.register.as_ref().map(Record::version);
-                if self.promised > ballot && !cx.topo.has(Mutant::RepairedStateVotes) {
-                    return Ok(RegisterReply::Rejected(highest));
-                }
-                // The proposer reports the intent, once it is chosen.
-                let has_staged = self.register.as_ref().is_some_and(Record::has_staged);
-                if has_staged && !cx.topo.has(Mutant::ReadIgnoresIntent) {
-                    return Ok(RegisterReply::Rejected(highest));
-                }
-                let value = self
-                    .register
-                    .as_ref()
-                    .filter(|_| with_value)
-                    .and_then(Record::client_view);
-                RegisterReply::Vote {
-                    ballot,
-                    with_value,
-                    value,
-                }
-            }
-            AcceptorRequest::Confirm(ballot) if ballot >= highest => RegisterReply::Accepted,
-            AcceptorRequest::Prepare {
-                ballot,
-                for_deletion,
-                clock,
-            } if ballot > highest => {
-                admit_round(cx, tree, clock)?;
-                self.promised = Some(ballot);
-                self.new_promise = Some(register::promise(ballot, for_deletion));
-                RegisterReply::Promised(self.register.clone())
-            }
-            AcceptorRequest::Accept { record, clock }
-                if record.version() >= highest && record.kind() == Kind::Register =>
-            {
-                admit_round(cx, tree, clock)?;
-                self.promised = Some(record.version());
-                (self.register, self.new_register, self.new_promise) = (Some(record), true, None);
-                RegisterReply::Accepted
-            }
-            _ => RegisterReply::Rejected(highest),
-        })
     }
 }

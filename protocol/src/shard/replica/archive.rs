@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use torc_ring::{NodeId, RingVersion};
 
-use super::acceptor::admit_round;
+use super::batch::admit_round;
 use super::{Requester, accept, refusal_of, refuse, stale};
 use crate::conflict::register::{ArchiveRequest, KeyedReceipt};
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};

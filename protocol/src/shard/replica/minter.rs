@@ -248,7 +248,7 @@ fn apply(
     admit_write(
         cx,
         cx.topo.tree_of(&load.key),
-        &write.record,
+        write.record.version(),
         WritePurpose::Client,
         Hlc(0),
     )?;

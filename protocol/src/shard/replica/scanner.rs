@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use torc_ring::layout::IndexOrigin;
-use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId};
+use torc_ring::{BucketId, ConfigVersion, NodeId};
 
 use super::{Requester, accept, refusal_of, refuse, stale};
 use crate::io::index_state::IndexState;
@@ -184,9 +184,8 @@ fn sweep(cx: &mut LocalCx<'_>, keys: Vec<RecordKey>) {
 
 /// Unless the store always fsyncs, an accepted or copied register can be read before it is durable.
 fn may_have_unsynced_votes(cx: &LocalCx<'_>, bucket: BucketId, page: &ScanPage) -> bool {
-    let bucket = cx.topo.view.as_ref().and_then(|view| view.bucket(bucket));
     !cx.topo.settings.always_fsyncs
-        && bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable)
+        && cx.topo.has_registers(bucket)
         && page.entries.iter().any(|entry| entry.is_vote)
         && !cx.topo.has(Mutant::ScanVotesUnsynced)
 }

@@ -25,7 +25,7 @@ impl Replica {
         };
         let tree = cx.topo.tree_of(&key);
         let stored = record.version();
-        if cx.newest.is_above(&key, &record) {
+        if cx.known.newest.is_above(&key, &record) {
             let commit = Commit {
                 from,
                 key,
@@ -75,7 +75,7 @@ impl Replica {
         } else if newer.is_some() && !fsync {
             // The stored record may not be fsynced, so a write that asks for an fsync is still committed.
             accept(cx, &from, name, ReplyKind::Written { stored });
-        } else if let Err(refusal) = admit_write(cx, tree, &record, purpose, floor) {
+        } else if let Err(refusal) = admit_write(cx, tree, record.version(), purpose, floor) {
             refuse(cx, &from, name, refusal);
         } else {
             let commit = Commit {
@@ -112,7 +112,7 @@ impl Replica {
             purpose_name(purpose),
             record.version(),
         );
-        let merged = admit_write(cx, tree, &record, purpose, floor).and_then(|()| {
+        let merged = admit_write(cx, tree, record.version(), purpose, floor).and_then(|()| {
             cx.merge_siblings(tree, found, &record, floor)
                 .ok_or(Refusal::Inheriting)
         });

@@ -6,6 +6,7 @@ use torc_protocol::message::{
     OpId, PeerBody, PeerMessage, Reply, ReplyKind, Request, RequestKind, WritePurpose,
 };
 use torc_protocol::record::Record;
+use torc_protocol::register::AcceptorRequest;
 use torc_protocol::shard_io::Input;
 use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
@@ -111,6 +112,22 @@ impl Cluster {
             record,
         };
         self.ask(to, from, ring, kind)
+    }
+
+    /// Injects a request into an acceptor and captures its response.
+    pub fn ask_acceptor(
+        &mut self,
+        to: NodeId,
+        from: NodeId,
+        request: AcceptorRequest,
+    ) -> Option<ReplyKind> {
+        let key = record_key(b"k");
+        self.ask(
+            to,
+            from,
+            self.ring(to),
+            RequestKind::Acceptor { key, request },
+        )
     }
 
     fn ask(

@@ -78,7 +78,9 @@ fn a_copy_that_overtakes_a_promise_is_not_undone() {
 fn an_undecided_deletion_does_not_hide_a_live_key() {
     let (mut cluster, [first, second, third]) = registers(|_, _| {});
     cluster.isolate(second);
+    cluster.believe_dead(first, &[second]);
     cluster.write(first, b"k", b"v");
+    cluster.believe_dead(first, &[]);
     half_accept(&mut cluster, first, delete(b"k"));
 
     // One replica of this quorum has no record, and the other a deletion.

@@ -64,7 +64,7 @@ fn failed_transaction_leaves_later_keys_untouched() {
 fn is_prepare(message: &PeerMessage) -> bool {
     matches!(&message.body, PeerBody::Request(request) if matches!(
         request.kind,
-        RequestKind::Acceptor { request: AcceptorRequest::Prepare { .. }, .. }
+        RequestKind::Acceptor { request: AcceptorRequest::QuickPrepare { .. }, .. }
     ))
 }
 

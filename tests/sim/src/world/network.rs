@@ -6,6 +6,7 @@ use torc_protocol::message::{
     PeerBody, PeerMessage, Reply, ReplyKind, Request, RequestKind, Route, WritePurpose,
 };
 use torc_protocol::record::Record;
+use torc_protocol::register::AcceptorRequest;
 use torc_protocol::register::ProposerRequest;
 use torc_protocol::shard_io::Input;
 use torc_protocol::time::MS;
@@ -298,6 +299,10 @@ impl World {
             return;
         };
         let (key, record, purpose) = match kind {
+            RequestKind::Acceptor {
+                key,
+                request: AcceptorRequest::Accept { record, .. },
+            } => return self.check_proposal(at, key, record.version()),
             RequestKind::Write {
                 key,
                 record,

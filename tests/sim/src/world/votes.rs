@@ -37,7 +37,10 @@ impl World {
             (ReplyKind::Register(RegisterReply::Vote { ballot, .. }), Some((key, _))) => {
                 ballot.map(|ballot| (key, ballot)).into_iter().collect()
             }
-            (ReplyKind::Register(RegisterReply::Promised(record)), Some((key, Some(ballot)))) => {
+            // A quick promise allows votes for copies; `check_proposal` covers it.
+            (ReplyKind::Register(RegisterReply::Promised(record)), Some((key, Some(ballot))))
+                if !self.ballots.is_quick((node, to, reply.op, reply.ring)) =>
+            {
                 let (close, reported) = (self.close_of(at.node, &key), record.as_ref());
                 let (replica, reported) = ((node, reply.ring, key), reported.map(Record::version));
                 let agrees = self.votes.promised(replica, ballot, reported, close);
@@ -68,6 +71,39 @@ impl World {
             let what = format!("{node} votes for {ballot} of {key:?} before it is durable");
             self.fail(Violation::new(Invariant::Durable, what));
         }
+    }
+
+    /// Checks that a proposal after a quick prepare has taken every replica's register into account.
+    pub(super) fn check_proposal(&mut self, at: Place, key: &RecordKey, ballot: Version) {
+        let Some(view) = self.placed_at(at).map(|placed| placed.view.clone()) else {
+            return;
+        };
+        let stored = |node: usize| {
+            self.nodes[node]
+                .disk
+                .visible
+                .records
+                .get(key)
+                .map(Record::version)
+        };
+        // Registers up to any close may be collected.
+        let close = (0..self.nodes.len())
+            .map(|node| self.close_of(node, key))
+            .max();
+        let others: Vec<Version> = (0..self.nodes.len())
+            .filter(|&node| {
+                view.keeps(
+                    self.nodes[node].member.id,
+                    key.bucket,
+                    view.ring.partition(key.token),
+                )
+            })
+            .filter_map(stored)
+            .filter(|stored| Some(stored.hlc) > close)
+            .collect();
+        let own = stored(at.node);
+        let is_complete = self.ballots.proposed((key, ballot), own, others);
+        self.check(is_complete);
     }
 
     /// Slows a disk down when it stores a copied register, so that prepares and scans overlap with the copy.

@@ -10,7 +10,7 @@ use super::cache::Chosen;
 use super::leases::LeaseId;
 use super::queue::{Holds, WAITER_BYTES, Waiter};
 use super::stragglers::Round;
-use super::{mutants, replies};
+use super::{mutants, prepare, replies};
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
@@ -18,7 +18,7 @@ use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::effects::{Owner, RequestHeader};
 use crate::types::hlc::Hlc;
-use crate::types::quorum::{Need, Tally, Verdict};
+use crate::types::quorum::{Need, PerReplica, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::rng::Rng;
 use crate::types::time::{MS, Mono, SECOND};
@@ -78,6 +78,7 @@ pub(super) struct Proposal {
     phase: Phase,
     /// Has a new operation id in each phase.
     header: RequestHeader,
+    asked_at: Mono,
     acceptors: Need,
     tally: Tally,
     /// The acceptors that were asked to pass the last accept on within their regions.
@@ -118,6 +119,7 @@ impl Proposal {
                 deadline: cx.now.mono,
                 trace,
             },
+            asked_at: cx.now.mono,
             acceptors: Need::default(),
             tally: Tally::default(),
             relays: Vec::new(),
@@ -302,6 +304,10 @@ impl Proposal {
                 return self.continue_from(cx, next, state, true);
             }
         }
+        self.prepare(cx, prepare::can_be_quick(cx, &self.key));
+    }
+
+    fn prepare(&mut self, cx: &mut OpCx<'_>, is_quick: bool) {
         // The clock may have jumped while the requests waited, and a ballot would keep its time.
         if !cx.topo.clock_fit {
             return self.abort(cx, &ReplyKind::Refused(Refusal::ClockDrift));
@@ -311,6 +317,10 @@ impl Proposal {
         let clock = cx.fx.clock.peek(cx.now.wall);
         self.highest_ballot = clock.max(Hlc(self.highest_ballot.0.saturating_add(1)));
         let ballot = first_ballot(self.highest_ballot, cx.topo.node());
+        if is_quick {
+            let request = AcceptorRequest::QuickPrepare { ballot, clock };
+            return self.broadcast(cx, "quick_prepare", request);
+        }
         // A read gets here when the value has expired, or when an existing promise blocks it.
         let for_deletion = self
             .waiters
@@ -382,9 +392,20 @@ impl Proposal {
         self.set_timer(cx, None);
         self.header.op = cx.fx.new_op();
         self.phase = Phase::Asking(request);
-        self.tally = self.acceptors.tally();
-        self.disk_full = false;
+        self.tally = if self.is_preparing_quickly() {
+            prepare::quick_tally(cx, &self.acceptors)
+        } else {
+            self.acceptors.tally()
+        };
+        (self.asked_at, self.disk_full) = (cx.now.mono, false);
         self.send(cx, true);
+    }
+
+    fn is_preparing_quickly(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Asking(AcceptorRequest::QuickPrepare { .. })
+        )
     }
 
     /// Sends the current request to the acceptors that have not replied. A value is relayed only the first time.
@@ -406,9 +427,11 @@ impl Proposal {
         };
         let relays = is_first && matches!(request, AcceptorRequest::Accept { .. });
         let mut remote = Vec::new();
-        let mut nodes: Vec<NodeId> = self.tally.silent().collect();
+        let mut nodes: PerReplica<NodeId> = self.tally.silent().collect();
         if !is_first {
-            cx.limit_resend(&mut nodes, request.weight());
+            let mut resent = nodes.into_vec();
+            cx.limit_resend(&mut resent, request.weight());
+            nodes = resent.into();
         }
         for node in nodes {
             if relays && cx.topo.is_remote(node) {
@@ -443,12 +466,22 @@ impl Proposal {
         let is_accept = matches!(request, AcceptorRequest::Accept { .. });
         match (
             reply.kind,
-            matches!(request, AcceptorRequest::Prepare { .. }),
+            matches!(
+                request,
+                AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. }
+            ),
         ) {
             (ReplyKind::Register(RegisterReply::Promised(record)), true) => {
                 self.register_bytes = self.register_bytes.max(record.as_ref().map(Record::len));
                 self.promises.push((reply.floor, record));
                 self.tally.ack(from);
+                if self.is_preparing_quickly() {
+                    cx.latency.mark_punctual(from);
+                    if self.promises.len() == self.acceptors.nodes().len() / 2 + 1 {
+                        let at = prepare::straggler_deadline(self.asked_at, cx.now.mono);
+                        self.set_timer(cx, self.wake.min(Some(at)));
+                    }
+                }
             }
             (ReplyKind::Register(RegisterReply::Accepted), false) => _ = self.tally.ack(from),
             (ReplyKind::Register(RegisterReply::Archived(receipts)), false) => {
@@ -489,8 +522,11 @@ impl Proposal {
 
     fn on_majority(&mut self, cx: &mut OpCx<'_>) {
         match std::mem::replace(&mut self.phase, Phase::Idle) {
-            Phase::Asking(AcceptorRequest::Prepare { ballot, .. }) => {
-                return match latest_state(cx, &std::mem::take(&mut self.promises)) {
+            Phase::Asking(
+                AcceptorRequest::Prepare { ballot, .. }
+                | AcceptorRequest::QuickPrepare { ballot, .. },
+            ) => {
+                return match prepare::latest_state(cx, &std::mem::take(&mut self.promises)) {
                     Some(state) => {
                         let is_chosen = cx.topo.has(Mutant::UnchosenReceiptsArchived);
                         self.continue_from(cx, ballot, state, is_chosen);
@@ -560,6 +596,12 @@ impl Proposal {
         if matches!(self.phase, Phase::Backoff | Phase::Parked) {
             self.start_round(cx);
         } else if self.has_waiters(cx) {
+            if self.is_preparing_quickly() {
+                for node in self.tally.silent() {
+                    cx.latency.mark_late(node, cx.now.mono);
+                }
+                return self.prepare(cx, false);
+            }
             for relay in self
                 .tally
                 .silent()
@@ -572,6 +614,9 @@ impl Proposal {
     }
 
     fn give_up(&mut self, cx: &mut OpCx<'_>) {
+        if self.is_preparing_quickly() {
+            return self.prepare(cx, false);
+        }
         let reply = RegisterReply::NoQuorum {
             received: self.tally.received(),
             disk_full: self.disk_full,
@@ -596,21 +641,5 @@ impl Proposal {
             std::mem::replace(&mut self.wake, at),
             at,
         );
-    }
-}
-
-/// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest
-/// floor, only acceptors with that floor count: the others' records there may have been deleted.
-fn latest_state(cx: &OpCx<'_>, promises: &[(Hlc, Option<Record>)]) -> Option<State> {
-    let highest = promises.iter().map(|(floor, _)| *floor).max()?;
-    let valid = promises.iter().filter_map(|(floor, record)| {
-        record
-            .as_ref()
-            .filter(|record| *floor == highest || record.version().hlc > highest)
-    });
-    match valid.max_by_key(|record| record.version()) {
-        Some(record) => State::decode(record),
-        None if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
-        None => Some(State::absent(highest)),
     }
 }

@@ -1,0 +1,60 @@
+//! The two ways to prepare a ballot, and the state that the promises show.
+//!
+//! A *quick* prepare needs no fsync, but a promise from every acceptor. No state between the highest reported one and its
+//! ballot can then exist anywhere, now or later. With only a majority such a state could be copied, and the acceptors would
+//! need a stored promise to know that it is no vote.
+
+use torc_ring::Feature;
+
+use crate::conflict::register::State;
+use crate::mutant::Mutant;
+use crate::shard::coordinator::OpCx;
+use crate::types::hlc::Hlc;
+use crate::types::quorum::{Need, Tally};
+use crate::types::record::Record;
+use crate::types::time::{MS, Mono};
+use crate::wire::message::RecordKey;
+
+/// The least time that a quick prepare waits for the other acceptors once a majority has promised, in microseconds.
+const STRAGGLER_WAIT_MIN: u64 = 5 * MS;
+
+/// Returns whether every replica of the key is an acceptor that is likely to reply at once.
+pub(super) fn can_be_quick(cx: &OpCx<'_>, key: &RecordKey) -> bool {
+    let is_prompt = |&node| {
+        !cx.topo.dead.contains(&node)
+            && !cx.topo.is_remote(node)
+            && !cx.latency.is_silent(node)
+            && !cx.latency.is_late(node, cx.now.mono)
+    };
+    let owners = cx.topo.steady_owners(cx.topo.tree_of(key));
+    cx.topo.supports(Feature::QuickPrepare) && owners.is_some_and(|it| it.iter().all(is_prompt))
+}
+
+/// Returns the promises that a quick prepare needs.
+pub(super) fn quick_tally(cx: &OpCx<'_>, acceptors: &Need) -> Tally {
+    if cx.topo.has(Mutant::QuickPrepareOfMajority) {
+        return acceptors.tally();
+    }
+    Tally::new(acceptors.nodes(), acceptors.nodes().len())
+}
+
+/// Returns when a quick prepare that has just got a majority gives way to a durable one.
+pub(super) fn straggler_deadline(began: Mono, now: Mono) -> Mono {
+    now.plus(STRAGGLER_WAIT_MIN.max(2 * now.since(began)))
+}
+
+/// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest
+/// floor, only acceptors with that floor count: the others' records there may have been deleted.
+pub(super) fn latest_state(cx: &OpCx<'_>, promises: &[(Hlc, Option<Record>)]) -> Option<State> {
+    let highest = promises.iter().map(|(floor, _)| *floor).max()?;
+    let valid = promises.iter().filter_map(|(floor, record)| {
+        record
+            .as_ref()
+            .filter(|record| *floor == highest || record.version().hlc > highest)
+    });
+    match valid.max_by_key(|record| record.version()) {
+        Some(record) => State::decode(record),
+        None if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
+        None => Some(State::absent(highest)),
+    }
+}

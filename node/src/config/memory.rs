@@ -39,7 +39,8 @@ impl MemoryShares {
             merkle_trees: (memory / 16).min(64 * MIB),
             commit_queue: (memory / 8).min(128 * MIB),
             peer_queue: (memory / 16).clamp(16 * MIB, 512 * MIB),
-            ballot_cache: (memory / 32).min(64 * MIB),
+            ballot_cache: memory / 32,
+            indexed_keys: memory / 128,
             page_cache: memory / 32,
         }
     }

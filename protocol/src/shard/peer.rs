@@ -132,7 +132,8 @@ impl Shard {
         if let RequestKind::StandIn { .. } = request.kind {
             self.on_stand_in(from, request);
         } else if let RequestKind::Proposer { .. } = request.kind {
-            self.proposer.on_request(op!(self), from, request);
+            self.proposer
+                .on_request(op!(self), &self.floors, from, request);
         } else if let RequestKind::Renew(lease) = request.kind {
             self.proposer.on_renew(op!(self), from, lease);
         } else if let RequestKind::Quiesce(bucket) = request.kind {

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use torc_ring::{BucketId, Feature, NodeId};
 
-use self::cache::BallotCache;
+use self::cache::{BallotCache, Cached};
 use self::leases::Leases;
 use self::proposal::{Deferral, Proposal};
 use self::queue::Waiter;
@@ -18,6 +18,7 @@ use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::OpCx;
 use crate::shard::effects::Owner;
+use crate::shard::local::floors::Floors;
 use crate::shard::settings::ShardSettings;
 use crate::types::time::Mono;
 use crate::types::version::Version;
@@ -45,8 +46,8 @@ pub(crate) struct Proposer {
     stragglers: Stragglers,
     turns: Turns,
     leases: Leases,
-    /// The proposals that wait for the size of their register.
-    sizing: BTreeMap<ReadId, OpId>,
+    /// The proposals that wait for this replica's copy of their register.
+    reads: BTreeMap<ReadId, OpId>,
 }
 
 impl Proposer {
@@ -59,12 +60,18 @@ impl Proposer {
             stragglers: Stragglers::default(),
             turns: Turns::default(),
             leases: Leases::default(),
-            sizing: BTreeMap::new(),
+            reads: BTreeMap::new(),
         }
     }
 
     /// Handles a request that a coordinator has forwarded.
-    pub(crate) fn on_request(&mut self, cx: &mut OpCx<'_>, node: NodeId, request: Request) {
+    pub(crate) fn on_request(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        floors: &Floors,
+        node: NodeId,
+        request: Request,
+    ) {
         let Request {
             op,
             ring,
@@ -120,13 +127,14 @@ impl Proposer {
             let running = current.and_then(|id| self.take(id));
             let mut proposal = running.unwrap_or_else(|| {
                 let must_size = self.proposals.len() >= cx.topo.settings.unsized_rounds_max;
-                Box::new(Proposal::new(
-                    cx,
-                    &key,
-                    trace.0,
-                    self.cache.take(&key),
-                    must_size,
-                ))
+                let (key, cached) = match self.cache.take(&key) {
+                    Some((key, cached)) => (key, Some(cached)),
+                    None => (key.detached(), None),
+                };
+                // The acceptors would reject a ballot that they have closed.
+                let close = floors.mark(cx.topo.tree_of(&key)).close;
+                let cached = cached.filter(|it| it.ballot().hlc > close);
+                Box::new(Proposal::new(cx, key, trace.0, cached, must_size))
             });
             proposal.enqueue(cx, waiter);
             self.put_back(cx, proposal);
@@ -182,19 +190,15 @@ impl Proposer {
         self.stragglers.on_reply(cx, op, from, is_accepted);
     }
 
-    /// Handles this replica's copy of a register, which only serves as an estimate of its size.
+    /// Handles this replica's copy of a register.
     pub(crate) fn on_read(
         &mut self,
         cx: &mut OpCx<'_>,
         id: ReadId,
         result: &Result<Found, StoreError>,
     ) {
-        if let Some(mut proposal) = self.sizing.remove(&id).and_then(|op| self.take(op)) {
-            let bytes = match result {
-                Ok(Found::Record(Some(record))) => record.len(),
-                _ => 0,
-            };
-            proposal.on_size(cx, bytes);
+        if let Some(mut proposal) = self.reads.remove(&id).and_then(|op| self.take(op)) {
+            proposal.on_own_register(cx, result.as_ref().ok().and_then(Found::record));
             self.put_back(cx, proposal);
         }
     }
@@ -216,12 +220,10 @@ impl Proposer {
             .and_then(|op| self.proposals.get_mut(op))
         {
             proposal.on_outbid(rival);
-        } else if let Some(chosen) = self
-            .cache
-            .take(key)
-            .filter(|it| it.record.version() > rival)
+        } else if let Some((key, cached)) = self.cache.take(key)
+            && cached.ballot() > rival
         {
-            self.cache.insert(key, chosen);
+            self.cache.insert(key, cached);
         }
     }
 
@@ -241,7 +243,7 @@ impl Proposer {
             proposal.abort(cx, &refusal);
         }
         self.by_key.clear();
-        self.sizing.clear();
+        self.reads.clear();
         self.turns = Turns::default();
         self.queued_bytes = 0;
         if !cx.topo.has(Mutant::BallotSurvivesConfig) {
@@ -278,9 +280,9 @@ impl Proposer {
         }
         if let Some(op) = proposal.current_op() {
             match proposal.take_deferral() {
-                Some(Deferral::Size) => {
+                Some(Deferral::Read) => {
                     let read = cx.fx.read(Owner::Proposer, Query::Record(key.clone()));
-                    self.sizing.insert(read, op);
+                    self.reads.insert(read, op);
                 }
                 Some(Deferral::Turn) => self.turns.wait(key.bucket, op, cx.now.mono),
                 None => {}
@@ -291,7 +293,7 @@ impl Proposer {
         } else {
             self.by_key.remove(&key);
             if let Some(chosen) = proposal.take_chosen() {
-                self.cache.insert(&key, chosen);
+                self.cache.insert(key, Cached::Chosen(chosen));
             }
         }
     }

@@ -399,6 +399,10 @@ impl World {
             (settings.large_round_bytes, settings.unsized_rounds_max) = (64, 1);
             settings.large_rounds_bytes_max = 512;
         }
+        if plan.seed % 3 == 2 {
+            // Holds a few ballots, and no register.
+            settings.ballot_cache_bytes = 1 << 10;
+        }
         // Opening a store syncs what it replays.
         this.disk.sync();
         settings.seed = seed.wrapping_add(u64::from(index) << 32);

@@ -35,6 +35,7 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::ScanVotesUnsynced | Mutant::CopyVotesUnsynced => {
             plan.conflict == ConflictMode::Linearizable && !plan.fsync
         }
+        Mutant::StaleRegisterContinued => plan.seed % 3 == 2,
         Mutant::RemoteStandIn => plan.sloppy,
         Mutant::DigestOfVersion => plan.faults.twins > 0,
         Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,

@@ -7,6 +7,7 @@ use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::record::Record;
+use crate::types::version::Version;
 
 /// Continues from a rejected proposal under a higher ballot, as if it had been chosen.
 pub(super) fn skip_prepare(
@@ -34,4 +35,10 @@ pub(super) fn apply_again(
 ) -> Option<Outcome> {
     topo.has(Mutant::RetryAppliedTwice)
         .then(|| state.apply_keyed(update, context))
+}
+
+/// Takes this replica's register for the one that was chosen under `ballot`.
+pub(super) fn under_ballot(topo: &Topology, own: &Record, ballot: Version) -> Option<Record> {
+    let is_stale = topo.has(Mutant::StaleRegisterContinued) && own.version() < ballot;
+    Some(is_stale.then(|| State::decode(own))??.to_record(ballot))
 }

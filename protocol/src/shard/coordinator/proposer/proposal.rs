@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use torc_ring::NodeId;
 
-use super::cache::Chosen;
+use super::cache::{Cached, Chosen};
 use super::leases::LeaseId;
 use super::queue::{Holds, WAITER_BYTES, Waiter};
 use super::stragglers::Round;
@@ -43,7 +43,7 @@ enum Phase {
     Backoff,
     /// All requests wait for an intent or a hold, or only holds remain.
     Parked,
-    /// Waits for the size of the register, or for its turn. The proposer has yet to see to that while `is_new`.
+    /// Waits for this replica's copy of the register, or for its turn. The proposer has yet to see to that while `is_new`.
     Deferred {
         is_new: bool,
     },
@@ -53,7 +53,7 @@ enum Phase {
 
 /// The reason that a round has not started.
 pub(super) enum Deferral {
-    Size,
+    Read,
     Turn,
 }
 
@@ -64,6 +64,8 @@ pub(super) struct Proposal {
     holds: Holds,
     queued_bytes: usize,
     chosen: Option<Chosen>,
+    /// The ballot of a chosen state that has yet to be read from this replica.
+    chosen_ballot: Option<Version>,
     /// The next ballot must be above this.
     highest_ballot: Hlc,
     /// A ballot that an acceptor has promised, learned after its round had a majority.
@@ -94,21 +96,26 @@ pub(super) struct Proposal {
 impl Proposal {
     pub(super) fn new(
         cx: &OpCx<'_>,
-        key: &RecordKey,
+        key: RecordKey,
         trace: Bytes,
-        chosen: Option<Chosen>,
+        cached: Option<Cached>,
         must_size: bool,
     ) -> Self {
-        let known_bytes = chosen.as_ref().map(|chosen| chosen.record.len());
+        let (register_bytes, chosen, chosen_ballot) = match cached {
+            Some(Cached::Chosen(chosen)) => (Some(chosen.record.len()), Some(chosen), None),
+            Some(Cached::Ballot(ballot)) => (None, None, Some(ballot)),
+            None => ((!must_size).then_some(0), None, None),
+        };
         Self {
-            register_bytes: known_bytes.or((!must_size).then_some(0)),
+            register_bytes,
             has_turn: false,
             turn_bytes: 0,
-            key: key.detached(),
-            waiters: Vec::new(),
+            key,
+            waiters: Vec::with_capacity(1),
             holds: Holds::default(),
             queued_bytes: 0,
             chosen,
+            chosen_ballot,
             highest_ballot: Hlc(0),
             outbid: None,
             conflicts: 0,
@@ -206,12 +213,21 @@ impl Proposal {
         *is_new = false;
         Some(
             self.register_bytes
-                .map_or(Deferral::Size, |_| Deferral::Turn),
+                .map_or(Deferral::Read, |_| Deferral::Turn),
         )
     }
 
-    pub(super) fn on_size(&mut self, cx: &mut OpCx<'_>, bytes: usize) {
-        self.register_bytes = Some(bytes);
+    /// Continues with this replica's register. It is the chosen state if it has that ballot, and otherwise an estimate of
+    /// its size.
+    pub(super) fn on_own_register(&mut self, cx: &mut OpCx<'_>, own: Option<&Record>) {
+        self.register_bytes = Some(own.map_or(0, Record::len));
+        if let Some((ballot, own)) = self.chosen_ballot.take().zip(own) {
+            let own = mutants::under_ballot(cx.topo, own, ballot).unwrap_or_else(|| own.clone());
+            self.chosen = (own.version() == ballot).then(|| Chosen {
+                record: own,
+                acceptors: cx.acceptors(&self.key),
+            });
+        }
         self.start_round(cx);
     }
 

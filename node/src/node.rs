@@ -549,6 +549,7 @@ fn shard_settings(
         tree_bytes_max: shares.merkle_trees as usize / count,
         queued_bytes_max: queued_bytes_max(settings.memory, count),
         ballot_cache_bytes: shares.ballot_cache as usize / count,
+        indexed_keys_bytes: shares.indexed_keys as usize / count,
         ..ShardSettings::new(node, index as u8, count as u8)
     })
 }

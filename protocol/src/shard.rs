@@ -542,6 +542,7 @@ impl Shard {
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
         let earlier = self.topo.set_view(view);
+        self.known.indexed.clear();
         if earlier.is_none() {
             // The config tells which of the restored markers belong to this shard.
             let (topo, bits) = (&self.topo, self.topo.partition_bits());

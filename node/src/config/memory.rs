@@ -24,6 +24,8 @@ pub(crate) struct MemoryShares {
     /// For each of the queues that hold requests of peers, and for the messages to one peer.
     pub(crate) peer_queue: u64,
     pub(crate) ballot_cache: u64,
+    /// For remembering which keys have an index entry.
+    pub(crate) indexed_keys: u64,
     /// For the pages of collections.
     pub(crate) page_cache: u64,
 }

@@ -10,6 +10,7 @@ use crate::mutant::Mutant;
 use crate::shard::effects::{Effects, Notice, Owner};
 use crate::shard::local::copies::Copies;
 use crate::shard::local::floors::Floors;
+use crate::shard::local::index::IndexedKeys;
 use crate::shard::local::newest::Newest;
 use crate::shard::local::promises::Promises;
 use crate::shard::local::trees::Trees;
@@ -36,6 +37,7 @@ pub(crate) struct Known {
     pub(crate) newest: Newest,
     pub(crate) promises: Promises,
     pub(crate) copies: Copies,
+    pub(crate) indexed: IndexedKeys,
 }
 
 impl Known {
@@ -43,6 +45,7 @@ impl Known {
         Self {
             promises: Promises::new(topo, newest.earlier()),
             copies: Copies::default(),
+            indexed: IndexedKeys::new(&topo.settings),
             newest,
         }
     }
@@ -50,6 +53,7 @@ impl Known {
     pub(crate) fn on_committed(&mut self, id: CommitId, ok: bool) {
         self.newest.on_committed(id, ok);
         self.copies.on_committed(id);
+        self.indexed.on_committed(id, ok);
     }
 }
 
@@ -120,7 +124,8 @@ impl LocalCx<'_> {
             }
         }
         let id = self.fx.new_commit(owner);
-        let maybe_deleted = index::append_entries(self.topo, owner, &mut writes);
+        let maybe_deleted =
+            (self.known.indexed).append_entries(self.topo, (owner, id), &mut writes);
         if !maybe_deleted.is_empty() {
             self.fx.notify(Notice::DeletionsMerged(id, maybe_deleted));
         }

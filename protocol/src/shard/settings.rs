@@ -63,8 +63,10 @@ pub struct ShardSettings {
     pub tree_bytes_max: usize,
     /// Memory for the requests that wait for the proposer, and likewise for the acceptor and for sibling writes, in bytes.
     pub queued_bytes_max: usize,
-    /// Memory for the proposer's cache of chosen registers, in bytes.
+    /// Memory for the proposer's cache of chosen ballots and their registers, in bytes.
     pub ballot_cache_bytes: usize,
+    /// Memory for remembering which keys have an index entry, in bytes.
+    pub indexed_keys_bytes: usize,
     /// Adds a change feed entry to the batch of every record that this node stores as a current replica.
     pub change_feed: bool,
     /// The buckets whose change logs are on disk at startup.
@@ -117,6 +119,7 @@ impl ShardSettings {
             tree_bytes_max: 64 << 20,
             queued_bytes_max: 128 << 20,
             ballot_cache_bytes: (64 << 20) / usize::from(count.max(1)),
+            indexed_keys_bytes: 64 << 10,
             change_feed: false,
             change_logs: Vec::new(),
             always_fsyncs: true,

@@ -1,4 +1,4 @@
-"""Temporary torc, etcd and Nginx servers on loopback."""
+"""Temporary torc, etcd, Valkey and Nginx servers on loopback."""
 
 import contextlib
 import json
@@ -368,3 +368,26 @@ class Etcd(Cluster):
         if len(leaders) != 1:
             raise BenchError(f"etcd has {len(leaders)} leaders")
         return leaders
+
+
+class Valkey(Cluster):
+    """A primary that fsyncs each write before it replies, and replicas that it does not wait for."""
+
+    target = "redis"
+    has_range_scans = False
+
+    def start_node(self, node: Node) -> None:
+        (directory := self.directory / node.name).mkdir(exist_ok=True)
+        command = [self.server.binary, "--bind", HOST, "--port", str(node.port), "--dir", str(directory), "--save", ""]
+        command += ["--appendonly", "yes", "--appendfsync", "always", "--repl-diskless-sync-delay", "0"]
+        if node is not self.nodes[0]:
+            command += ["--replicaof", HOST, str(self.nodes[0].port)]
+        node.process = spawn(command, self.log(node), self.directory)
+
+    def is_ready(self) -> bool:
+        with socket.create_connection((HOST, self.nodes[0].port), timeout=30) as connection:
+            connection.sendall(b"INFO replication\r\n")
+            return connection.recv(1 << 16).count(b"state=online") == len(self.nodes) - 1
+
+    def addresses(self) -> str:
+        return f"{HOST}:{self.nodes[0].port}"

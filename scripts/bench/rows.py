@@ -401,9 +401,9 @@ def exchange(connection: HTTPConnection, method: str, path: str, body: str | Non
     return response.getheader("ETag", "")
 
 
-def transfers(bench: Bench) -> Result:
+def transfers(bench: Bench, keys: int | None = None) -> Result:
     """Opens the accounts, then measures transfers between them."""
-    load = Load("transfer=1", 10)
+    load = Load("transfer=1", 10, keys=keys)
     if bench.first_turn:
         bench.run(load, 0.001)
     return bench.measure(load)
@@ -551,6 +551,7 @@ class Row:
     measure: Callable[[Bench], Result]
     on_etcd: bool = True
     on_nginx: bool = False
+    on_valkey: bool = False
     # The row that this one is compared with. It is selected with this row, and the two take turns.
     baseline: str | None = None
     # Whether it has only one turn.
@@ -573,6 +574,7 @@ class Stage:
     settings: dict[str, str] = field(default_factory=dict)
     # Whether the nodes serve the Redis protocol.
     resp: bool = False
+    kind: type[Torc] = Torc
 
 
 def row(name: str, description: str, load: Load, *, on_etcd: bool = True) -> Row:
@@ -591,7 +593,7 @@ STAGES = [
     Stage(
         "small",
         [
-            Row("get", "GET, 1 KiB, 20,000 keys", GET, on_nginx=True),
+            Row("get", "GET, 1 KiB, 20,000 keys", GET, on_nginx=True, on_valkey=True),
             row("get-one", "GET with r=one, 20,000 keys", Load("get=1", flags=("-r", "one")), on_etcd=False),
             row("put", "PUT, 1 KiB, 20,000 keys", Load("put=1")),
             row("ycsb-e", "YCSB E, 20,000 keys", YCSB_E),

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures torc, optionally beside other builds or settings, etcd, Nginx and an earlier run.
+"""Measures torc, optionally beside other builds or settings, etcd, Valkey, Nginx and an earlier run.
 
 Prints Markdown tables. All subjects of a stage run at the same time and are measured in alternating turns. The
 others stay idle meanwhile, because pausing them would trigger failure detection and repair. A figure is the median
@@ -30,13 +30,15 @@ from typing import Any
 import chart
 import counters
 import data_rows
+import deployment_rows
 import resp_rows
 import rows as http_rows
 import tables
-from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported
+from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported, Valkey
 from rows import Bench, Result, Row, Scale, Stage
 
-STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES]
+STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_rows.STAGES]
+OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}
 
@@ -99,6 +101,7 @@ def parse_arguments() -> argparse.Namespace:
     )
     add("--durability", choices=["fsync", "interval", "os"], default="fsync", help="of torc (default: fsync)")
     add("--etcd", metavar="BINARY", nargs="?", const="etcd", help="also run the applicable rows on three etcd nodes")
+    add("--valkey", metavar="BINARY", nargs="?", const="valkey-server", help="also run some rows on three Valkey nodes")
     add("--nginx", metavar="BINARY", nargs="?", const="nginx", help="also run `get` on a bare Nginx")
     add("--before", metavar="FILE", type=Path, help="JSON of an earlier run, to show beside this one")
     add("--json", metavar="FILE", type=Path, help="write the results here, after every row")
@@ -148,7 +151,7 @@ def plan(stage: Stage, selection: set[str], subject: str) -> list[Row]:
     wanted = selection | {row.baseline for row in stage.rows if row.name in selection}
     planned: list[Row] = []
     for row in reversed(stage.rows):
-        applies = {"etcd": row.on_etcd, "nginx": row.on_nginx}.get(subject, True)
+        applies = {"etcd": row.on_etcd, "nginx": row.on_nginx, "valkey": row.on_valkey}.get(subject, True)
         if applies and (row.name in wanted or (row.loads and planned)):
             planned.insert(0, row)
     return planned
@@ -168,7 +171,7 @@ class Run:
             name: Server(server.binary or arguments.torc, settings | server.settings, server.environment)
             for name, server in [("torc", Server("")), *arguments.variant]
         }
-        self.servers |= {name: Server(binary) for name in ("etcd", "nginx") if (binary := getattr(arguments, name))}
+        self.servers |= {name: Server(binary) for name in OTHERS if (binary := getattr(arguments, name))}
         self.subjects = {name: self.describe(name, server) for name, server in self.servers.items()}
         if arguments.before:
             earlier = read_report([arguments.before])
@@ -216,7 +219,7 @@ class Run:
         self.save()
 
     def prepare(self, stage: Stage, subject: str, stack: contextlib.ExitStack) -> Bench:
-        kind: type[Cluster] = Etcd if subject == "etcd" else Nginx if subject == "nginx" else Torc
+        kind = OTHERS.get(subject, stage.kind)
         nodes = len(os.sched_getaffinity(0)) if kind is Nginx else self.scale.nodes(stage.nodes)
         server = replace(self.servers[subject], settings=stage.settings | self.servers[subject].settings)
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="torc-bench-")))

@@ -11,7 +11,7 @@ Result = dict[str, Any]
 Results = dict[str, dict[str, Result]]
 
 # The subjects other than torc and its variants.
-REFERENCES = ["etcd", "nginx", "before"]
+REFERENCES = ["etcd", "valkey", "nginx", "before"]
 COLUMNS = {
     "per_second": "ops/s",
     "mb_per_second": "MB/s",
@@ -25,6 +25,12 @@ COLUMNS = {
     "delivered_per_write": "items per write",
     "cpu_us": "CPU µs/op",
     "cpu_us_net": "CPU µs/op less idle",
+    "generator_cpu_us": "client CPU µs/op",
+    "fsyncs": "p50 in fsyncs",
+    "allocations": "allocations/op",
+    "system_calls": "system calls/op",
+    "record_reads": "record reads/op",
+    "keys_written": "RocksDB keys/op",
     "switches": "switches/op",
     "peer_bytes": "peer B/op",
     "block_misses": "block cache misses/op",
@@ -48,6 +54,7 @@ COLUMNS = {
 SUMMARY = [
     *("per_second", "p99_ms", "cpu_us", "switches", "amplification", "amplification_settled", "idle_cpu_percent"),
     *("gap_ms", "lag_ms", "added_cpu_percent", "elapsed_seconds", "cpu_seconds", "peak_of_memory", "disk_mib"),
+    *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written"),
 ]
 RATIOS = ["per_second", "p50_ms", "p99_ms", "cpu_us", "switches", "amplification", "idle_cpu_percent", "cpu_seconds"]
 TOTALS = ["succeeded", "errors", "refused", "unknown_outcomes", "missing"]
@@ -71,6 +78,7 @@ class Aim:
 RESP_AIMS = [("resp-get", 1.3, "wrk-get"), ("resp-set", 1.3, "wrk-put"), ("resp-get-16", 3, "wrk-get")]
 GROWTH = [("load", "disk_mib"), ("memory", "peak_rss_mib"), ("get", "cpu_us"), ("put", "cpu_us")]
 GROWTH += [(row, field) for row in ("restart", "repair", "replace") for field in ("elapsed_seconds", "cpu_seconds")]
+ALLOCATIONS = {"get": 20, "put": 35, "cas": 125, "transfer": 410}
 AIMS = [
     Aim("get", "cpu_us", "≤", 1, other_subject="before"),
     Aim("put", "cpu_us", "≤", 1, other_subject="before"),
@@ -101,6 +109,15 @@ AIMS = [
     Aim("cas", "per_second", "≥", 4, other_subject="etcd"),
     Aim("get-linearizable", "per_second", "≥", 3, other_subject="etcd"),
     Aim("transfer", "per_second", "≥", 1.5, other_subject="etcd"),
+    *(Aim(row, "per_second", "≥", 3, other_subject="etcd") for row in ("put-linearizable", "put-new")),
+    Aim("slow-put", "fsyncs", "≤", 1.2),
+    Aim("slow-put-new-alone", "fsyncs", "≤", 1.2),
+    Aim("slow-transfer", "fsyncs", "≤", 2.5),
+    *(Aim(f"{row}-2-threads", "cpu_us", "≤", 1.1, f"{row}-1-thread") for row in ("get", "put")),
+    *(Aim(f"{row}-client", "generator_cpu_us", "≤", 20) for row in ("get", "put")),
+    *(Aim(f"count-{row}", "allocations", "≤", bound) for row, bound in ALLOCATIONS.items()),
+    Aim("count-cas", "record_reads", "≤", 5),
+    Aim("count-transfer", "record_reads", "≤", 21.5),
     Aim("incr-hot", "per_second", "≥", 1, "incr"),
     Aim("failover", "gap_ms", "≤", 300),
     Aim("put-changes", "cpu_us", "≤", 1.15, "put-unlogged"),

@@ -71,10 +71,12 @@ class AsyncBucket:
         with self._reads.reading(self._operations, key) as member:
             if member:
                 group = self._reads.join(member, asyncio.get_running_loop(), self._operations.bucket, r)
-                if group.members[0] is member:
-                    with self._reads.leading(group):
+                if member.leads:
+                    try:
                         await asyncio.sleep(0)
                         await self._run(self._reads.send(group, self._operations, r))
+                    finally:
+                        self._reads.leave(member)
                 else:
                     # The leader's request has a timeout.
                     await group.done.wait()
@@ -243,7 +245,12 @@ class AsyncClient:
         return AsyncBucket(self._http, Operations(self._nodes, name), self._reads)
 
     async def aclose(self) -> None:
-        self._http.close()
+        try:
+            if self._reads.groups:
+                # Reads that have begun are sent first.
+                await asyncio.sleep(0)
+        finally:
+            self._http.close()
 
     async def __aenter__(self) -> Self:
         return self

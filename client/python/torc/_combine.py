@@ -10,9 +10,10 @@ import contextlib
 import json
 import math
 import os
+import queue
 import time
 from collections.abc import Callable, Hashable, Iterator
-from typing import Generic, Protocol, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from ._errors import TorcError
 from ._nodes import Steps
@@ -37,6 +38,20 @@ class Signal(Protocol):
 Event = TypeVar("Event", bound=Signal)
 
 
+class Permits:
+    """Each `set` ends one `wait`. An exception from a signal handler could leave a `threading.Event` locked."""
+
+    def __init__(self) -> None:
+        self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def set(self) -> None:
+        self._permits.put(None)
+
+    def wait(self, timeout: float) -> None:
+        with contextlib.suppress(queue.Empty):
+            self._permits.get(timeout=timeout)
+
+
 class Member:
     """One read. Its `value` counts only if it `is_answered`."""
 
@@ -44,6 +59,7 @@ class Member:
         self.line = line
         self.is_answered = False
         self.value: Value | None = None
+        self.leads: Group[Any] | None = None
 
 
 class Group(Generic[Event]):
@@ -108,17 +124,16 @@ class Combiner(Generic[Event]):
         if group and len(group.members) < KEYS_MAX:
             group.members.append(member)
         else:
-            group = self.groups[name] = Group(name, member, self.new_event())
+            group = member.leads = Group(name, member, self.new_event())
+            self.groups[name] = group
         return group
 
-    @contextlib.contextmanager
-    def leading(self, group: Group[Event]) -> Iterator[None]:
-        """Releases the other members, however the leader ends."""
-        try:
-            yield
-        finally:
+    def leave(self, member: Member) -> None:
+        """Releases the members of the group that this one leads, if any. It may be repeated."""
+        if group := member.leads:
             self.close(group)
-            group.done.set()
+            for _ in group.members:
+                group.done.set()
 
     def close(self, group: Group[Event]) -> None:
         group.is_closed = True

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Concatenate, ParamSpec, Self, Unpack, cast
 
-from ._combine import KEYS_MAX, Combiner
+from ._combine import KEYS_MAX, Combiner, Member, Permits
 from ._follow import Change, Follower
 from ._http import Request, Transport, TransportError
 from ._lock import Lease, Lock
@@ -38,9 +38,9 @@ def method(operation: Callable[Concatenate[Operations, P], Steps[T]]) -> Callabl
 class Bucket:
     """The keys of one bucket; see `Client.bucket`."""
 
-    def __init__(self, http: Transport, operations: Operations, reads: Combiner[threading.Event] | None = None) -> None:
+    def __init__(self, http: Transport, operations: Operations, reads: Combiner[Permits] | None = None) -> None:
         self._http = http
-        self._reads = reads or Combiner(False, threading.Event)
+        self._reads = reads or Combiner(False, Permits)
         self._operations = operations
 
     siblings = method(Operations.siblings)
@@ -57,18 +57,26 @@ class Bucket:
         """Returns the key's value, or None if it has none."""
         with self._reads.reading(self._operations, key) as member:
             if member:
-                group = self._reads.join(member, self._operations.bucket, r)
-                if group.members[0] is member:
-                    with self._reads.leading(group):
-                        size = 0
-                        while size < (size := len(group.members)) < KEYS_MAX:
-                            time.sleep(YIELD_SECONDS)
-                        self._run(self._reads.send(group, self._operations, r))
-                elif not group.is_closed:
-                    group.done.wait(self._operations.nodes.timeout)
+                try:
+                    self._read_in_group(member, r)
+                    self._reads.leave(member)
+                except BaseException:
+                    # A signal handler can raise anywhere, and so would interrupt a `finally` clause too.
+                    self._reads.leave(member)
+                    raise
                 if member.is_answered:
                     return member.value
             return self._run(self._operations.get(key, r=r))
+
+    def _read_in_group(self, member: Member, r: Quorum | None) -> None:
+        group = self._reads.join(member, self._operations.bucket, r)
+        if member.leads:
+            size = 0
+            while size < (size := len(group.members)) < KEYS_MAX:
+                time.sleep(YIELD_SECONDS)
+            self._run(self._reads.send(group, self._operations, r))
+        elif not group.is_closed:
+            group.done.wait(self._operations.nodes.timeout)
 
     def at(self, snapshot: Snapshot | str) -> "Bucket":
         """Returns this bucket as of a snapshot, for `get`, `siblings`, `scan` and batches of reads."""
@@ -219,7 +227,7 @@ class Client:
     ) -> None:
         self._nodes = Nodes(nodes, token, ca, timeout)
         self._http = Transport(self._nodes.tls)
-        self._reads = Combiner(combine_reads, threading.Event)
+        self._reads = Combiner(combine_reads, Permits)
 
     def bucket(self, name: str = "default") -> Bucket:
         return Bucket(self._http, Operations(self._nodes, name), self._reads)

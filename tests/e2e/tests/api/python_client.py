@@ -777,6 +777,9 @@ def app(environ, respond):
                 await asyncio.sleep(0)
                 reads.pop(2).cancel()
                 assert await asyncio.gather(*reads) == expected[:2] + expected[3:]
+                reads = [asyncio.create_task(client.bucket("atomic").get(names[0])) for _ in range(4)]
+                await asyncio.sleep(0)
+            assert await asyncio.gather(*reads) == [expected[0]] * 4
 
         asyncio.run(read_all())
         answered.clear()
@@ -787,6 +790,20 @@ def app(environ, respond):
                 return answered
 
             security.until(is_combined)
+
+    def test_interrupted_leader_releases_its_group(self, torc, key, monkeypatch):
+        join, groups = torc._combine.Combiner.join, []
+
+        def interrupted(combiner, member, *name):
+            groups.append(join(combiner, member, *name))
+            raise KeyboardInterrupt
+
+        monkeypatch.setattr(torc._combine, "CONCURRENT_MIN", 0)
+        monkeypatch.setattr(torc._combine.Combiner, "join", interrupted)
+        with torc.Client(NODES, timeout=60) as client, pytest.raises(KeyboardInterrupt):
+            client.bucket("atomic").get(key)
+        assert groups[0].is_closed
+        assert not client._reads.groups
 
     def test_threads(self, torc, key, pool, no_leaks, monkeypatch):
         # More threads than idle connections, so that some are being closed all the time.

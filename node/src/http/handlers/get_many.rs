@@ -68,6 +68,9 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     bucket.check_quorum(Access::Read, query.quorum)?;
     let keys = parse(&body::gather(call.guard, body, BODY_BYTES_MAX).await?)?;
+    for key in &keys {
+        call.guard.caller.require_on(Role::Read, &name, Some(key))?;
+    }
     let request = call.request(timeout);
     let found = call
         .keys()

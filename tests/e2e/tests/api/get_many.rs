@@ -1,5 +1,7 @@
 //! `POST /kv/{bucket}/_get`, and the Rust client's combined reads.
 
+use std::time::Duration;
+
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use torc_client::{Client, ClientConfig, ReadOptions};
@@ -75,7 +77,7 @@ fn combined_reads_equal_single_ones() {
     cluster.create_linearizable_bucket("atomic");
     let node = &cluster.nodes[0];
     let mut config = ClientConfig::new([node.http.to_string()]);
-    (config.deadline, config.hedge_after) = (4 * READY_MAX, None);
+    (config.deadline, config.hedge_after) = (Duration::from_mins(1), None);
     let client = Client::new(config).expect("a client");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

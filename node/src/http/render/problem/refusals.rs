@@ -34,7 +34,7 @@ impl Problem {
     }
 
     pub(crate) fn bad_escape() -> Refused {
-        let detail = "the path or query has a `%` that is not followed by two hexadecimal digits; encode a literal `%` as %25";
+        let detail = "a key, path or query has a `%` that is not followed by two hexadecimal digits; encode a literal `%` as %25";
         Self::bad("percent-encoding", "Malformed percent-encoding", detail).boxed()
     }
 

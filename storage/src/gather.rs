@@ -111,7 +111,8 @@ mod tests {
 
     #[test]
     fn steady_arrivals_and_a_lone_client_lose_little() {
-        for gap in [300, 5_000, 30_000] {
+        // A gap that divides the fsync would make every write arrive in step with the disk.
+        for gap in [307, 4_703, 30_011] {
             let arrivals = || (0..50_000).map(|write| gap * write).collect();
             let [before, after] = [false, true].map(|it| latency(arrivals(), false, it));
             assert!(after < 1.02 * before, "{gap}: {after} against {before}");

@@ -37,6 +37,9 @@ pub(super) struct CatchUp {
     valid_after: Mono,
     wanted: BTreeMap<PairId, Wanted>,
     queue: BTreeSet<(Rank, PairId)>,
+    /// The time and the busy partitions of a search that found nothing, until another could find something. Thousands of
+    /// requests can arrive in one turn of the shard, and must not each search the whole queue.
+    searched_in_vain: Option<(Mono, BTreeSet<PartitionId>)>,
     series: BTreeMap<PartitionId, Series>,
     delegations: BTreeMap<PartitionId, Delegation>,
     /// When to fetch the writes that dead coordinators have left without hints.
@@ -103,6 +106,9 @@ impl CatchUp {
             let position = position(cx, id.0, cx.topo.node());
             let rank = (turn, position, shuffled, is_remote);
             self.queue.insert((rank, id));
+            if after < cx.now.mono && !cx.topo.dead.contains(&id.1) {
+                self.searched_in_vain = None;
+            }
             Wanted {
                 after,
                 rank,
@@ -114,7 +120,21 @@ impl CatchUp {
     }
 
     /// Returns the next pair whose partition has no running session.
-    pub(super) fn next(&self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
+    pub(super) fn next(
+        &mut self,
+        cx: &LocalCx<'_>,
+        busy: &BTreeSet<PartitionId>,
+    ) -> Option<PairId> {
+        if matches!(&self.searched_in_vain, Some((at, then)) if *at == cx.now.mono && then == busy)
+        {
+            return None;
+        }
+        let found = self.search(cx, busy);
+        self.searched_in_vain = found.is_none().then(|| (cx.now.mono, busy.clone()));
+        found
+    }
+
+    fn search(&self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
         let now = cx.now.mono;
         let may_start = |wanted: &Wanted| wanted.not_before <= now && wanted.after < now;
         let (partition, peer) = self.queue.iter().map(|&(_, id)| id).find(|id| {
@@ -205,6 +225,7 @@ impl CatchUp {
         if *before == cx.topo.dead {
             return;
         }
+        self.searched_in_vain = None;
         self.orphans_due = (!cx.topo.dead.is_empty()).then(|| cx.now.mono.plus(DEAD_FOR));
         for (id, wanted) in &mut self.wanted {
             if before.contains(&id.1) {
@@ -261,4 +282,31 @@ fn peers(cx: &LocalCx<'_>, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
         peers.extend(owners.current.iter().filter(|&&peer| peer != node));
     }
     Some(peers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::local_cx;
+
+    #[test]
+    fn search_is_repeated_only_if_it_can_succeed() {
+        let (mut catch_up, mut cx) = (CatchUp::default(), local_cx(3));
+        let (idle, earlier) = (BTreeSet::new(), cx.now.mono);
+        cx.now.mono = earlier.plus(1);
+        let pair = |partition| (PartitionId(partition), NodeId(3));
+        catch_up.want(&cx, pair(0), cx.now.mono);
+        assert_eq!(catch_up.next(&cx, &idle), None);
+        catch_up.want(&cx, pair(1), cx.now.mono);
+        assert!(catch_up.searched_in_vain.is_some());
+
+        catch_up.want(&cx, pair(2), earlier);
+        assert_eq!(catch_up.next(&cx, &idle), Some(pair(2)));
+        let busy = BTreeSet::from([PartitionId(1), PartitionId(2)]);
+        assert_eq!(catch_up.next(&cx, &busy), None);
+        assert_eq!(catch_up.next(&cx, &idle), Some(pair(2)));
+        assert_eq!(catch_up.next(&cx, &busy), None);
+        cx.now.mono = earlier.plus(2);
+        assert_eq!(catch_up.next(&cx, &busy), Some(pair(0)));
+    }
 }

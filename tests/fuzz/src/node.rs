@@ -57,9 +57,11 @@ pub fn config_file(data: &[u8]) {
         return;
     };
     match parse_config(text) {
-        Ok(settings) => {
+        Ok(mut settings) => {
             check_settings(&settings);
             let toml = to_toml(&settings);
+            // The file states every size, and a stated write buffer is fixed.
+            settings.storage.write_buffer_grows = false;
             assert_eq!(parse_config(&toml), Ok(settings), "{toml}");
         }
         Err(error) => check_error(&error, text),

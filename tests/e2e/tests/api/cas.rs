@@ -156,7 +156,7 @@ fn conditions_counters_and_idempotency_keys_work_through_any_node() {
 }
 
 #[test]
-fn deleted_registers_and_promises_are_collected() {
+fn deleted_registers_are_collected() {
     let cluster = start(1);
     let node = &cluster.nodes[0];
     node.put("/kv/b/k", "x");
@@ -166,7 +166,8 @@ fn deleted_registers_and_promises_are_collected() {
         &Request::put("/kv/b/absent", "x").header("if-match", "*"),
         412,
     );
-    node.wait_metric("torc_tombstones_collected_total", &[], |count| count >= 4.0);
+    // A register for each key. Their promises were quick ones, which are not stored.
+    node.wait_metric("torc_tombstones_collected_total", &[], |count| count >= 2.0);
     assert_eq!(
         expect(node, &Request::get("/kv/b/k"), 404).header("etag"),
         None

@@ -19,6 +19,8 @@ from rows import NEW_KEYS, SMALL, Bench, Load, Result, Row, Stage, cached, on_co
 
 LINEARIZABLE = {"conflict": "linearizable"}
 FSYNC_DELAY_MS = 20
+# With more, two cores take about as long as an fsync to serve them all, and the latency no longer counts fsyncs.
+SLOW_DISK_CONNECTIONS = 16
 # jemalloc prints its counters into the node's log after this many allocated bytes.
 ALLOCATION_REPORTS = "stats_interval:4194304,stats_interval_opts:Jgdablxeh"
 EXPIRED_KEYS = 10_000
@@ -95,7 +97,7 @@ def on_slow_disk(load: Load, bench: Bench) -> Result:
     """Reports the median latency in units of the delay that is added to each fsync."""
     cluster = bench.cluster
     assert isinstance(cluster, ProbedTorc)
-    prepared(load, bench)
+    load = replace(prepared(load, bench), connections=min(load.connections, SLOW_DISK_CONNECTIONS))
     cluster.delay_fsyncs(FSYNC_DELAY_MS)
     try:
         result = bench.measure(load)
@@ -182,7 +184,7 @@ STAGES = [
             replace(row("put-linearizable", "linearizable PUT, 10,000 keys", PUT), on_valkey=True),
             replace(row("put-new", "linearizable PUT of new keys", PUT_NEW), on_valkey=True),
             Row("transfer-10", "transfers among 10 accounts", partial(transfers, keys=10)),
-            Row("scan-expired-linearizable", "the same with registers", scan_past_expired, on_etcd=False),
+            Row("scan-expired-linearizable", "first scan past expired registers", scan_past_expired, on_etcd=False),
         ],
         keys=10_000,
         bucket=LINEARIZABLE,

@@ -2,7 +2,15 @@
 
 from tables import Results, number
 
-LABELS = {"get": "GET", "put": "PUT", "cas": "Compare-and-set", "transfer": "Transfer"}
+LABELS = {
+    "get": "GET, lww",
+    "put": "PUT, lww",
+    "get-linearizable": "GET",
+    "put-linearizable": "PUT",
+    "put-new": "PUT, new keys",
+    "cas": "Compare-and-set",
+    "transfer": "Transfer",
+}
 # The background is transparent, and these have enough contrast on both white and black.
 COLORS = {"torc": "#2f81f7", "etcd": "#c9772b"}
 TEXT_COLOR = "#737b85"

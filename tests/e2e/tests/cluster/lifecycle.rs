@@ -246,8 +246,9 @@ fn a_node_of_another_cluster_is_refused_on_both_sides() {
     others.nodes[0].start(&Formation::Bootstrap);
     others.nodes[0].stop();
     let log_offset = cluster.nodes[0].log().len();
-    assert_join_fails(&mut others, &Formation::Join(vec![address]), "cluster");
-    wait_for_log(&cluster.nodes[0], log_offset, "different cluster");
+    let reason = "different cluster";
+    assert_join_fails(&mut others, &Formation::Join(vec![address]), reason);
+    wait_for_log(&cluster.nodes[0], log_offset, reason);
 
     // Both clusters are unharmed.
     assert_eq!(cluster.nodes[0].members().expect("members").len(), 1);

@@ -14,7 +14,7 @@ const CROWD: usize = 4;
 const STEPS_PER_FSYNC: u32 = 8;
 /// The first clients need this many steps to return.
 const STEPS_MIN: u32 = 2;
-const STEPS_MAX: u32 = 5;
+const STEPS_MAX: u32 = 8;
 /// The most groups that are written without a wait after one has failed.
 const SKIPS_MAX: u32 = 32;
 
@@ -22,8 +22,9 @@ const SKIPS_MAX: u32 = 32;
 pub(crate) struct Gather {
     /// The durations of the last groups. The shortest counts, because preemption or a large group prolongs others.
     recent: [Duration; 4],
-    /// The batches of the last group and those that were queued at its end.
-    crowd: usize,
+    /// For each of the last groups, its batches and those that were queued at its end. The smallest number counts,
+    /// because a client that other replicas have released can be in both.
+    crowds: [usize; 3],
     skips: u32,
     skips_left: u32,
 }
@@ -33,14 +34,16 @@ impl Gather {
     pub(crate) fn on_group(&mut self, batches: usize, queued: usize, took: Duration) {
         self.recent.rotate_left(1);
         self.recent[0] = took;
-        self.crowd = batches + queued;
+        self.crowds.rotate_left(1);
+        self.crowds[0] = batches + queued;
     }
 
     /// Waits for the next group, of which `queued` batches are there. `wait` blocks until the given number of batches is
     /// queued or the time is over, and returns their number.
     pub(crate) fn run(&mut self, queued: usize, mut wait: impl FnMut(usize, Duration) -> usize) {
         let fsync = self.recent.into_iter().min().unwrap_or_default();
-        if fsync < SLOW_FSYNC || self.crowd < CROWD || queued >= self.crowd {
+        let crowd = self.crowds.into_iter().min().unwrap_or_default();
+        if fsync < SLOW_FSYNC || crowd < CROWD || queued >= crowd {
             return;
         }
         if let Some(left) = self.skips_left.checked_sub(1) {
@@ -50,14 +53,14 @@ impl Gather {
         let mut count = queued;
         for step in 1..=STEPS_MAX {
             let before = count;
-            count = wait(self.crowd, fsync / STEPS_PER_FSYNC);
+            count = wait(crowd, fsync / STEPS_PER_FSYNC);
             // A step saves each new batch an fsync, and delays all others.
             let has_paid = count.saturating_sub(before) * STEPS_PER_FSYNC as usize > count;
-            if count >= self.crowd || (step >= STEPS_MIN && !has_paid) {
+            if count >= crowd || (step >= STEPS_MIN && !has_paid) {
                 break;
             }
         }
-        if 2 * count.saturating_sub(queued) >= self.crowd - queued {
+        if 2 * count.saturating_sub(queued) >= crowd - queued {
             self.skips /= 2;
         } else {
             self.skips = (2 * self.skips).clamp(1, SKIPS_MAX);
@@ -118,6 +121,22 @@ mod tests {
             assert!(after < 1.02 * before, "{gap}: {after} against {before}");
         }
         assert!(latency(vec![0], true, true) <= 1.0);
+    }
+
+    #[test]
+    fn lagging_replica_counts_each_client_once() {
+        let mut gather = Gather::default();
+        // Groups of a replica with 16 clients, whose fsyncs end after those of the other replicas.
+        for (batches, queued) in [(9, 16), (16, 7), (7, 9), (9, 16)] {
+            gather.on_group(batches, queued, Duration::from_micros(FSYNC_US));
+        }
+        gather.run(16, |_, _| panic!("a wait, although all clients are there"));
+        let mut awaited = Vec::new();
+        gather.run(9, |count, _| {
+            awaited.push(count);
+            count
+        });
+        assert_eq!(awaited, [16]);
     }
 
     #[test]

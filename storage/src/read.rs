@@ -268,6 +268,20 @@ impl Inner {
         }
     }
 
+    /// Reads a record for a thread that should not block. While the disk is quick, it makes no attempt in memory only,
+    /// because a miss would search the memtables, filters and indexes twice.
+    pub(crate) fn record_here(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
+        let ticket = match self.recent.look(key) {
+            Lookup::Hit(record) => return Some(Ok(Found::Record(Some(record)))),
+            Lookup::Miss(ticket) => ticket,
+        };
+        let Some(found) = self.pace.read(|| self.record(key, &self.anywhere)) else {
+            return self.record_in_memory(key);
+        };
+        let found = found.inspect(|found| self.recent.keep(key, found.as_ref(), ticket));
+        Some(found.map(Found::Record).map_err(|miss| miss.classify(self)))
+    }
+
     /// Reads from the record cache, or on a miss from RocksDB, and caches the result.
     fn recent_or(
         &self,

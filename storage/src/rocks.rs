@@ -339,6 +339,9 @@ impl Store {
         if let Query::Scan(request) = query {
             return self.inner.short_scan(request).map(Ok);
         }
+        if let Query::Record(key) = query {
+            return self.inner.record_here(key);
+        }
         let cached = self.query_cached(query);
         if cached.is_some() || !query.is_for_one_record() {
             return cached;

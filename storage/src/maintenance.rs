@@ -11,6 +11,7 @@ use crate::backlog::Backlog;
 use crate::error::FatalStep;
 use crate::options::Durability;
 use crate::pending::Source;
+use crate::properties::Properties;
 use crate::rocks::Inner;
 use crate::{tune, write_buffer};
 
@@ -107,7 +108,7 @@ fn grow_write_buffer(inner: &Inner, current: &mut u64) {
     if !options.write_buffer_grows || *current >= options.write_buffer as u64 {
         return;
     }
-    let size = write_buffer::size(options, write_buffer::data_bytes(&inner.place.db()));
+    let size = write_buffer::size(options, Properties::disk_bytes(inner));
     if size > *current {
         *current = size;
         let changes =

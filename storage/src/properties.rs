@@ -46,15 +46,13 @@ pub struct Properties {
 }
 
 impl Properties {
+    pub(crate) fn disk_bytes(inner: &Inner) -> u64 {
+        let tables = FAMILIES.map(|family| property(inner, names::TOTAL_SST_FILES_SIZE, family));
+        tables.iter().sum::<u64>() + inner.blob_bytes().total
+    }
+
     pub(crate) fn of(inner: &Inner) -> Self {
-        let of_family = |name: &rocksdb::properties::PropName, family: &str| {
-            inner
-                .db
-                .property_int_value_cf(inner.family(family), name)
-                .ok()
-                .flatten()
-                .unwrap_or(0)
-        };
+        let of_family = |name, family| property(inner, name, family);
         let sum = |name| FAMILIES.iter().map(|family| of_family(name, family)).sum();
         let (free_bytes, disk_full) = inner.space.free_and_full();
         let (record_cache_hits, record_cache_misses) = inner.recent.hits_and_misses();
@@ -73,11 +71,16 @@ impl Properties {
             record_cache_hits,
             record_cache_misses,
             record_cache_bytes: inner.recent.bytes(),
-            disk_bytes: sum(names::TOTAL_SST_FILES_SIZE) + inner.blob_bytes().total,
+            disk_bytes: Self::disk_bytes(inner),
             free_bytes,
             disk_full,
             records: of_family(names::ESTIMATE_NUM_KEYS, RECORDS),
             corrupt: inner.corrupt.load(Ordering::Acquire),
         }
     }
+}
+
+fn property(inner: &Inner, name: &names::PropName, family: &str) -> u64 {
+    let value = inner.db.property_int_value_cf(inner.family(family), name);
+    value.ok().flatten().unwrap_or(0)
 }

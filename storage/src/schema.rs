@@ -269,37 +269,32 @@ fn hint_checksum(at: HintKey, flags: u8, covered: &[u8]) -> u64 {
 }
 
 /// Column family and key of a node state entry.
-pub(crate) fn state_key(key: StateKey) -> (&'static str, Vec<u8>) {
-    let with_u64 = |tag: u8, number: u64| {
-        let mut out = vec![tag];
-        out.put_u64(number);
-        out
+pub(crate) fn state_key(key: StateKey) -> (&'static str, SmallVec<[u8; 16]>) {
+    let tagged = |tag: u8, parts: &[&[u8]]| {
+        let bytes = parts.iter().flat_map(|part| part.iter().copied());
+        std::iter::once(tag).chain(bytes).collect()
+    };
+    let with_u64 = |tag, number: u64| tagged(tag, &[&number.to_be_bytes()]);
+    let of_partition = |tag, bucket: BucketId, partition: PartitionId| {
+        tagged(tag, &[&bucket.0.to_be_bytes(), &partition.0.to_be_bytes()])
     };
     match key {
         StateKey::Acceptor(version) => (AGREEMENT, with_u64(ACCEPTOR, version.0)),
         StateKey::Decided(version) => (AGREEMENT, with_u64(DECIDED, version.0)),
-        StateKey::Applied => (AGREEMENT, vec![APPLIED]),
-        StateKey::Identity => (STATE, vec![IDENTITY]),
-        StateKey::Index => (STATE, vec![INDEX_STATE]),
-        StateKey::HlcBound(shard) => (STATE, vec![HLC_BOUND, shard]),
-        StateKey::NewestBound(shard) => (STATE, vec![NEWEST_BOUND, shard]),
+        StateKey::Applied => (AGREEMENT, tagged(APPLIED, &[])),
+        StateKey::Identity => (STATE, tagged(IDENTITY, &[])),
+        StateKey::Index => (STATE, tagged(INDEX_STATE, &[])),
+        StateKey::HlcBound(shard) => (STATE, tagged(HLC_BOUND, &[&[shard]])),
+        StateKey::NewestBound(shard) => (STATE, tagged(NEWEST_BOUND, &[&[shard]])),
         StateKey::PeerBound(node) => (STATE, with_u64(PEER_BOUND, node.0)),
         StateKey::Change(lane, number) => (CHANGES, with_u64(lane_tag(lane), number)),
         StateKey::Tree(bucket, partition) => (STATE, of_partition(TREE, bucket, partition)),
         StateKey::Floor(bucket, partition) => (STATE, of_partition(FLOOR, bucket, partition)),
         StateKey::Unsettled(bucket, token) => (
             STATE,
-            [&[UNSETTLED], &record_key(bucket, token, &[])[..]].concat(),
+            tagged(UNSETTLED, &[&inline_record_key(bucket, token, &[])]),
         ),
     }
-}
-
-/// tag u8 ‖ bucket u32 ‖ partition u16.
-fn of_partition(tag: u8, bucket: BucketId, partition: PartitionId) -> Vec<u8> {
-    let mut out = vec![tag];
-    out.put_u32(bucket.0);
-    out.put_u16(partition.0);
-    out
 }
 
 /// First key byte of a lane's change feed entries.
@@ -384,6 +379,7 @@ mod tests {
             any::<u64>().prop_map(|n| StateKey::Acceptor(ConfigVersion(n))),
             any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Tree(BucketId(b), PartitionId(p))),
             any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Floor(BucketId(b), PartitionId(p))),
+            any::<(u32, u64)>().prop_map(|(b, t)| StateKey::Unsettled(BucketId(b), Token(t))),
             any::<u64>().prop_map(|n| StateKey::Decided(ConfigVersion(n))),
             any::<u64>().prop_map(|n| StateKey::Change(Lane::First, n)),
             any::<u64>().prop_map(|n| StateKey::Change(Lane::Later, n)),

@@ -78,7 +78,7 @@ impl Sketch {
         let entry = &mut self.entries[at];
         (entry.bucket, entry.counts) = (bucket, Counts::default());
         entry.key.clear();
-        entry.key.reserve_exact(key.len());
+        entry.key.reserve_exact(key.len().next_multiple_of(32));
         entry.key.extend_from_slice(key);
         at
     }

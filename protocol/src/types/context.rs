@@ -15,7 +15,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use bytes::BufMut;
+use smallvec::SmallVec;
 use torc_ring::{BucketId, NodeId, Secret};
 
 use crate::types::hlc::Hlc;
@@ -107,28 +107,28 @@ impl ContextKey {
         key: &[u8],
         context: &Context,
     ) -> Result<String, ContextError> {
-        let mut bytes = Vec::with_capacity(2 + VERSION_LEN + MAC_LEN);
-        bytes.put_u8(FORMAT);
+        let mut bytes = SmallVec::<[u8; 64]>::new();
+        bytes.push(FORMAT);
         match context {
             Context::Version(version) => {
-                bytes.put_u8(KIND_VERSION);
-                bytes.put_u64(version.hlc.0);
-                bytes.put_u64(version.node.0);
+                bytes.push(KIND_VERSION);
+                bytes.extend_from_slice(&version.hlc.0.to_be_bytes());
+                bytes.extend_from_slice(&version.node.0.to_be_bytes());
             }
             Context::Dots(seen) if seen.len() > CONTEXT_DOTS_MAX => {
                 return Err(ContextError::TooManyDots { dots: seen.len() });
             }
             Context::Dots(seen) => {
-                bytes.put_u8(KIND_DOTS);
+                bytes.push(KIND_DOTS);
                 for dot in seen.dots() {
-                    bytes.put_u64(dot.node.0);
-                    bytes.put_u64(dot.epoch);
-                    bytes.put_u64(dot.hlc.0);
+                    bytes.extend_from_slice(&dot.node.0.to_be_bytes());
+                    bytes.extend_from_slice(&dot.epoch.to_be_bytes());
+                    bytes.extend_from_slice(&dot.hlc.0.to_be_bytes());
                 }
             }
         }
         let mac = self.mac(bucket, key, &bytes);
-        bytes.put_slice(&mac);
+        bytes.extend_from_slice(&mac);
         Ok(URL_SAFE_NO_PAD.encode(bytes))
     }
 

@@ -8,6 +8,7 @@ use http::header::{
 };
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode};
 use hyper::body::Incoming;
+use smallvec::SmallVec;
 use torc_client::api;
 use torc_protocol::client::Value;
 use torc_protocol::context::Context;
@@ -62,7 +63,8 @@ impl KeyRequest {
         bucket.check_quorum(call.access(), query.quorum)?;
         Ok(Self {
             bucket: bucket.at(query.snapshot),
-            key: Bytes::copy_from_slice(&path.key),
+            // A plain copy would need a second allocation at its first clone.
+            key: Bytes::from_owner(SmallVec::<[u8; 64]>::from_slice(&path.key)),
             query,
             timeout,
         })

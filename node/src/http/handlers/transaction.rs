@@ -2,6 +2,8 @@
 //!
 //! Invariant: the response to a commit is never replaced with an error, even if the memory budget is full.
 
+use std::fmt::Write as _;
+
 use bytes::Bytes;
 use futures_util::stream;
 use http::header::CONTENT_TYPE;
@@ -169,24 +171,25 @@ fn respond(
     opening: &str,
 ) -> Response<Body> {
     let results = labels.into_iter().enumerate();
-    let results = results.map(move |(index, (kind, key))| {
+    let mut results = results.map(move |(index, (kind, key))| {
         // Captures all of `committed`, and so its share of the memory budget.
         let committed = &committed;
         let result = render(&bucket, kind, &key, &committed.results[index]);
-        let separator = if index == 0 { "" } else { "," };
-        Bytes::from(format!("{separator}{result}"))
+        (if index == 0 { "" } else { "," }, result)
     });
-    let mut rest = results.chain([Bytes::from_static(b"]}")]);
-    let mut head = opening.as_bytes().to_vec();
+    let mut head = String::with_capacity(512);
+    head.push_str(opening);
     let body = loop {
         if head.len() > SMALL {
-            let chunks = std::iter::once(head.into()).chain(rest);
-            break Body::results(stream::iter(chunks));
+            let rest = results.map(|(separator, result)| format!("{separator}{result}"));
+            let chunks = std::iter::once(head).chain(rest).chain(["]}".to_owned()]);
+            break Body::results(stream::iter(chunks.map(Bytes::from)));
         }
-        match rest.next() {
-            Some(chunk) => head.extend_from_slice(&chunk),
-            None => break Body::full(head),
-        }
+        let Some((separator, result)) = results.next() else {
+            break Body::full(head + "]}");
+        };
+        // Writing into a String cannot fail.
+        let _ = write!(head, "{separator}{result}");
     };
     let mut response = Response::new(body);
     let json = HeaderValue::from_static("application/json");

@@ -7,7 +7,6 @@
 //! Invariant: the bytes of our own responses are never inspected, so a stored value cannot be mistaken for such an
 //! error. The connection's phase decides, not the content.
 
-use std::borrow::Cow;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -15,6 +14,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
+use smallvec::SmallVec;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use crate::http::context::conn::{CHUNK_BYTES, Conn, Phase};
@@ -230,18 +230,22 @@ fn is_cut(line: &[u8]) -> bool {
 
 /// Joins the slices if that needs no copy or only a short one. A single buffer is written with `send`, whereas `writev`
 /// takes the slower path through the kernel's VFS layer.
-fn in_one_piece<'a>(slices: &'a [IoSlice<'_>]) -> Option<Cow<'a, [u8]>> {
+fn in_one_piece<'a>(
+    slices: &'a [IoSlice<'_>],
+    joined: &'a mut SmallVec<[u8; 2048]>,
+) -> Option<&'a [u8]> {
     if let [only] = slices {
-        return Some(Cow::Borrowed(only));
+        return Some(only);
     }
     let len = slices.iter().map(|slice| slice.len()).sum();
-    (len <= JOINED_BYTES_MAX).then(|| {
-        let mut joined = Vec::with_capacity(len);
-        for slice in slices {
-            joined.extend_from_slice(slice);
-        }
-        Cow::Owned(joined)
-    })
+    if len > JOINED_BYTES_MAX {
+        return None;
+    }
+    joined.reserve_exact(len);
+    for slice in slices {
+        joined.extend_from_slice(slice);
+    }
+    Some(joined)
 }
 
 impl AsyncRead for Guarded {
@@ -297,8 +301,8 @@ impl AsyncWrite for Guarded {
             return this.replace(cx, first);
         }
         let stream = Pin::new(&mut this.stream);
-        let result = match in_one_piece(slices) {
-            Some(bytes) => stream.poll_write(cx, &bytes),
+        let result = match in_one_piece(slices, &mut SmallVec::new()) {
+            Some(bytes) => stream.poll_write(cx, bytes),
             None => stream.poll_write_vectored(cx, slices),
         };
         this.on_write(result)
@@ -337,9 +341,14 @@ mod tests {
     fn only_short_writes_are_joined() {
         let long = [0; JOINED_BYTES_MAX + 1];
         let [head, none, body, long] = [&b"head "[..], b"", b"body", &long].map(IoSlice::new);
-        assert_eq!(*in_one_piece(&[head, none, body]).unwrap(), *b"head body");
-        assert_eq!(in_one_piece(&[head, long]), None);
-        assert!(matches!(in_one_piece(&[long]), Some(Cow::Borrowed(_))));
+        let join = |slices: &[IoSlice<'_>]| {
+            let mut joined = SmallVec::new();
+            let piece = in_one_piece(slices, &mut joined)?.to_vec();
+            Some((piece, joined.len()))
+        };
+        assert_eq!(join(&[head, none, body]), Some((b"head body".to_vec(), 9)));
+        assert_eq!(join(&[head, long]), None);
+        assert_eq!(join(&[long]), Some((long.to_vec(), 0)));
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::wire::register::{AcceptorRequest, RegisterReply, promise_key};
 /// Memory of a queued request besides its payload, in bytes.
 const REQUEST_BYTES: usize = 4 << 10;
 
-type Queue = Vec<(Requester, AcceptorRequest)>;
+type Queue = SmallVec<[(Requester, AcceptorRequest); 1]>;
 
 /// The acceptor of all registers in a shard.
 #[derive(Debug, Default)]
@@ -104,7 +104,8 @@ impl Acceptor {
         if let Some(queue) = self.queues.get_mut(&key) {
             queue.push((from, request));
         } else {
-            self.queues.insert(key.clone(), vec![(from, request)]);
+            self.queues
+                .insert(key.clone(), Queue::from([(from, request)]));
             self.load(cx, key, Vec::new());
         }
     }
@@ -339,7 +340,7 @@ impl Acceptor {
         } else {
             cx.commit(Owner::Acceptor, writes, Sync::Fsync)
         };
-        self.queues.insert(batch.key.clone(), Vec::new());
+        self.queues.insert(batch.key.clone(), Queue::new());
         self.commits.insert(id, batch);
     }
 

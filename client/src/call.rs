@@ -171,19 +171,18 @@ impl Operation {
 
     async fn attempt(&self, transport: &Transport, node: Arc<Node>, began: Instant) -> Attempt {
         let left = self.deadline.saturating_sub(began.elapsed());
+        let query = self.query.write_with(self.parameters.as_deref());
         let mut call = Call {
-            target: format!(
-                "{}{}",
-                self.call.target,
-                self.query.write_with(self.parameters.as_deref())
-            ),
-            ..self.call.clone()
+            method: self.call.method.clone(),
+            target: [self.call.target.as_str(), &query].concat(),
+            headers: self.call.headers.clone(),
+            body: self.call.body.clone(),
         };
         if let Ok(deadline) = HeaderValue::try_from(millis(left)) {
             call.headers.insert(DEADLINE, deadline);
         }
         let result = transport
-            .send(&node, &call, left + self.long_poll + GRACE)
+            .send(&node, call, left + self.long_poll + GRACE)
             .await;
         (node, result)
     }
@@ -193,9 +192,12 @@ impl Operation {
             error,
             retry_after: None,
         };
+        let result = match result {
+            Ok(response) if is_expected_status(response.status) => return Decision::Done(response),
+            other => other,
+        };
         let node = node.authority().to_owned();
         match result {
-            Ok(response) if is_expected_status(response.status) => Decision::Done(response),
             Ok(response) if response.status == StatusCode::MULTIPLE_CHOICES => {
                 if self.takes_siblings {
                     Decision::Done(response)

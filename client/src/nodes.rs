@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use http::uri::{Authority, Uri};
+use http::uri::{Authority, Scheme, Uri};
 use parking_lot::{Mutex, RwLock};
 
 use crate::error::Error;
@@ -44,6 +44,13 @@ impl Node {
 
     pub(crate) fn authority(&self) -> &str {
         self.authority.as_str()
+    }
+
+    pub(crate) fn uri(&self, scheme: Scheme, target: String) -> Result<Uri, http::Error> {
+        let origin = Uri::builder()
+            .scheme(scheme)
+            .authority(self.authority.clone());
+        origin.path_and_query(target).build()
     }
 
     pub(crate) fn on_response(&self) {

@@ -20,7 +20,7 @@ pub(crate) async fn avoid_unready(nodes: &Nodes, transport: &Transport) {
     }
     let call = &Call::get("/health/ready".to_owned());
     let probes = nodes.configured().iter().map(|node| async move {
-        let response = transport.send(node, call, FIRST_TIMEOUT).await;
+        let response = transport.send(node, call.clone(), FIRST_TIMEOUT).await;
         (node, response.is_ok_and(|it| it.status.is_success()))
     });
     let mut probes: FuturesUnordered<_> = probes.collect();

@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use http::uri::Scheme;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
 use hyper_rustls::HttpsConnector;
@@ -65,6 +66,7 @@ impl Response {
 pub(crate) struct Transport {
     http: HyperClient<HttpsConnector<HttpConnector>, Full<Bytes>>,
     credentials: Credentials,
+    scheme: Scheme,
     answer_bytes_max: usize,
 }
 
@@ -82,6 +84,11 @@ impl Transport {
             .build(credentials.connector(connector));
         Self {
             http,
+            scheme: if credentials.scheme() == "https" {
+                Scheme::HTTPS
+            } else {
+                Scheme::HTTP
+            },
             credentials,
             answer_bytes_max: config.answer_bytes_max,
         }
@@ -91,21 +98,14 @@ impl Transport {
     pub(crate) async fn send(
         &self,
         node: &Node,
-        call: &Call,
+        call: Call,
         timeout: Duration,
     ) -> Result<Response, SendError> {
-        let uri = format!(
-            "{}://{}{}",
-            self.credentials.scheme(),
-            node.authority(),
-            call.target
-        );
-        let mut request = Request::builder()
-            .method(call.method.clone())
-            .uri(uri)
-            .body(Full::new(call.body.clone()))
-            .map_err(SendError::Unsendable)?;
-        request.headers_mut().extend(call.headers.clone());
+        let uri = node.uri(self.scheme.clone(), call.target);
+        let mut request = Request::new(Full::new(call.body));
+        *request.uri_mut() = uri.map_err(SendError::Unsendable)?;
+        *request.method_mut() = call.method;
+        *request.headers_mut() = call.headers;
         if let Some(token) = self.credentials.authorization() {
             request
                 .headers_mut()

@@ -67,8 +67,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum failures remembered for log deduplication.
 const LOGGED_MAX: usize = 1024;
-/// Timeout for flushing the queues at shutdown.
-const STOP_TIME: Duration = Duration::from_secs(2);
+/// Timeout for closing the connections at shutdown.
+const CLOSE_TIME: Duration = Duration::from_secs(2);
 
 /// Transport settings.
 #[derive(Clone, Debug)]
@@ -85,6 +85,10 @@ pub struct TransportSettings {
     pub queue_messages: usize,
     /// Maximum queued bytes per peer. An empty queue accepts one message of any size.
     pub queue_bytes: usize,
+    /// Longest time that a message waits to be written.
+    pub queue_age: Duration,
+    /// Timeout for flushing the queues at shutdown.
+    pub flush_time: Duration,
     /// Maximum open connections.
     pub connections: usize,
     /// Maximum concurrent handshakes.
@@ -94,7 +98,7 @@ pub struct TransportSettings {
 }
 
 impl TransportSettings {
-    /// Uses the default limits: 16,384 messages or 64 MiB per peer, 4,096 connections, 64 handshakes, 64 guests.
+    /// Uses the default limits.
     #[must_use]
     pub fn new(listen: SocketAddr, node: NodeId, identity: Identity) -> Self {
         Self {
@@ -104,6 +108,8 @@ impl TransportSettings {
             identity,
             queue_messages: 16_384,
             queue_bytes: 64 << 20,
+            queue_age: Duration::from_secs(1),
+            flush_time: Duration::from_secs(2),
             connections: 4_096,
             handshakes: 64,
             guests: 64,
@@ -332,7 +338,7 @@ impl Transport {
     }
 
     /// Queues a message for a node. Never blocks: a message is dropped and counted if the queue is full, or if it waits
-    /// for more than a second.
+    /// for longer than [`TransportSettings::queue_age`].
     pub fn send(&self, to: NodeId, message: PeerMessage) {
         let inner = &self.0;
         let rejected = match inner.state.read().peers.get(&to) {
@@ -397,7 +403,7 @@ impl Transport {
         all
     }
 
-    /// Flushes the queues for at most two seconds, and closes all connections.
+    /// Flushes the queues for at most [`TransportSettings::flush_time`], and closes all connections.
     pub async fn stop(&self) {
         let inner = &self.0;
         let peers: Vec<_> = {
@@ -410,14 +416,14 @@ impl Transport {
             peer.set_role(Role::Guest);
         }
         let flush = futures_util::future::join_all(peers.iter().map(|peer| peer.flush()));
-        let _ = timeout(STOP_TIME, flush).await;
+        let _ = timeout(inner.settings.flush_time, flush).await;
         inner.endpoint.close(Reason::Stopping.code(), b"");
         for peer in &peers {
             peer.chosen.send_replace(None);
             peer.set_role(Role::Retired);
         }
         inner.bulk_room.close();
-        let _ = timeout(STOP_TIME, inner.endpoint.wait_idle()).await;
+        let _ = timeout(CLOSE_TIME, inner.endpoint.wait_idle()).await;
     }
 }
 
@@ -453,6 +459,7 @@ impl Inner {
         let bounds = Bounds {
             messages: self.settings.queue_messages,
             bytes: self.settings.queue_bytes,
+            age: self.settings.queue_age,
         };
         let peer = Arc::new(Peer::new(node, role, bounds));
         sender::start(self, &peer);

@@ -1,8 +1,8 @@
 //! The send queue of one peer. Small messages are encoded into batches, each of which becomes one write; large ones are
 //! queued separately.
 //!
-//! Invariant: bounded in messages and bytes; a message that does not fit is rejected without blocking. Messages older
-//! than [`AGE_MAX`] are dropped: a request carries its remaining time, so a late one would be mistaken for a fresh one.
+//! Invariant: bounded in messages and bytes; a message that does not fit is rejected without blocking. Old messages
+//! are dropped: a request carries its remaining time, so a late one would be mistaken for a fresh one.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -27,14 +27,13 @@ const BATCH_FRAMES_MAX: u32 = 64;
 const BATCH_LEN_MAX: usize = 256 << 10;
 /// Initial capacity of a batch in bytes.
 const BATCH_CAPACITY: usize = 32 << 10;
-/// Longest time that a message waits to be written.
-pub(super) const AGE_MAX: Duration = Duration::from_secs(1);
 
 /// Limits of a queue.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub(super) messages: usize,
     pub(super) bytes: usize,
+    pub(super) age: Duration,
 }
 
 /// The reason that a message was not queued.
@@ -156,7 +155,7 @@ impl Queue {
             };
             state.messages -= batch.frames as usize;
             state.bytes -= batch.bytes.len();
-            if now.duration_since(since) <= AGE_MAX {
+            if now.duration_since(since) <= self.bounds.age {
                 return (Some(batch), dropped);
             }
             dropped += u64::from(batch.frames);
@@ -170,7 +169,7 @@ impl Queue {
         while let Some((message, weight, since)) = state.large.pop_front() {
             state.messages -= 1;
             state.bytes -= weight;
-            if now.duration_since(since) <= AGE_MAX {
+            if now.duration_since(since) <= self.bounds.age {
                 return (Some((message, weight)), dropped);
             }
             dropped += 1;
@@ -182,13 +181,13 @@ impl Queue {
     pub(super) fn discard_old(&self, now: Instant) -> u64 {
         let mut state = self.state.lock();
         let before = state.messages;
-        if state.open_frames > 0 && now.duration_since(state.open_since) > AGE_MAX {
+        if state.open_frames > 0 && now.duration_since(state.open_since) > self.bounds.age {
             state.close_open();
         }
         while state
             .full
             .front()
-            .is_some_and(|(_, since)| now.duration_since(*since) > AGE_MAX)
+            .is_some_and(|(_, since)| now.duration_since(*since) > self.bounds.age)
         {
             if let Some((batch, _)) = state.full.pop_front() {
                 state.messages -= batch.frames as usize;
@@ -198,7 +197,7 @@ impl Queue {
         while state
             .large
             .front()
-            .is_some_and(|(_, _, since)| now.duration_since(*since) > AGE_MAX)
+            .is_some_and(|(_, _, since)| now.duration_since(*since) > self.bounds.age)
         {
             if let Some((_, weight, _)) = state.large.pop_front() {
                 state.messages -= 1;

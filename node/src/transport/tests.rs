@@ -92,7 +92,12 @@ impl Cluster {
 
     fn settings(&self, id: u64) -> TransportSettings {
         let identity = Identity::load(self.dir.path(), &format!("n{id}")).unwrap();
-        TransportSettings::new(([127, 0, 0, 1], 0).into(), NodeId(id), identity)
+        // With the default times, a busy host would make the transport drop messages.
+        TransportSettings {
+            queue_age: PATIENCE,
+            flush_time: PATIENCE,
+            ..TransportSettings::new(([127, 0, 0, 1], 0).into(), NodeId(id), identity)
+        }
     }
 
     fn node(&self, id: u64) -> Node {
@@ -504,6 +509,7 @@ async fn a_full_queue_drops_and_counts() {
     let mut settings = cluster.settings(1);
     settings.queue_messages = 100;
     settings.queue_bytes = 50_000;
+    settings.queue_age = Duration::from_secs(2);
     let a = Node::start(settings);
     // Nothing listens at this address.
     let absent = Member {

@@ -355,4 +355,6 @@ mutants! {
     AcceptOverwritesCopy = 306,
     /// A deleted key still counts as having its index entry.
     DeletedKeyKeepsEntry = 307,
+    /// A write that arrives while the committer waits for a crowd is acknowledged as part of the previous group.
+    GatheredWriteSkipped = 308,
 }

@@ -83,6 +83,8 @@ pub(crate) struct Disk {
     pub(crate) cut_short: bool,
     queue: VecDeque<Commit>,
     group: Vec<Commit>,
+    /// Whether the committer waits for more commits before it begins the next group.
+    pub(crate) gathers: bool,
     pub(crate) full: bool,
     /// The number of commits refused for lack of disk space.
     pub(crate) refused: u64,
@@ -104,6 +106,7 @@ impl Disk {
             cut_short: false,
             queue: VecDeque::new(),
             group: Vec::new(),
+            gathers: false,
             full: false,
             refused: 0,
             corrupt_parity: None,
@@ -124,7 +127,7 @@ impl Disk {
     /// Queues a commit. Returns whether the disk was idle, so that a group commit may begin.
     pub(crate) fn push(&mut self, commit: Commit) -> bool {
         self.queue.push_back(commit);
-        self.group.is_empty()
+        self.group.is_empty() && !self.gathers
     }
 
     /// Starts a group commit of all queued commits. Returns whether there were any.
@@ -297,6 +300,7 @@ impl Disk {
         self.syncing.clear();
         let group = std::mem::take(&mut self.group);
         self.queue.clear();
+        self.gathers = false;
         self.visible.unpin_all();
         let kept = rng.below(group.len() as u64 + 1) as usize;
         if self.full {
@@ -335,6 +339,7 @@ impl Disk {
         self.cut_short |= !std::mem::take(&mut self.syncing).is_empty();
         let group = std::mem::take(&mut self.group);
         self.queue.clear();
+        self.gathers = false;
         self.visible.unpin_all();
         let mut tail = std::mem::take(&mut self.unsynced);
         let kept = group.len() as u64;

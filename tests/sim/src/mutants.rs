@@ -15,6 +15,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::CountedHintsAge
         | Mutant::ScanVotesUnsynced
         | Mutant::CopyVotesUnsynced
+        | Mutant::GatheredWriteSkipped
         | Mutant::FsyncUnheard => &[I::Durable],
         Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
         Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort => &[I::Durable, I::Order],
@@ -259,7 +260,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         _ if (Mutant::LocalCountsRemote..=Mutant::LocalAcceptors).contains(&mutant) => {
             crate::plan::REGION_SEEDS.start
         }
-        _ if mutant >= Mutant::SnapshotWithoutHold => crate::plan::SNAPSHOT_SEEDS.start,
+        _ if (Mutant::SnapshotWithoutHold..Mutant::GatheredWriteSkipped).contains(&mutant) => {
+            crate::plan::SNAPSHOT_SEEDS.start
+        }
         _ => 0,
     }
 }

@@ -161,7 +161,7 @@ pub(crate) enum Ev {
         id: ReadId,
         result: Result<Found, StoreError>,
     },
-    /// The disk has written a group of commits.
+    /// The disk has written a group of commits, or the committer has ended its wait for the next.
     Flushed { node: usize, life: u32 },
     /// The outcome of a commit reaches its caller.
     Committed {

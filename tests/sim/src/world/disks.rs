@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use torc_protocol::cluster_io::ClusterInput;
 use torc_protocol::message::RecordKey;
+use torc_protocol::mutant::Mutant;
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::Input;
 use torc_protocol::siblings::Siblings;
@@ -75,7 +76,13 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, at: Place, id: CommitId, batch: Batch) {
-        if self.nodes[at.node].disk.push((at.shard, id, batch)) {
+        if self.plan.mutant == Some(Mutant::GatheredWriteSkipped)
+            && self.nodes[at.node].disk.gathers
+            && matches!(batch.writes.first(), Some(Write::Merge { .. }))
+        {
+            let result = Ok(());
+            self.schedule(0, Ev::Committed { at, id, result });
+        } else if self.nodes[at.node].disk.push((at.shard, id, batch)) {
             self.flush(at.node);
         }
     }
@@ -110,6 +117,9 @@ impl World {
         if !self.alive(node, life) {
             return;
         }
+        if std::mem::take(&mut self.nodes[node].disk.gathers) {
+            return self.flush(node);
+        }
         let log_end = self.log_end(node);
         let (rng, permille) = (&mut self.rng, self.faults.refusals);
         let done = self.nodes[node].disk.end(|| rng.chance(permille));
@@ -139,7 +149,14 @@ impl World {
             }
             self.schedule(after, Ev::Committed { at, id, result });
         }
-        self.flush(node);
+        // The committer may wait for the clients of this group (`storage/src/gather.rs`).
+        if self.plan.seed % 16 == 15 && self.plan.fsync && self.rng.chance(500) {
+            self.nodes[node].disk.gathers = true;
+            let after = self.rng.below(4 * DISK_LATENCY);
+            self.schedule(after, Ev::Flushed { node, life });
+        } else {
+            self.flush(node);
+        }
     }
 
     /// Handles node state that has reached a disk.

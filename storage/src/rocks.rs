@@ -336,17 +336,14 @@ impl Store {
     /// Runs a query for a thread that should not block: from memory, or from the disk if no recent read has
     /// blocked. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
-        if let Query::Scan(request) = query {
-            return self.inner.short_scan(request).map(Ok);
+        match query {
+            Query::Scan(request) => self.inner.short_scan(request).map(Ok),
+            Query::Record(key) => self.inner.record_here(key),
+            _ => match self.query_cached(query) {
+                None if query.is_for_one_record() => self.inner.pace.read(|| self.query(query)),
+                cached => cached,
+            },
         }
-        if let Query::Record(key) = query {
-            return self.inner.record_here(key);
-        }
-        let cached = self.query_cached(query);
-        if cached.is_some() || !query.is_for_one_record() {
-            return cached;
-        }
-        self.inner.pace.read(|| self.query(query))
     }
 
     /// Runs a query. May block on the disk.

@@ -78,7 +78,7 @@ enum Saving {
     #[default]
     No,
     /// Waits until no write is in flight.
-    GcSessionRequest,
+    Requested,
     Writing(BTreeSet<CommitId>),
     Done,
 }
@@ -495,7 +495,7 @@ impl Repair {
         }
         let writes = others_write || replica.has_writes() || self.has_writes();
         let rests = !writes || cx.topo.has(Mutant::TreesSavedEarly);
-        if matches!(self.saving, Saving::GcSessionRequest) && rests {
+        if matches!(self.saving, Saving::Requested) && rests {
             self.write_trees(cx);
         }
     }
@@ -520,7 +520,7 @@ impl Repair {
             .reads
             .retain(|_, reader| reader.session() != Some(id));
         let pair = (session.partition, session.peer);
-        let ok = flow == Flow::GcSessionResult;
+        let ok = flow == Flow::Done;
         if let Some(bucket) = session.fills().filter(|_| !ok) {
             cx.trees.stop_counting((bucket, session.partition));
         }
@@ -641,7 +641,7 @@ mod tests {
         let below = [2, 3, 4].map(|ring| repair.has_commits_below(RingVersion(ring)));
         assert_eq!(below, [false, false, true]);
         assert!(!repair.is_saving());
-        repair.saving = Saving::GcSessionRequest;
+        repair.saving = Saving::Requested;
         assert!(repair.is_saving());
     }
 }

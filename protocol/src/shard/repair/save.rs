@@ -14,13 +14,13 @@ impl Repair {
     /// Requests that the trees be saved as soon as no write is in flight. No new writes may follow.
     pub(crate) fn save(&mut self) {
         if matches!(self.saving, Saving::No) {
-            self.saving = Saving::GcSessionRequest;
+            self.saving = Saving::Requested;
         }
     }
 
     /// Whether a requested save has not finished yet.
     pub(crate) fn is_saving(&self) -> bool {
-        matches!(self.saving, Saving::GcSessionRequest | Saving::Writing(_))
+        matches!(self.saving, Saving::Requested | Saving::Writing(_))
     }
 
     pub(super) fn write_trees(&mut self, cx: &mut LocalCx<'_>) {

@@ -52,7 +52,7 @@ pub(crate) const FULL: &str = "disk_full";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Flow {
     Going,
-    GcSessionResult,
+    Done,
     Failed(&'static str),
 }
 
@@ -259,7 +259,7 @@ impl Session {
             (SyncAnswer::Records { entries, reached }, Stage::Bulk(_)) => {
                 self.on_page(cx, floor, entries, reached)
             }
-            (SyncAnswer::Noted, Stage::Closing) => Flow::GcSessionResult,
+            (SyncAnswer::Noted, Stage::Closing) => Flow::Done,
             _ => Flow::Failed("peer"),
         }
     }
@@ -348,7 +348,7 @@ impl Session {
                     return Flow::Failed(HIGHER_FLOOR);
                 }
                 Purpose::CatchUp | Purpose::Cover | Purpose::Floor(_) => {
-                    return Flow::GcSessionResult;
+                    return Flow::Done;
                 }
                 // They agree only up to the lower floor; the side that has it will rebuild.
                 Purpose::Compare if self.uneven => return Flow::Failed("floor"),

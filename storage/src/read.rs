@@ -251,7 +251,7 @@ impl Inner {
 
     /// Reads a record through the record cache.
     pub(crate) fn cached_record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
-        self.recent_or(key, &self.anywhere)
+        self.recent_or(key, || self.record(key, &self.anywhere))
             .map_err(|miss| miss.classify(self))
     }
 
@@ -262,37 +262,48 @@ impl Inner {
 
     /// Reads a record from memory only. Returns `None` if that would need disk I/O.
     pub(crate) fn record_in_memory(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
-        match self.recent_or(key, &self.from_memory) {
-            Err(ReadFailure::Rocks(error)) if error.kind() == ErrorKind::Incomplete => None,
+        self.unless_incomplete(self.recent_or(key, || self.record(key, &self.from_memory)))
+    }
+
+    /// Reads a record for a thread that should not block. Returns `None` if that needs the disk, and the disk is slow.
+    ///
+    /// A failed attempt in memory searches the memtables, filters and indexes twice, and watching a disk read costs a
+    /// system call. The filters in memory rule out an absent key, so memory comes first only after such a key.
+    pub(crate) fn record_here(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
+        let in_memory = || self.record(key, &self.from_memory);
+        let anywhere = || self.pace.read(|| self.record(key, &self.anywhere));
+        self.unless_incomplete(self.recent_or(key, || {
+            if !self.recent.was_absent() {
+                return anywhere().unwrap_or_else(in_memory);
+            }
+            match in_memory() {
+                Err(miss) if miss.is_incomplete() => anywhere().unwrap_or(Err(miss)),
+                found => found,
+            }
+        }))
+    }
+
+    fn unless_incomplete(
+        &self,
+        found: Result<Option<Record>, ReadFailure>,
+    ) -> Option<Result<Found, StoreError>> {
+        match found {
+            Err(miss) if miss.is_incomplete() => None,
             other => Some(other.map(Found::Record).map_err(|miss| miss.classify(self))),
         }
     }
 
-    /// Reads a record for a thread that should not block. While the disk is quick, it makes no attempt in memory only,
-    /// because a miss would search the memtables, filters and indexes twice.
-    pub(crate) fn record_here(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
-        let ticket = match self.recent.look(key) {
-            Lookup::Hit(record) => return Some(Ok(Found::Record(Some(record)))),
-            Lookup::Miss(ticket) => ticket,
-        };
-        let Some(found) = self.pace.read(|| self.record(key, &self.anywhere)) else {
-            return self.record_in_memory(key);
-        };
-        let found = found.inspect(|found| self.recent.keep(key, found.as_ref(), ticket));
-        Some(found.map(Found::Record).map_err(|miss| miss.classify(self)))
-    }
-
-    /// Reads from the record cache, or on a miss from RocksDB, and caches the result.
+    /// Reads from the record cache, or on a miss with `read`, and caches the result.
     fn recent_or(
         &self,
         key: &RecordKey,
-        options: &ReadOptions,
+        read: impl FnOnce() -> Result<Option<Record>, ReadFailure>,
     ) -> Result<Option<Record>, ReadFailure> {
         let ticket = match self.recent.look(key) {
             Lookup::Hit(record) => return Ok(Some(record)),
             Lookup::Miss(ticket) => ticket,
         };
-        let found = self.record(key, options)?;
+        let found = read()?;
         self.recent.keep(key, found.as_ref(), ticket);
         Ok(found)
     }
@@ -597,6 +608,11 @@ pub(crate) enum ReadFailure {
 }
 
 impl ReadFailure {
+    /// Returns whether a read from memory would have needed the disk.
+    fn is_incomplete(&self) -> bool {
+        matches!(self, Self::Rocks(error) if error.kind() == ErrorKind::Incomplete)
+    }
+
     pub(crate) fn classify(self, inner: &Inner) -> StoreError {
         match self {
             Self::Store(error) => error,

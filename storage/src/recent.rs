@@ -12,7 +12,7 @@
 //! an existing entry, and only the first of several concurrent readers may insert a new one, whether or not its
 //! result stays cached. Once the newer state has been returned, the older one cannot reappear.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -40,6 +40,7 @@ pub(crate) struct RecordCache {
     slots: Box<[Mutex<Slot>]>,
     hits: AtomicU64,
     misses: AtomicU64,
+    was_absent: AtomicBool,
 }
 
 struct Slot {
@@ -95,6 +96,7 @@ impl RecordCache {
             slots: (0..slots).map(|_| slot()).collect(),
             hits: AtomicU64::new(0),
             misses: AtomicU64::new(0),
+            was_absent: AtomicBool::new(false),
         }
     }
 
@@ -121,6 +123,7 @@ impl RecordCache {
     /// Counts the miss and caches RocksDB's result, unless the slot was written since `ticket`. If another read
     /// completed since then, it may have seen a newer record, so the result is only merged into an existing entry.
     pub(crate) fn keep(&self, key: &RecordKey, found: Option<&Record>, ticket: Ticket) {
+        self.was_absent.store(found.is_none(), Ordering::Relaxed);
         let Some(slot) = self.slot(key) else { return };
         self.misses.fetch_add(1, Ordering::Relaxed);
         let mut slot = slot.lock();
@@ -172,6 +175,11 @@ impl RecordCache {
         let mut slot = slot.lock();
         slot.writes += 1;
         slot.merge(key, news);
+    }
+
+    /// Returns whether RocksDB had no record for the last miss.
+    pub(crate) fn was_absent(&self) -> bool {
+        self.was_absent.load(Ordering::Relaxed)
     }
 
     /// Returns the numbers of hits and misses.

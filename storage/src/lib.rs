@@ -28,6 +28,7 @@ mod garbage;
 mod gather;
 mod hints;
 mod index;
+mod key_list;
 mod log_file;
 mod maintenance;
 mod manifest;

@@ -79,27 +79,6 @@ impl Digests {
     }
 }
 
-/// Reads keys one by one until their records reach `bytes`.
-fn keys(
-    keys: &[RecordKey],
-    bytes: usize,
-    read: impl Fn(&RecordKey) -> Result<Option<Record>, StoreError>,
-) -> Result<Found, StoreError> {
-    let (mut entries, mut sum) = (Vec::with_capacity(keys.len()), 0);
-    for (at, key) in keys.iter().enumerate() {
-        if let Some(record) = read(key)? {
-            sum += record.len();
-            entries.push((key.clone(), record));
-        }
-        if sum >= bytes && at + 1 < keys.len() {
-            let reached = Some((key.token, key.key.clone()));
-            return Ok(Found::Records { entries, reached });
-        }
-    }
-    let reached = None;
-    Ok(Found::Records { entries, reached })
-}
-
 /// Entries, and the position where the read stopped; `None` at the end of the range.
 type Paged<T> = (Vec<(RecordKey, T)>, Option<(Token, Bytes)>);
 
@@ -205,10 +184,7 @@ impl Inner {
                 after: after.as_ref(),
                 limit: *limit,
             }),
-            Query::Keys { keys, bytes } => self::keys(keys, *bytes, |key| {
-                self.record(key, &self.anywhere)
-                    .map_err(|miss| miss.classify(self))
-            }),
+            Query::Keys { keys, bytes } => self.records_of(keys, *bytes),
             Query::Hints {
                 target,
                 slot,
@@ -665,7 +641,7 @@ pub(crate) fn leftovers(
     Ok(found)
 }
 
-fn parse(key: &[u8], value: &[u8]) -> Result<Record, StoreError> {
+pub(crate) fn parse(key: &[u8], value: &[u8]) -> Result<Record, StoreError> {
     Record::parse(Bytes::copy_from_slice(value)).map_err(|error| damaged(key, &error))
 }
 

@@ -330,7 +330,7 @@ pub enum Query {
     },
     /// The records of these keys. Missing keys are omitted.
     Keys {
-        /// In order, all of one bucket.
+        /// All of one bucket. The records come in the same order.
         keys: Vec<RecordKey>,
         /// Byte limit for records; the last one may exceed it.
         bytes: usize,

@@ -41,23 +41,24 @@ impl Fetch {
     }
 
     /// Returns the live values that have their digests, each with its position in the request. Stops at
-    /// [`FETCH_BYTES_MAX`], or when `read` fails: the caller's ordinary read can use another replica.
+    /// [`FETCH_BYTES_MAX`], and returns none if `read` fails: the caller's ordinary read can use another replica.
     pub fn run(
         self,
         now_micros: u64,
         mut read: impl FnMut(&Query) -> Option<Found>,
     ) -> Vec<(usize, Record)> {
-        let (mut records, mut bytes) = (Vec::with_capacity(self.wanted.len()), 0);
+        // This query bypasses the record cache, so that a backup does not displace what clients read.
+        let query = Query::Keys {
+            keys: self.wanted.iter().map(|(_, key, _)| key.clone()).collect(),
+            bytes: FETCH_BYTES_MAX,
+        };
+        let Some(Found::Records { entries, .. }) = read(&query) else {
+            return Vec::new();
+        };
+        let (mut records, mut bytes) = (Vec::with_capacity(entries.len()), 0);
+        let mut entries = entries.into_iter().peekable();
         for (at, key, digest) in self.wanted {
-            // This query bypasses the record cache, so that a backup does not displace what clients read.
-            let query = Query::Keys {
-                keys: vec![key],
-                bytes: FETCH_BYTES_MAX,
-            };
-            let Some(Found::Records { mut entries, .. }) = read(&query) else {
-                break;
-            };
-            let Some((_, record)) = entries.pop() else {
+            let Some((_, record)) = entries.next_if(|(found, _)| *found == key) else {
                 continue;
             };
             bytes += record.len();

@@ -387,6 +387,8 @@ fn fetch_returns_only_live_values_with_the_given_digest() {
         ("unnamed".into(), None),
         ("expired".into(), Some(expired.digest())),
         ("live".into(), Some(live.digest())),
+        ("absent".into(), Some(live.digest())),
+        ("live".into(), Some(live.digest())),
     ];
     let view = view(false);
     assert!(Fetch::new(&view, NodeId(9), BUCKET, versions.clone()).is_none());
@@ -395,15 +397,15 @@ fn fetch_returns_only_live_values_with_the_given_digest() {
         let Query::Keys { keys, .. } = query else {
             return None;
         };
-        let stored = if keys[0].key == "expired" {
-            &expired
-        } else {
-            &live
-        };
-        let (entries, reached) = (vec![(keys[0].clone(), stored.clone())], None);
+        let stored = keys.iter().filter_map(|key| match &key.key[..] {
+            b"absent" => None,
+            b"expired" => Some((key.clone(), expired.clone())),
+            _ => Some((key.clone(), live.clone())),
+        });
+        let (entries, reached) = (stored.collect(), None);
         Some(Found::Records { entries, reached })
     });
-    assert_eq!(records, [(3, live)]);
+    assert_eq!(records, [(3, live.clone()), (5, live)]);
 }
 
 fn record_in(recent: &mut RecentCursors) -> impl FnOnce(BucketId, u64, &[u8]) {

@@ -19,7 +19,7 @@
 
 use std::path::{Path, PathBuf};
 
-use rocksdb::{DB, DBPath, properties};
+use rocksdb::{DB, DBPath, MemtableFactory, properties};
 
 use crate::error::StorageError;
 use crate::manifest::{self, TornTail};
@@ -193,9 +193,12 @@ impl View {
         rocks.set_wal_dir(wals);
         rocks.set_db_paths(&[DBPath::new(&directory, u64::MAX).map_err(failed())?]);
         let families = DB::list_cf(&rocks, manifest).map_err(failed())?;
-        let tuned = families
-            .iter()
-            .map(|name| (name, tune::family(name, options, &cache)));
+        let tuned = families.iter().map(|name| {
+            let mut family = tune::family(name, options, &cache);
+            // The replayed writes are only counted, so they need no sorting.
+            family.set_memtable_factory(MemtableFactory::Vector);
+            (name, family)
+        });
         let db =
             DB::open_cf_with_opts_for_read_only(&rocks, manifest, tuned, false).map_err(failed())?;
         Ok(Self {

@@ -19,6 +19,7 @@ pub mod pki;
 mod regions;
 mod resp;
 mod runtime;
+mod scheduling;
 mod service;
 pub mod side;
 mod status;

@@ -9,7 +9,6 @@ mod events;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -36,6 +35,7 @@ use crate::monitor::slow_log::Stopwatch;
 use crate::runtime::activity::ReplyContext;
 use crate::runtime::peer_queue::{PeerBatch, PeerSender};
 use crate::runtime::{RuntimeHandle, Submission};
+use crate::scheduling::yield_to_others;
 use crate::transport::{Transport, payload_len};
 
 /// Maximum inputs per queue in one turn.
@@ -164,6 +164,7 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
             () = &mut alarm => {}
             () = std::future::ready(()), if !task.large_inputs.is_empty() => {}
         }
+        // Inputs that arrive meanwhile share one turn, one commit and one datagram.
         yield_to_others().await;
         drain(&mut outlets, &mut mail, &mut peers, &mut submissions);
         let now = task.tools.handle.now();
@@ -195,22 +196,6 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
             tokio::task::yield_now().await;
         }
     }
-}
-
-/// Yields to the other runnable tasks, so that their inputs share one turn, one commit and one datagram.
-///
-/// tokio runs a just-woken task first (its LIFO slot), so a shard would otherwise handle requests one at a time,
-/// however many connections have one. `yield_now` would also wait for a poll of the sockets, a system call per turn.
-async fn yield_to_others() {
-    let mut has_waited = false;
-    std::future::poll_fn(|cx| {
-        if std::mem::replace(&mut has_waited, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Takes the other pending inputs, so that one turn handles them all.
@@ -617,27 +602,5 @@ impl Task {
                 let _ = done.send(());
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// tokio does not guarantee its scheduling order. This test detects a change in it.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn runnable_tasks_share_one_turn() {
-        const CONNECTIONS: usize = 20;
-        let shard = tokio::spawn(async {
-            let (submit, mut submissions) = mpsc::unbounded_channel();
-            for _ in 0..CONNECTIONS {
-                let submit = submit.clone();
-                tokio::spawn(async move { submit.send(()) });
-            }
-            submissions.recv().await;
-            yield_to_others().await;
-            1 + submissions.len()
-        });
-        assert_eq!(shard.await.unwrap(), CONNECTIONS);
     }
 }

@@ -8,9 +8,10 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
 use http::header::CONTENT_TYPE;
 use http::{HeaderName, HeaderValue, Response};
@@ -21,6 +22,7 @@ use torc_protocol::record::Record;
 use torc_protocol::register::Outcome;
 use torc_ring::auth::Role;
 
+use self::window::Window;
 use crate::http::audit;
 use crate::http::context::{Call, Streamed};
 use crate::http::extract::operation::{self, Container, Operation, Parser};
@@ -34,15 +36,13 @@ use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::siblings;
 use crate::memory_budget::{self, Share};
 use crate::owned_task::OwnedTask;
+use crate::scheduling::with_others;
 use crate::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
 
 mod common;
+mod window;
 
 const NDJSON: &str = "application/x-ndjson";
-/// Maximum operations in flight per batch.
-const IN_FLIGHT: usize = 32;
-/// Expected size of the values that one batch has read and not yet sent, in bytes.
-const READ_AHEAD_BYTES: usize = 8 << 20;
 const BATCH: HeaderName = HeaderName::from_static("x-torc-batch");
 
 /// Run a batch of operations
@@ -232,17 +232,17 @@ fn run(
 ) -> impl futures_util::Stream<Item = Bytes> + Send + 'static {
     struct Running {
         ahead: std::iter::Peekable<std::vec::IntoIter<Planned>>,
-        working: FuturesOrdered<OwnedTask<Completed>>,
+        working: FuturesOrdered<OwnedTask<(Completed, Duration)>>,
         /// Keys of the operations in flight. A line on one of these keys waits until all of those operations finish.
         busy: BTreeSet<Bytes>,
-        /// The expected size of a read value: the limit at first, then a decaying maximum of those seen.
-        value_bytes: usize,
+        window: Window,
     }
+    let settings = worker.stream.keys.settings();
     let start = Running {
         ahead: planned.into_iter().peekable(),
         working: FuturesOrdered::new(),
         busy: BTreeSet::new(),
-        value_bytes: worker.stream.keys.settings().limits.value_bytes,
+        window: Window::new(settings.deadline, settings.limits.value_bytes),
     };
     futures_util::stream::unfold(start, move |mut running| {
         let worker = Arc::clone(&worker);
@@ -254,34 +254,44 @@ fn run(
             let concurrency = if worker.stream.is_past_deadline() {
                 0
             } else {
-                worker.stream.keys.concurrency(IN_FLIGHT)
+                worker.stream.keys.concurrency(running.window.lines())
             };
             while running.working.len() < concurrency {
-                let is_read_ahead_full =
-                    running.working.len() * running.value_bytes >= READ_AHEAD_BYTES;
-                let waits = |planned: &Planned| {
-                    planned.as_ref().is_ok_and(|operation| {
-                        running.busy.contains(operation.key())
-                            || (is_read_ahead_full && matches!(operation, Operation::Read { .. }))
-                    })
+                let may_start = |operation: &Operation| {
+                    let (window, in_flight) = (&running.window, running.working.len());
+                    let has_room = match operation {
+                        Operation::Read { .. } => window.admits_read(in_flight),
+                        Operation::Write(write) => {
+                            Window::admits_write(in_flight, write.value().len())
+                        }
+                    };
+                    has_room && !running.busy.contains(operation.key())
                 };
-                let Some(planned) = running.ahead.next_if(|planned| !waits(planned)) else {
+                let Some(planned) = running
+                    .ahead
+                    .next_if(|it| it.as_ref().map_or(true, may_start))
+                else {
                     break;
                 };
                 if let Ok(operation) = &planned {
                     running.busy.insert(operation.key().clone());
                 }
-                running
-                    .working
-                    .push_back(OwnedTask::spawn(execute(Arc::clone(&worker), planned)));
+                let (worker, began) = (Arc::clone(&worker), Instant::now());
+                let line = execute(worker, planned).map(move |it| (it, began.elapsed()));
+                running.working.push_back(OwnedTask::spawn(line));
             }
-            let completed = match running.working.next().await {
-                Some(completed) => completed,
+            // Lines that end together share a chunk of the response, and their successors a commit.
+            let completed = match with_others(running.working.next()).await {
+                Some((completed, latency)) => {
+                    running.window.on_line(latency);
+                    completed
+                }
                 None => execute(Arc::clone(&worker), running.ahead.next()?).await,
             };
             if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
-                let len = record.as_ref().map_or(0, Record::len);
-                running.value_bytes = len.max(running.value_bytes / 2);
+                running
+                    .window
+                    .on_read(record.as_ref().map_or(0, Record::len));
             }
             Some((render(&worker.stream, completed), running))
         }

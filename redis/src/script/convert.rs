@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use mlua::{IntoLua as _, Lua, LuaString, Table, Value};
 
+use super::budget::Budget;
 use crate::args::format_double;
 use crate::{Db, Error, Protocol, Reply};
 
@@ -44,7 +45,14 @@ pub(super) fn array_size(table: &Table) -> mlua::Result<Option<(usize, usize)>> 
     Ok(size)
 }
 
-pub(super) fn to_lua(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Result<Value> {
+pub(super) fn to_lua(
+    lua: &Lua,
+    budget: &Budget,
+    reply: Reply,
+    protocol: Protocol,
+) -> mlua::Result<Value> {
+    // Creating a string is slow if many others have its hash.
+    budget.check()?;
     let is_resp3 = protocol == Protocol::Resp3;
     let tagged = |name: &str, value| lua.create_table_from([(name, value)]).map(Value::Table);
     match reply {
@@ -61,22 +69,31 @@ pub(super) fn to_lua(lua: &Lua, reply: Reply, protocol: Protocol) -> mlua::Resul
         Reply::Null | Reply::NullArray => Ok(Value::Boolean(false)),
         Reply::Set(items) if is_resp3 => {
             let pairs = items.into_iter().flat_map(|it| [it, Reply::Boolean(true)]);
-            tagged("set", to_map(lua, pairs)?)
+            tagged("set", to_map(lua, budget, pairs)?)
         }
-        Reply::Map(items) if is_resp3 => tagged("map", to_map(lua, items.into_iter())?),
+        Reply::Map(items) if is_resp3 => tagged("map", to_map(lua, budget, items.into_iter())?),
         Reply::Array(items) | Reply::Set(items) | Reply::Map(items) | Reply::Push(items) => {
-            let table = lua.create_table_with_capacity(items.len(), 0)?;
-            for (at, item) in (1..).zip(items) {
-                table.raw_seti(at, to_lua(lua, item, protocol)?)?;
-            }
-            Ok(Value::Table(table))
+            to_list(lua, budget, items.into_iter(), protocol)
         }
     }
 }
 
-fn to_map(lua: &Lua, items: impl Iterator<Item = Reply>) -> mlua::Result<Value> {
+pub(super) fn to_list(
+    lua: &Lua,
+    budget: &Budget,
+    items: impl ExactSizeIterator<Item = Reply>,
+    protocol: Protocol,
+) -> mlua::Result<Value> {
+    let table = lua.create_table_with_capacity(items.len(), 0)?;
+    for (at, item) in (1..).zip(items) {
+        table.raw_seti(at, to_lua(lua, budget, item, protocol)?)?;
+    }
+    Ok(Value::Table(table))
+}
+
+fn to_map(lua: &Lua, budget: &Budget, items: impl Iterator<Item = Reply>) -> mlua::Result<Value> {
     let table = lua.create_table()?;
-    let mut values = items.map(|item| to_lua(lua, item, Protocol::Resp3));
+    let mut values = items.map(|item| to_lua(lua, budget, item, Protocol::Resp3));
     while let Some((name, value)) = values.next().zip(values.next()) {
         table.raw_set(name?, value?)?;
     }
@@ -86,6 +103,7 @@ fn to_map(lua: &Lua, items: impl Iterator<Item = Reply>) -> mlua::Result<Value> 
 /// Converts the result of a script. `protocol` is the one that the script has chosen.
 pub(super) fn to_reply(
     db: &mut Db<'_>,
+    budget: &Budget,
     value: &Value,
     protocol: Protocol,
     depth: usize,
@@ -103,20 +121,23 @@ pub(super) fn to_reply(
         Value::Number(number) if number.abs() < i64::MAX as f64 => Reply::Integer(*number as i64),
         Value::Number(_) => Reply::Integer(i64::MIN),
         Value::Table(_) if depth >= DEPTH_MAX => Error::fixed("ERR reached lua stack limit").into(),
-        Value::Table(table) => table_to_reply(db, table, protocol, depth + 1)?,
+        Value::Table(table) => table_to_reply(db, budget, table, protocol, depth + 1)?,
         _ => Reply::Null,
     })
 }
 
 fn table_to_reply(
     db: &mut Db<'_>,
+    budget: &Budget,
     table: &Table,
     protocol: Protocol,
     depth: usize,
 ) -> mlua::Result<Reply> {
+    // Iterating a table takes time even if it has been emptied.
+    budget.check()?;
     let mut items = Vec::new();
     let mut push = |value: Value| {
-        items.push(to_reply(db, &value, protocol, depth)?);
+        items.push(to_reply(db, budget, &value, protocol, depth)?);
         Ok(())
     };
     let kind: fn(Vec<Reply>) -> Reply = if let Value::String(text) = table.raw_get("err")? {

@@ -126,8 +126,6 @@ impl Interpreter {
         host.set("cjson", cjson::library(&lua, &budget)?)?;
         host.set("cmsgpack", cmsgpack::library(&lua, &budget)?)?;
         let own = Rc::clone(&budget);
-        host.set("check", lua.create_function(move |_, ()| own.check())?)?;
-        let own = Rc::clone(&budget);
         host.set(
             "caught",
             lua.create_function(move |lua, it| caught(lua, &own, it))?,
@@ -182,7 +180,10 @@ impl Interpreter {
                 .insert(script.sha.clone(), chunk.into_function()?);
         }
         self.random.replace(Rng::new(db.random.next_u64()));
-        let strings = |all: &[Bytes]| lua.create_sequence_from(all.iter().map(LuaString::wrap));
+        let strings = |all: &[Bytes]| {
+            let items = all.iter().cloned().map(Reply::Bulk);
+            convert::to_list(lua, budget, items, Protocol::Resp2)
+        };
         let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
         let (protocol, mut script_protocol) = (db.context.protocol, Protocol::Resp2);
         let result = lua.scope(|scope| {
@@ -205,9 +206,11 @@ impl Interpreter {
                 } else if db.draft().is_incomplete() {
                     budget.shorten(SPECULATION_TIME);
                 }
-                budget.check()?;
                 let has_failed = matches!(reply, Reply::Error(_));
-                Ok((convert::to_lua(lua, reply, script_protocol)?, has_failed))
+                Ok((
+                    convert::to_lua(lua, budget, reply, script_protocol)?,
+                    has_failed,
+                ))
             };
             let call = scope.create_function_mut(call)?;
             self.sandbox
@@ -215,7 +218,7 @@ impl Interpreter {
         });
         (db.context.protocol, db.effects.blocked) = (protocol, None);
         Ok(match result? {
-            (true, value) => convert::to_reply(db, &value, script_protocol, 0)?,
+            (true, value) => convert::to_reply(db, budget, &value, script_protocol, 0)?,
             (false, Value::Table(error)) => {
                 let (text, line): (String, String) = (error.raw_get(1)?, error.raw_get(2)?);
                 let sha = &script.sha;

@@ -12,6 +12,8 @@ mod keyspace;
 mod pattern;
 pub mod registry;
 mod strings;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -99,6 +101,7 @@ impl Script {
         }
         let compile = || {
             let lua = Lua::new_with(StdLib::NONE, LuaOptions::new())?;
+            // The parser does not protect the chunk's name from the collector (CVE-2025-49844).
             lua.gc_stop();
             // A leading space keeps Lua from taking the source for bytecode, which could corrupt memory.
             let chunk = lua.load([b" ", body].concat()).set_name(CHUNK_NAME);

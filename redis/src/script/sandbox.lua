@@ -1,13 +1,13 @@
 -- Builds the globals of scripts, and returns the function that runs one. `host` has the functions written in Rust.
 --
--- A library function runs without interruption, so those that could take long or corrupt memory are replaced or checked.
+-- Lua's C functions check their lengths, and the time limit interrupts those of `table` (build.rs). Any other that could
+-- take long is replaced here.
 local host = ...
 local error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall =
   error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall
 local READ_ONLY = "Attempt to modify a readonly table"
--- A sparse table can claim any length, and shifting takes a step for each position.
+-- No list that fits a script's memory is longer.
 local LENGTH_MAX = 2 ^ 22
-local LENGTH_QUICK = 4096
 
 local shared = {}
 local function refuse() error(READ_ONLY, 2) end
@@ -30,27 +30,16 @@ local function check_position(position)
   if not (position >= -LENGTH_MAX and position <= LENGTH_MAX) then error("position out of range", 3) end
 end
 
-local function check_shift(list, position)
-  if shared[list] then error(READ_ONLY, 3) end
-  if position and type(list) == "table" and #list - (tonumber(position) or 0) > LENGTH_QUICK then
-    check_position(#list - position)
-    host.check()
-  end
-end
-
-local insert, remove, sort, rep = table.insert, table.remove, table.sort, string.rep
+local insert, remove, rep = table.insert, table.remove, string.rep
 function table.insert(list, ...)
-  local position = select("#", ...) > 1 and ...
-  check_position(position)
-  check_shift(list, position)
+  if shared[list] then error(READ_ONLY, 2) end
+  if select("#", ...) > 1 then check_position((...)) end
   return insert(list, ...)
 end
 function table.remove(list, position)
-  check_shift(list, position)
+  if shared[list] then error(READ_ONLY, 2) end
   return remove(list, position)
 end
-local function less(a, b) return a < b end
-function table.sort(list, order) return sort(list, order or less) end
 
 function string.rep(text, count) return text == "" and "" or rep(text, count) end
 string.find, string.match, string.gsub = host.find, host.match, host.gsub

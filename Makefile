@@ -35,9 +35,9 @@ PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc
 # Selecting a test makes cargo enable the same features as for `make test`, which then reuses everything.
 LIGHT := --workspace --bin torc --test cli
-PARTS := fmt-check length purity script-lint deny clippy fuzz-check doc-check
+PARTS := fmt-check length purity script-lint workflow-lint deny clippy fuzz-check doc-check
 
-.PHONY: help deps services build light install demo up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build light install demo image up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -55,10 +55,7 @@ build: deps ## build an optimized `torc` binary
 install: build ## install torc, its man pages and completions under PREFIX (~/.local)
 	@$(ENV) scripts/install.sh "$$CARGO_TARGET_DIR/release/torc" "$(PREFIX)"
 
-.PHONY: dist
-dist: export NEEDS_PROFILE = $(if $(filter 1,$(WITHOUT_PROFILE)),,1)
-dist: $(if $(TORC_BIN),,build) ## write a tarball, a .deb and checksums to dist/ (TORC_BIN=... packages that binary; WITHOUT_PROFILE=1)
-	@$(ENV) scripts/packaging/dist.sh "$${TORC_BIN:-$$CARGO_TARGET_DIR/release/torc}" "$${DIST_DIR:-dist}"
+include scripts/packaging/release.mk
 
 light: deps ## build the lightly optimized binary of `make demo` and the tests, as target/bin/torc
 	@$(ENV) $(CARGO) build $(LOCKED) $(LIGHT) && mkdir -p target/bin && \
@@ -66,6 +63,12 @@ light: deps ## build the lightly optimized binary of `make demo` and the tests, 
 
 demo: light ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
 	@$(ENV) exec target/bin/torc demo --nodes $(NODES) $(DEMO_ARGS)
+
+# Docker's older builder also runs the stage `prebuilt`, which needs docker/build/torc to exist.
+image: ## compile torc into a container image (IMAGE=torc:local)
+	@mkdir -p docker/build && touch docker/build/torc
+	docker build -f docker/Dockerfile -t "$(or $(IMAGE),torc:local)" \
+	  --build-arg BUILD_COMMIT="$${BUILD_COMMIT:-$$(git --git-dir=.git rev-parse HEAD 2>/dev/null)}" .
 
 up: ## start the Compose stack and wait until it is healthy (PROFILE=core or full; SECURE=1 for tokens and TLS; RESP=1 for Redis clients)
 	@docker/up.sh $(PROFILE)
@@ -144,7 +147,7 @@ bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--e
 fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh
 
-upgrade-test: deps ## test a rolling upgrade from each release under load (RELEASES="0.1.0 0.2.0 0.3.0")
+upgrade-test: deps ## test a rolling upgrade from each release under load (RELEASES="0.1.0 0.2.0 0.3.0 0.4.0")
 	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
 chaos: light ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)

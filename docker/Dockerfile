@@ -1,6 +1,6 @@
 # The image of torc: one binary on a slim Debian, not as root.
 #
-#   docker build -f docker/Dockerfile -t torc:local .                       compiled inside (15 minutes cold)
+#   make image IMAGE=torc:local                                             compiled inside
 #   docker build -f docker/Dockerfile --target prebuilt \
 #     --build-arg TORC_BIN=docker/build/torc -t torc:local .                around a binary that is there already
 #
@@ -10,7 +10,7 @@
 # The prebuilt binary must fit Debian 12: built there, or against a glibc no newer than 2.36. That target
 # stands before the build stages, so that the older builder (docker-compose 1.29, DOCKER_BUILDKIT=0), which
 # builds every stage up to the target, does not ask for the Rust image. To compile inside with that one, a file
-# docker/build/torc has to be there, if only an empty one; up.sh sees to it.
+# docker/build/torc has to be there, if only an empty one. `make image` and `make up` create it.
 ARG DEBIAN_IMAGE=debian:12.11-slim
 
 FROM ${DEBIAN_IMAGE} AS base
@@ -53,6 +53,8 @@ WORKDIR /src
 COPY --from=outline /outline .
 RUN scripts/release.sh --locked -p torc
 COPY . .
+# For `torc --version`: the build context has no git history.
+ARG BUILD_COMMIT
 # Cargo goes by the time of a file, and the empty ones are younger than ours.
 RUN find . -name '*.rs' -exec touch {} + \
  && scripts/release.sh --locked -p torc \

@@ -158,6 +158,7 @@ services:
       dockerfile: docker/Dockerfile
       # `prebuilt` puts docker/build/torc into the image instead of compiling.
       target: ${TORC_TARGET:-runtime}
+      args: {BUILD_COMMIT: "${BUILD_COMMIT:-}"}
     restart: "no"
     profiles: [core, full, offline]
     labels: {torc.files: "${TORC_FILES_NODE:-}"}

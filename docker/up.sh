@@ -79,10 +79,12 @@ fi
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 if [ "${TORC_TARGET:-runtime}" = runtime ]; then
-  say "building ${TORC_IMAGE:-torc:local}: 15 minutes on 2 cores the first time (tail -f $log shows how far)"
+  say "building ${TORC_IMAGE:-torc:local}: up to 40 minutes on 2 cores the first time (tail -f $log shows how far)"
 else
   say "building ${TORC_IMAGE:-torc:local}"
 fi
+BUILD_COMMIT=${BUILD_COMMIT:-$(git --git-dir=../.git rev-parse HEAD 2>/dev/null || true)}
+export BUILD_COMMIT
 compose build pki >"$log" 2>&1 || { tail -n 30 "$log" >&2; fail "the image of torc could not be built"; }
 
 # --- the autoscaler's way to the engine: only when it is asked for -------------------------------------

@@ -1,12 +1,10 @@
 //! Static checks of the files in `docker/`. They need no Docker engine.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
-use std::process::Command;
-use std::{env, fs};
+use std::fs;
+use std::path::Path;
 
 use serde_json::Value;
-use tempfile::TempDir;
 
 use super::super::shell::root;
 use super::stack::docker_folder;
@@ -172,99 +170,4 @@ fn manual_compose_uses_the_same_project_as_make() {
             "{profile}"
         );
     }
-}
-
-/// Copies the image's build context to a temporary directory.
-fn context() -> TempDir {
-    let into = TempDir::with_prefix("torc-context-").expect("a directory");
-    let rules = read(&root().join(".dockerignore"));
-    let mut rules = rules.lines().filter(|line| !line.starts_with('#'));
-    assert_eq!(rules.next(), Some("*"), "everything is excluded by default");
-    for rule in rules {
-        let path = rule
-            .strip_prefix('!')
-            .unwrap_or_else(|| panic!("not an exception: {rule}"));
-        copy(&root().join(path), &into.path().join(path));
-    }
-    into
-}
-
-/// Copies a file or directory. Ignores missing paths, as Docker does.
-fn copy(from: &Path, to: &Path) {
-    if from.is_dir() {
-        for entry in fs::read_dir(from).expect("a directory") {
-            let name = entry.expect("an entry").file_name();
-            copy(&from.join(&name), &to.join(&name));
-        }
-    } else if from.is_file() {
-        fs::create_dir_all(to.parent().expect("a parent")).expect("a directory");
-        fs::copy(from, to).unwrap_or_else(|error| panic!("{}: {error}", from.display()));
-    }
-}
-
-#[test]
-fn the_build_context_holds_every_crate_and_nothing_secret() {
-    let context = context();
-    // Cargo needs the manifests of all members, and a source file for each target.
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let output = Command::new(cargo)
-        .args([
-            "metadata",
-            "--no-deps",
-            "--offline",
-            "--locked",
-            "--format-version",
-            "1",
-        ])
-        .current_dir(context.path())
-        .output()
-        .expect("run cargo");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    // Every file that the sources include is present. Tests are copied but not built.
-    let found: Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let packages = found["packages"].as_array().expect("packages");
-    assert!(packages.len() > 8, "{} packages", packages.len());
-    for (in_checkout, in_context) in included(&root(), context.path()) {
-        assert!(
-            in_context.is_file(),
-            "{} is not in the context",
-            in_checkout.display()
-        );
-    }
-    for secret in ["docker/secrets", ".git", "target"] {
-        assert!(!context.path().join(secret).exists(), "{secret}");
-    }
-}
-
-/// Returns each file that the context's sources embed with `include_str!` or `include_bytes!`, as its path in the
-/// checkout and its path in the context.
-fn included(checkout: &Path, context: &Path) -> Vec<(PathBuf, PathBuf)> {
-    let (mut found, mut directories) = (Vec::new(), vec![context.to_owned()]);
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(&directory).expect("a directory") {
-            let path = entry.expect("an entry").path();
-            if path.is_dir() {
-                if !path.ends_with("e2e") && !path.ends_with("tests") {
-                    directories.push(path);
-                }
-            } else if path.extension().is_some_and(|end| end == "rs") {
-                for part in read(&path).split("include_").skip(1) {
-                    let quoted = part
-                        .strip_prefix("str!(\"")
-                        .or(part.strip_prefix("bytes!(\""));
-                    if let Some((name, _)) = quoted.and_then(|rest| rest.split_once('"')) {
-                        let in_context = directory.join(name);
-                        let relative = in_context.strip_prefix(context).unwrap_or(&in_context);
-                        found.push((checkout.join(relative), in_context.clone()));
-                    }
-                }
-            }
-        }
-    }
-    assert!(!found.is_empty(), "the console's page must be embedded");
-    found
 }

@@ -4,6 +4,7 @@
 mod autoscale;
 mod brokers;
 mod files;
+mod image;
 mod launcher;
 mod limits;
 mod manual;

@@ -1,56 +1,28 @@
 #!/bin/bash
-# Installs, runs, upgrades and purges /dist/*.deb. The packaging test runs this in a throwaway container.
-set -eux
-dpkg --path-include '/usr/share/*' --install /dist/*.deb
-ls /usr/share/{man/man1/torc.1.gz,bash-completion/completions/torc,zsh/vendor-completions/_torc}
-test "$(stat -c '%U %a' /var/lib/torc)" = "torc 700"
+# scripts/packaging/test-deb.sh DEB   runs systemd/scenario.sh on the package, in a container with systemd as PID 1
+#
+# The container is not privileged. It has no network, devices or files of the host, and /sys and /proc/sys are
+# read-only. It gets CAP_SYS_ADMIN and no AppArmor profile, because the units' sandboxes need to mount.
+set -euo pipefail
+. "$(dirname "$0")/lib.sh"
+[[ $# -eq 1 && -f $1 ]] || fail "usage: $0 DEB"
+files=$checkout/scripts/packaging/systemd
 
-as_torc=(setpriv --reuid torc --regid torc --clear-groups --reset-env)
-start() {
-  "${as_torc[@]}" "$@" &
-  server=$!
-  until torc health 2>/dev/null; do
-    kill -0 "$server"
-    sleep 0.5
-  done
-}
-stop() {
-  kill "$server"
-  wait "$server"
-}
-round_trip() {
-  for _ in {1..60}; do
-    if torc put greeting hello && [ "$(torc get greeting)" = hello ]; then return; fi
-    sleep 1
-  done
-  return 1
-}
+"$checkout/docker/offline/images.sh" build debian
+debian=$(sed -n 's/^ARG DEBIAN_IMAGE=//p' "$checkout/docker/Dockerfile")
+docker build --quiet --network host --build-arg "DEBIAN_IMAGE=$debian" --tag torc-test-systemd "$files"
+container=$(docker create --network none --cgroupns private --cap-add SYS_ADMIN --cap-drop MKNOD \
+  --security-opt apparmor=unconfined --tmpfs /run --tmpfs /run/lock torc-test-systemd)
+trap 'docker rm --force "$container" >/dev/null' EXIT
+docker cp "$1" "$container:/torc.deb"
+docker cp "$files/scenario.sh" "$container:/"
 
-start torc demo
-until "${as_torc[@]}" torc demo ls 2>/dev/null; do
-  kill -0 "$server"
-  sleep 0.5
+for phase in first_boot second_boot; do
+  docker start "$container" >/dev/null
+  if ! docker exec "$container" timeout 600 /scenario.sh $phase; then
+    docker logs "$container"
+    docker exec "$container" journalctl --no-pager --lines 60
+    fail "$phase failed"
+  fi
+  docker stop -t 90 "$container" >/dev/null
 done
-round_trip
-stop
-
-read -ra service < <(sed -n 's/^ExecStart=//p' /lib/systemd/system/torc.service)
-start "${service[@]}" --bootstrap
-round_trip
-install -d -o torc /var/backups/torc
-sed 's,^DEST=,&/var/backups/torc,' /usr/share/doc/torc/examples/backup.env >/etc/torc/backup.env
-job=$(sed -n 's/^ExecStart=//p' /lib/systemd/system/torc-backup.service)
-"${as_torc[@]}" sh -aec ". /etc/torc/backup.env; $job"
-torc backup verify /var/backups/torc
-stop
-
-echo '# edited' >>/etc/torc/torc.toml
-dpkg --install /dist/*.deb
-grep edited /etc/torc/torc.toml
-start "${service[@]}"
-test "$(torc get greeting)" = hello
-stop
-
-dpkg --purge torc
-test ! -e /usr/bin/torc
-test -e /var/lib/torc/data/FORMAT

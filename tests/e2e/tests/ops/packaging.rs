@@ -1,9 +1,54 @@
-//! `make dist`, its `.deb` in an empty Debian 12, and `cargo install`.
+//! `make dist`, the other files of a release, and `cargo install`.
 
-use std::fs;
+mod contents;
+mod long;
 
-use super::compose::stack::{has_engine, succeed};
+use tempfile::TempDir;
+use torc_e2e::manual::Page;
+
+use super::compose::stack::succeed;
 use super::shell::{fail, root, sh};
+
+/// Unpacks the packages below `tar/` and `deb/`, at the paths where they are installed.
+const UNPACK: &str = "umask 022; mkdir -p tar/usr/local
+    tar -xf *.tar.gz -C tar/usr/local --strip-components 1
+    dpkg-deb -x *.deb deb";
+
+/// Packages the binary under test and unpacks the result. Also returns the output of `make dist`.
+fn packages() -> (TempDir, String) {
+    let dist = tempfile::tempdir().expect("a directory");
+    let script = "umask 077; GZIP_LEVEL=1 make dist WITHOUT_PROFILE=1 2>&1";
+    let output = succeed(
+        sh(&root(), script)
+            .env("TORC_BIN", torc_e2e::binary::torc())
+            .env("DIST_DIR", dist.path()),
+    );
+    succeed(&mut sh(dist.path(), UNPACK));
+    (dist, output)
+}
+
+#[test]
+fn the_packages_contain_what_their_units_and_manual_cite() {
+    if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
+        return;
+    }
+    let (directory, output) = packages();
+    let dist = directory.path();
+    let checked = succeed(&mut sh(dist, &Page::read("SECURITY.md").script()));
+    assert_eq!(checked.matches(": OK\n").count(), 3, "{checked}");
+    assert!(checked.contains("\ntorc "), "{checked}");
+    assert_eq!(
+        output.contains("too slow for production"),
+        checked.contains("light build"),
+        "{output}"
+    );
+    for prefix in ["tar/usr/local", "deb/usr"] {
+        contents::check_files(&dist.join(prefix));
+        contents::check_manual(&dist.join(prefix).join("share/doc/torc"));
+    }
+    contents::check_units(&dist.join("tar"), "usr/local/share/doc/torc/examples");
+    contents::check_units(&dist.join("deb"), "lib/systemd/system");
+}
 
 #[test]
 fn a_file_that_is_not_torc_is_not_packaged() {
@@ -25,6 +70,7 @@ fn a_file_that_is_not_torc_is_not_packaged() {
 }
 
 #[test]
+#[cfg(target_arch = "x86_64")]
 fn packaging_needs_a_current_compiler_profile() {
     let directory = tempfile::tempdir().expect("a directory");
     if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
@@ -33,7 +79,7 @@ fn packaging_needs_a_current_compiler_profile() {
     let path = directory.path();
     let source = r#"int puts(const char *);
         __attribute__((section(SECTION))) int main(void) { puts("torc 1.0.0 (abc) " KIND); }"#;
-    fs::write(path.join("torc.c"), source).expect("write the source");
+    std::fs::write(path.join("torc.c"), source).expect("write the source");
     let package = |kind: &str, section: &str| {
         let script = format!(
             r#"gcc -o torc torc.c -DKIND='"{kind}"' -DSECTION='"{section}"' -Wl,--unique=.text.hot
@@ -90,96 +136,39 @@ fn allocator_options_are_linked_into_the_binary() {
     );
 }
 
-mod heavy {
-    use torc_e2e::manual::Page;
-    use torc_e2e::workload::is_long;
+#[test]
+fn a_clone_has_every_manifest_and_a_current_lock_file() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let tree = succeed(&mut sh(
+        directory.path(),
+        r#"git clone --quiet "$ROOT" clone; rm -r clone/.cargo; cd clone
+        cargo tree --locked --offline --package torc --depth 0"#,
+    ));
+    assert!(tree.starts_with("torc v"), "{tree}");
+}
 
-    use super::super::manual::tour;
-    use super::{has_engine, root, sh, succeed};
+#[test]
+fn a_tag_must_match_the_version() {
+    let error = fail(&mut sh(&root(), "make tag-check TAG=v0.0.1"));
+    let expected = concat!("requires v", env!("CARGO_PKG_VERSION"));
+    assert!(error.contains(expected), "{error}");
+}
 
-    const BASE_PORT: u16 = 25_681;
-
-    /// The long form builds the last commit from nothing. `TORC_INSTALL_FLAGS="--debug --target-dir DIR"` shortens that.
-    #[test]
-    fn cargo_installs_from_a_git_url() {
-        let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path();
-        // A clone has every file that the manifests name, and a current lock file.
-        let packages = succeed(&mut sh(
-            path,
-            r#"git clone --quiet "$ROOT" clone; rm -r clone/.cargo; cd clone
-            cargo tree --locked --offline --package torc --depth 0"#,
-        ));
-        assert!(packages.starts_with("torc v"), "{packages}");
-        if !is_long() {
-            return;
+#[test]
+fn the_workflows_run_only_make_targets_with_the_compiler_of_the_profile() {
+    let values = |pattern: &str| {
+        let script = format!("grep -hoP '{pattern}' .github/workflows/*.yml");
+        succeed(&mut sh(&root(), &script))
+    };
+    let help = succeed(&mut sh(&root(), "make help"));
+    for command in values(r" run: \K.*").lines() {
+        let arguments = command.strip_prefix("make ").expect(command);
+        for target in arguments.split(' ').take_while(|it| !it.contains('=')) {
+            assert!(help.contains(&format!("make {target} ")), "{command}");
         }
-        let page = Page::read("docs/SETUP.md");
-        let mut spans = page.text.split('`');
-        let install = spans.find(|span| span.starts_with("cargo install"));
-        let install = install
-            .expect("the command")
-            .replace("URL", r#""file://$(realpath "$ROOT")""#);
-        let install = format!("{install} --root . ${{TORC_INSTALL_FLAGS:-}}");
-        succeed(sh(path, &install).env_remove("CARGO_TARGET_DIR"));
-        tour(&path.join("bin/torc"), BASE_PORT);
     }
-
-    #[test]
-    fn the_packages_install_and_run_the_tour() {
-        if torc_e2e::lacks(&["dpkg-shlibdeps"]) {
-            return;
-        }
-        let directory = tempfile::tempdir().expect("a directory");
-        let dist = directory.path();
-        let output = succeed(
-            sh(
-                &root(),
-                "umask 077; GZIP_LEVEL=1 make dist WITHOUT_PROFILE=1 2>&1",
-            )
-            .env("TORC_BIN", torc_e2e::binary::torc())
-            .env("DIST_DIR", dist),
-        );
-        let checked = succeed(&mut sh(dist, &Page::read("SECURITY.md").script()));
-        assert_eq!(checked.matches(": OK\n").count(), 3, "{checked}");
-        assert!(checked.contains("\ntorc "), "{checked}");
-        assert_eq!(
-            output.contains("too slow for production"),
-            checked.contains("light build"),
-            "{output}"
-        );
-        let sections = succeed(&mut sh(
-            dist,
-            "tar -xf *.tar.gz --strip-components 1; bin/torc --version; readelf -SW bin/torc",
-        ));
-        assert!(
-            sections.contains(".gnu_debuglink") && !sections.contains(".debug_info"),
-            "{sections}"
-        );
-        let units = succeed(&mut sh(
-            dist,
-            "dpkg-deb -x *.deb deb; cd deb/lib/systemd/system; cat torc.service torc-backup.service torc-backup.timer",
-        ));
-        assert!(
-            units.contains("ExecStart=/usr/bin/torc backup create")
-                && !units.contains("/usr/local"),
-            "{units}"
-        );
-        for prefix in [".", "deb/usr"] {
-            let same_files = format!(
-                r#"diff -r --exclude '*.sh' "$ROOT/docker/nginx" {prefix}/share/torc/nginx"#
-            );
-            succeed(&mut sh(dist, &same_files));
-            tour(&dist.join(prefix).join("bin/torc"), BASE_PORT);
-        }
-        if has_engine() {
-            succeed(&mut sh(
-                dist,
-                r#""$ROOT/docker/offline/images.sh" build debian
-                cp "$ROOT/scripts/packaging/test-deb.sh" .
-                image=$(sed -n 's/^ARG DEBIAN_IMAGE=//p' "$ROOT/docker/Dockerfile")
-                docker run --rm --init --network none --volume "$PWD:/dist:ro" "$image" timeout 600 /dist/test-deb.sh"#,
-            ));
-        }
+    for version in values(r" rust:\K[0-9.]+").lines() {
+        let profile = format!("scripts/profile/{version}.profdata.gz");
+        assert!(root().join(&profile).exists(), "{profile} is missing");
     }
 }

@@ -1,0 +1,60 @@
+//! Checks of what the tarball and the `.deb` contain.
+
+use std::path::Path;
+
+use torc_e2e::manual::Page;
+
+use super::super::compose::stack::succeed;
+use super::super::shell::sh;
+
+pub(super) fn check_files(prefix: &Path) {
+    let sections = succeed(&mut sh(prefix, "readelf -SW bin/torc"));
+    assert!(
+        sections.contains(".gnu_debuglink") && !sections.contains(".debug_info"),
+        "{sections}"
+    );
+    succeed(&mut sh(
+        prefix,
+        r#"ls share/man/man1/torc.1.gz share/bash-completion/completions/torc share/zsh/*/_torc
+        for files in nginx prometheus/rules grafana/dashboards; do
+          diff -r --exclude '*.sh' "$ROOT/docker/$files" "share/torc/$files"
+        done"#,
+    ));
+    assert_eq!(succeed(&mut sh(prefix, "find . ! -perm -o=r")), "");
+}
+
+pub(super) fn check_manual(manual: &Path) {
+    let pages = succeed(&mut sh(manual, "find . -name '*.md'"));
+    // The alerts cite this path.
+    assert!(pages.contains("./docs/runbook.md\n"), "{pages}");
+    for name in pages.lines() {
+        let page = manual.join(name);
+        for rest in Page::read(&page).prose().split("](").skip(1) {
+            let target = rest.split([')', '#']).next().unwrap_or_default();
+            assert!(
+                target.contains("://") || page.with_file_name(target).exists(),
+                "{name} links to {target}"
+            );
+        }
+    }
+}
+
+/// Checks the paths of programs and documentation in the units of a package that was unpacked into `root`.
+pub(super) fn check_units(root: &Path, directory: &str) {
+    for unit in [
+        "torc.service",
+        "torc-backup.service",
+        "torc-backup.timer",
+        "torc-backup-follow.service",
+    ] {
+        let script =
+            format!("grep -oE '[[:alnum:]/]*(bin|share|docs)/[^ ]*[[:alnum:]]' {directory}/{unit}");
+        for path in succeed(&mut sh(root, &script)).lines() {
+            let relative = path.strip_prefix('/');
+            assert!(
+                relative.is_some_and(|it| root.join(it).is_file()),
+                "{directory}/{unit} cites {path}"
+            );
+        }
+    }
+}

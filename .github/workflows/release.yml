@@ -11,7 +11,7 @@ concurrency: release-${{ github.ref }}
 
 env:
   TAG: ${{ github.ref_name }}
-  IMAGE: ghcr.io/${{ github.repository }}
+  IMAGE_REPO: ghcr.io/${{ github.repository }}
 
 jobs:
   tag:

@@ -1,7 +1,7 @@
 #!/bin/bash
 # scripts/packaging/artifacts.sh image|wheel|chart|tag-check|publish   the steps of a release after `make dist`
 #
-# Reads DIST_DIR, IMAGE and TAG (release.mk). `publish` logs in if REGISTRY_USER and REGISTRY_PASSWORD are set.
+# Reads DIST_DIR, IMAGE_REPO and TAG (release.mk). `publish` logs in if REGISTRY_USER and REGISTRY_PASSWORD are set.
 set -euo pipefail
 umask 022
 . "$(dirname "$0")/lib.sh"
@@ -14,8 +14,8 @@ CHART=CLOUD/helm/torc
 version=$(toml_version Cargo.toml)
 out=$(realpath -m "${DIST_DIR:-dist}")
 # GitHub allows capitals in repository names, and registries do not.
-repository=${IMAGE:+${IMAGE,,}}
-[[ ${repository##*/} != *[:@]* ]] || fail "IMAGE must have no tag or digest: $IMAGE"
+repository=${IMAGE_REPO:+${IMAGE_REPO,,}}
+[[ ${repository##*/} != *[:@]* ]] || fail "IMAGE_REPO must have no tag or digest: $IMAGE_REPO"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -87,7 +87,7 @@ push_images() {
 
 publish() {
   check_tag
-  [[ $repository == */* ]] || fail "set IMAGE to the image's repository, such as registry.example/torc"
+  [[ $repository == */* ]] || fail "set IMAGE_REPO to the image's repository, such as registry.example/torc"
   local files=(
     "torc-$version-linux-"{x86_64,aarch64}.{tar,debug}.gz "torc_${version}_"{amd64,arm64}.deb
     "torc-$version-image-"{x86_64,aarch64}.tgz "torc_kv-$version-py3-none-any.whl" "torc-$version.tgz"
@@ -95,7 +95,7 @@ publish() {
   (cd "$out" && sha256sum "${files[@]}") >"$work/SHA256SUMS" || fail "the release in $out is incomplete"
   tar -xf "$out/torc-$version.tgz" -C "$work" torc/values.yaml
   grep -qxF "image: $repository:$version" "$work/torc/values.yaml" ||
-    fail "the chart uses another image: run make dist-chart IMAGE=$repository"
+    fail "the chart uses another image: run make dist-chart IMAGE_REPO=$repository"
   require gh gh
   # Checked before the push, which would replace the image of a published version.
   gh api --paginate 'repos/{owner}/{repo}/releases' --jq '.[].tag_name' >"$work/releases"

@@ -4,7 +4,7 @@
 ARCH ?= $(shell uname -m)
 DIST_DIR ?= dist
 # The repository of the image, without a tag, and the release's git tag, such as v1.2.3.
-IMAGE ?=
+IMAGE_REPO ?=
 TAG ?=
 
 DIST_ARCH = $(subst arm64,aarch64,$(subst amd64,x86_64,$(ARCH)))
@@ -29,13 +29,13 @@ dist-image: ## add a container image of this machine's tarball to dist/
 dist-wheel: ## add the Python client's wheel to dist/
 	@$(ARTIFACTS) wheel
 
-dist-chart: ## add the Helm chart to dist/ (IMAGE=... sets its image repository)
+dist-chart: ## add the Helm chart to dist/ (IMAGE_REPO=... sets its image repository)
 	@$(ARTIFACTS) chart
 
 tag-check: ## check TAG=vX.Y.Z against the versions and the changelog
 	@$(ARTIFACTS) tag-check
 
-publish: ## push the images in dist/ to IMAGE, and upload dist/ as the GitHub release TAG
+publish: ## push the images in dist/ to IMAGE_REPO, and upload dist/ as the GitHub release TAG
 	@$(ARTIFACTS) publish
 
 workflow-lint:

@@ -10,7 +10,7 @@ work=$PWD
 address=$2
 version=$("$1" --version | cut -d ' ' -f 2)
 repository=$address/example/torc
-export TORC_BIN=$1 TAG=v$version IMAGE=$address/Example/torc WITHOUT_PROFILE=1 GZIP_LEVEL=1 DIST_DIR=dist
+export TORC_BIN=$1 TAG=v$version IMAGE_REPO=$address/Example/torc WITHOUT_PROFILE=1 GZIP_LEVEL=1 DIST_DIR=dist
 export REGISTRY_USER=maintainer REGISTRY_PASSWORD=example
 
 refuses() {
@@ -62,7 +62,7 @@ touch "dist/torc-$version-linux-$other".{tar,debug}.gz "dist/torc_${version}_$pl
 printf 'FROM scratch\nCOPY Dockerfile /\n' | install -D /dev/stdin ../placeholder/Dockerfile
 docker build --platform "linux/$platform" --tag "torc:$version-$other" ../placeholder
 docker save "torc:$version-$other" | gzip >"dist/torc-$version-image-$other.tgz"
-refuses 'another image' publish "IMAGE=$address/other"
+refuses 'another image' publish "IMAGE_REPO=$address/other"
 make publish
 refuses 'exists already' publish
 

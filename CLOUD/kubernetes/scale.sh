@@ -69,6 +69,15 @@ finish() {
   k delete persistentvolumeclaim "data-$left"
 }
 
+# Creates a new pod's claim with the size of torc-0's, because the claim template keeps its size after grow.sh.
+create_claim() {
+  size=$(k get persistentvolumeclaim data-torc-0 --output jsonpath='{.spec.resources.requests.storage}')
+  template=$(k get statefulset torc --output jsonpath='{.spec.volumeClaimTemplates[0]}')
+  printf '%s\n' "$template" |
+    sed -e "s/\"name\":\"data\"/\"name\":\"data-$1\"/" -e "s/\"storage\":\"[^\"]*\"/\"storage\":\"$size\"/" |
+    k create --filename -
+}
+
 now=$(replicas)
 finish "$now"
 note "$now"
@@ -79,6 +88,7 @@ fi
 while [ "$now" -lt "$count" ]; do
   new=torc-$now
   on status --until healthy --timeout 2m
+  has_claim "$new" || create_claim "$new"
   note $((now + 1))
   k scale statefulset torc --current-replicas="$now" --replicas=$((now + 1))
   k wait --for=create "pod/$new" --timeout=2m

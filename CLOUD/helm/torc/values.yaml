@@ -1,5 +1,5 @@
 # Your build of docker/Dockerfile, as one string with its tag or digest.
-image: registry.example/torc:0.4.0
+image: registry.example/torc:0.5.0
 imagePullSecrets: []
 
 # Initial size. Upgrades keep the live count: change that with CLOUD/kubernetes/scale.sh.
@@ -36,7 +36,13 @@ rollout:
   # For the Jobs' pods, such as to keep out a sidecar that would never exit.
   podAnnotations: {}
 
+# An admission policy that stops Helm from changing the number of pods, even in a rollback that runs no hooks.
+# Installing it needs cluster-wide rights to ValidatingAdmissionPolicies and their bindings.
+replicaGuard:
+  enabled: true
+
 storage:
+  # To raise it later, first run CLOUD/kubernetes/grow.sh.
   size: 100Gi
   # An SSD class with volumeBindingMode: WaitForFirstConsumer. Empty: the default class.
   className: ""

@@ -2,10 +2,16 @@
 {{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
 {{- end }}
 
-{{/* The live count wins, so that an upgrade never removes a pod whose node is still in the ring. */}}
+{{/* Every ring member needs its pod: an upgrade keeps the live count, and a reinstall has a pod for each volume. */}}
 {{- define "torc.replicas" -}}
 {{- if lt (int .Values.replicas) 3 }}{{ fail "replicas must be at least 3" }}{{ end }}
-{{- lookup "apps/v1" "StatefulSet" .Release.Namespace "torc" | dig "spec" "replicas" .Values.replicas }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace "torc" }}
+{{- .spec.replicas }}
+{{- else }}
+{{- $count := .Values.replicas }}
+{{- range include "torc.claims" . | fromJson | keys }}{{ $count = max $count (add1 .) }}{{ end }}
+{{- $count }}
+{{- end }}
 {{- end }}
 
 {{- define "torc.scheme" -}}

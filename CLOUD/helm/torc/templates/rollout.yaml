@@ -11,6 +11,7 @@ metadata:
     helm.sh/hook: {{ .hook }}
     # The Job and its log stay until the next run.
     helm.sh/hook-delete-policy: before-hook-creation
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   backoffLimit: 0
   # A drain that evicts the Job's pod is not a failure: a new pod resumes the work.
@@ -27,7 +28,7 @@ spec:
       {{- end }}
     spec:
       restartPolicy: Never
-      serviceAccountName: torc-rollout
+      serviceAccountName: {{ .name }}
       enableServiceLinks: false
       terminationGracePeriodSeconds: 1
       {{- range $field := list "imagePullSecrets" "nodeSelector" "tolerations" }}
@@ -69,54 +70,76 @@ spec:
             - {name: scripts, mountPath: /scripts, readOnly: true}
       volumes:
         - {name: tools, emptyDir: {}}
-        - {name: scripts, configMap: {name: torc-rollout}}
+        - {name: scripts, configMap: {name: {{ .name }}}}
 {{- end }}
-{{- if include "torc.rollsOut" . }}
+
+{{- define "torc.jobMetadata" -}}
+metadata:
+  name: {{ .name }}
+  namespace: {{ .root.Release.Namespace | quote }}
+  {{- with .hook }}
+  annotations:
+    helm.sh/hook: {{ . }}
+    helm.sh/hook-weight: "-1"
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+  {{- end }}
+{{- end }}
+
+{{- /*
+A Job's account and scripts. Those of the rollback check are hooks, because the installed revision may lack them.
+Those of the rollout also support the check, because revisions of the 0.4.0 chart run it with them.
+*/}}
+{{- define "torc.jobResources" }}
+{{- $release := .root.Release }}
 {{- $pods := list }}
-{{- range until (include "torc.replicas" . | int) }}{{ $pods = append $pods (print "torc-" .) }}{{ end }}
+{{- range until (include "torc.replicas" .root | int) }}{{ $pods = append $pods (print "torc-" .) }}{{ end }}
+{{- /* A Role cannot match names by prefix, and must not expose other Secrets. Helm keeps 10 revisions by default. */}}
+{{- $records := list }}
+{{- range until 50 }}
+{{- $records = append $records (printf "sh.helm.release.v1.%s.v%d" $release.Name (add $release.Revision . 1)) }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
-metadata:
-  name: torc-rollout
-  namespace: {{ .Release.Namespace | quote }}
+{{ include "torc.jobMetadata" . }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
-metadata:
-  name: torc-rollout
-  namespace: {{ .Release.Namespace | quote }}
+{{ include "torc.jobMetadata" . }}
 rules:
   - {apiGroups: [apps], resources: [statefulsets], resourceNames: [torc], verbs: [get]}
+  - {apiGroups: [""], resources: [secrets], resourceNames: {{ toJson $records }}, verbs: [get, delete]}
+  {{- if not .hook }}
   - {apiGroups: [""], resources: [configmaps], resourceNames: [torc-bootstrap], verbs: [get]}
   - {apiGroups: [""], resources: [pods], resourceNames: {{ toJson $pods }}, verbs: [get]}
   - {apiGroups: [""], resources: [pods/exec], resourceNames: {{ toJson $pods }}, verbs: [get, create]}
   - {apiGroups: [""], resources: [pods/eviction], resourceNames: {{ toJson $pods }}, verbs: [create]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
-metadata:
-  name: torc-rollout
-  namespace: {{ .Release.Namespace | quote }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: torc-rollout}
+{{ include "torc.jobMetadata" . }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .name }}}
 subjects:
-  - {kind: ServiceAccount, name: torc-rollout, namespace: {{ .Release.Namespace | quote }}}
+  - {kind: ServiceAccount, name: {{ .name }}, namespace: {{ $release.Namespace | quote }}}
 ---
 apiVersion: v1
 kind: ConfigMap
-metadata:
-  name: torc-rollout
-  namespace: {{ .Release.Namespace | quote }}
+{{ include "torc.jobMetadata" . }}
 data:
+  {{- if not .hook }}
   rollout.sh: |
-    {{- .Files.Get "files/rollout.sh" | trim | nindent 4 }}
-  # A rollback restores a revision's replica count too, which would remove pods that are still in the ring.
+    {{- .root.Files.Get "files/rollout.sh" | trim | nindent 4 }}
+  {{- end }}
   check-replicas.sh: |
-    set -eu
-    live=$(kubectl --namespace "$NAMESPACE" get statefulset torc --output 'jsonpath={.spec.replicas}')
-    if [ "$live" != "$REPLICAS" ]; then
-      echo "that revision has $REPLICAS pods, but the cluster has $live: use helm upgrade with its values instead" >&2
-      exit 1
-    fi
+    RELEASE={{ $release.Name }}
+    RECORDS={{ join " " $records | squote }}
+    {{- .root.Files.Get "files/check-replicas.sh" | trim | nindent 4 }}
+{{- end }}
+
+{{- if include "torc.rollsOut" . }}
+{{- include "torc.jobResources" (dict "root" . "name" "torc-rollout") }}
+---
+{{- include "torc.jobResources" (dict "root" . "name" "torc-rollback-check" "hook" "pre-rollback") }}
 ---
 {{- include "torc.hookJob" (dict "root" . "name" "torc-rollback-check" "hook" "pre-rollback" "script" "check-replicas.sh") }}
 ---

@@ -1,4 +1,6 @@
 {{- include "torc.checkIdentity" . }}
+{{- $templateSize := include "torc.templateSize" . }}
+{{- $hasGrown := ne $templateSize (toString .Values.storage.size) }}
 {{- $affinity := .Values.affinity | default dict }}
 {{- if and .Values.zones $affinity.nodeAffinity }}{{ fail "set either zones or affinity.nodeAffinity" }}{{ end }}
 {{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9081" "prometheus.io/path" "/metrics" "prometheus.io/scheme" (include "torc.scheme" .) }}
@@ -10,11 +12,16 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     app.kubernetes.io/name: torc
-  {{- with .Values.nodePrefix }}
+  {{- if or .Values.nodePrefix $hasGrown }}
   # Read by the scripts.
   annotations:
+    {{- if $hasGrown }}
+    torc-storage-size: {{ quote .Values.storage.size }}
+    {{- end }}
+    {{- with .Values.nodePrefix }}
     torc-node-prefix: {{ quote . }}
-    {{- with $.Values.join }}
+    {{- end }}
+    {{- with .Values.join }}
     torc-join: {{ join "," . | quote }}
     {{- end }}
   {{- end }}
@@ -285,4 +292,4 @@ spec:
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ $templateSize }}

@@ -42,7 +42,11 @@ pub(super) fn documents(values: &str) -> Vec<Value> {
     assert!(!text.contains(".torc.svc"), "a fixed namespace: {text}");
     let documents: Vec<Value> = serde_saphyr::from_multiple(&text).expect("YAML");
     for document in &documents {
-        assert_eq!(document["metadata"]["namespace"], "other");
+        if document["apiVersion"] == "admissionregistration.k8s.io/v1" {
+            assert_eq!(document["metadata"]["name"], "torc-replica-guard-other");
+        } else {
+            assert_eq!(document["metadata"]["namespace"], "other");
+        }
         // A custom resource has no schema in the core API.
         if document["kind"] != "ServiceMonitor" {
             assert_eq!(violations(document), [""; 0], "{document}");
@@ -51,10 +55,11 @@ pub(super) fn documents(values: &str) -> Vec<Value> {
     documents
 }
 
-/// Returns a lookup of the last document of a kind, apart from those of the rollout.
+/// Returns a lookup of the last document of a kind, apart from those of the Jobs.
 pub(super) fn render(values: &str) -> impl Fn(&str) -> Value + use<> {
     let mut documents = documents(values);
     documents.retain(|it| it["metadata"]["name"] != "torc-rollout");
+    documents.retain(|it| it["metadata"]["name"] != "torc-rollback-check");
     move |kind| {
         documents
             .iter()
@@ -190,6 +195,7 @@ fn values_that_cannot_work_are_refused() {
         return;
     }
     for (values, reason) in [
+        ("storage.size=100GB", "not a size"),
         ("service.type=NodePort", "clientCidrs"),
         ("zones={a},affinity.nodeAffinity.x=y", "either zones or"),
         ("join={a:7081}", "needs a nodePrefix"),
@@ -219,6 +225,7 @@ fn values_of_older_releases_are_enough() {
         "join",
         "nodePrefix",
         "podAnnotations",
+        "replicaGuard",
         "resp",
         "rollout",
         "service",

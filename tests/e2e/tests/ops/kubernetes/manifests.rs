@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use k8s_openapi::api::admissionregistration::v1::{
+    ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+};
 use k8s_openapi::api::apps::v1::{Deployment, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Service, ServiceAccount};
@@ -64,6 +67,12 @@ pub(crate) fn violations(document: &Value) -> Vec<String> {
         Some("Service") => schema::violations::<Service>(document),
         Some("ServiceAccount") => schema::violations::<ServiceAccount>(document),
         Some("StatefulSet") => schema::violations::<StatefulSet>(document),
+        Some("ValidatingAdmissionPolicy") => {
+            schema::violations::<ValidatingAdmissionPolicy>(document)
+        }
+        Some("ValidatingAdmissionPolicyBinding") => {
+            schema::violations::<ValidatingAdmissionPolicyBinding>(document)
+        }
         _ => vec![format!("no schema check for the kind {}", document["kind"])],
     }
 }

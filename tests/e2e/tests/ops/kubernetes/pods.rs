@@ -360,6 +360,7 @@ case "$1 $2" in
   "get configmap") [ ! -e "$FAKE/bootstrap" ] || cat "$FAKE/bootstrap" ;;
   "get secret") [ ! -e "$HOME/$3" ] || cat "$HOME/$3" ;;
   "create secret") if [ "$4" = torc-ca ]; then echo ca; else cat; fi >"$HOME/$4" ;;
+  "create --filename") cat >/dev/null ;;
   "create configmap") printf %s "${4#--from-literal=pod=}" >"$FAKE/bootstrap" ;;
   "patch configmap") printf none >"$FAKE/bootstrap" ;;
   "apply --filename") [ -s "$3" ] ;;

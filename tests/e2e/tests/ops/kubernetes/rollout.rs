@@ -92,7 +92,7 @@ fn hooks_roll_the_pods_and_guard_the_replica_count() {
     write_executable(&directory.path().join("kubectl"), KUBECTL);
     let run = |values: &str, event: &str| {
         let all = documents(values);
-        let job = all.iter().find(|it| {
+        let job = all.iter().filter(|it| it["kind"] == "Job").find(|it| {
             let events = it["metadata"]["annotations"]["helm.sh/hook"].as_str();
             events.is_some_and(|events| events.split(',').any(|it| it == event))
         });

@@ -1,8 +1,9 @@
-//! `CLOUD/kubernetes`, tested without Kubernetes. Every document is checked against the API's schemas, and every name,
-//! port, path, flag and setting against torc. The scripts run with real nodes and a mock of kubectl.
+//! `CLOUD/kubernetes` and the Helm chart. Every document is checked against the API's schemas, and every name, port,
+//! path, flag and setting against torc. The scripts run with real nodes and a mock of kubectl; `long` uses Kubernetes.
 
 mod agree;
 mod chart;
+mod long;
 mod manifests;
 mod pods;
 mod regions;

@@ -1,7 +1,12 @@
 //! Data directories written by each release (`released/generate*.sh`) open intact and can be upgraded.
 
+mod fixture;
+#[allow(dead_code)] // The Redis tests use the rest.
+#[path = "../services/resp/client.rs"]
+mod redis;
 mod v0_2;
 mod v0_3;
+mod v0_4;
 
 use std::path::Path;
 use std::process::Command;
@@ -10,7 +15,7 @@ use std::time::UNIX_EPOCH;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options};
 use torc_e2e::http::Request;
 
-/// Ten minutes after the fixture was written, in seconds since 1970.
+/// At most ten minutes after the fixture was written, in seconds since 1970.
 const REOPENED_AT: i128 = 1_750_000_600;
 
 /// Locks the fixture's peer addresses, which only one test can use at a time.

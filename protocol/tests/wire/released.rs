@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use torc_protocol::wire;
-use torc_ring::{ClusterVersion, Config, NodeId, Quorum};
+use torc_ring::{ClusterVersion, Config, NodeId, Quorum, RingVersion};
 
 use super::{encoded, hex, samples};
 
@@ -19,8 +19,9 @@ fn entries(text: &str) -> impl Iterator<Item = (&str, Bytes)> {
 fn released_frames_are_unchanged() {
     assert_unchanged(include_str!("released-wire-3"), 90);
     assert_unchanged(include_str!("released-0.2.0"), 111);
-    // Only the frames that this release added.
+    // Only the frames that each release added.
     assert_unchanged(include_str!("released-0.3.0"), 30);
+    assert_unchanged(include_str!("released-0.4.0"), 39);
 }
 
 fn assert_unchanged(frames: &str, count: usize) {
@@ -38,9 +39,12 @@ fn assert_unchanged(frames: &str, count: usize) {
     }
 }
 
-/// Decodes a config of 0.3.0, and checks that it is still encoded in the same way.
+/// Decodes a released config, and checks that it is still encoded in the same way.
 fn config(name: &str) -> Config {
-    let mut configs = entries(include_str!("released-0.3.0-configs"));
+    let mut configs = entries(concat!(
+        include_str!("released-0.3.0-configs"),
+        include_str!("released-0.4.0-configs")
+    ));
     let (_, bytes) = configs.find(|entry| entry.0 == name).expect(name);
     let config = wire::decode_config(&bytes).expect(name);
     let encoded = wire::encode_config(&config).expect(name);
@@ -85,4 +89,30 @@ fn released_configs_keep_their_regions() {
     };
     assert_eq!(placements(&config("regions joint")), ["eu=3", "us=3,eu=2"]);
     assert_eq!(placements(&config("regions")), ["us=3,eu=2"; 2]);
+}
+
+/// `generate-0.4.sh` in the end-to-end tests describes the cluster that stored these configs.
+#[test]
+fn released_configs_keep_the_sections_of_version_30() {
+    let (before, after) = (
+        config("two regions"),
+        config("rotated secret and lost region"),
+    );
+    for config in [&before, &after] {
+        assert_eq!(config.cluster_version, ClusterVersion(30));
+        let sessions = config.bucket("sessions").expect("the bucket");
+        assert_eq!(config.extensions.quotas.of(sessions.id), Some(1 << 30));
+        let spanning = "eu=2,us=1".parse().expect("replicas");
+        let quorums = config.quorums_after(sessions, &spanning);
+        assert_eq!(quorums, (Quorum::LOCAL, Quorum::Quorum));
+        let history = &config.extensions.log_history;
+        let resizes = history.resizes(sessions.id, RingVersion(0));
+        let earlier: Vec<_> = resizes.map(|(_, it)| it.to_string()).collect();
+        assert_eq!(earlier, ["eu=1"]);
+    }
+    assert_ne!(after.signing_secret(), before.signing_secret());
+    let old_secrets = after.extensions.secrets.old();
+    assert_eq!(old_secrets, std::slice::from_ref(before.signing_secret()));
+    let lost = before.bucket("lost").expect("the bucket").id;
+    assert!(!before.is_read_only(lost) && after.is_read_only(lost));
 }

@@ -298,3 +298,26 @@ impl Keys {
         Some(serde_json::to_vec(&answers).ok()?.into())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{Answer, Batch, TAG};
+
+    /// These texts are frozen: nodes of 0.4.0 send and expect them.
+    #[test]
+    fn released_batches_are_unchanged() {
+        let request = concat!(
+            r#"{"from":1,"run":2,"number":3,"items":["#,
+            r#"{"publish":{"bucket":"b","channel":"Yw==","payload":"+/8="}},"#,
+            r#"{"count":{"bucket":"b","channel":"Yw==","has_patterns":true}},"#,
+            r#"{"names":{"are_patterns":false,"filter":"Kg=="}},"flush_scripts"]}"#,
+        );
+        let batch: Batch = serde_json::from_str(request).unwrap();
+        assert_eq!(TAG, 1);
+        assert_eq!(serde_json::to_string(&batch).unwrap(), request);
+
+        let response = r#"[{"count":1},{"count":0,"names":["Yw=="]}]"#;
+        let answers: Vec<Answer> = serde_json::from_str(response).unwrap();
+        assert_eq!(serde_json::to_string(&answers).unwrap(), response);
+    }
+}

@@ -1,4 +1,4 @@
-//! The replies of release 0.3.0, which `released-0.3.0` freezes as lines of the form `COMMAND => REPLY`.
+//! The replies of each release, which the files `released-*` freeze as lines of the form `COMMAND => REPLY`.
 
 use super::Nodes;
 use super::client::Reply;
@@ -26,18 +26,26 @@ fn is_match(pattern: &str, reply: &str) -> bool {
 }
 
 #[test]
-fn released_replies_are_unchanged() {
+fn the_replies_of_0_3_are_unchanged() {
+    // `LPUSH` has been added since, so another command stands for the unknown ones.
+    assert_unchanged(&include_str!("released-0.3.0").replace("LPUSH", "PFADD"));
+}
+
+#[test]
+fn the_replies_of_0_4_are_unchanged() {
+    assert_unchanged(include_str!("released-0.4.0"));
+}
+
+fn assert_unchanged(transcript: &str) {
     let nodes = Nodes::start(1, "");
     let node = &nodes.cluster.nodes[0];
     nodes.cluster.create_bucket_in_mode("second", "siblings");
     node.assert_command("bucket create third --read-only true", 0, "third");
     let mut client = nodes.client();
-    let lines = include_str!("released-0.3.0").lines();
+    let lines = transcript.lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (command, expected) = line.split_once(" => ").expect("an arrow");
-        // `LPUSH` has been added since, so another command stands for the unknown ones.
-        let [command, expected] = [command, expected].map(|it| it.replace("LPUSH", "PFADD"));
-        let reply = typed(&client.inline(&command));
-        assert!(is_match(&expected, &reply), "{line}\ngot {reply}");
+        let reply = typed(&client.inline(command));
+        assert!(is_match(expected, &reply), "{line}\ngot {reply}");
     }
 }

@@ -8,6 +8,8 @@ mod v0_2_methods;
 mod v0_2_types;
 mod v0_3_methods;
 mod v0_3_types;
+mod v0_4_methods;
+mod v0_4_types;
 
 use std::time::Duration;
 

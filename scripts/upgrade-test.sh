@@ -5,9 +5,9 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 cargo=${CARGO:-cargo}
-declare -A commits=([0.1.0]=bc58bc0 [0.2.0]=bb9fbf8 [0.3.0]=39d7f99)
-declare -A cluster_versions=([0.1.0]=1 [0.2.0]=8 [0.3.0]=16)
-read -ra releases <<<"${RELEASES:-0.1.0 0.2.0 0.3.0}"
+declare -A commits=([0.1.0]=bc58bc0 [0.2.0]=bb9fbf8 [0.3.0]=39d7f99 [0.4.0]=2082403d)
+declare -A cluster_versions=([0.1.0]=1 [0.2.0]=8 [0.3.0]=16 [0.4.0]=30)
+read -ra releases <<<"${RELEASES:-0.1.0 0.2.0 0.3.0 0.4.0}"
 
 fail() { echo "$*" >&2 && exit 1; }
 
@@ -24,7 +24,7 @@ build() {
   rm -r "$binary.build"
 }
 
-[[ -z ${TORC_OLD_BIN:-} || ${#releases[@]} == 1 ]] || fail "TORC_OLD_BIN needs one release, such as RELEASES=0.3.0"
+[[ -z ${TORC_OLD_BIN:-} || ${#releases[@]} == 1 ]] || fail "TORC_OLD_BIN needs one release, such as RELEASES=0.4.0"
 make --no-print-directory CARGO="$cargo" light
 for release in "${releases[@]}"; do
   commit=${commits[$release]:-}

@@ -1,5 +1,9 @@
 //! A rolling upgrade from a released binary under quorum load. Run by `make upgrade-test`.
 
+#[allow(dead_code)] // The Redis tests use the rest.
+#[path = "services/resp/client.rs"]
+mod redis;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,7 +16,7 @@ use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX, REQUEST_MAX};
 use torc_e2e::http::{self, Request, Response};
 use torc_e2e::workload::{Load, Mix, seed};
-use torc_e2e::{linearize, wait};
+use torc_e2e::{linearize, ports, wait};
 use torc_ring::{ClusterVersion, Feature};
 
 const FINALIZE: &str = "upgrade finalize --yes";
@@ -33,6 +37,22 @@ impl Client {
                 503 => Err(response.text()),
                 200..=300 => Ok(response),
                 _ => panic!("{}: {}", request.target(), response.text()),
+            }
+        })
+    }
+
+    /// Sends an idempotent command to Redis listeners, and returns the text of its reply.
+    fn call(&mut self, command: &[&str]) -> String {
+        wait::until(command[0], READY_MAX, || {
+            let node = self.0.next().expect("a node");
+            let reply = redis::Client::try_connect(node).and_then(|mut connection| {
+                connection.send(&redis::encode(command))?;
+                connection.receive()
+            });
+            let text = reply.map_err(|error| error.to_string())?.text();
+            match text.split_once(' ') {
+                Some(("-TRYAGAIN" | "-LOADING" | "-UNKNOWN", _)) => Err(text),
+                _ => Ok(text),
             }
         })
     }
@@ -187,6 +207,73 @@ fn use_regions(cluster: &Cluster) -> Rounds {
     })
 }
 
+/// Adds the round's number to a collection of each type, unless it has been added, and returns their lengths.
+const APPEND_SCRIPT: &str = "
+    local round, call = ARGV[1], redis.call
+    if call('HSETNX', 'hash', round, round) == 1 then
+        call('SADD', 'set', round)
+        call('ZADD', 'zset', round, round)
+        call('RPUSH', 'list', round)
+        call('XADD', 'stream', round, 'round', round)
+    end
+    return {call('HLEN', 'hash'), call('SCARD', 'set'), call('ZCARD', 'zset'), call('LLEN', 'list'), call('XLEN', 'stream')}";
+
+/// Uses the collections and stored scripts of 0.4.0. The first script is loaded only once, so restarted nodes must
+/// find it in the cluster.
+fn use_collections(mut listeners: Vec<SocketAddr>) -> Rounds {
+    let mut client = Client::new(listeners.clone());
+    let append = client.call(&["SCRIPT", "LOAD", APPEND_SCRIPT]);
+    Rounds::start("collections and scripts", move |round| {
+        let lengths = client.call(&["EVALSHA", &append, "0", &round.to_string()]);
+        assert_eq!(
+            lengths,
+            format!("[:{round} :{round} :{round} :{round} :{round}]")
+        );
+        let all: Vec<_> = (1..=round).map(|number| number.to_string()).collect();
+        for (command, key) in [("LRANGE", "list"), ("ZRANGE", "zset")] {
+            let items = client.call(&[command, key, "0", "-1"]);
+            assert_eq!(items, format!("[{}]", all.join(" ")), "{key}");
+        }
+        let old = all[all.len() / 2].as_str();
+        assert_eq!(client.call(&["HGET", "hash", old]), old);
+        assert_eq!(client.call(&["SISMEMBER", "set", old]), ":1");
+        let entry = client.call(&["XRANGE", "stream", old, old]);
+        assert_eq!(entry, format!("[[{old}-0 [round {old}]]]"));
+        // The cluster stores 512 scripts, so more would displace the first.
+        let number = round % 500;
+        let sha = client.call(&["SCRIPT", "LOAD", &format!("return {number}")]);
+        assert_eq!(client.call(&["EVALSHA", &sha, "0"]), format!(":{number}"));
+        // The next round starts one node further.
+        listeners.rotate_left(1);
+        client = Client::new(listeners.clone());
+    })
+}
+
+/// Checks the peer queries of 0.4.0 in both directions between the first two nodes: pub/sub, lag and events.
+fn assert_queries_work(cluster: &Cluster, listeners: &[SocketAddr]) {
+    for (from, to) in [(0, 1), (1, 0)] {
+        let mut subscriber = redis::Client::connect(listeners[to]);
+        subscriber.expect(&format!("SUBSCRIBE {to} => [subscribe {to} :1]"));
+        let mut publisher = redis::Client::connect(listeners[from]);
+        // A node that has restarted is counted only after its first response.
+        wait::until("the subscriber to be counted", READY_MAX, || {
+            let count = publisher.inline(&format!("PUBLISH {to} hello")).text();
+            (count == ":1").then_some(()).ok_or(count)
+        });
+        let message = subscriber.receive().expect("a message");
+        assert_eq!(message.text(), format!("[message {to} hello]"));
+
+        let node = &cluster.nodes[from];
+        node.assert_command("status --until synced", 0, "");
+        wait::until("the events of all nodes", READY_MAX, || {
+            let events = node.ask_admin(&Request::get("/events"))?.json();
+            let nodes = events["nodes"].as_array().expect("nodes");
+            let is_complete = nodes.iter().all(|node| node["state"] == "ok");
+            is_complete.then_some(()).ok_or(events["nodes"].to_string())
+        });
+    }
+}
+
 fn run_load(load: &Load) {
     let goal = load.operations_so_far() + 300;
     wait::until("more operations", READY_MAX, || {
@@ -216,8 +303,11 @@ fn start(cluster: &mut Cluster, load: &Load, index: usize, binary: Option<&PathB
     run_load(load);
 }
 
-/// Starts three nodes of the old binary, or if it has regions, three in each of two.
-fn start_old_cluster(old: &Path, has_regions: bool) -> Cluster {
+/// Starts three nodes of the old binary, or if it has regions, three in each of two. Also returns their Redis
+/// listeners, if it has collections.
+fn start_old_cluster(old: &Path, supports: impl Fn(Feature) -> bool) -> (Cluster, Vec<SocketAddr>) {
+    let has_regions = supports(Feature::Regions);
+    let mut listeners = Vec::new();
     let mut cluster = Cluster::empty(Options {
         config: has_regions.then(|| "partition_bits = 5\n".to_owned()),
         ..Options::default()
@@ -229,10 +319,20 @@ fn start_old_cluster(old: &Path, has_regions: bool) -> Cluster {
             let flags = ["--region", ["eu", "us"][index / 3]];
             node.options.arguments.extend(flags.map(str::to_owned));
         }
+        if supports(Feature::Collections) {
+            let listener = ports::free();
+            listeners.push(listener);
+            // Not an argument, because the node that joins at the end copies those.
+            let variable = ("TORC_RESP".to_owned(), listener.to_string());
+            node.options.environment.push(variable);
+            // With this size, the collections have pages after a few rounds.
+            let flags = ["--resp-buckets=redis", "--set=collection_page_bytes=256B"];
+            node.options.arguments.extend(flags.map(str::to_owned));
+        }
     }
     let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
     cluster.form(&peers);
-    cluster
+    (cluster, listeners)
 }
 
 #[test]
@@ -243,13 +343,16 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
         .parse()
         .expect("a number");
     let supports = |feature: Feature| ClusterVersion(version) >= feature.version();
-    let mut cluster = start_old_cluster(&old, supports(Feature::Regions));
+    let (mut cluster, listeners) = start_old_cluster(&old, supports);
     let mut rounds = Vec::new();
     if supports(Feature::BlobFiles) {
         rounds.push(use_conflict_modes(&cluster));
     }
     if supports(Feature::Regions) {
         rounds.extend([use_transactions(&cluster), use_regions(&cluster)]);
+    }
+    if supports(Feature::Collections) {
+        rounds.push(use_collections(listeners.clone()));
     }
     let mix = Mix {
         clients: 4,
@@ -280,6 +383,9 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
         cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` is unreachable");
     }
     start(&mut cluster, &load, 1, Some(&old));
+    if supports(Feature::Collections) {
+        assert_queries_work(&cluster, &listeners);
+    }
     if has_new_formats {
         cluster.nodes[0].assert_command("upgrade status", 0, "is waiting for node-2");
         cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` supports cluster version");

@@ -11,12 +11,13 @@
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
+. scripts/apt.sh
 
 fuzz_version=0.13.2
 tool="$TORC_CACHE_DIR/tools/bin/cargo-fuzz"
 if ! "$tool" --version 2>/dev/null | grep -q " $fuzz_version\$"; then
   echo "fuzz: installing cargo-fuzz $fuzz_version into $TORC_CACHE_DIR/tools"
-  nice cargo install --quiet --locked --version "$fuzz_version" --root "$TORC_CACHE_DIR/tools" cargo-fuzz
+  nice cargo install --quiet --locked --debug --version "$fuzz_version" --root "$TORC_CACHE_DIR/tools" cargo-fuzz
 fi
 
 if [ -n "${FUZZ_RUNS:-}" ]; then
@@ -37,16 +38,30 @@ with open("protocol/tests/wire/golden", encoding="ascii") as golden:
 PY
 
 # The flags of sanitizers are unstable: the stable compiler takes them with this set, and nothing else here
-# makes use of it. The targets have no unsafe code, so AddressSanitizer would find nothing in them and cost
-# half of the executions; what is looked for are panics, broken promises and hunger for memory.
+# makes use of it.
 export RUSTC_BOOTSTRAP=1
+
+# run TARGET CORPUS... -- OPTIONS...
+run() {
+  if [ "$1" != redis_scripts ]; then
+    # These targets run safe Rust, in which AddressSanitizer would find nothing and cost half of the executions.
+    "$tool" fuzz run --fuzz-dir tests/fuzz --sanitizer none --target-dir "$CARGO_TARGET_DIR/fuzz" "$@"
+    return
+  fi
+  # Lua is C, and libFuzzer needs clang's instrumentation. Rust supplies the runtime of both sanitizers.
+  command -v clang >/dev/null || { apt update && apt install -y --no-install-recommends clang; } || return
+  CC=clang CFLAGS="-g -fsanitize=fuzzer-no-link,address,undefined,float-cast-overflow -fno-sanitize-recover=all" \
+    "$tool" fuzz run --fuzz-dir tests/fuzz --dev --sanitizer address --target-dir "$CARGO_TARGET_DIR/fuzz-lua" "$@" \
+    -dict=tests/fuzz/lua.dict -max_len=1024 -rss_limit_mb=2048
+}
+
 for target in "$@"; do
   echo "fuzz: $target ($limit)"
   mkdir -p "tests/fuzz/corpus/$target"
   seeds=
   [ ! -d "tests/fuzz/seeds/$target" ] || seeds="tests/fuzz/seeds/$target"
   log=$(mktemp)
-  if "$tool" fuzz run --fuzz-dir tests/fuzz --sanitizer none --target-dir "$CARGO_TARGET_DIR/fuzz" "$target" "tests/fuzz/corpus/$target" $seeds -- \
+  if run "$target" "tests/fuzz/corpus/$target" $seeds -- \
     "$limit" -rss_limit_mb=512 -malloc_limit_mb=128 -timeout="${FUZZ_TIMEOUT:-5}" -print_final_stats=1 >"$log" 2>&1; then
     grep -E 'number_of_executed_units|peak_rss_mb' "$log" | sed "s/^/fuzz: $target /"
     rm -f "$log"

@@ -15,6 +15,8 @@ mod items;
 mod request;
 #[path = "../../tests/fuzz/src/resp.rs"]
 mod resp;
+#[path = "../../tests/fuzz/src/scripts.rs"]
+mod scripts;
 #[path = "../../tests/fuzz/src/node.rs"]
 mod targets;
 #[path = "../../tests/fuzz/src/transaction.rs"]
@@ -113,6 +115,20 @@ mod aside {
             include_bytes!("../../tests/fuzz/seeds/redis_libraries/msgpack").to_vec(),
         ];
         edits::feed(&seeds, collections::libraries);
+    }
+
+    #[test]
+    fn any_script_leaves_the_interpreter_intact() {
+        let seeds = [
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/calls").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/control").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/tables").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/strings").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/metatables").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/commands").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_scripts/recursion").to_vec(),
+        ];
+        edits::feed(&seeds, scripts::run);
     }
 
     #[test]

@@ -51,5 +51,6 @@ pub mod import;
 pub mod node;
 pub mod protocol;
 pub mod resp;
+pub mod scripts;
 pub mod storage;
 pub mod transaction;

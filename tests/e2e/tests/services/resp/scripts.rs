@@ -48,6 +48,7 @@ fn script_cannot_leave_the_sandbox_or_change_it() {
         ":100",
     );
     assert_eval(&mut client, "return string.len('abc')", ":3");
+    client.expect("SCRIPT DEBUG YES => -ERR...");
 }
 
 #[test]

@@ -314,7 +314,7 @@ pub fn shown(result: Result<Response, String>) -> String {
 }
 
 /// Sum of the series of a metric in the Prometheus text format.
-fn sum_series(text: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
+pub fn sum_series(text: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
     let wanted: Vec<_> = labels
         .iter()
         .map(|(key, value)| format!("{key}=\"{value}\""))

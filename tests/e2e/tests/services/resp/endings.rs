@@ -6,8 +6,9 @@ use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use torc_e2e::cluster::READY_MAX;
+use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{self, Request};
+use torc_e2e::node::sum_series;
 use torc_e2e::wait;
 
 use super::Nodes;
@@ -25,6 +26,17 @@ fn long_delete() -> Vec<u8> {
     )
 }
 
+/// Waits until a metric of a node that requires tokens has reached `minimum`.
+fn wait_metric(node: &Node, token: &str, name: &str, minimum: f64) {
+    let request = Request::get("/metrics").header("authorization", &format!("Bearer {token}"));
+    wait::slowly_until(name, READY_MAX, || {
+        match sum_series(&node.ask_admin(&request)?.text(), name, &[]) {
+            Some(value) if value >= minimum => Ok(()),
+            value => Err(format!("{value:?}")),
+        }
+    });
+}
+
 fn start_limited() -> Nodes {
     let config = "deadline = \"20s\"\ndeadline_max = \"10m\"\nlimits.rate = 100";
     Nodes::with_buckets(1, config, "default")
@@ -38,8 +50,7 @@ fn revoked_token_ends_its_command() {
     let app = create_token(node, &root, &json!({"name": "app", "role": "write"}));
     client.expect(&format!("AUTH {app} => +OK"));
     client.send(&long_delete()).expect("send");
-    // Either result below is right whenever the revocation arrives. The pause makes it arrive during the command.
-    thread::sleep(Duration::from_secs(1));
+    wait_metric(node, &root, "torc_coordinator_ops_total", 20.0);
     admin(node, "DELETE", "/tokens/app", &root, &Value::Null);
     let reply = client.receive().expect("a reply").text();
     assert!(reply.starts_with("-NOAUTH"), "{reply}");
@@ -79,8 +90,8 @@ fn waiting_transactions_end_with_their_token() {
         let (transact, revoked) = (&transact, &revoked);
         let requests = [("get", 300), ("incr", 300), ("incr", 100)]
             .map(|(op, count)| scope.spawn(move || transact(revoked, op, count)));
-        // The result is the same if the revocation arrives first.
-        thread::sleep(Duration::from_secs(1));
+        // The three transactions, and the request for the metrics.
+        wait_metric(node, &root, "torc_http_connections", 4.0);
         for (name, expires) in [("/tokens/revoked", "1h"), ("/tokens/expiring", "3s")] {
             admin(node, "PUT", name, &root, &json!({"expires": expires}));
         }
@@ -144,11 +155,11 @@ fn steady_slow_reader_gets_its_whole_reply() {
 fn node_without_a_majority_closes_and_refuses_connections() {
     let nodes = Nodes::start(3, "");
     let (pooled, others) = (nodes.client(), &nodes.cluster.nodes[1..]);
-    others.iter().for_each(torc_e2e::cluster::Node::pause);
+    others.iter().for_each(Node::pause);
     assert_eq!(pooled.rest(), "");
     let refusal = Client::try_connect(nodes.resp[0]).err().map(|it| it.kind());
     assert_eq!(refusal, Some(std::io::ErrorKind::ConnectionRefused));
-    others.iter().for_each(torc_e2e::cluster::Node::resume);
+    others.iter().for_each(Node::resume);
     let mut client = wait::until("the listener", READY_MAX, || {
         Client::try_connect(nodes.resp[0])
     });

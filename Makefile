@@ -79,10 +79,10 @@ down: ## stop the Compose stack (DATA=1 also deletes its data)
 check: deps ## run the quick checks: format, clippy, unit tests, transcripts, a short simulation
 	@$(ENV) scripts/test.sh check $(LOCKED) $(TEST_ARGS)
 
-test: deps services mdbook ## run lint and all tests, as CI does, then list skipped tests
+test: deps services mdbook ## run lint and the short tests, as CI does, then list skipped tests
 	@$(ENV) scripts/test.sh full $(LOCKED) $(TEST_ARGS)
 
-test-long: deps mdbook ## run the long version of every test, with new seeds (takes hours)
+test-long: deps mdbook ## run all tests in their long form, with new seeds (takes hours; PART=... selects from .config/long-parts.txt)
 	@TORC_LONG=1 scripts/services.sh
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
 

@@ -5,7 +5,7 @@
 #   tests   all tests, no lint (the default)        long   long forms with fresh seeds
 #
 # A lint or build failure ends the run at once. Tests continue after a failure and end with a summary.
-# CARGO names the cargo command.
+# CARGO names the cargo command. PART selects parts of the long run from .config/long-parts.txt.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -23,6 +23,8 @@ reports=target/nextest
 mkdir -p "$reports"
 rm -f "$reports"/*/junit.xml "$reports"/*.log
 failed=()
+long_parts=$(grep -v '^#' .config/long-parts.txt)
+PART_SECONDS_MAX=1800
 
 phase() { scripts/phase.sh "$@" || failed+=("$1"); }
 
@@ -44,12 +46,34 @@ build() {
   scripts/phase.sh "build tests" "$cargo" nextest run --no-run "$@"
 }
 
+# Prints the CPU time of the whole machine, because containers and daemons are not children of this script.
+cpu_seconds() { awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { print int(($2 + $3 + $4 + $7 + $8) / hz) }' /proc/stat; }
+
+run_long_parts() {
+  local name filter earlier='none()' began
+  while read -r -u 3 name filter; do
+    if [[ " $PART " == *" $name "* ]]; then
+      began=$SECONDS
+      # The arguments may leave a part empty. The summary fails if all are.
+      phase "part $name" "$cargo" nextest run --profile long --no-tests warn -E "($filter) - ($earlier)" "$@"
+      mkdir -p "$reports/long-$name"
+      [ ! -e "$reports/long/junit.xml" ] || mv "$reports/long/junit.xml" "$reports/long-$name"
+      ((SECONDS - began <= PART_SECONDS_MAX)) || echo "Part $name took more than $((PART_SECONDS_MAX / 60)) minutes."
+    fi
+    earlier+=" | ($filter)"
+  done 3<<<"$long_parts"
+}
+
 profile=default
 case $mode in
   check) profile=check && lint fmt-check length clippy ;;
   full) lint lint ;;
   long)
     profile=long
+    names=$(cut -d ' ' -f 1 <<<"$long_parts" | xargs)
+    for name in ${PART:=$names}; do
+      [[ " $names " == *" $name "* ]] || { echo "There is no part '$name'. Choose from: $names" >&2 && exit 2; }
+    done
     export TORC_LONG=1 TORC_SEED=${TORC_SEED:-$(date +%s)}
     export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-$TORC_SEED}
     echo "Repeat this run with TORC_SEED=$TORC_SEED make test-long"
@@ -60,17 +84,26 @@ exit_if_failed
 build "$@" || failed+=(build)
 exit_if_failed
 
+budget=
 case "$profile $*" in
-  "default --workspace" | "default --locked --workspace") phase "doc tests" "$cargo" test --doc --no-fail-fast "$@" ;;
+  "default --workspace" | "default --locked --workspace")
+    budget=$(sed -n 's/.*budget is \([0-9]*\) CPU-minutes.*/\1/p' docs/TESTING.md)
+    [ -n "$budget" ] || failed+=("docs/TESTING.md states no CPU budget")
+    phase "doc tests" "$cargo" test --doc --no-fail-fast "$@"
+    ;;
 esac
-# Linux shares the CPU between sessions first, and counts all containers together as one. Outside any session, as under
-# some CI runners, each thread of the tests would get as much as all containers, and a broker would not boot.
-own_session=()
-if autogroup=$(cat /proc/self/autogroup 2>/dev/null) && [ -z "$autogroup" ]; then
-  echo "Running the tests in a session of their own, to share the CPU with containers."
-  own_session=(setsid --wait)
+cpu_before=$(cpu_seconds)
+if [ "$mode" = long ]; then
+  run_long_parts "$@"
+else
+  phase tests "$cargo" nextest run --profile "$profile" "$@"
 fi
-phase tests ${own_session[@]+"${own_session[@]}"} "$cargo" nextest run --profile "$profile" "$@"
+cpu=$(($(cpu_seconds) - cpu_before))
 python3 scripts/summarize_tests.py "$reports" || failed+=("no tests ran")
+if [ -n "$budget" ]; then
+  verdict=within
+  ((cpu <= budget * 60)) || verdict=OVER
+  echo "The tests took $((cpu / 60)).$((cpu % 60 / 6)) CPU-minutes, $verdict the budget of $budget (docs/TESTING.md)."
+fi
 exit_if_failed
 echo "Passed in $SECONDS s."

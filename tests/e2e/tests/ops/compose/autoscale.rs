@@ -11,7 +11,6 @@ use std::time::Duration;
 use serde_json::Value;
 use torc_e2e::http::{self, Client, HttpError, Request, Response};
 use torc_e2e::wait;
-use torc_e2e::workload::is_long;
 
 use super::stack::{Stack, docker};
 use super::{RESPONSE_MAX, enqueue, poll};
@@ -132,7 +131,7 @@ fn write(address: SocketAddr, writer: usize, stop: &AtomicBool) -> WriteResults 
             )),
             Err(error) => failures.push(format!("GET {key}: {error}")),
         }
-        thread::sleep(Duration::from_millis(if is_long() { 20 } else { 200 }));
+        thread::sleep(Duration::from_millis(20));
     }
     (acknowledged, failures)
 }
@@ -229,7 +228,7 @@ fn wait_left(stack: &Stack, node: &str) {
 /// Pauses the workers so that the queue grows, waits for an added worker to drain it, then resumes them.
 fn workers_follow_the_queue(stack: &Stack) {
     // The two paused workers prefetch 64 messages each, which do not count as queued.
-    let queued: usize = if is_long() { 600 } else { 180 };
+    let queued: usize = 600;
     let signal = |signal: &str, worker: &str| {
         docker(&["kill", "--signal", signal, worker]);
     };

@@ -1,6 +1,7 @@
 //! The commands of docs/SETUP.md and docker/README.md, on the core profile.
 
 use torc_e2e::manual::Page;
+use torc_e2e::workload::is_long;
 
 use super::stack::{Compose, IMAGE, Stack, docker, has_engine, succeed};
 use super::{SEEN_MAX, down_leaves_nothing, poll};
@@ -34,8 +35,10 @@ fn core_profile_works_as_documented() {
     let page = Page::read("docs/SETUP.md");
     let output = succeed(&mut stack.documented(page.block("make up ")));
     assert!(output.contains("hello"), "{output}");
-    node_rejoins_after_losing_its_volume(&stack);
-    let output = succeed(&mut stack.documented(page.block("make up SECURE=1")));
-    assert!(output.contains("\"components\""), "{output}");
+    if is_long() {
+        node_rejoins_after_losing_its_volume(&stack);
+        let output = succeed(&mut stack.documented(page.block("make up SECURE=1")));
+        assert!(output.contains("\"components\""), "{output}");
+    }
     down_leaves_nothing(stack);
 }

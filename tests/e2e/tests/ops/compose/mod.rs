@@ -24,7 +24,6 @@ use std::time::Duration;
 use serde_json::Value;
 use torc_e2e::http::{self, Client, Request};
 use torc_e2e::wait;
-use torc_e2e::workload::is_long;
 
 use stack::{Compose, Stack, docker, docker_folder, has_engine, succeed};
 
@@ -226,7 +225,6 @@ impl Readers {
             Arc::new(AtomicBool::new(false)),
             Arc::new(AtomicUsize::new(0)),
         );
-        let pause = Duration::from_millis(if is_long() { 0 } else { 40 });
         let threads = (0..4)
             .map(|_| {
                 let (stop, read) = (Arc::clone(&stop), Arc::clone(&read));
@@ -255,7 +253,6 @@ impl Readers {
                             Err(error) => failures.push(error.to_string()),
                         }
                         read.fetch_add(1, Ordering::Relaxed);
-                        thread::sleep(pause);
                     }
                     failures
                 })
@@ -544,13 +541,20 @@ fn every_profile_is_valid_for_either_version_of_compose() {
     }
 }
 
-#[test]
-fn the_platform_scales_survives_failures_and_restarts_with_tls() {
-    if !has_engine() {
-        return;
+mod long {
+    use super::{has_engine, run_on_one_stack, run_on_separate_stacks};
+
+    #[test]
+    fn the_platform_scales_survives_failures_and_restarts_with_tls() {
+        if has_engine() {
+            run_on_one_stack();
+        }
     }
-    run_on_one_stack();
-    if is_long() {
-        run_on_separate_stacks();
+
+    #[test]
+    fn the_platform_survives_an_interrupted_start_and_starts_with_tls() {
+        if has_engine() {
+            run_on_separate_stacks();
+        }
     }
 }

@@ -31,8 +31,8 @@ impl Compose {
         all
     }
 
-    /// Returns this version if it is installed, or else the other one. The long run swaps the versions, so that each
-    /// scenario is tested with both.
+    /// Returns this version if it is installed, or else the other one. The long run swaps the versions, so that
+    /// the core profile is tested with both.
     pub(crate) fn or_other(mut self) -> Self {
         if torc_e2e::workload::is_long() {
             self = match self {
@@ -216,8 +216,6 @@ impl Stack {
             .env("TORC_SIDE_NET", &self.side_net)
             .env("TORC_OFFLINE", "1")
             .env("TORC_BIN", binary::torc())
-            // Where the other tests starve the containers, the brokers boot only after those tests have ended.
-            .env("TORC_HEALTHY_SECONDS_MAX", "2400")
             .env_remove("MAKEFLAGS");
         command
     }

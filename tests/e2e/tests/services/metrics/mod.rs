@@ -42,7 +42,17 @@ fn run(mut command: Command) {
 }
 
 #[test]
-fn promtool_accepts_configuration_and_rules_and_their_tests_pass() {
+fn the_tests_of_the_rules_pass() {
+    if torc_e2e::lacks(&["promtool"]) {
+        return;
+    }
+    let mut rules = Command::new(program("promtool"));
+    rules.args(["test", "rules"]).args(files("tests"));
+    run(rules);
+}
+
+#[test]
+fn promtool_accepts_the_rules_and_each_alert_has_a_test() {
     if torc_e2e::lacks(&["promtool"]) {
         return;
     }
@@ -51,9 +61,6 @@ fn promtool_accepts_configuration_and_rules_and_their_tests_pass() {
         .args(["check", "config"])
         .arg(docker().join("prometheus/prometheus.yml"));
     run(check);
-    let mut rules = Command::new(program("promtool"));
-    rules.args(["test", "rules"]).args(files("tests"));
-    run(rules);
     // An alert without a test would go unnoticed when it stops working.
     let tests: String = files("tests")
         .iter()

@@ -50,9 +50,12 @@ run() {
   fi
   # Lua is C, and libFuzzer needs clang's instrumentation. Rust supplies the runtime of both sanitizers.
   command -v clang >/dev/null || { apt update && apt install -y --no-install-recommends clang; } || return
-  CC=clang CFLAGS="-g -fsanitize=fuzzer-no-link,address,undefined,float-cast-overflow -fno-sanitize-recover=all" \
+  # Two checks would take most of the time: the one for leaks after each input, since the interpreter keeps its memory,
+  # and the one for use after return, which is slow after a longjmp. Leaks are still checked at exit.
+  ASAN_OPTIONS=detect_stack_use_after_return=0 \
+    CC=clang CFLAGS="-g -fsanitize=fuzzer-no-link,address,undefined,float-cast-overflow -fno-sanitize-recover=all" \
     "$tool" fuzz run --fuzz-dir tests/fuzz --dev --sanitizer address --target-dir "$CARGO_TARGET_DIR/fuzz-lua" "$@" \
-    -dict=tests/fuzz/lua.dict -max_len=1024 -rss_limit_mb=2048
+    -dict=tests/fuzz/lua.dict -max_len=1024 -rss_limit_mb=2048 -detect_leaks=0
 }
 
 for target in "$@"; do

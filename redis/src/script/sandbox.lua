@@ -30,7 +30,7 @@ local function check_position(position)
   if not (position >= -LENGTH_MAX and position <= LENGTH_MAX) then error("position out of range", 3) end
 end
 
-local insert, remove, rep = table.insert, table.remove, string.rep
+local insert, remove, sort, rep = table.insert, table.remove, table.sort, string.rep
 function table.insert(list, ...)
   if shared[list] then error(READ_ONLY, 2) end
   if select("#", ...) > 1 then check_position((...)) end
@@ -40,6 +40,8 @@ function table.remove(list, position)
   if shared[list] then error(READ_ONLY, 2) end
   return remove(list, position)
 end
+-- Unlike Lua, torc accepts `false` for the default order.
+function table.sort(list, order) return sort(list, order or nil) end
 
 function string.rep(text, count) return text == "" and "" or rep(text, count) end
 string.find, string.match, string.gsub = host.find, host.match, host.gsub

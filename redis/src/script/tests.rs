@@ -116,6 +116,11 @@ fn table_functions_check_the_length() {
 }
 
 #[test]
+fn sort_accepts_false_for_the_default_order() {
+    check("local t = {7, 5} table.sort(t, false) return t[1]", ":5");
+}
+
+#[test]
 fn large_arguments_do_not_wrap_around() {
     check("local t = {5} table.remove(t, 2^32 + 1) return t[1]", ":5");
     check("return table.concat({5}, '', 1, 2^32 + 1)", "invalid value");

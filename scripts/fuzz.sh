@@ -52,9 +52,12 @@ run() {
   command -v clang >/dev/null || { apt update && apt install -y --no-install-recommends clang; } || return
   # Two checks would take most of the time: the one for leaks after each input, since the interpreter keeps its memory,
   # and the one for use after return, which is slow after a longjmp. Leaks are still checked at exit.
+  # Tracing comparisons is slow too, and the dictionary already has the words that it would find.
+  sanitizers="-fsanitize=fuzzer-no-link,address,undefined,float-cast-overflow -fno-sanitize-recover=all"
   ASAN_OPTIONS=detect_stack_use_after_return=0 \
-    CC=clang CFLAGS="-g -fsanitize=fuzzer-no-link,address,undefined,float-cast-overflow -fno-sanitize-recover=all" \
-    "$tool" fuzz run --fuzz-dir tests/fuzz --dev --sanitizer address --target-dir "$CARGO_TARGET_DIR/fuzz-lua" "$@" \
+    CC=clang CFLAGS="-g $sanitizers -fno-sanitize-coverage=trace-cmp" \
+    "$tool" fuzz run --fuzz-dir tests/fuzz --dev --sanitizer address --no-trace-compares \
+    --target-dir "$CARGO_TARGET_DIR/fuzz-lua" "$@" \
     -dict=tests/fuzz/lua.dict -max_len=1024 -rss_limit_mb=2048 -detect_leaks=0
 }
 

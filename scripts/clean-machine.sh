@@ -7,7 +7,7 @@
 #
 #   deps   `make deps` twice; the second run must find nothing to do
 #   demo   `make demo`; each curl line that it prints must work; Ctrl-C must leave no process behind; all twice
-#   test   `make test`
+#   test   `make test` through .ci/run, reusing the build of `demo`
 #
 # A chroot has no Docker engine: the tests that start containers are left out (TORC_WITHOUT_DOCKER=1); run
 # those with `make test` on a machine that has one. A compiler cache of this machine is used when
@@ -60,6 +60,8 @@ make_machine() {
   # Networks with their own certificate authority, and mirrors of the crate registry, are this machine's
   # business: the clean machine inherits them.
   cp -L /etc/ssl/certs/ca-certificates.crt "$dir/etc/ssl/certs/ca-certificates.crt"
+  # Installing a package can regenerate that bundle from this directory.
+  [ ! -d /usr/local/share/ca-certificates ] || cp -RL /usr/local/share/ca-certificates "$dir/usr/local/share/"
   mkdir -p "$dir/root/.cargo"
   local config
   for config in config.toml config; do
@@ -75,9 +77,13 @@ make_machine() {
     mkdir -p "$dir/root/.cache/torc"
     cp -a "$CCACHE_FROM" "$dir/root/.cache/torc/ccache"
   fi
-  rm -rf "$dir/root/torc"
-  git clone --quiet --no-hardlinks "$repository" "$dir/root/torc"
-  say "cloned $(git -C "$dir/root/torc" log -1 --format='%h %s')"
+  # An existing clone is updated, so that cargo compiles only what has changed.
+  local clone=$dir/root/torc
+  [ -d "$clone/.git" ] || git clone --quiet --no-hardlinks "$repository" "$clone"
+  git -C "$clone" fetch --quiet "$repository" HEAD
+  git -C "$clone" reset --quiet --hard FETCH_HEAD
+  git -C "$clone" clean --quiet -xdf
+  say "cloned $(git -C "$clone" log -1 --format='%h %s')"
 }
 
 mounted=()
@@ -177,7 +183,7 @@ step_demo() {
   demo_once
   say "demo: printed lines work, Ctrl-C leaves nothing behind, twice"
 }
-step_test() { inside env CI=true make test; }
+step_test() { inside env CARGO_INCREMENTAL=1 .ci/run; }
 
 make_machine
 mount_all

@@ -78,6 +78,20 @@ create_claim() {
     k create --filename -
 }
 
+# Helm's older revisions keep their pod count, and a rollback would restore it.
+guard_rollbacks() {
+  release=$(k get statefulset torc --output jsonpath='{.metadata.annotations.meta\.helm\.sh/release-name}')
+  [ -n "$release" ] || return 0
+  if k auth can-i create validatingadmissionpolicies --all-namespaces --quiet; then
+    sed "s/NAMESPACE/${NAMESPACE:-torc}/" "$(dirname "$0")/../helm/torc/files/replica-guard.yaml" |
+      k apply --server-side --force-conflicts --filename -
+  else
+    echo "warning: you may not create admission policies, so a helm rollback without hooks, or to the 0.3.0 chart," \
+      "can remove pods; see Rollbacks in CLOUD/kubernetes/README.md" >&2
+  fi
+}
+
+guard_rollbacks
 now=$(replicas)
 finish "$now"
 note "$now"

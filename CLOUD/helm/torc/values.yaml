@@ -36,10 +36,9 @@ rollout:
   # For the Jobs' pods, such as to keep out a sidecar that would never exit.
   podAnnotations: {}
 
-# An admission policy that stops Helm from changing the number of pods, even in a rollback that runs no hooks.
-# Installing it needs cluster-wide rights to ValidatingAdmissionPolicies and their bindings.
-replicaGuard:
-  enabled: true
+# The cluster-wide admission policy that stops Helm from changing the number of pods. scale.sh installs it. The chart does
+# so always with `enabled: true`, never with `false`, and otherwise when it upgrades a scaled release that began with 0.3.0.
+replicaGuard: {}
 
 storage:
   # To raise it later, first run CLOUD/kubernetes/grow.sh.

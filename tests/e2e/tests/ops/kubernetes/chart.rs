@@ -236,6 +236,18 @@ fn values_of_older_releases_are_enough() {
 }
 
 #[test]
+fn only_the_optional_replica_guard_needs_cluster_wide_rights() {
+    if !has_helm() {
+        return;
+    }
+    for (values, count) in [("replicas=3", 0), ("replicaGuard.enabled=true", 2)] {
+        let mut cluster_wide = documents(values);
+        cluster_wide.retain(|it| it["metadata"]["namespace"].is_null());
+        assert_eq!(cluster_wide.len(), count, "{values}");
+    }
+}
+
+#[test]
 fn resp_reaches_the_settings_the_service_and_the_policy() {
     if !has_helm() {
         return;

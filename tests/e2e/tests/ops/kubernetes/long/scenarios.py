@@ -97,6 +97,10 @@ def refused_by_policy(arguments):
     assert release()[1] == "failed"
 
 
+def upgrade_installs_policy(arguments=""):
+    return "kind: ValidatingAdmissionPolicy" in run(f"{UPGRADE} --dry-run=server {arguments}")
+
+
 def grow_disks():
     before = pods()
     refusal = run(f"{UPGRADE} --set storage.size=0.125Ti", error="grow.sh")
@@ -140,16 +144,21 @@ def lifecycle():
     run(documented("helm uninstall"))
 
 
-def released_charts(force=""):
-    os.environ["HELM_MAX_HISTORY"] = "20"
+def unpack_releases():
     for version, commit in RELEASED.items():
         run(f"git -C {ROOT} archive --prefix {version}/ {commit} CLOUD | tar -x")
+
+
+def released_charts(force=""):
+    os.environ["HELM_MAX_HISTORY"] = "20"
+    unpack_releases()
     run("helm -n torc install torc 0.3.0/CLOUD/helm/torc --create-namespace")
     run("torc pki init --out pki; CLOUD/kubernetes/bring-up.sh pki --helm")
     write_keys()
+    assert not upgrade_installs_policy()
     # The 0.3.0 chart leaves the pods as they are, and --no-hooks saves a rollout.
     run("helm -n torc upgrade torc 0.4.0/CLOUD/helm/torc --no-hooks")
-    run("CLOUD/kubernetes/scale.sh 5")
+    run("0.4.0/CLOUD/kubernetes/scale.sh 5")
     run("helm -n torc upgrade torc 0.3.0/CLOUD/helm/torc")
     run("helm -n torc upgrade torc 0.4.0/CLOUD/helm/torc --no-hooks")
     # Revisions 1 and 2 have three pods, and 3 and 4 have five.
@@ -157,8 +166,10 @@ def released_charts(force=""):
     run(f"{ROLLBACK} 2", error="torc-rollback-check")
     assert release() == (5, "pending-rollback")
     run(documented("status=pending-rollback"))
+    assert upgrade_installs_policy() and not upgrade_installs_policy(documented("--set replicaGuard"))
     run(f"{UPGRADE} --reuse-values")
     assert tags() == ["0.4.0"] * 5
+    assert not upgrade_installs_policy()
 
     refused_by_job(2)
     refused_by_policy(f"1 {force}")
@@ -177,11 +188,14 @@ def released_charts(force=""):
 
 def namespace_admin():
     run("kubectl create namespace torc; kubectl -n torc create rolebinding admin --clusterrole admin --user operator")
-    os.environ["HELM_KUBEASUSER"] = "operator"
-    run(f"{UPGRADE} --install", error="torc-replica-guard.* is forbidden")
-    run(f"{UPGRADE} --install {documented('--set replicaGuard')}")
+    os.environ["KUBECONFIG"] = str(shutil.copy(WORK / ".kube/config", WORK / "operator.yaml"))
+    run("kubectl config set users.$(kubectl config view -o jsonpath={.users[0].name}).act-as operator")
+    unpack_releases()
+    run("helm -n torc install torc 0.4.0/CLOUD/helm/torc")
     run("torc pki init --out pki; CLOUD/kubernetes/bring-up.sh pki --helm")
     write_keys()
+    assert "may not create admission policies" in run("CLOUD/kubernetes/scale.sh 4")
+    run(f"{UPGRADE} --reuse-values")
 
     # Helm gives up on a rollback to a revision whose pods cannot start.
     run(f"{UPGRADE} --reuse-values --set image=missing:bad --no-hooks")
@@ -189,10 +203,9 @@ def namespace_admin():
     until("a pod has the bad image", lambda: "bad" in tags())
     assert release() == (4, "pending-rollback")
     run(documented("helm rollback torc REVISION").replace("REVISION", "3"))
-    run(f"{UPGRADE} --set replicaGuard.enabled=false")
+    run(f"{UPGRADE} --set image=registry.example/torc:0.4.0")
 
-    run("CLOUD/kubernetes/scale.sh 4")
-    run(refused_by_job(2))
+    refused_by_job(1)
     check_cluster(4)
 
 

@@ -44,7 +44,7 @@ RUN find . -type f ! -name 'Cargo.*' ! -path './.cargo/*' ! -path ./scripts/env.
  && find . -name '*.rs' -exec sh -c 'for file; do echo "fn main() { }" >"$file"; done' sh {} +
 
 # The compiler that scripts/profile fits.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.95-bookworm AS dependencies
 RUN apt-get update \
  && apt-get install -y --no-install-recommends libclang1 \
  && rm -rf /var/lib/apt/lists/*
@@ -52,6 +52,8 @@ ENV CARGO_TARGET_DIR=/target
 WORKDIR /src
 COPY --from=outline /outline .
 RUN scripts/release.sh --locked -p torc
+
+FROM dependencies AS build
 COPY . .
 # For `torc --version`: the build context has no git history.
 ARG BUILD_COMMIT

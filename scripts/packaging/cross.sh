@@ -1,7 +1,7 @@
 #!/bin/bash
-# scripts/packaging/cross.sh ARGUMENTS...   cargo build --release ARGUMENTS, for aarch64 on another architecture
+# scripts/packaging/cross.sh ARGUMENTS...   cargo build ARGUMENTS, for aarch64 on another architecture
 #
-# Installs the toolchain on first use. The output is in $CARGO_TARGET_DIR/cross/aarch64-unknown-linux-gnu/release.
+# Installs the toolchain on first use. The output is in $CARGO_TARGET_DIR/cross/aarch64-unknown-linux-gnu.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 cd "$checkout"
@@ -41,7 +41,7 @@ export BINDGEN_EXTRA_CLANG_ARGS_aarch64_unknown_linux_gnu="-nostdinc -isystem $h
 
 # Cargo compares modification times, so it would reuse another checkout's newer build.
 if [[ $(cat "$CARGO_TARGET_DIR/checkout" 2>/dev/null) != "$checkout" ]]; then
-  rm -rf "$CARGO_TARGET_DIR"/{.,$TARGET}/release/.fingerprint/torc-*
+  rm -rf "$CARGO_TARGET_DIR"/{.,$TARGET}/*/.fingerprint/torc-*
   echo "$checkout" >"$CARGO_TARGET_DIR/checkout"
 fi
-exec cargo build --release --target $TARGET "$@"
+exec cargo build --target $TARGET "$@"

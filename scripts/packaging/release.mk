@@ -16,7 +16,7 @@ ARTIFACTS = DIST_DIR="$(DIST_DIR)" scripts/packaging/artifacts.sh
 
 cross-build: deps
 	$(if $(filter aarch64,$(DIST_ARCH)),,$(error cannot cross-compile for ARCH=$(ARCH), only for aarch64))
-	scripts/packaging/cross.sh $(LOCKED) -p torc
+	scripts/packaging/cross.sh --release $(LOCKED) -p torc
 
 # There is a compiler profile for x86-64 only.
 dist: export NEEDS_PROFILE = $(if $(filter 1,$(WITHOUT_PROFILE)),,$(filter x86_64,$(DIST_ARCH)))

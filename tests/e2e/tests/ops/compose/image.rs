@@ -52,7 +52,7 @@ fn commands(stage: &str) -> Vec<String> {
 
 #[test]
 fn cargo_accepts_each_stage() {
-    let mut builds = commands("build");
+    let mut builds = [commands("dependencies"), commands("build")].concat();
     builds.retain(|command| command.starts_with("scripts/release.sh"));
     let [outline_build, full_build] = &builds[..] else {
         panic!("expected two builds: {builds:?}");
@@ -144,6 +144,19 @@ mod long {
         ));
         terminal.run("torc status --until healthy");
         terminal.run(&script);
+    }
+
+    /// The first half of the build, as a separate part of the long run. The next test reuses its layers.
+    #[test]
+    fn the_dependencies_build_in_their_own_stage() {
+        if has_engine() {
+            let commands = "docker/offline/images.sh build rust
+                mkdir -p docker/build && touch docker/build/torc
+                image=$(docker build --quiet -f docker/Dockerfile --target dependencies .)
+                docker run --rm --network none $image find /target -name librocksdb.a";
+            let output = succeed(&mut sh(&root(), commands));
+            assert!(output.contains("/librocksdb.a"), "{output}");
+        }
     }
 
     #[test]

@@ -57,13 +57,17 @@ fn a_release_is_published_once_and_completely() {
     succeed(sh(directory.path(), &script).env("TORC", torc()));
 }
 
-/// Compiles a release build, unless `TORC_AARCH64_BIN` names one.
+/// Cross-compiles the light build, unless `TORC_AARCH64_BIN` names a binary.
 #[test]
 fn the_aarch64_tarball_runs_the_tour() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path();
     let script = format!(
-        r#"GZIP_LEVEL=1 make -C "$ROOT" dist ARCH=aarch64 TORC_BIN="${{TORC_AARCH64_BIN:-}}" DIST_DIR="$PWD" >&2
+        r#"if [ -z "${{TORC_AARCH64_BIN:-}}" ]; then
+          "$ROOT/scripts/packaging/cross.sh" --locked -p torc >&2
+          TORC_AARCH64_BIN=$CARGO_TARGET_DIR/cross/aarch64-unknown-linux-gnu/debug/torc
+        fi
+        GZIP_LEVEL=1 make -C "$ROOT" dist ARCH=aarch64 WITHOUT_PROFILE=1 TORC_BIN="$TORC_AARCH64_BIN" DIST_DIR="$PWD" >&2
         {UNPACK}
         dpkg-deb --field torc_*_arm64.deb Depends"#
     );
@@ -86,7 +90,7 @@ fn the_aarch64_tarball_runs_the_tour() {
     tour(&torc, BASE_PORT + 20);
 }
 
-/// Compiles the last commit from nothing. `TORC_INSTALL_FLAGS="--debug --target-dir DIR"` shortens that.
+/// Compiles the last commit from nothing, as a light build. `TORC_INSTALL_FLAGS=` selects the much longer release build.
 #[test]
 fn cargo_installs_from_a_git_url() {
     let directory = tempfile::tempdir().expect("a directory");
@@ -96,7 +100,11 @@ fn cargo_installs_from_a_git_url() {
     let install = install
         .expect("the command")
         .replace("URL", r#""file://$(realpath "$ROOT")""#);
-    let script = format!("{install} --root . ${{TORC_INSTALL_FLAGS:-}}");
+    let script = format!(
+        r#"cp "$ROOT/scripts/rocksdb-c++" .
+        light="--debug --config env.CXX='$PWD/rocksdb-c++' --config env.TORC_CACHE_DIR='$PWD'"
+        {install} --root . ${{TORC_INSTALL_FLAGS-$light}}"#
+    );
     let mut command = sh(directory.path(), &script);
     for (name, _) in env::vars().filter(|(name, _)| !is_user_variable(name)) {
         command.env_remove(name);

@@ -118,6 +118,7 @@ impl Encoder<'_> {
 fn decode(lua: &Lua, budget: &Budget, bytes: &[u8]) -> mlua::Result<Value> {
     let (mut text, mut has_raw_bytes) = (String::with_capacity(bytes.len()), false);
     for chunk in bytes.utf8_chunks() {
+        budget.check_size(text.len())?;
         text.push_str(chunk.valid());
         let raw = chunk.invalid().iter().map(|it| RAW_BYTE + u32::from(*it));
         text.extend(raw.filter_map(char::from_u32));

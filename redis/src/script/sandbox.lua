@@ -44,7 +44,34 @@ end
 function table.sort(list, order) return sort(list, order or nil) end
 
 function string.rep(text, count) return text == "" and "" or rep(text, count) end
-string.find, string.match, string.gsub = host.find, host.match, host.gsub
+string.find, string.match = host.find, host.match
+
+-- Rust functions never call back into a script: nested calls would each hold memory that the limit does not count.
+function string.gsub(text, pattern, replacement, limit)
+  local kind = type(replacement)
+  if kind == "string" or kind == "number" then return host.gsub(text, pattern, replacement, limit) end
+  if kind ~= "function" and kind ~= "table" then error("bad argument #3 to 'gsub' (string/function/table expected)", 2) end
+  text = host.gsub(text, pattern, "", 0) -- checks the arguments, and converts a number
+  limit = math.min(limit or math.huge, string.sub(pattern, 1, 1) == "^" and 1 or math.huge)
+  local function replace(first, last, ...)
+    if not first then return end
+    local whole = text:sub(first, last)
+    if kind == "table" then return first, last, replacement[... or whole] or whole end
+    if ... then return first, last, replacement(...) or whole end
+    return first, last, replacement(whole) or whole
+  end
+  local chunks, parts, copied, from, count = {}, {}, 0, 1, 0
+  while count + 1 <= limit and from <= #text + 1 do
+    local first, last, new = replace(host.find(text, pattern, from))
+    if not first then break end
+    if type(new) ~= "string" and type(new) ~= "number" then error("invalid replacement value (a " .. type(new) .. ")", 2) end
+    parts[#parts + 1] = text:sub(copied + 1, first - 1) .. new
+    if #parts == 1024 then chunks[#chunks + 1], parts = table.concat(parts), {} end
+    copied, from, count = last, math.max(first, last) + 1, count + 1
+  end
+  chunks[#chunks + 1] = table.concat(parts) .. text:sub(copied + 1)
+  return table.concat(chunks), count
+end
 function string.gmatch(text, pattern)
   local position = 0
   local function step(next_position, ...)

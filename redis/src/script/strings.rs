@@ -148,14 +148,13 @@ fn expand(
     Ok(())
 }
 
-/// `string.gsub`.
+/// `string.gsub` with a string as the replacement.
 fn substitute(
     lua: &Lua,
     budget: &Budget,
-    (text, pattern, replacement, limit): (LuaString, LuaString, Value, Option<f64>),
+    (text, pattern, template, limit): (LuaString, LuaString, LuaString, Option<f64>),
 ) -> mlua::Result<(LuaString, usize)> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let template = lua.coerce_string(replacement.clone())?;
+    let (text, pattern, template) = (text.as_bytes(), pattern.as_bytes(), template.as_bytes());
     let mut limit = limit.map_or(usize::MAX, |it| it as usize);
     if pattern.starts_with(b"^") {
         limit = limit.min(1);
@@ -174,36 +173,7 @@ fn substitute(
             count + 1,
         );
         let values = captures(lua, &text, &matcher.captures, Some(range.clone()))?;
-        let result = match (&template, &replacement) {
-            (Some(template), _) => {
-                expand(
-                    lua,
-                    budget,
-                    &template.as_bytes(),
-                    (&text[range], &values),
-                    &mut out,
-                )?;
-                budget.check_size(out.len())?;
-                continue;
-            }
-            (_, Value::Table(table)) => table.get(&values[0])?,
-            (_, Value::Function(function)) => function.call(MultiValue::from(values))?,
-            _ => {
-                return Err(mlua::Error::runtime(
-                    "bad argument #3 to 'gsub' (string/function/table expected)",
-                ));
-            }
-        };
-        match (&result, lua.coerce_string(Value::clone(&result))?) {
-            (Value::Nil | Value::Boolean(false), _) => out.extend_from_slice(&text[range]),
-            (_, Some(new)) => out.extend_from_slice(&new.as_bytes()),
-            (other, None) => {
-                let name = other.type_name();
-                return Err(mlua::Error::runtime(format!(
-                    "invalid replacement value (a {name})"
-                )));
-            }
-        }
+        expand(lua, budget, &template, (&text[range], &values), &mut out)?;
         budget.check_size(out.len())?;
     }
     out.extend_from_slice(&text[copied..]);

@@ -158,6 +158,40 @@ fn the_time_limit_interrupts_library_functions() {
     }
 }
 
+#[test]
+fn nested_substitutions_keep_to_the_memory_limit() {
+    let source = "local long, depth = ('x'):rep(2^20), 0
+         local function f(c)
+           depth = depth + 1
+           return c == 'a' and long .. depth or assert(depth < 80) and ('ab'):gsub('.', f)
+         end
+         f()";
+    assert_eq!(run_within(source, AMPLE_TIME, 8 << 20), "ScriptMemory");
+}
+
+#[test]
+fn gsub_with_a_function_or_table_behaves_as_in_lua() {
+    let source = "local out = {}
+         local function join(...) return table.concat({...}, '+') end
+         for _, text in ipairs({'', 'abc', 'a b  ab', 121}) do
+           for _, pattern in ipairs({'', '.', '^a', '^', '$', 'b*', 'ab', 1, '()(%a)', '(a?)', '%f[%a]'}) do
+             for _, new in ipairs({join, type, function() end, {a = 1.5, b = false, 'one'}}) do
+               for _, limit in ipairs({-1, 0, '1', 2.5, 99}) do
+                 out[#out + 1] = join(string.gsub(text, pattern, new, limit))
+               end
+             end
+           end
+         end
+         local hash = select(2, pcall(string.gsub, 'a', 'a', function() error({code = 7}) end)).code
+         for c in (join(unpack(out)) .. ('ab'):rep(2500):gsub('()a', join)):gmatch('.') do
+           hash = (hash * 31 + c:byte()) % 1000000007
+         end
+         return hash";
+    let expected: i64 = Lua::new().load(source).eval().expect("a hash");
+    check(source, &format!(":{expected}\r"));
+    check("('a'):gsub('a', {a = {}})", "invalid replacement value");
+}
+
 /// Redis 9449 and Valkey 1168. If the keys had one hash, their order would not depend on their contents.
 #[test]
 fn every_byte_of_a_long_string_affects_its_hash() {

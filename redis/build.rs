@@ -47,7 +47,37 @@ const PATCHES: &[(&str, &str, &str)] = &[
          #define lua_next(L, t) (torc_count_step(L), lua_next(L, t))\n\
          #define aux_getn",
     ),
-    ("lstring.c", "cast(unsigned int, l)", "torc_seed(str, l)"),
+    // A function can get thousands of long strings as numbers.
+    (
+        "lauxlib.c",
+        "lua_tonumber(L, narg)",
+        "(torc_count_step(L), lua_tonumber(L, narg))",
+    ),
+    // Creating, reading, converting or comparing a long string counts as many instructions.
+    (
+        "lstring.c",
+        "cast(unsigned int, l)",
+        "(torc_count_bytes(L, l), torc_seed(str, l))",
+    ),
+    (
+        "lapi.c",
+        "return svalue(o);",
+        "torc_count_bytes(L, tsvalue(o)->len); return svalue(o);",
+    ),
+    ("lvm.c", "*luaV_tonumber (", "*(luaV_tonumber) ("),
+    (
+        "lvm.h",
+        "LUAI_FUNC int luaV_tostring",
+        "#define luaV_tonumber(o, n) \
+         (torc_count_bytes(L, ttisstring(o) ? tsvalue(o)->len : 0), luaV_tonumber(o, n))\n\
+         LUAI_FUNC int luaV_tostring",
+    ),
+    (
+        "lvm.c",
+        "int luaV_lessthan",
+        "#define l_strcmp(a, b) torc_compare(L, getstr(a), (a)->tsv.len, getstr(b), (b)->tsv.len)\n\
+         int luaV_lessthan",
+    ),
 ];
 
 /// The argument with which this program runs itself to locate the source.

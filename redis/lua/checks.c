@@ -13,6 +13,8 @@
 #define LENGTH_MAX (INT_MAX / 2)
 /* Lua hashes every byte of a string that is shorter than this. */
 #define SAMPLED_LENGTH_MIN 32
+/* Work on this many bytes of a string counts as one instruction. */
+#define STEP_BYTES 256
 
 /* Truncates a number. Negative numbers wrap around and those that are too large give 0, as in Redis on x86-64. */
 unsigned long torc_to_unsigned_long(double number) {
@@ -40,6 +42,20 @@ void torc_count_step(lua_State *L) {
     resethookcount(L);
     luaD_callhook(L, LUA_HOOKCOUNT, -1);
   }
+}
+
+/* Counts work on a string. Callers cannot handle an error, so the hook runs at the next step at the earliest. */
+void torc_count_bytes(lua_State *L, size_t bytes) {
+  size_t steps = bytes / STEP_BYTES;
+  L->hookcount = steps < (size_t)L->hookcount ? L->hookcount - (int)steps : 1;
+}
+
+/* Orders strings as in the C locale. Lua calls strcoll once for each zero byte. */
+int torc_compare(lua_State *L, const char *a, size_t a_length, const char *b, size_t b_length) {
+  size_t common = a_length < b_length ? a_length : b_length;
+  int order = memcmp(a, b, common);
+  torc_count_bytes(L, common);
+  return order != 0 ? order : (a_length > b_length) - (a_length < b_length);
 }
 
 static uint64_t mix(uint64_t hash, const char *bytes) {

@@ -1,6 +1,10 @@
 //! The `bit` library: operations on signed 32-bit integers, with the interface of LuaBitOp.
 
+use std::rc::Rc;
+
 use mlua::{Lua, Table};
+
+use super::budget::Budget;
 
 /// Rounds a number, and wraps it into 32 bits.
 fn bits(number: f64) -> i32 {
@@ -16,7 +20,7 @@ fn hex(number: f64, digits: Option<f64>) -> String {
     text.split_off(8 - digits.unsigned_abs().min(8) as usize)
 }
 
-pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
+pub(super) fn library(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
     type Binary = fn(i32, i32) -> i32;
     let library = lua.create_table()?;
     let unary: [(_, Binary); 3] = [
@@ -47,9 +51,12 @@ pub(super) fn library(lua: &Lua) -> mlua::Result<Table> {
         ("bxor", |a, b| a ^ b),
     ];
     for (name, operation) in variadic {
+        let budget = Rc::clone(budget);
         let fold = move |_: &Lua, (args, count): (Table, usize)| {
             let mut result = bits(args.raw_get(1)?);
             for at in 2..=count {
+                // An argument can be a long string.
+                budget.check()?;
                 result = operation(result, bits(args.raw_get(at)?));
             }
             Ok(([result], 1))

@@ -15,7 +15,7 @@ use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, keyspace, s
 use crate::args::{format_double, is};
 use crate::{Command, Db, Error, Protocol, Reply, Stop, quoted};
 
-/// The budget is checked after this many instructions. One of them can copy a large string.
+/// The budget is checked after this many instructions. Work on a long string counts as many.
 const CHECK_INSTRUCTIONS: u32 = 128;
 /// Maximum number of loaded scripts in one interpreter.
 const FUNCTIONS_MAX: usize = 128;
@@ -122,7 +122,7 @@ impl Interpreter {
         let lua = Lua::new_with(libraries, LuaOptions::new())?;
         let (budget, random) = (Rc::new(Budget::new()), Rc::new(RefCell::new(Rng::new(0))));
         let host = strings::functions(&lua, &budget)?;
-        host.set("bit", bit::library(&lua)?)?;
+        host.set("bit", bit::library(&lua, &budget)?)?;
         host.set("cjson", cjson::library(&lua, &budget)?)?;
         host.set("cmsgpack", cmsgpack::library(&lua, &budget)?)?;
         let own = Rc::clone(&budget);

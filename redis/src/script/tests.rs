@@ -4,7 +4,7 @@ use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mlua::{Lua, LuaOptions, StdLib};
+use mlua::{HookTriggers, Lua, LuaOptions, StdLib};
 use torc_protocol::io::program::Draft;
 
 use super::{Eval, SCRIPT_BYTES_MAX, Script};
@@ -146,7 +146,10 @@ fn numbers_convert_as_on_x86_64() {
 fn the_time_limit_interrupts_library_functions() {
     let table = sparse_table(27);
     let emptied = "local e = {} for i = 1, 1e5 do e[i] = i end for i = 1, 1e5 do e[i] = nil end";
+    let numbers = "local t, s = {}, (' '):rep(1e3):rep(4e3) .. 1 for i = 1, 7000 do t[i] = s end";
     for source in [
+        format!("{numbers} math.max(unpack(t))"),
+        format!("{numbers} bit.bor(unpack(t))"),
         format!("{table} table.insert(t, 1, 1)"),
         format!("{table} table.remove(t, 1)"),
         format!("{table} table.foreachi(t, getmetatable)"),
@@ -190,6 +193,32 @@ fn gsub_with_a_function_or_table_behaves_as_in_lua() {
     let expected: i64 = Lua::new().load(source).eval().expect("a hash");
     check(source, &format!(":{expected}\r"));
     check("('a'):gsub('a', {a = {}})", "invalid replacement value");
+}
+
+#[test]
+fn the_hook_runs_after_each_operation_on_a_long_string() {
+    for operation in [
+        "s < s",
+        "s <= s",
+        "s + 1",
+        "s .. 1",
+        "tonumber(s)",
+        "s:find('x')",
+    ] {
+        for (length, is_stopped) in [(10, false), (1 << 20, true)] {
+            let lua = Lua::new();
+            lua.globals().set("s", "0".repeat(length)).expect("set");
+            let triggers = HookTriggers::new().every_nth_instruction(128);
+            lua.set_hook(triggers, |_, _| Err(mlua::Error::runtime("stop")))
+                .expect("a hook");
+            let result = lua.load(format!("local _ = {operation}")).exec();
+            assert_eq!(result.is_err(), is_stopped, "{operation}: {result:?}");
+        }
+    }
+    check(
+        r"return '' < 'a' and 'a' < 'a\0' and 'a\0b' < 'a\0c' and 'z' < '\200' and 'a' <= 'a'",
+        ":1",
+    );
 }
 
 /// Redis 9449 and Valkey 1168. If the keys had one hash, their order would not depend on their contents.

@@ -3,6 +3,8 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
+use mlua::Lua;
+
 use crate::Stop;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +22,9 @@ pub(super) struct Budget {
     deadline: Cell<Instant>,
     /// Maximum length of a string that a library function builds, in bytes.
     bytes: Cell<usize>,
+    /// The interpreter's memory limit, and the use at which all its garbage is collected.
+    memory_limit: Cell<usize>,
+    collect_at: Cell<usize>,
     state: Cell<State>,
 }
 
@@ -28,14 +33,36 @@ impl Budget {
         Self {
             deadline: Instant::now().into(),
             bytes: Cell::new(0),
+            memory_limit: Cell::new(0),
+            collect_at: Cell::new(0),
             state: State::Running.into(),
         }
     }
 
-    pub(super) fn begin(&self, time: Duration, bytes: usize) {
+    pub(super) fn begin(&self, lua: &Lua, time: Duration, bytes: usize) -> mlua::Result<()> {
         self.deadline.set(Instant::now() + time);
         self.bytes.set(bytes);
         self.state.set(State::Running);
+        self.memory_limit.set(lua.used_memory() + bytes);
+        self.plan_collection(lua);
+        lua.set_memory_limit(self.memory_limit.get()).map(drop)
+    }
+
+    /// Collects garbage whenever half of the free memory has been used. Lua's collector does not know the limit.
+    pub(super) fn collect_garbage(&self, lua: &Lua) -> mlua::Result<()> {
+        if lua.used_memory() > self.collect_at.get() {
+            lua.gc_collect()?;
+            self.plan_collection(lua);
+        }
+        Ok(())
+    }
+
+    fn plan_collection(&self, lua: &Lua) {
+        let used = lua.used_memory();
+        // A minimum distance keeps a script that is close to the limit from spending its time on collections.
+        let earliest = used + self.bytes.get() / 16;
+        self.collect_at
+            .set(used.midpoint(self.memory_limit.get()).max(earliest));
     }
 
     /// Leaves at most this much time.

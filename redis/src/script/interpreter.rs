@@ -158,7 +158,10 @@ impl Interpreter {
         let (own, triggers) = (Rc::clone(&budget), HookTriggers::new());
         lua.set_hook(
             triggers.every_nth_instruction(CHECK_INSTRUCTIONS),
-            move |_, _| own.check().map(|()| VmState::Continue),
+            move |lua, _| {
+                own.check()?;
+                own.collect_garbage(lua).map(|()| VmState::Continue)
+            },
         )?;
         Ok(Self {
             lua,
@@ -171,9 +174,7 @@ impl Interpreter {
 
     fn run(&mut self, eval: &Eval, db: &mut Db<'_>, time: Duration) -> mlua::Result<Reply> {
         let (lua, budget, script) = (&self.lua, &*self.budget, &eval.script);
-        let bytes = db.context.limits.script_bytes;
-        budget.begin(time, bytes);
-        lua.set_memory_limit(lua.used_memory() + bytes)?;
+        budget.begin(lua, time, db.context.limits.script_bytes)?;
         if !self.functions.contains_key(&script.sha) {
             let chunk = lua.load(&script.bytecode).set_mode(ChunkMode::Binary);
             self.functions

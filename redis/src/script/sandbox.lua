@@ -30,7 +30,7 @@ local function check_position(position)
   if not (position >= -LENGTH_MAX and position <= LENGTH_MAX) then error("position out of range", 3) end
 end
 
-local insert, remove, sort, rep = table.insert, table.remove, table.sort, string.rep
+local insert, remove, sort = table.insert, table.remove, table.sort
 function table.insert(list, ...)
   if shared[list] then error(READ_ONLY, 2) end
   if select("#", ...) > 1 then check_position((...)) end
@@ -43,8 +43,7 @@ end
 -- Unlike Lua, torc accepts `false` for the default order.
 function table.sort(list, order) return sort(list, order or nil) end
 
-function string.rep(text, count) return text == "" and "" or rep(text, count) end
-string.find, string.match = host.find, host.match
+string.find, string.match, string.rep = host.find, host.match, host.rep
 
 -- Rust functions never call back into a script: nested calls would each hold memory that the limit does not count.
 function string.gsub(text, pattern, replacement, limit)

@@ -1,4 +1,4 @@
-//! The functions of Lua's `string` library that take patterns.
+//! The functions of Lua's `string` library that take patterns, and `rep`.
 
 use std::ops::Range;
 use std::rc::Rc;
@@ -33,6 +33,14 @@ pub(super) fn functions(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<Table> {
         "gsub",
         lua.create_function(move |lua, it| substitute(lua, &own, it))?,
     )?;
+    let own = Rc::clone(budget);
+    // Lua's version needs three times the memory of its result.
+    let repeat = move |lua: &Lua, (text, count): (LuaString, f64)| {
+        let (text, count) = (text.as_bytes(), count as usize);
+        own.check_size(text.len().saturating_mul(count))?;
+        lua.create_string(text.repeat(count))
+    };
+    functions.set("rep", lua.create_function(repeat)?)?;
     Ok(functions)
 }
 

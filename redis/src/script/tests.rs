@@ -221,6 +221,21 @@ fn the_hook_runs_after_each_operation_on_a_long_string() {
     );
 }
 
+#[test]
+fn garbage_does_not_exhaust_the_memory_limit() {
+    check(
+        "local kept = {}
+         for i = 1, 50 do kept[i] = ('x'):rep(1e6) .. i end
+         for i = 1, 100 do local _ = kept[1] .. i end
+         return #kept",
+        ":50",
+    );
+    check(
+        "return #('x'):rep(5e7) + #(''):rep(1/0) + #('x'):rep(-1)",
+        ":50000000",
+    );
+}
+
 /// Redis 9449 and Valkey 1168. If the keys had one hash, their order would not depend on their contents.
 #[test]
 fn every_byte_of_a_long_string_affects_its_hash() {

@@ -148,6 +148,12 @@ fn table_to_reply(
         return Ok(Reply::Line(text.to_string_lossy()));
     } else if let Some(number) = number(&table.raw_get("double")?) {
         return Ok(Reply::Double(number));
+    } else if let text @ Value::String(_) = table.raw_get("big_number")? {
+        return to_reply(db, budget, &text, protocol, depth);
+    } else if let Value::Table(verbatim) = table.raw_get("verbatim_string")?
+        && let text @ Value::String(_) = verbatim.raw_get("string")?
+    {
+        return to_reply(db, budget, &text, protocol, depth);
     } else if let Value::Table(map) = table.raw_get("map")? {
         map.for_each(|name, value| push(name).and_then(|()| push(value)))?;
         Reply::Map

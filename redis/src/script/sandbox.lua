@@ -6,8 +6,8 @@ local host = ...
 local error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall =
   error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall
 local READ_ONLY = "Attempt to modify a readonly table"
--- No list that fits a script's memory is longer.
-local LENGTH_MAX = 2 ^ 22
+-- Inserting at a negative position takes a step for each one up to the list. The sum of two positions must fit an int.
+local POSITION_MIN, POSITION_MAX = -2 ^ 22, 2 ^ 30 - 1
 
 local shared = {}
 local function refuse() error(READ_ONLY, 2) end
@@ -27,7 +27,7 @@ end
 
 local function check_position(position)
   position = tonumber(position) or 0
-  if not (position >= -LENGTH_MAX and position <= LENGTH_MAX) then error("position out of range", 3) end
+  if not (position >= POSITION_MIN and position <= POSITION_MAX) then error("position out of range", 3) end
 end
 
 local insert, remove, sort = table.insert, table.remove, table.sort
@@ -98,7 +98,9 @@ local function caught(ok, ...)
 end
 local function handled(handler, ok, ...)
   if ok then return ok, ... end
-  return false, (select(2, caught(pcall(handler, ...))))
+  -- As in Redis, only `pcall` replaces an error table by its text.
+  local message = host.caught((...))
+  return false, (select(2, caught(pcall(handler, type(...) == "table" and ... or message))))
 end
 
 -- Set during a run.
@@ -139,7 +141,7 @@ local globals = {
   tonumber = tonumber, tostring = tostring, type = type,
   pcall = function(...) return caught(pcall(...)) end,
   -- Lua would run the handler where it cannot be interrupted.
-  xpcall = function(f, handler) return handled(handler, caught(pcall(f))) end,
+  xpcall = function(f, handler) return handled(handler, pcall(f)) end,
   rawset = function(target, key, value)
     if shared[target] then error(READ_ONLY, 2) end
     return rawset(target, key, value)

@@ -236,6 +236,39 @@ fn garbage_does_not_exhaust_the_memory_limit() {
     );
 }
 
+#[test]
+fn json_numbers_are_rounded_correctly() {
+    check(
+        "return cjson.decode('3.6620785452708677') == 3.6620785452708677",
+        ":1",
+    );
+}
+
+#[test]
+fn a_position_may_lie_far_beyond_a_list() {
+    check(
+        "local t = {} table.insert(t, 5e6, 7) return unpack(t, 5e6, 5e6)",
+        ":7",
+    );
+}
+
+#[test]
+fn an_error_handler_gets_the_error_table() {
+    check(
+        "return select(2, xpcall(function() redis.call('incr') end, function(e) return e.err end))",
+        "\nERR Wrong number of args",
+    );
+}
+
+#[test]
+fn big_numbers_and_verbatim_strings_are_returned_as_strings() {
+    check("return {big_number = '12'}", "$2\r\n12\r\n");
+    check(
+        "return {verbatim_string = {format = 'txt', string = 'ab'}}",
+        "$2\r\nab\r\n",
+    );
+}
+
 /// Redis 9449 and Valkey 1168. If the keys had one hash, their order would not depend on their contents.
 #[test]
 fn every_byte_of_a_long_string_affects_its_hash() {

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,7 @@ use mlua::{Function, HookTriggers, Lua, LuaOptions, LuaString, StdLib, Table, Va
 use torc_protocol::rng::Rng;
 
 use super::budget::Budget;
+use super::guesses::Guesses;
 use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, keyspace, strings};
 use crate::args::{format_double, is};
 use crate::{Command, Db, Error, Protocol, Reply, Stop, quoted};
@@ -187,6 +189,7 @@ impl Interpreter {
         };
         let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
         let (protocol, mut script_protocol) = (db.context.protocol, Protocol::Resp2);
+        let mut guesses = Guesses::new(eval.failed_runs.load(Ordering::Relaxed));
         let result = lua.scope(|scope| {
             let call = |lua: &Lua, (args, count, version): (Table, usize, u8)| {
                 script_protocol = if version == 3 {
@@ -196,7 +199,7 @@ impl Interpreter {
                 };
                 db.context.protocol = script_protocol;
                 let reply = match arguments(budget, &args, count)? {
-                    Some(args) => call(db, eval, &args).unwrap_or_else(Reply::Error),
+                    Some(args) => call(db, eval, &mut guesses, &args).unwrap_or_else(Reply::Error),
                     None => Error::fixed(
                         "ERR Lua redis lib command arguments must be strings or integers",
                     )
@@ -247,7 +250,12 @@ fn arguments(budget: &Budget, args: &Table, count: usize) -> mlua::Result<Option
     Ok(Some(all))
 }
 
-fn call(db: &mut Db<'_>, eval: &Eval, args: &[Bytes]) -> Result<Reply, Error> {
+fn call(
+    db: &mut Db<'_>,
+    eval: &Eval,
+    guesses: &mut Guesses,
+    args: &[Bytes],
+) -> Result<Reply, Error> {
     let (name, args) = args.split_first().ok_or(Error::fixed(
         "ERR Please specify at least one argument for this redis lib call",
     ))?;
@@ -276,5 +284,6 @@ fn call(db: &mut Db<'_>, eval: &Eval, args: &[Bytes]) -> Result<Reply, Error> {
     db.charge(args.iter().map(Bytes::len).sum());
     let op = command.parse(args)?;
     op.for_each_key(|key, key_use| db.declare(key, key_use));
-    Ok(op.apply(db))
+    let reply = op.apply(db);
+    Ok(guesses.apply(command.name, reply, db.draft().is_incomplete()))
 }

@@ -7,6 +7,7 @@ mod budget;
 mod cjson;
 mod cmsgpack;
 mod convert;
+mod guesses;
 mod interpreter;
 mod keyspace;
 mod pattern;
@@ -16,7 +17,7 @@ mod strings;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -52,6 +53,8 @@ pub struct Eval {
     pub(crate) keys: Vec<Bytes>,
     pub(crate) args: Vec<Bytes>,
     pub(crate) may_write: bool,
+    /// The number of its runs that lacked a key and ended with an error.
+    failed_runs: AtomicU32,
 }
 
 /// Returns whether the flags in a first line such as `#!lua flags=no-writes` forbid writes.
@@ -150,6 +153,7 @@ impl Eval {
             script,
             keys: keys.to_vec(),
             args: args.to_vec(),
+            failed_runs: AtomicU32::new(0),
         }
     }
 
@@ -166,6 +170,9 @@ impl Eval {
             return Reply::Null;
         }
         let reply = interpreter::run(self, db, limit.saturating_sub(db.script_time));
+        if matches!(reply, Reply::Error(_)) && db.draft().is_incomplete() {
+            self.failed_runs.fetch_add(1, Ordering::Relaxed);
+        }
         db.script_time += began.elapsed();
         (self.script.is_slow).store(began.elapsed() > SLOW, Ordering::Relaxed);
         reply

@@ -462,7 +462,7 @@ fn endless_recursion_is_an_error() {
         "('x'):gsub('.', setmetatable({}, {__index = f}))",
         "table.sort({1, 2}, f)",
         "tostring(setmetatable({}, {__tostring = f}))",
-        "cjson.decode(('['):rep(127) .. (']'):rep(127)), ('x'):rep(199):gsub(('x?'):rep(199), f)",
+        "cjson.decode(('['):rep(127) .. (']'):rep(127)), ('x'):rep(199):find(('x?'):rep(199)), table.sort({1, 2}, f)",
     ] {
         let source = format!("local function f() local _ = {call} end f()");
         check(&source, "stack overflow");

@@ -18,7 +18,7 @@ else
   echo "rollback refused: the release is uninstalled, so its number of pods is unknown. Install it again:"
   command="install $RELEASE CLOUD/helm/torc --replace"
 fi
-echo "  helm --namespace $NAMESPACE get values $RELEASE --revision REVISION --output yaml >revision.yaml"
+echo "  helm --namespace $NAMESPACE get values $RELEASE --revision REVISION --all --output yaml >revision.yaml"
 echo "  helm --namespace $NAMESPACE $command --values revision.yaml --timeout 30m"
 
 # After a failed hook, Helm leaves its record of the rollback pending, which blocks all upgrades.

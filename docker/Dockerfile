@@ -5,7 +5,7 @@
 #     --build-arg TORC_BIN=docker/build/torc -t torc:local .                around a binary that is there already
 #
 # Other people's code, RocksDB above all, is compiled in a layer of its own: after a change of torc's own
-# sources a build takes minutes. That layer is made again when a Cargo.toml or Cargo.lock changes.
+# sources a build takes half as long. That layer is made again when a Cargo.toml or Cargo.lock changes.
 #
 # The prebuilt binary must fit Debian 12: built there, or against a glibc no newer than 2.36. That target
 # stands before the build stages, so that the older builder (docker-compose 1.29, DOCKER_BUILDKIT=0), which
@@ -19,6 +19,8 @@ RUN groupadd --gid 10001 torc \
  && install -d -o torc -g torc -m 0700 /data /pki /issued /issued/node-1 /issued/node-2 /issued/node-3 /issued/added \
  && install -d -o torc -g torc -m 0755 /issued/ca /issued/nginx
 ENV TORC_DATA=/data TORC_NODE_URL=127.0.0.1:8081 TORC_ADMIN_URL=127.0.0.1:9081
+# A node without --pki keeps its development CA here, because the user has no home directory.
+ENV XDG_DATA_HOME=/data
 # By number: an orchestrator that insists on another user than root cannot look names up.
 USER 10001:10001
 VOLUME /data

@@ -79,7 +79,7 @@ fi
 log=$(mktemp)
 trap 'rm -f "$log"' EXIT
 if [ "${TORC_TARGET:-runtime}" = runtime ]; then
-  say "building ${TORC_IMAGE:-torc:local}: up to 40 minutes on 2 cores the first time (tail -f $log shows how far)"
+  say "building ${TORC_IMAGE:-torc:local}: up to an hour on 2 cores the first time (tail -f $log shows how far)"
 else
   say "building ${TORC_IMAGE:-torc:local}"
 fi

@@ -142,7 +142,6 @@ mod long {
             "export TORC_NODE_URL={} TORC_ADMIN_URL={}",
             stack.http, stack.console
         ));
-        terminal.run("torc status --until healthy");
         terminal.run(&script);
     }
 
@@ -166,11 +165,14 @@ mod long {
         }
         let stack = Stack::new(Compose::Two.or_other());
         let resp_port = ports::free().port();
+        let page = Page::read("docs/SETUP.md");
         // Without TORC_TARGET, `make up` would not accept a stand-in for the Rust image.
         let commands = format!(
             "docker/offline/images.sh build rust
             make image IMAGE={IMAGE}
-            make up TORC_TARGET=runtime RESP=1 TORC_RESP_BUCKETS=atomic TORC_RESP_PORT={resp_port}"
+            export TORC_TARGET=runtime TORC_RESP_PORT={resp_port}
+            {}",
+            page.block("make up RESP=1")
         );
         let commit = succeed(&mut sh(&root(), "git rev-parse --short=12 HEAD"));
         succeed(stack.documented(&commands).env_remove("TORC_BIN"));

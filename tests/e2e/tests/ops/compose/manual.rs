@@ -1,6 +1,7 @@
 //! The commands of docs/SETUP.md and docker/README.md, on the core profile.
 
 use torc_e2e::manual::Page;
+use torc_e2e::ports;
 use torc_e2e::workload::is_long;
 
 use super::stack::{Compose, IMAGE, Stack, docker, has_engine, succeed};
@@ -26,6 +27,24 @@ fn node_rejoins_after_losing_its_volume(stack: &Stack) {
     ));
 }
 
+fn a_single_container_keeps_its_data(stack: &Stack, page: &Page) {
+    let start = page.block("docker run");
+    let (restart, _) = start.split_once("curl").expect("a request");
+    let restart = restart.replace("--bootstrap", "");
+    let script = format!(
+        "trap 'docker rm -f torc-single; docker volume rm torc-single' EXIT
+        {start}
+        docker rm -f torc-single
+        {restart}
+        curl http://127.0.0.1:8081/kv/default/greeting"
+    )
+    .replace("torc-single", "$COMPOSE_PROJECT_NAME-single")
+    .replace("torc:local", IMAGE)
+    .replace("127.0.0.1:8081", &ports::free().to_string());
+    let output = succeed(&mut stack.documented(&script));
+    assert!(output.contains("hello"), "{output}");
+}
+
 #[test]
 fn core_profile_works_as_documented() {
     if !has_engine() {
@@ -35,6 +54,7 @@ fn core_profile_works_as_documented() {
     let page = Page::read("docs/SETUP.md");
     let output = succeed(&mut stack.documented(page.block("make up ")));
     assert!(output.contains("hello"), "{output}");
+    a_single_container_keeps_its_data(&stack, &page);
     if is_long() {
         node_rejoins_after_losing_its_volume(&stack);
         let output = succeed(&mut stack.documented(page.block("make up SECURE=1")));

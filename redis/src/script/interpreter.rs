@@ -188,15 +188,11 @@ impl Interpreter {
             convert::to_list(lua, budget, items, Protocol::Resp2)
         };
         let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
-        let (protocol, mut script_protocol) = (db.context.protocol, Protocol::Resp2);
+        let protocol = db.context.protocol;
         let mut guesses = Guesses::new(eval.failed_runs.load(Ordering::Relaxed));
         let result = lua.scope(|scope| {
             let call = |lua: &Lua, (args, count, version): (Table, usize, u8)| {
-                script_protocol = if version == 3 {
-                    Protocol::Resp3
-                } else {
-                    Protocol::Resp2
-                };
+                let script_protocol = protocol_of(version);
                 db.context.protocol = script_protocol;
                 let reply = match arguments(budget, &args, count)? {
                     Some(args) => call(db, eval, &mut guesses, &args).unwrap_or_else(Reply::Error),
@@ -222,15 +218,25 @@ impl Interpreter {
         });
         (db.context.protocol, db.effects.blocked) = (protocol, None);
         Ok(match result? {
-            (true, value) => convert::to_reply(db, budget, &value, script_protocol, 0)?,
-            (false, Value::Table(error)) => {
+            (true, value, version) => {
+                convert::to_reply(db, budget, &value, protocol_of(version), 0)?
+            }
+            (false, Value::Table(error), _) => {
                 let (text, line): (String, String) = (error.raw_get(1)?, error.raw_get(2)?);
                 let sha = &script.sha;
                 Error::verbatim(format!("{text} script: {sha}, on @user_script:{line}.")).into()
             }
             // Lua calls no handler when it is out of memory or stack.
-            (false, error) => return Err(mlua::Error::runtime(error.to_string()?)),
+            (false, error, _) => return Err(mlua::Error::runtime(error.to_string()?)),
         })
+    }
+}
+
+fn protocol_of(version: u8) -> Protocol {
+    if version == 3 {
+        Protocol::Resp3
+    } else {
+        Protocol::Resp2
     }
 }
 

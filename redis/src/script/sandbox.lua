@@ -6,8 +6,8 @@ local host = ...
 local error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall =
   error, pcall, rawset, select, setfenv, setmetatable, type, unpack, xpcall
 local READ_ONLY = "Attempt to modify a readonly table"
--- Inserting at a negative position takes a step for each one up to the list. The sum of two positions must fit an int.
-local POSITION_MIN, POSITION_MAX = -2 ^ 22, 2 ^ 30 - 1
+-- Inserting at a negative position takes a step for each one up to the list. A position and the next must fit an int.
+local POSITION_MIN, POSITION_MAX = -2 ^ 22, 2 ^ 31 - 2
 
 local shared = {}
 local function refuse() error(READ_ONLY, 2) end
@@ -167,5 +167,5 @@ return function(script, keys, args, new_call)
   local ok, result = xpcall(setfenv(script, setmetatable(own, environment)), host.describe)
   setfenv(script, globals)
   call = nil
-  return ok, result
+  return ok, result, protocol
 end

@@ -82,6 +82,7 @@ fn unpack_refuses_ranges_that_overflow() {
     for range in ["0, 2^31 - 1", "-2^31, 1", "-2^31, 2^31 - 1", "0/0, 1/0"] {
         check(&format!("return unpack({{}}, {range})"), "out of range");
     }
+    check("return unpack({}, -2^22, 2^31 - 2)", "too many results");
     check("return {unpack({1, 2, 3}, 2)}", "*2\r\n:2\r\n:3\r\n");
 }
 
@@ -247,7 +248,7 @@ fn json_numbers_are_rounded_correctly() {
 #[test]
 fn a_position_may_lie_far_beyond_a_list() {
     check(
-        "local t = {} table.insert(t, 5e6, 7) return unpack(t, 5e6, 5e6)",
+        "local t = {} table.insert(t, 2e9, 7) return unpack(t, 2e9, 2e9)",
         ":7",
     );
 }
@@ -267,6 +268,11 @@ fn big_numbers_and_verbatim_strings_are_returned_as_strings() {
         "return {verbatim_string = {format = 'txt', string = 'ab'}}",
         "$2\r\nab\r\n",
     );
+}
+
+#[test]
+fn setresp_applies_to_the_result_without_a_later_call() {
+    check("redis.setresp(3) return false", ":0");
 }
 
 /// Redis 9449 and Valkey 1168. If the keys had one hash, their order would not depend on their contents.

@@ -27,6 +27,7 @@ is_expanded() {
 }
 
 replicas=$(k get statefulset torc --output 'jsonpath={.spec.replicas}')
+[ "$replicas" -gt 0 ] || { echo "nothing was changed: the StatefulSet has no pods, and volumes only grow while in use" >&2; exit 1; }
 claims=$(seq -f data-torc-%g 0 $((replicas - 1)))
 for claim in $claims; do
   request "$claim" --dry-run=server >/dev/null || {

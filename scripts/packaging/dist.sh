@@ -58,6 +58,10 @@ cd "$work"
 gzip -n "-$level" "$name.debug" "$name"/share/man/man1/*
 install -D -m 644 "$checkout/LICENSE" "$name/share/doc/torc/copyright"
 "$checkout/scripts/packaging/copy_manual.py" "$name/share/doc/torc"
+# The chart cannot bring up or scale a cluster without these scripts.
+(cd "$checkout" && cp -RL --parents CLOUD/helm CLOUD/kubernetes/*.{sh,yaml} "$work/$name/share/doc/torc")
+chmod -R a+rX "$name/share/doc/torc/CLOUD"
+chmod 755 "$name"/share/doc/torc/CLOUD/kubernetes/*.sh
 units=("$checkout"/docs/{torc.service,torc-backup.service,torc-backup-follow.service,torc-backup.timer})
 install -D -m 644 -t "$name/share/doc/torc/examples" "${units[@]}" "$checkout"/scripts/packaging/{torc.toml,backup.env}
 for file in "$checkout"/docker/{nginx/{.,plain,tls}/*.conf,prometheus/rules/*.yml,grafana/dashboards/*.json}; do

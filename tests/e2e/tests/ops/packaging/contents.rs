@@ -16,6 +16,8 @@ pub(super) fn check_files(prefix: &Path) {
     succeed(&mut sh(
         prefix,
         r#"ls share/man/man1/torc.1.gz share/bash-completion/completions/torc share/zsh/*/_torc
+        diff -r "$ROOT/CLOUD/helm" share/doc/torc/CLOUD/helm
+        for script in bring-up grow rollout scale; do test -x share/doc/torc/CLOUD/kubernetes/$script.sh; done
         for files in nginx prometheus/rules grafana/dashboards; do
           diff -r --exclude '*.sh' "$ROOT/docker/$files" "share/torc/$files"
         done"#,

@@ -53,6 +53,7 @@ look() {
   nginx -V 2>&1 | grep -qE -- '--with-stream( |$)' || [ -e /usr/lib/nginx/modules/ngx_stream_module.so ] ||
     packages="$packages libnginx-mod-stream"
   python3 -c 'import ensurepip' 2>/dev/null || packages="$packages python3-venv"
+  python3 -c 'import pip' 2>/dev/null || packages="$packages python3-pip"
   have chromium-browser || have google-chrome || need chromium "chromium fonts-dejavu-core"
   # Only a machine that runs containers anyway has use for it. Version 1: see also compose.sh.
   if have docker; then
@@ -110,10 +111,12 @@ make_images() {
 }
 
 # Where containers run, also today's Compose, which Debian does not package.
-! have docker || scripts/compose.sh || true
+fetch_compose() { ! have docker || scripts/compose.sh || true; }
+
 scripts/helm.sh || true
 look
 if [ -z "$packages" ]; then
+  fetch_compose
   make_images
   exit 0
 fi
@@ -122,6 +125,7 @@ if can_install; then
 else
   say "apt-get cannot be used here (neither root nor sudo, or not a Debian)"
 fi
+fetch_compose # needs pip
 look
 if [ -n "$packages" ]; then
   say "MISSING:$packages. Tests of side services are skipped without them. As root: apt-get install$packages" >&2

@@ -205,7 +205,7 @@ def namespace_admin():
     run(documented("helm rollback torc REVISION").replace("REVISION", "3"))
     run(f"{UPGRADE} --set image=registry.example/torc:0.4.0")
 
-    refused_by_job(1)
+    run(refused_by_job(1))
     check_cluster(4)
 
 

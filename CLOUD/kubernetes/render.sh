@@ -7,7 +7,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 replicas=$(sed -n 's/^  replicas: //p' "$here/statefulset.yaml")
 helm template torc "$here/../helm/torc" --namespace torc --kube-version 1.33.0 \
-  --set "image=torc,replicas=$replicas,rollout.enabled=false" \
+  --set "image=torc,replicas=$replicas,rollout.enabled=false,replicaGuard.enabled=false" \
   --output-dir "$work" "$@" >/dev/null
 for file in "$work"/torc/templates/*.yaml; do
   name=${file##*/}

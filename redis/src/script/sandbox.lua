@@ -43,7 +43,8 @@ end
 -- Unlike Lua, torc accepts `false` for the default order.
 function table.sort(list, order) return sort(list, order or nil) end
 
-string.find, string.match, string.rep = host.find, host.match, host.rep
+function string.rep(text, count) return text == "" and "" or host.rep(text, count) end
+string.find, string.match = host.find, host.match
 
 -- Rust functions never call back into a script: nested calls would each hold memory that the limit does not count.
 function string.gsub(text, pattern, replacement, limit)
@@ -98,9 +99,7 @@ local function caught(ok, ...)
 end
 local function handled(handler, ok, ...)
   if ok then return ok, ... end
-  -- As in Redis, only `pcall` replaces an error table by its text.
-  local message = host.caught((...))
-  return false, (select(2, caught(pcall(handler, type(...) == "table" and ... or message))))
+  return false, (select(2, caught(pcall(handler, ...))))
 end
 
 -- Set during a run.
@@ -141,7 +140,7 @@ local globals = {
   tonumber = tonumber, tostring = tostring, type = type,
   pcall = function(...) return caught(pcall(...)) end,
   -- Lua would run the handler where it cannot be interrupted.
-  xpcall = function(f, handler) return handled(handler, pcall(f)) end,
+  xpcall = function(f, handler) return handled(handler, caught(pcall(f))) end,
   rawset = function(target, key, value)
     if shared[target] then error(READ_ONLY, 2) end
     return rawset(target, key, value)

@@ -253,12 +253,14 @@ fn a_position_may_lie_far_beyond_a_list() {
     );
 }
 
+/// Both differ from Redis 7, and scripts written for torc 0.4.0 may rely on them.
 #[test]
-fn an_error_handler_gets_the_error_table() {
+fn a_handler_gets_the_error_text_and_an_empty_string_needs_no_count() {
     check(
-        "return select(2, xpcall(function() redis.call('incr') end, function(e) return e.err end))",
-        "\nERR Wrong number of args",
+        "return select(2, xpcall(function() redis.call('incr') end, function(e) return 'got ' .. e end))",
+        "\ngot ERR Wrong number of args",
     );
+    check("return #string.rep('')", ":0");
 }
 
 #[test]

@@ -51,7 +51,7 @@ function string.gsub(text, pattern, replacement, limit)
   local kind = type(replacement)
   if kind == "string" or kind == "number" then return host.gsub(text, pattern, replacement, limit) end
   if kind ~= "function" and kind ~= "table" then error("bad argument #3 to 'gsub' (string/function/table expected)", 2) end
-  text = host.gsub(text, pattern, "", 0) -- checks the arguments, and converts a number
+  if type(text) ~= "string" then text = host.gsub(text, pattern, "", 0) end -- converts a number, or fails
   limit = math.min(limit or math.huge, string.sub(pattern, 1, 1) == "^" and 1 or math.huge)
   local function replace(first, last, ...)
     if not first then return end

@@ -29,8 +29,10 @@ use torc_client::Lease;
 use super::descendants::Descendants;
 use crate::support::signals::is_hangup_ignored;
 
-/// The guard's `argv[0]`, by which `main` recognizes it.
+/// The guard's name in process lists.
 const NAME: &str = "lease-guard";
+/// The first argument, by which `main` recognizes the guard. Emulators may replace `argv[0]`.
+const MARKER: &str = "--lease-guard";
 /// Background processes get SIGTERM this long after the command has exited, so that an output filter can finish.
 const BACKGROUND_TERM: Duration = Duration::from_secs(1);
 /// They get SIGKILL this long after the command has exited.
@@ -49,7 +51,7 @@ const IGNORED: [Signal; 10] = [
     Signal::SIGTTOU,
 ];
 
-/// The guard's first argument, in JSON. The command follows.
+/// The guard's second argument, in JSON. The command follows.
 #[derive(Serialize, Deserialize)]
 struct Settings {
     pipe: RawFd,
@@ -122,6 +124,7 @@ impl Guard {
         };
         let child = Command::new(program)
             .arg0(NAME)
+            .arg(MARKER)
             .arg(serde_json::to_string(&settings)?)
             .args(command)
             .env("TORC_FENCING_TOKEN", lease.token().to_string())
@@ -173,12 +176,14 @@ impl Guard {
 }
 
 pub(crate) fn is_this_process() -> bool {
-    std::env::args_os().next().is_some_and(|name| name == NAME)
+    std::env::args_os()
+        .nth(1)
+        .is_some_and(|first| first == MARKER)
 }
 
 /// Runs the guard process.
 pub(crate) async fn run() -> anyhow::Result<ExitCode> {
-    let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
+    let arguments: Vec<OsString> = std::env::args_os().skip(2).collect();
     let [settings, program, arguments @ ..] = &arguments[..] else {
         bail!("only `torc lock` starts {NAME}");
     };

@@ -15,12 +15,11 @@ const BASE_PORT: u16 = 25_681;
 
 /// Runs the unpacked aarch64 binary. torc executes itself, so the kernel must know the emulator. Since Linux 6.7, a user
 /// namespace can register one without affecting the machine. Byte 18 of an ELF file starts its machine type.
-/// The flag `P` preserves `argv[0]`, by which `torc lock` starts its helper.
 const EMULATED_TORC: &str = r#"#!/bin/sh
 export QEMU_LD_PREFIX=/usr/aarch64-linux-gnu DIST="$(dirname "$(realpath "$0")")"
 exec unshare --map-root-user --mount sh -euc '
   mount -t binfmt_misc none /proc/sys/fs/binfmt_misc
-  printf %s ":aarch64:M:18:\xb7\x00::$DIST/qemu/qemu-aarch64:P" >/proc/sys/fs/binfmt_misc/register
+  printf %s ":aarch64:M:18:\xb7\x00::$DIST/qemu/qemu-aarch64:" >/proc/sys/fs/binfmt_misc/register
   exec "$DIST/tar/usr/local/bin/torc" "$@"' sh "$@"
 "#;
 

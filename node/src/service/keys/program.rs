@@ -75,6 +75,8 @@ struct Attempt<F> {
     is_long: bool,
     full: Option<QuotaExceeded>,
     runs: AtomicUsize,
+    /// When its last run ended, if that run asked for more keys.
+    incomplete_at: Mutex<Option<Instant>>,
     /// The memory of what its runs have read and put.
     share: Mutex<Option<Share>>,
 }
@@ -112,7 +114,9 @@ impl<F> Attempt<F> {
             random: rand::random(),
             ..self.template
         };
-        let (output, effects) = match Db::run(draft, context, &*self.function) {
+        let result = Db::run(draft, context, &*self.function);
+        *self.incomplete_at.lock() = draft.is_incomplete().then(Instant::now);
+        let (output, effects) = match result {
             Ok((output, effects)) => (output?, effects),
             Err(stop) => return Ok(Err(stop)),
         };
@@ -125,6 +129,31 @@ impl<F> Attempt<F> {
             self.host.keys.widen(&mut self.share.lock(), bytes)?;
         }
         Ok(Ok((output, effects)))
+    }
+
+    /// Names the cause of a timeout if the replicas kept responding and the function kept asking for more keys.
+    fn explain(&self, error: KeyError, is_late: bool) -> KeyError {
+        let runs = self.runs.load(Ordering::Relaxed);
+        let is_recent = |at: Instant| at.elapsed() < self.host.keys.settings().deadline;
+        let was_searching =
+            runs > SHORT_RUNS_MAX && self.incomplete_at.lock().is_some_and(is_recent);
+        match error {
+            KeyError::Failed {
+                error:
+                    ClientError::Quorum {
+                        maybe_applied: false,
+                        ..
+                    }
+                    | ClientError::Overloaded,
+                ..
+            } if is_late && was_searching => {
+                let reason = format!(
+                    "the deadline passed after {runs} rounds of reading undeclared keys; declare a script's keys, or read fewer"
+                );
+                Error::try_again(503, reason).into()
+            }
+            _ => error,
+        }
     }
 }
 
@@ -258,6 +287,7 @@ impl Keys {
                     .then(|| self.exceeded_quota(bucket))
                     .flatten(),
                 runs: AtomicUsize::new(0),
+                incomplete_at: Mutex::default(),
                 share: Mutex::default(),
             });
             let limits = attempt.template.limits;
@@ -265,11 +295,12 @@ impl Keys {
             if is_long {
                 request.timeout = request.timeout.max(self.settings().deadline_max);
             }
+            let late = request.timeout / 2;
             let request = request.until(began + request.timeout);
-            match self
-                .submit_attempt(request, bucket, &mut keys, attempt)
-                .await?
-            {
+            let run = self
+                .submit_attempt(request, bucket, &mut keys, Arc::clone(&attempt))
+                .await;
+            match run.map_err(move |error| attempt.explain(error, began.elapsed() > late))? {
                 Ok((output, effects)) => {
                     if !effects.published.is_empty() {
                         Box::pin(self.broadcast_messages(bucket.name(), effects.published)).await;

@@ -73,6 +73,16 @@ fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
 }
 
 #[test]
+fn timeout_in_a_chain_of_undeclared_keys_names_its_cause() {
+    let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
+    let mut client = nodes.client();
+    // Each run names another key, so the chain has no end.
+    let script = "return redis.call('get', 'k' .. math.random())";
+    let cause = "-TRYAGAIN nothing was written: the deadline passed after";
+    assert_eval(&mut client, script, cause);
+}
+
+#[test]
 fn scoped_token_reaches_only_its_keys_and_channels() {
     let nodes = Nodes::start(1, "");
     let (node, mut admin) = (&nodes.cluster.nodes[0], nodes.client());

@@ -160,6 +160,8 @@ pub enum Start {
     Resume,
     /// Create a new cluster with this node as its only member.
     Bootstrap,
+    /// Bootstrap on the first start, and later resume for as long as this node is the only member.
+    SingleNode,
     /// Join the cluster of the nodes at these peer addresses.
     Join(Vec<String>),
 }

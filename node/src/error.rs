@@ -78,6 +78,12 @@ pub enum NodeError {
          --join ADDRESS to join one"
     )]
     NoCluster,
+    /// `--single-node` is set although the cluster has grown.
+    #[error(
+        "this node's cluster has other members: start without --single-node, which would create a \
+         second cluster if the data directory were lost"
+    )]
+    NotSingleNode,
     /// No longer returned: a node may change its addresses.
     #[error(
         "the cluster lists this node at {known}, but it was started at {given}: restore its old \

@@ -450,6 +450,10 @@ fn check_start(settings: &Settings, persisted: &mut Persisted) -> Result<(), Nod
         persisted.member.region.clone_from(&known.region);
         warn_of_differences(known, &persisted.member);
     }
+    if settings.start == Start::SingleNode && latest.all_members().any(|it| it.id != persisted.node)
+    {
+        return Err(NodeError::NotSingleNode);
+    }
     if settings.start == Start::Bootstrap {
         return Err(NodeError::BootstrapRefused(BootstrapRefusal::Used {
             cluster: latest.cluster,
@@ -566,7 +570,7 @@ fn begin(
     handle: &Handle,
 ) -> Result<(), NodeError> {
     match &settings.start {
-        Start::Bootstrap if known.is_none() => {
+        Start::Bootstrap | Start::SingleNode if known.is_none() => {
             let mut secret = [0_u8; 32];
             fill_random(&mut secret)?;
             let input = ClusterInput::Bootstrap {
@@ -590,7 +594,7 @@ fn begin(
                 handle.runtime(),
             ));
         }
-        Start::Resume | Start::Bootstrap => {}
+        Start::Resume | Start::Bootstrap | Start::SingleNode => {}
     }
     Ok(())
 }

@@ -230,6 +230,51 @@ fn one_node(directory: &Path) -> (Running, String, String) {
 }
 
 #[test]
+fn single_node_restarts_until_another_node_joins() {
+    let directory = TempDir::new().expect("a directory");
+    let serve = |name: &str, peer: &str, flags: &[&str]| {
+        let (http, admin) = (free_tcp(), free_tcp());
+        let log = fs::File::create(directory.path().join(format!("{name}.log"))).expect("a log");
+        let child = torc(&["serve", "--name", name, "--data", name, "--peer", peer])
+            .args(["--http", &http, "--admin", &admin])
+            .args(flags)
+            .current_dir(directory.path())
+            .env("XDG_DATA_HOME", directory.path())
+            .stderr(log)
+            .spawn();
+        (Running(child.expect("start a node")), http)
+    };
+    let wait_until_ready = |http: &str| {
+        wait_for("ready node", || {
+            let output = run(&["health", "--node", http]);
+            let is_ready = output.status.success();
+            is_ready.then_some(()).ok_or(format!("{output:?}"))
+        });
+    };
+    let peer = free_udp();
+    let (first, http) = serve("a", &peer, &["--single-node"]);
+    wait_until_ready(&http);
+    assert!(run(&["put", "k", "kept", "--node", &http]).status.success());
+    drop(first);
+
+    let (first, http) = serve("a", &peer, &["--single-node"]);
+    wait_until_ready(&http);
+    assert_eq!(run(&["get", "k", "--node", &http]).stdout, b"kept");
+    let (_second, http) = serve("b", &free_udp(), &["--join", &peer]);
+    wait_until_ready(&http);
+    drop(first);
+
+    let (mut first, _) = serve("a", &peer, &["--single-node"]);
+    let status = wait_for("refusal", || {
+        let status = first.0.try_wait().expect("a status");
+        status.ok_or("still running".to_owned())
+    });
+    let log = fs::read_to_string(directory.path().join("a.log")).expect("a log");
+    assert!(!status.success(), "{log}");
+    assert!(log.contains("start without --single-node"), "{log}");
+}
+
+#[test]
 fn values_round_trip_and_sigterm_exits_cleanly() {
     let directory = TempDir::new().expect("a directory");
     let (mut node, http, admin) = one_node(directory.path());

@@ -48,7 +48,8 @@ impl Settings {
     #[must_use]
     pub fn expects_tokens(&self) -> bool {
         self.security.admin_token_file.is_some()
-            || (self.security.tls.is_some() && self.start != Start::Bootstrap)
+            || (self.security.tls.is_some()
+                && !matches!(self.start, Start::Bootstrap | Start::SingleNode))
     }
 }
 

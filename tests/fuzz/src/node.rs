@@ -116,7 +116,7 @@ fn to_toml(settings: &Settings) -> String {
     line("weight", settings.weight.to_string());
     match &settings.start {
         Start::Resume => {}
-        Start::Bootstrap => line("bootstrap", "true".to_owned()),
+        Start::Bootstrap | Start::SingleNode => line("bootstrap", "true".to_owned()),
         Start::Join(addresses) => line("join", quoted(&addresses.join(", "))),
     }
     if let Some(pki) = &settings.pki {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::Args;
 use tokio::sync::{oneshot, watch};
-use torc_node::config::SettingsError;
+use torc_node::config::{SettingsError, Start};
 use torc_node::node::Cuts;
 
 use crate::support::daemon;
@@ -57,6 +57,9 @@ pub(crate) struct ServeArgs {
     /// Create a new cluster with this node as its first member
     #[arg(long, conflicts_with = "join")]
     bootstrap: bool,
+    /// Run a cluster of one node: like --bootstrap, but also allowed on a restart
+    #[arg(long, conflicts_with_all = ["bootstrap", "join", "replace"])]
+    single_node: bool,
     /// Join an existing cluster through these peer addresses
     #[arg(long, value_name = "HOST:PORT[,...]")]
     join: Option<String>,
@@ -107,7 +110,10 @@ pub(crate) struct ServeArgs {
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let mut layers = daemon::layers(args.config.as_deref())?;
     layers.flags(flags(args)?)?;
-    let settings = layers.settings()?;
+    let mut settings = layers.settings()?;
+    if args.single_node && settings.start == Start::Bootstrap {
+        settings.start = Start::SingleNode;
+    }
     daemon::start_logs()?;
     torc_node::logs::settings_passed_by(layers.warnings());
     let (parent, cuts) = match args.parent_pipe.then(watch_parent).transpose()? {
@@ -137,7 +143,7 @@ fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError>
         ("resp_buckets", args.resp_buckets.clone()),
         ("advertise_http", args.advertise_http.clone()),
         ("advertise_peer", args.advertise_peer.clone()),
-        ("bootstrap", yes(args.bootstrap)),
+        ("bootstrap", yes(args.bootstrap || args.single_node)),
         ("join", args.join.clone()),
         ("replace", args.replace.clone()),
         ("region", args.region.clone()),

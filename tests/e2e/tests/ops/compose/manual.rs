@@ -30,7 +30,6 @@ fn node_rejoins_after_losing_its_volume(stack: &Stack) {
 fn a_single_container_keeps_its_data(stack: &Stack, page: &Page) {
     let start = page.block("docker run");
     let (restart, _) = start.split_once("curl").expect("a request");
-    let restart = restart.replace("--bootstrap", "");
     let script = format!(
         "trap 'docker rm -f torc-single; docker volume rm torc-single' EXIT
         {start}

@@ -27,7 +27,7 @@ VOLUME /data
 # Data and admin listener, and peers (QUIC).
 EXPOSE 8081/tcp 9081/tcp 7081/udp
 STOPSIGNAL SIGTERM
-HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 CMD ["torc", "health"]
+HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 CMD ["torc", "health", "--container"]
 ENTRYPOINT ["torc"]
 CMD ["serve"]
 

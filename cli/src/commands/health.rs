@@ -1,10 +1,12 @@
 //! `torc health`: a health check for containers, which have no curl.
 
+use std::net::Ipv4Addr;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
+use crate::commands::serve;
 use crate::support::args::{DATA_DEFAULT, time};
 use crate::support::errors::Unreachable;
 use crate::support::{connect, output};
@@ -14,12 +16,24 @@ pub(crate) struct HealthArgs {
     /// Data address of the node
     #[arg(long, value_name = "URL", env = "TORC_NODE_URL", default_value = DATA_DEFAULT)]
     node: String,
+    /// If --node has its default, use the address in the settings of the container's node
+    #[arg(long)]
+    container: bool,
     /// Request timeout
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "2s")]
     deadline: Duration,
 }
 
-pub(crate) async fn run(args: HealthArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(mut args: HealthArgs) -> anyhow::Result<ExitCode> {
+    if args.container
+        && args.node == DATA_DEFAULT
+        && let Some(mut address) = serve::container_http_address()
+    {
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        args.node = address.to_string();
+    }
     let node = connect::admin(vec![args.node.clone()], args.deadline)?;
     match node.ready().await? {
         Ok(()) => {

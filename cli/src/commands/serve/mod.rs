@@ -3,16 +3,18 @@
 mod runtime;
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io::{self, BufRead as _};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::Args;
+use clap::{Args, Command, FromArgMatches as _};
 use tokio::sync::{oneshot, watch};
-use torc_node::config::{SettingsError, Start};
+use torc_node::config::{Layers, SettingsError, Start};
 use torc_node::node::Cuts;
 
 use crate::support::daemon;
@@ -108,8 +110,7 @@ pub(crate) struct ServeArgs {
 }
 
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
-    let mut layers = daemon::layers(args.config.as_deref())?;
-    layers.flags(flags(args)?)?;
+    let layers = layers(args)?;
     let mut settings = layers.settings()?;
     if args.single_node && settings.start == Start::Bootstrap {
         settings.start = Start::SingleNode;
@@ -129,6 +130,24 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     // Do not wait long for tasks that still block a thread: graceful shutdown is over.
     runtime.shutdown_timeout(Duration::from_secs(1));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the address of the data API, if the container's main process is a node.
+pub(crate) fn container_http_address() -> Option<SocketAddr> {
+    let command = fs::read_to_string("/proc/1/cmdline").ok()?;
+    // An init process, as of `docker run --init`, has the node's command among its arguments.
+    let words = command.split_terminator('\0');
+    let mut words = words.skip_while(|word| *word != "serve").peekable();
+    words.peek()?;
+    let matches = ServeArgs::augment_args(Command::new("serve")).try_get_matches_from(words);
+    let args = ServeArgs::from_arg_matches(&matches.ok()?).ok()?;
+    Some(layers(&args).ok()?.settings().ok()?.http)
+}
+
+fn layers(args: &ServeArgs) -> anyhow::Result<Layers> {
+    let mut layers = daemon::layers(args.config.as_deref())?;
+    layers.flags(flags(args)?)?;
+    Ok(layers)
 }
 
 fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError> {

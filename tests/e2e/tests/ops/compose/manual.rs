@@ -27,14 +27,20 @@ fn node_rejoins_after_losing_its_volume(stack: &Stack) {
     ));
 }
 
+/// The second container listens on another port, which the image's health check must find.
 fn a_single_container_keeps_its_data(stack: &Stack, page: &Page) {
+    const HEALTH_CHECK: &str = "{{range slice .Config.Healthcheck.Test 1}}{{.}} {{end}}";
     let start = page.block("docker run");
     let (restart, _) = start.split_once("curl").expect("a request");
+    let restart = restart
+        .replace(":8081:8081", ":8081:8090")
+        .replace("0.0.0.0:8081", "0.0.0.0:8090");
     let script = format!(
         "trap 'docker rm -f torc-single; docker volume rm torc-single' EXIT
         {start}
         docker rm -f torc-single
         {restart}
+        docker exec torc-single $(docker inspect -f '{HEALTH_CHECK}' torc-single)
         curl http://127.0.0.1:8081/kv/default/greeting"
     )
     .replace("torc-single", "$COMPOSE_PROJECT_NAME-single")

@@ -64,6 +64,8 @@ pub struct Context<'a> {
     pub may_write: bool,
     /// Random bits, which must differ in every run. They name new pages.
     pub random: u128,
+    /// The seed of random choices. It must be the same in all runs of a request, or each could need another key or page.
+    pub seed: u64,
 }
 
 /// The reason that a run has no effect.
@@ -149,7 +151,7 @@ impl<'a> Db<'a> {
             context,
             open: BTreeMap::new(),
             effects: Effects::default(),
-            random: Rng::new(context.random as u64),
+            random: Rng::new(context.seed),
             generations: 0,
             script_time: Duration::ZERO,
             stop: None,
@@ -343,6 +345,7 @@ impl Context<'_> {
         database: 0,
         may_write: true,
         random: 0,
+        seed: 0,
     };
 }
 

@@ -74,6 +74,7 @@ mod tests {
         context.limits.script_bytes = 4 << 20;
         loop {
             runs += 1;
+            context.random += 1;
             let result = Db::run(&mut draft, context, |db| eval.run(db));
             if !draft.is_incomplete() {
                 return (result.expect("a reply").0, runs);
@@ -85,6 +86,13 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_key_with_a_random_name_is_found_in_one_run() {
+        let (reply, runs) = evaluate("return redis.call('get', 'k' .. math.random(1e4)) + 0");
+        assert!(matches!(reply, Reply::Integer(2)), "{reply:?}");
+        assert_eq!(runs, 2);
     }
 
     #[test]

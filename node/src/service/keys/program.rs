@@ -258,6 +258,7 @@ impl Keys {
         let (began, function, access) = (Instant::now(), Arc::new(function), keys.access());
         let (mut is_long, mut stale_runs, mut counts) = (keys.is_slow, 0, None);
         let (mut channels, mut listings) = (std::mem::take(&mut keys.channels), HashMap::new());
+        let seed = rand::random();
         for attempts in 1.. {
             if !channels.is_empty() {
                 let counted = Box::pin(self.count_subscribers(
@@ -279,6 +280,7 @@ impl Keys {
                 template: Context {
                     protocol: keys.protocol,
                     database: keys.database,
+                    seed,
                     may_write: keys.declares_write() && access == Access::Write,
                     ..self.context(is_long)
                 },

@@ -76,8 +76,12 @@ fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
 fn timeout_in_a_chain_of_undeclared_keys_names_its_cause() {
     let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
     let mut client = nodes.client();
-    // Each run names another key, so the chain has no end.
-    let script = "return redis.call('get', 'k' .. math.random())";
+    for batch in 0..50 {
+        let keys = batch * 100..(batch + 1) * 100;
+        let links: Vec<_> = keys.map(|key| format!("{key} {}", key + 1)).collect();
+        client.expect(&format!("MSET {} => +OK", links.join(" ")));
+    }
+    let script = "local key = 0 while key do key = redis.call('get', key) end";
     let cause = "-TRYAGAIN nothing was written: the deadline passed after";
     assert_eval(&mut client, script, cause);
 }

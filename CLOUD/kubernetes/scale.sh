@@ -17,6 +17,8 @@ esac
 k() { kubectl --namespace "${NAMESPACE:-torc}" "$@"; }
 # shellcheck source=CLOUD/kubernetes/zones.sh
 . "$(dirname "$0")/zones.sh"
+# shellcheck source=CLOUD/kubernetes/revisions.sh
+. "$(dirname "$0")/revisions.sh"
 on() { k exec torc-0 --container torc -- torc "$@"; }
 replicas() { k get statefulset torc --output jsonpath='{.spec.replicas}'; }
 prefix=$(k get statefulset torc --output jsonpath='{.metadata.annotations.torc-node-prefix}')
@@ -50,8 +52,9 @@ drain() {
   fi
 }
 
-# Writes a count into the manifest: never fewer than there are, or to apply it would take away nodes that have not left.
+# Records a count in Helm's revisions and the manifest. It is never below the live count, or applying them would remove members.
 note() {
+  record_in_revisions "$1"
   [ "${NAMESPACE:-torc}" = torc ] || return 0 # the manifest describes no other namespace
   sed "s/^  replicas: .*/  replicas: $1/" "$manifest" >"$manifest.new"
   mv "$manifest.new" "$manifest"
@@ -78,20 +81,6 @@ create_claim() {
     k create --filename -
 }
 
-# Helm's older revisions keep their pod count, and a rollback would restore it.
-guard_rollbacks() {
-  release=$(k get statefulset torc --output jsonpath='{.metadata.annotations.meta\.helm\.sh/release-name}')
-  [ -n "$release" ] || return 0
-  if k auth can-i create validatingadmissionpolicies --all-namespaces --quiet; then
-    sed "s/NAMESPACE/${NAMESPACE:-torc}/" "$(dirname "$0")/../helm/torc/files/replica-guard.yaml" |
-      k apply --server-side --force-conflicts --filename -
-  else
-    echo "warning: you may not create admission policies, so a helm rollback without hooks, or to the 0.3.0 chart," \
-      "can remove pods; see Rollbacks in CLOUD/kubernetes/README.md" >&2
-  fi
-}
-
-guard_rollbacks
 now=$(replicas)
 finish "$now"
 note "$now"

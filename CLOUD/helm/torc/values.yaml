@@ -36,8 +36,8 @@ rollout:
   # For the Jobs' pods, such as to keep out a sidecar that would never exit.
   podAnnotations: {}
 
-# The cluster-wide admission policy that stops Helm from changing the number of pods. scale.sh installs it. The chart does
-# so always with `enabled: true`, never with `false`, and otherwise when it upgrades a scaled release that began with 0.3.0.
+# The cluster-wide admission policy that stops Helm from changing the number of pods. It is installed always with
+# `enabled: true`, never with `false`, and otherwise if the release began with 0.3.0 and an older scale.sh has scaled it.
 replicaGuard: {}
 
 storage:

@@ -97,6 +97,13 @@ def refused_by_policy(arguments):
     assert release()[1] == "failed"
 
 
+def rollback_keeps_pods(arguments):
+    before = statefulset()["spec"]["replicas"], pods()
+    run(f"{ROLLBACK} {arguments}")
+    assert (statefulset()["spec"]["replicas"], pods()) == before
+    assert release()[1] == "deployed"
+
+
 def upgrade_installs_policy(arguments=""):
     return "kind: ValidatingAdmissionPolicy" in run(f"{UPGRADE} --dry-run=server {arguments}")
 
@@ -133,7 +140,7 @@ def lifecycle():
     run(f"{UPGRADE} --set storage.size=200Gi,service.annotations.team=kv")
     run(refused_by_job(1))
     assert "team" not in api("GET", "/api/v1/namespaces/torc/services/torc")["metadata"]["annotations"]
-    refused_by_policy("1 --no-hooks --force-conflicts")
+    rollback_keeps_pods("1 --no-hooks")
     run(f"{UPGRADE} --set storage.size=200Gi")
     check_cluster(4)
 
@@ -191,22 +198,29 @@ def namespace_admin():
     os.environ["KUBECONFIG"] = str(shutil.copy(WORK / ".kube/config", WORK / "operator.yaml"))
     run("kubectl config set users.$(kubectl config view -o jsonpath={.users[0].name}).act-as operator")
     unpack_releases()
-    run("helm -n torc install torc 0.4.0/CLOUD/helm/torc")
+    run("helm -n torc install torc 0.3.0/CLOUD/helm/torc")
     run("torc pki init --out pki; CLOUD/kubernetes/bring-up.sh pki --helm")
     write_keys()
-    assert "may not create admission policies" in run("CLOUD/kubernetes/scale.sh 4")
+    run("helm -n torc upgrade torc 0.4.0/CLOUD/helm/torc --no-hooks")
+    run("0.4.0/CLOUD/kubernetes/scale.sh 4")
+    assert upgrade_installs_policy()
+    assert "warning" not in run("CLOUD/kubernetes/scale.sh 4")
     run(f"{UPGRADE} --reuse-values")
 
     # Helm gives up on a rollback to a revision whose pods cannot start.
     run(f"{UPGRADE} --reuse-values --set image=missing:bad --no-hooks")
-    run(f"{ROLLBACK} 3 --timeout 30s", error="timed out")
+    run(f"{ROLLBACK} 4 --timeout 30s", error="timed out")
     until("a pod has the bad image", lambda: "bad" in tags())
-    assert release() == (4, "pending-rollback")
-    run(documented("helm rollback torc REVISION").replace("REVISION", "3"))
+    assert release() == (5, "pending-rollback")
+    run(documented("helm rollback torc REVISION").replace("REVISION", "4"))
     run(f"{UPGRADE} --set image=registry.example/torc:0.4.0")
 
-    run(refused_by_job(1))
+    run(refused_by_job(2))
+    rollback_keeps_pods("1")
     check_cluster(4)
+    run("CLOUD/kubernetes/scale.sh 3")
+    rollback_keeps_pods("3 --no-hooks")
+    check_cluster(3)
 
 
 def plain_manifests():

@@ -73,6 +73,15 @@ fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
 }
 
 #[test]
+fn script_can_name_an_undeclared_key_after_the_time() {
+    let nodes = Nodes::start(1, "");
+    // The loop keeps two runs from falling into the same millisecond.
+    let script =
+        "for _ = 1, 1e6 do end return redis.call('incr', table.concat(redis.call('time')))";
+    assert_eval(&mut nodes.client(), script, ":1");
+}
+
+#[test]
 fn timeout_in_a_chain_of_undeclared_keys_names_its_cause() {
     let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
     let mut client = nodes.client();

@@ -45,6 +45,7 @@ function table.sort(list, order) return sort(list, order or nil) end
 
 function string.rep(text, count) return text == "" and "" or host.rep(text, count) end
 string.find, string.match = host.find, host.match
+local concat, find, sub = table.concat, host.find, string.sub
 
 -- Rust functions never call back into a script: nested calls would each hold memory that the limit does not count.
 function string.gsub(text, pattern, replacement, limit)
@@ -52,25 +53,32 @@ function string.gsub(text, pattern, replacement, limit)
   if kind == "string" or kind == "number" then return host.gsub(text, pattern, replacement, limit) end
   if kind ~= "function" and kind ~= "table" then error("bad argument #3 to 'gsub' (string/function/table expected)", 2) end
   if type(text) ~= "string" then text = host.gsub(text, pattern, "", 0) end -- converts a number, or fails
-  limit = math.min(limit or math.huge, string.sub(pattern, 1, 1) == "^" and 1 or math.huge)
+  limit = math.min(limit or math.huge, sub(pattern, 1, 1) == "^" and 1 or math.huge)
   local function replace(first, last, ...)
     if not first then return end
-    local whole = text:sub(first, last)
-    if kind == "table" then return first, last, replacement[... or whole] or whole end
-    if ... then return first, last, replacement(...) or whole end
-    return first, last, replacement(whole) or whole
+    if kind == "table" then return first, last, replacement[... or sub(text, first, last)] end
+    if ... then return first, last, (replacement(...)) end
+    return first, last, (replacement(sub(text, first, last)))
   end
-  local chunks, parts, copied, from, count = {}, {}, 0, 1, 0
+  local chunks, parts, length, copied, from, count = nil, {}, 0, 0, 1, 0
   while count + 1 <= limit and from <= #text + 1 do
-    local first, last, new = replace(host.find(text, pattern, from))
+    local first, last, new = replace(find(text, pattern, from))
     if not first then break end
-    if type(new) ~= "string" and type(new) ~= "number" then error("invalid replacement value (a " .. type(new) .. ")", 2) end
-    parts[#parts + 1] = text:sub(copied + 1, first - 1) .. new
-    if #parts == 1024 then chunks[#chunks + 1], parts = table.concat(parts), {} end
-    copied, from, count = last, math.max(first, last) + 1, count + 1
+    if new then
+      if type(new) ~= "string" and type(new) ~= "number" then error("invalid replacement value (a " .. type(new) .. ")", 2) end
+      length = length + 1
+      parts[length], copied = first > copied + 1 and sub(text, copied + 1, first - 1) .. new or new, last
+      if length == 1024 then
+        chunks = chunks or {}
+        chunks[#chunks + 1], parts, length = concat(parts), {}, 0
+      end
+    end
+    from, count = (last > first and last or first) + 1, count + 1
   end
-  chunks[#chunks + 1] = table.concat(parts) .. text:sub(copied + 1)
-  return table.concat(chunks), count
+  parts[length + 1] = sub(text, copied + 1)
+  if not chunks then return concat(parts), count end
+  chunks[#chunks + 1] = concat(parts)
+  return concat(chunks), count
 end
 function string.gmatch(text, pattern)
   local position = 0

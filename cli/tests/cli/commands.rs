@@ -260,6 +260,12 @@ fn single_node_restarts_until_another_node_joins() {
     let (first, http) = serve("a", &peer, &["--single-node"]);
     wait_until_ready(&http);
     assert_eq!(run(&["get", "k", "--node", &http]).stdout, b"kept");
+    let refused = torc(&["serve", "--single-node", "--http", &http])
+        .env("TORC_JOIN", &peer)
+        .current_dir(directory.path())
+        .output();
+    let (code, _, error) = outcome(&refused.expect("run torc"));
+    assert!(code == Some(2) && error.contains("TORC_JOIN"), "{error}");
     let (_second, http) = serve("b", &free_udp(), &["--join", &peer]);
     wait_until_ready(&http);
     drop(first);

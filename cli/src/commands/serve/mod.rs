@@ -18,6 +18,7 @@ use torc_node::config::{Layers, SettingsError, Start};
 use torc_node::node::Cuts;
 
 use crate::support::daemon;
+use crate::support::errors::Usage;
 
 /// Time allowed for graceful shutdown after the parent exits; the process then exits regardless.
 const ORPHAN_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -112,7 +113,7 @@ pub(crate) struct ServeArgs {
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let layers = layers(args)?;
     let mut settings = layers.settings()?;
-    if args.single_node && settings.start == Start::Bootstrap {
+    if args.single_node {
         settings.start = Start::SingleNode;
     }
     daemon::start_logs()?;
@@ -147,6 +148,14 @@ pub(crate) fn container_http_address() -> Option<SocketAddr> {
 fn layers(args: &ServeArgs) -> anyhow::Result<Layers> {
     let mut layers = daemon::layers(args.config.as_deref())?;
     layers.flags(flags(args)?)?;
+    if args.single_node {
+        if matches!(layers.settings()?.start, Start::Join(_)) {
+            let message = "--single-node cannot be used with the setting `join` or TORC_JOIN";
+            return Err(Usage(message.to_owned()).into());
+        }
+        // The settings must also be valid for a new cluster.
+        layers.flags([("bootstrap", "true".to_owned(), "--single-node".to_owned())])?;
+    }
     Ok(layers)
 }
 
@@ -162,7 +171,7 @@ fn flags(args: &ServeArgs) -> Result<Vec<(&str, String, String)>, SettingsError>
         ("resp_buckets", args.resp_buckets.clone()),
         ("advertise_http", args.advertise_http.clone()),
         ("advertise_peer", args.advertise_peer.clone()),
-        ("bootstrap", yes(args.bootstrap || args.single_node)),
+        ("bootstrap", yes(args.bootstrap)),
         ("join", args.join.clone()),
         ("replace", args.replace.clone()),
         ("region", args.region.clone()),

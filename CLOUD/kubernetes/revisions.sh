@@ -1,10 +1,13 @@
 # shellcheck shell=sh
 # Sourced by scale.sh, which defines `k`. Helm stores each revision with its pod count, and a rollback would restore it.
 
-# set_revision_replicas SECRET COUNT: a revision is gzipped JSON, which Helm and Kubernetes each encode in base64.
+# A revision is gzipped JSON, which Helm and Kubernetes each encode in base64.
+decode_revision() { printf %s "$1" | base64 -d | base64 -d | gzip -d; }
+
+# set_revision_replicas SECRET COUNT
 set_revision_replicas() {
   stored=$(k get "$1" --output 'jsonpath={.metadata.resourceVersion} {.data.release}')
-  old=$(printf %s "${stored#* }" | base64 -d | base64 -d | gzip -d)
+  old=$(decode_revision "${stored#* }")
   # The service's name tells torc's StatefulSet from others in a parent chart. A post-renderer may have sorted the fields.
   field='\(\\n  replicas: \)[0-9]*\(\(\\n  [^\\]*\)*\\n  serviceName: torc-peers\\n\)'
   if ! printf '%s\n' "$old" | grep -q "$field"; then
@@ -15,17 +18,20 @@ set_revision_replicas() {
   new=$(printf '%s\n' "$old" | sed "s/$field/\\1$2\\2/")
   [ "$new" != "$old" ] || return 0
   encoded=$(printf %s "$new" | gzip | base64 | tr -d '\n' | base64 | tr -d '\n')
+  [ "$(decode_revision "$encoded")" = "$new" ] || { echo "cannot encode $1; it is unchanged" >&2; exit 1; }
   # The version makes this fail if Helm has changed the revision meanwhile.
   printf '{"metadata":{"resourceVersion":"%s"},"data":{"release":"%s"}}' "${stored%% *}" "$encoded" |
     k patch "$1" --type merge --patch-file /dev/stdin >/dev/null
 }
+
+is_denied() { k auth can-i "$1" secrets | grep -q '^no'; }
 
 # Writes a pod count into all revisions, if the cluster is a Helm release.
 record_in_revisions() {
   release=$(k get statefulset torc --output jsonpath='{.metadata.annotations.meta\.helm\.sh/release-name}')
   [ -n "$release" ] || return 0
   revisions=
-  if [ "$(k auth can-i patch secrets | cut -c 1-2)" != no ]; then
+  if ! is_denied list && ! is_denied get && ! is_denied patch; then
     revisions=$(k get secret --selector "owner=helm,name=$release" --output name)
   fi
   if [ -z "$revisions" ]; then

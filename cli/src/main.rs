@@ -167,7 +167,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Repair(args) => block_on(repair::run(args)),
         Command::Compact(args) => block_on(compact::run(args)),
         Command::Bucket(command) => block_on(bucket::run(command)),
-        Command::Health(args) => block_on(health::run(args)),
+        Command::Health(args) => block_on(health::run(args, serve::container_http_address)),
         Command::Import(args) => block_on(import::run(*args)),
         Command::Export(args) => transfer::block_on(export::run(args)),
         Command::Snapshot(command) => block_on(snapshot::run(command)),

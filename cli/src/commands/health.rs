@@ -1,12 +1,11 @@
 //! `torc health`: a health check for containers, which have no curl.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
 
-use crate::commands::serve;
 use crate::support::args::{DATA_DEFAULT, time};
 use crate::support::errors::Unreachable;
 use crate::support::{connect, output};
@@ -24,10 +23,13 @@ pub(crate) struct HealthArgs {
     deadline: Duration,
 }
 
-pub(crate) async fn run(mut args: HealthArgs) -> anyhow::Result<ExitCode> {
+pub(crate) async fn run(
+    mut args: HealthArgs,
+    container_address: fn() -> Option<SocketAddr>,
+) -> anyhow::Result<ExitCode> {
     if args.container
         && args.node == DATA_DEFAULT
-        && let Some(mut address) = serve::container_http_address()
+        && let Some(mut address) = container_address()
     {
         if address.ip().is_unspecified() {
             address.set_ip(Ipv4Addr::LOCALHOST.into());

@@ -26,8 +26,8 @@ set_revision_replicas() {
 
 is_denied() { k auth can-i "$1" secrets | grep -q '^no'; }
 
-# Writes a pod count into all revisions, if the cluster is a Helm release.
-record_in_revisions() {
+# Writes a pod count into all revisions, if the cluster is a Helm release. The subshell protects the caller's variables.
+record_in_revisions() (
   release=$(k get statefulset torc --output jsonpath='{.metadata.annotations.meta\.helm\.sh/release-name}')
   [ -n "$release" ] || return 0
   revisions=
@@ -45,4 +45,4 @@ record_in_revisions() {
   done
   # Tells the chart that the release needs no admission policy.
   [ "$is_recorded" = false ] || k annotate --overwrite statefulset torc "torc-recorded-replicas=$1" >/dev/null
-}
+)

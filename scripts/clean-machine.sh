@@ -12,6 +12,7 @@
 # A chroot has no Docker engine: the tests that start containers are left out (TORC_WITHOUT_DOCKER=1); run
 # those with `make test` on a machine that has one. A compiler cache of this machine is used when
 # CCACHE_FROM names its folder: it is copied, and RocksDB is not compiled for the twentieth time.
+# Where Helm's download site is unreachable, HELM_FROM names a Helm binary to copy; its installation is then untested.
 #
 # Default: all three. Needs root, debootstrap, about 12 GB, and for `demo` the demo's ports, which the
 # chroot shares with this machine. DIR is kept: a second run is quicker. Remove it with
@@ -76,6 +77,10 @@ make_machine() {
     say "copying the compiler cache of $CCACHE_FROM"
     mkdir -p "$dir/root/.cache/torc"
     cp -a "$CCACHE_FROM" "$dir/root/.cache/torc/ccache"
+  fi
+  if [ -n "${HELM_FROM:-}" ]; then
+    say "copying Helm from $HELM_FROM, so its installation is not tested"
+    install "$HELM_FROM" "$dir/usr/local/bin/helm"
   fi
   # An existing clone is updated, so that cargo compiles only what has changed.
   local clone=$dir/root/torc

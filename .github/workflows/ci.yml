@@ -17,8 +17,6 @@ jobs:
       image: rust:1.95.0-bookworm
       # The fault tests create network namespaces and mounts.
       options: --init --privileged
-      # Debian does not package Helm, so the chart's tests use the runner's.
-      volumes: ["/usr/local/bin/helm:/usr/local/bin/helm:ro"]
     env:
       CARGO_INCREMENTAL: "0"
       TORC_CACHE_DIR: /var/cache/torc

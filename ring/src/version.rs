@@ -92,6 +92,8 @@ features! {
     QuickPrepare => "writing a new key of a `linearizable` bucket with one fsync",
     SecretRotation => "rotating the cluster secret",
     LostBuckets => "making a bucket read-only when all of its regions are removed",
+    AbsentMembers => "ring changes and tombstone collection while members are down",
+    ExpiredStubs => "freeing the space of expired values while replicas are down",
 }
 
 impl Feature {

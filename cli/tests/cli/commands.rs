@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -190,6 +190,17 @@ fn field_names(value: &serde_json::Value) -> String {
     field_names.join(" ")
 }
 
+fn wait_until_ready(http: &str, log: &Path) {
+    wait_for("ready node", || {
+        let output = run(&["health", "--node", http]);
+        if output.status.success() {
+            return Ok(());
+        }
+        let log = fs::read_to_string(log).unwrap_or_default();
+        Err(format!("{output:?}\n{log}"))
+    });
+}
+
 /// Starts one node, and waits until it is ready.
 fn one_node(directory: &Path) -> (Running, String, String) {
     let (http, admin) = (free_tcp(), free_tcp());
@@ -217,67 +228,86 @@ fn one_node(directory: &Path) -> (Running, String, String) {
     .spawn()
     .expect("start a node");
     let node = Running(child);
-    wait_for("ready node", || {
-        let output = run(&["health", "--node", &http]);
-        let log = fs::read_to_string(directory.join("log")).unwrap_or_default();
-        if output.status.success() {
-            Ok(())
-        } else {
-            Err(format!("{output:?}\n{log}"))
-        }
-    });
+    wait_until_ready(&http, &directory.join("log"));
     (node, http, admin)
+}
+
+/// A node that keeps its data directory and its addresses across restarts.
+struct Node<'a> {
+    directory: &'a Path,
+    name: &'a str,
+    http: String,
+    admin: String,
+    peer: String,
+}
+
+impl<'a> Node<'a> {
+    fn new(directory: &'a TempDir, name: &'a str) -> Self {
+        Self {
+            directory: directory.path(),
+            name,
+            http: free_tcp(),
+            admin: free_tcp(),
+            peer: free_udp(),
+        }
+    }
+
+    fn log(&self) -> PathBuf {
+        self.directory.join(format!("{}.log", self.name))
+    }
+
+    fn spawn(&self, flags: &[&str]) -> Running {
+        let child = torc(&["serve", "--name", self.name, "--data", self.name])
+            .args(["--http", &self.http, "--admin", &self.admin])
+            .args(["--peer", &self.peer, "--set", "partition_bits=4"])
+            .args(flags)
+            .current_dir(self.directory)
+            .env("XDG_DATA_HOME", self.directory)
+            .stderr(fs::File::create(self.log()).expect("a log"))
+            .spawn();
+        Running(child.expect("start a node"))
+    }
+
+    fn start(&self, flags: &[&str]) -> Running {
+        let process = self.spawn(flags);
+        wait_until_ready(&self.http, &self.log());
+        process
+    }
+
+    /// Waits for the process to fail with `message`, and returns its log.
+    #[track_caller]
+    fn assert_fails(&self, mut process: Running, message: &str) -> String {
+        let code = process.exit_code();
+        let log = fs::read_to_string(self.log()).expect("a log");
+        assert!(code == Some(1) && log.contains(message), "{code:?}: {log}");
+        log
+    }
 }
 
 #[test]
 fn single_node_restarts_until_another_node_joins() {
     let directory = TempDir::new().expect("a directory");
-    let serve = |name: &str, peer: &str, flags: &[&str]| {
-        let (http, admin) = (free_tcp(), free_tcp());
-        let log = fs::File::create(directory.path().join(format!("{name}.log"))).expect("a log");
-        let child = torc(&["serve", "--name", name, "--data", name, "--peer", peer])
-            .args(["--http", &http, "--admin", &admin])
-            .args(flags)
-            .current_dir(directory.path())
-            .env("XDG_DATA_HOME", directory.path())
-            .stderr(log)
-            .spawn();
-        (Running(child.expect("start a node")), http)
-    };
-    let wait_until_ready = |http: &str| {
-        wait_for("ready node", || {
-            let output = run(&["health", "--node", http]);
-            let is_ready = output.status.success();
-            is_ready.then_some(()).ok_or(format!("{output:?}"))
-        });
-    };
-    let peer = free_udp();
-    let (first, http) = serve("a", &peer, &["--single-node"]);
-    wait_until_ready(&http);
-    assert!(run(&["put", "k", "kept", "--node", &http]).status.success());
+    let [a, b] = ["a", "b"].map(|name| Node::new(&directory, name));
+    let first = a.start(&["--single-node"]);
+    assert!(
+        run(&["put", "k", "kept", "--node", &a.http])
+            .status
+            .success()
+    );
     drop(first);
 
-    let (first, http) = serve("a", &peer, &["--single-node"]);
-    wait_until_ready(&http);
-    assert_eq!(run(&["get", "k", "--node", &http]).stdout, b"kept");
-    let refused = torc(&["serve", "--single-node", "--http", &http])
-        .env("TORC_JOIN", &peer)
+    let first = a.start(&["--single-node"]);
+    assert_eq!(run(&["get", "k", "--node", &a.http]).stdout, b"kept");
+    let refused = torc(&["serve", "--single-node", "--http", &a.http])
+        .env("TORC_JOIN", &a.peer)
         .current_dir(directory.path())
         .output();
     let (code, _, error) = outcome(&refused.expect("run torc"));
     assert!(code == Some(2) && error.contains("TORC_JOIN"), "{error}");
-    let (_second, http) = serve("b", &free_udp(), &["--join", &peer]);
-    wait_until_ready(&http);
+    let _second = b.start(&["--join", &a.peer]);
     drop(first);
 
-    let (mut first, _) = serve("a", &peer, &["--single-node"]);
-    let status = wait_for("refusal", || {
-        let status = first.0.try_wait().expect("a status");
-        status.ok_or("still running".to_owned())
-    });
-    let log = fs::read_to_string(directory.path().join("a.log")).expect("a log");
-    assert!(!status.success(), "{log}");
-    assert!(log.contains("start without --single-node"), "{log}");
+    a.assert_fails(a.spawn(&["--single-node"]), "start without --single-node");
 }
 
 #[test]

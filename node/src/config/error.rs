@@ -65,6 +65,8 @@ pub enum SettingsError {
          join all others"
     )]
     BootstrapAndJoin,
+    #[error("--single-node cannot be used with the setting `join` or TORC_JOIN")]
+    SingleNodeAndJoin,
     #[error("replace requires join: add --join ADDRESS with the address of a live member")]
     ReplaceWithoutJoin,
     #[error("{smaller} = {smaller_value} must not exceed {greater} = {greater_value}")]

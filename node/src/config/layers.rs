@@ -47,6 +47,7 @@ const FOREIGN_VARIABLES: &[&str] = &[
 pub struct Layers {
     values: BTreeMap<&'static str, (Raw, Origin)>,
     warnings: Vec<String>,
+    is_single_node: bool,
 }
 
 impl Layers {
@@ -158,6 +159,11 @@ impl Layers {
         }
         self.lay(layer);
         Ok(())
+    }
+
+    /// Applies `--single-node`. It has no key, and overrides `bootstrap`.
+    pub fn single_node(&mut self) {
+        self.is_single_node = true;
     }
 
     /// Returns warnings about ignored obsolete keys, for the log.
@@ -346,6 +352,8 @@ impl Layers {
         let join = self.optional(&keys::JOIN)?.unwrap_or_default();
         match (bootstrap, join.is_empty()) {
             (true, false) => Err(SettingsError::BootstrapAndJoin),
+            (_, false) if self.is_single_node => Err(SettingsError::SingleNodeAndJoin),
+            (_, true) if self.is_single_node => Ok(Start::SingleNode),
             (true, true) => Ok(Start::Bootstrap),
             (false, false) => Ok(Start::Join(join)),
             (false, true) => Ok(Start::Resume),

@@ -104,6 +104,29 @@ fn bootstrap_and_join_are_exclusive() {
 }
 
 #[test]
+fn single_node_is_validated_as_a_new_cluster() {
+    let start = |text: &str| {
+        let mut layers = Layers::new();
+        layers.file(text).expect("file");
+        layers.single_node();
+        layers.settings().map(|settings| settings.start)
+    };
+    assert_eq!(start(""), Ok(Start::SingleNode));
+    assert_eq!(start("bootstrap = true"), Ok(Start::SingleNode));
+    assert_eq!(
+        start("join = [\"a:1\"]"),
+        Err(SettingsError::SingleNodeAndJoin)
+    );
+    // A node that resumes may find tokens in its cluster, but a new cluster has none.
+    let exposed = "admin = \"10.1.2.3:9081\"\n[tls]\ncert = \"c\"\nkey = \"k\"";
+    assert!(parse_config(exposed).is_ok());
+    assert!(matches!(
+        start(exposed),
+        Err(SettingsError::Unprotected { .. })
+    ));
+}
+
+#[test]
 fn replace_requires_join_address() {
     let alone = refused("replace = \"node-3\"");
     assert!(alone.contains("add --join"), "{alone}");

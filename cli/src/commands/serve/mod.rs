@@ -14,11 +14,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Command, FromArgMatches as _};
 use tokio::sync::{oneshot, watch};
-use torc_node::config::{Layers, SettingsError, Start};
+use torc_node::config::{Layers, SettingsError};
 use torc_node::node::Cuts;
 
 use crate::support::daemon;
-use crate::support::errors::Usage;
 
 /// Time allowed for graceful shutdown after the parent exits; the process then exits regardless.
 const ORPHAN_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(12);
@@ -112,10 +111,7 @@ pub(crate) struct ServeArgs {
 
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     let layers = layers(args)?;
-    let mut settings = layers.settings()?;
-    if args.single_node {
-        settings.start = Start::SingleNode;
-    }
+    let settings = layers.settings()?;
     daemon::start_logs()?;
     torc_node::logs::settings_passed_by(layers.warnings());
     let (parent, cuts) = match args.parent_pipe.then(watch_parent).transpose()? {
@@ -149,12 +145,7 @@ fn layers(args: &ServeArgs) -> anyhow::Result<Layers> {
     let mut layers = daemon::layers(args.config.as_deref())?;
     layers.flags(flags(args)?)?;
     if args.single_node {
-        if matches!(layers.settings()?.start, Start::Join(_)) {
-            let message = "--single-node cannot be used with the setting `join` or TORC_JOIN";
-            return Err(Usage(message.to_owned()).into());
-        }
-        // The settings must also be valid for a new cluster.
-        layers.flags([("bootstrap", "true".to_owned(), "--single-node".to_owned())])?;
+        layers.single_node();
     }
     Ok(layers)
 }

@@ -75,7 +75,7 @@ struct Attempt<F> {
     is_long: bool,
     full: Option<QuotaExceeded>,
     runs: AtomicUsize,
-    /// When its last run ended, if that run asked for more keys.
+    /// When its last run ended, if it is long and that run asked for more keys.
     incomplete_at: Mutex<Option<Instant>>,
     /// The memory of what its runs have read and put.
     share: Mutex<Option<Share>>,
@@ -115,7 +115,9 @@ impl<F> Attempt<F> {
             ..self.template
         };
         let result = Db::run(draft, context, &*self.function);
-        *self.incomplete_at.lock() = draft.is_incomplete().then(Instant::now);
+        if self.is_long {
+            *self.incomplete_at.lock() = draft.is_incomplete().then(Instant::now);
+        }
         let (output, effects) = match result {
             Ok((output, effects)) => (output?, effects),
             Err(stop) => return Ok(Err(stop)),

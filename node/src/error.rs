@@ -103,9 +103,13 @@ pub enum NodeError {
         /// How the other process was noticed.
         evidence: String,
     },
-    /// The node was bootstrapped although it is a member of a running cluster.
+    /// The node was bootstrapped although it is a member of another cluster, as this run or an earlier one has found.
     #[error(
-        "a running cluster has `{name}` as a member at this address, but --bootstrap has created a second cluster here. Empty the data directory and start the node with `--join ADDRESS --replace {name}`"
+        "another cluster has `{name}` as a member at this address, but this data directory holds a \
+         second cluster. If the node had lost its data, empty the directory and start it with \
+         `--join ADDRESS --replace {name}` instead of --bootstrap or --single-node. If this is the \
+         data to keep, stop the other cluster or remove `{name}` from it, and then delete the file \
+         SECOND_CLUSTER in the data directory"
     )]
     SecondCluster {
         /// This node's name.

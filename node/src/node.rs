@@ -4,6 +4,7 @@ mod files;
 mod generation;
 mod options;
 mod restore;
+mod second_cluster;
 mod stop;
 
 use std::collections::BTreeSet;
@@ -238,6 +239,9 @@ pub async fn run(
         // A panicked shard leaves its partitions unserved. Exit rather than serve only some.
         _ = shards.join_next() => Err(NodeError::Stopped),
     };
+    if matches!(result, Err(NodeError::SecondCluster { .. })) {
+        second_cluster::record(&settings.data);
+    }
     let tasks = [
         watcher,
         certificate_watcher,
@@ -435,6 +439,7 @@ fn read_state(store: &Store, member: Member) -> Result<Persisted, NodeError> {
 
 /// Checks that the start options are consistent with the persisted cluster state, and adopts the recorded region.
 fn check_start(settings: &Settings, persisted: &mut Persisted) -> Result<(), NodeError> {
+    second_cluster::check(settings)?;
     let Some(latest) = persisted.decided.last() else {
         return if settings.start == Start::Resume {
             Err(NodeError::NoCluster)

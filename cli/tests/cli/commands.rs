@@ -311,6 +311,35 @@ fn single_node_restarts_until_another_node_joins() {
 }
 
 #[test]
+fn second_cluster_stays_down_until_the_operator_decides() {
+    let directory = TempDir::new().expect("a directory");
+    let [a, b] = ["a", "b"].map(|name| Node::new(&directory, name));
+    let data = directory.path().join("a");
+    drop((a.start(&["--single-node"]), b.start(&["--join", &a.peer])));
+    fs::remove_dir_all(&data).expect("remove");
+
+    let second_cluster = a.start(&["--single-node"]);
+    assert!(
+        run(&["put", "k", "kept", "--node", &a.http])
+            .status
+            .success()
+    );
+    let old_peer = b.spawn(&[]);
+    a.assert_fails(second_cluster, "--join ADDRESS --replace a");
+    drop(old_peer);
+
+    for flags in [&["--single-node"][..], &[], &["--join", &b.peer]] {
+        let log = a.assert_fails(a.spawn(flags), "--join ADDRESS --replace a");
+        assert!(log.contains("delete the file SECOND_CLUSTER"), "{log}");
+        assert!(!log.contains("node started"), "{log}");
+    }
+
+    fs::remove_file(data.join("SECOND_CLUSTER")).expect("remove");
+    let _resumed = a.start(&["--single-node"]);
+    assert_eq!(run(&["get", "k", "--node", &a.http]).stdout, b"kept");
+}
+
+#[test]
 fn values_round_trip_and_sigterm_exits_cleanly() {
     let directory = TempDir::new().expect("a directory");
     let (mut node, http, admin) = one_node(directory.path());

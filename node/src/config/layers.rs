@@ -416,12 +416,23 @@ fn raw(value: &Spanned<DeValue<'_>>) -> Raw {
     }
 }
 
+/// Reads a quoted string or a list, so that flags and variables can use the syntax of the examples in error messages.
+fn toml_literal(text: &str) -> Option<Raw> {
+    let value = raw(&DeValue::parse(text).ok()?);
+    matches!(value, Raw::Text(_) | Raw::List(_)).then_some(value)
+}
+
 fn parse<T, const HAS_DEFAULT: bool>(
     key: &Key<T, HAS_DEFAULT>,
     raw: &Raw,
     origin: &Origin,
 ) -> Result<T, SettingsError> {
-    key.kind.parse(raw).ok_or_else(|| SettingsError::BadValue {
+    let is_from_file = matches!(origin, Origin::File { .. });
+    let value = key.kind.parse(raw).or_else(|| match raw {
+        Raw::Text(text) if !is_from_file => key.kind.parse(&toml_literal(text)?),
+        _ => None,
+    });
+    value.ok_or_else(|| SettingsError::BadValue {
         key: key.name,
         given: match raw {
             Raw::Text(text) => format!("\"{}\"", shown(text)),

@@ -88,6 +88,35 @@ fn each_source_overrides_the_one_before() {
 }
 
 #[test]
+fn flags_and_variables_accept_the_syntax_of_the_file() {
+    let set = |key, value: &str| {
+        let mut layers = Layers::new();
+        layers.flags([(key, value.to_owned(), "--set".to_owned())])?;
+        layers.settings()
+    };
+    for (key, plain, literal) in [
+        ("join", "a:1", r#"["a:1"]"#),
+        ("join", "[::1]:1,b:2", r#"["[::1]:1", 'b:2']"#),
+        ("resp_buckets", "a,b", r#"["a", "b"]"#),
+        ("cors.origins", "https://a", r#"["https://a"]"#),
+        ("deadline", "250ms", r#""250ms""#),
+    ] {
+        let expected = Ok(set(key, plain).expect(plain));
+        assert_eq!(set(key, literal), expected);
+        let name = format!("TORC_{}", key.replace('.', "_").to_uppercase());
+        let mut layers = Layers::new();
+        layers
+            .environment(variables(&[(&name, literal)]))
+            .expect("known");
+        assert_eq!(layers.settings(), expected);
+    }
+    for invalid in ["[]", "[1]", r#"["nowhere"]"#, r#"["a:1""#, r#"["a:1"] x"#] {
+        let error = set("join", invalid).expect_err(invalid);
+        assert!(matches!(error, SettingsError::BadValue { .. }), "{error}");
+    }
+}
+
+#[test]
 fn bootstrap_and_join_are_exclusive() {
     let both = refused("bootstrap = true\njoin = [\"a:1\"]");
     assert!(both.contains("mutually exclusive"), "{both}");
@@ -348,6 +377,11 @@ proptest! {
         value in "[0-9a-zA-Z\"\\[\\]{}.:, _-]{0,30}",
     ) {
         if let Err(error) = parse_config(&format!("{key} = {value}")) {
+            prop_assert!(!error.to_string().contains('\n'));
+        }
+        let mut layers = Layers::new();
+        layers.flags([(key.as_str(), value, "--set".to_owned())]).expect("a known key");
+        if let Err(error) = layers.settings() {
             prop_assert!(!error.to_string().contains('\n'));
         }
     }

@@ -130,6 +130,9 @@ pub struct Db<'a> {
     /// The number of generations that it has begun.
     generations: u128,
     pub(crate) script_time: Duration,
+    /// The reply of `TIME`, in milliseconds since 1970. A [`Clock`](crate::Clock) may set it back.
+    pub(crate) time_ms: u64,
+    pub(crate) has_read_time: bool,
     stop: Option<Stop>,
     unknown_channels: Vec<Bytes>,
     /// The keys that it may have created, for `KEYS` in a script.
@@ -147,6 +150,8 @@ impl<'a> Db<'a> {
         function: impl FnOnce(&mut Self) -> T,
     ) -> Result<(T, Effects), Stop> {
         let mut db = Self {
+            time_ms: draft.now_ms(),
+            has_read_time: false,
             draft,
             context,
             open: BTreeMap::new(),
@@ -224,6 +229,11 @@ impl<'a> Db<'a> {
 
     pub(crate) fn now_ms(&self) -> u64 {
         self.draft.now_ms()
+    }
+
+    pub(crate) fn read_time_ms(&mut self) -> u64 {
+        self.has_read_time = true;
+        self.time_ms
     }
 
     pub(crate) fn get(&self, key: &[u8]) -> Option<&Entry> {

@@ -4,6 +4,7 @@
 //! that are open in it. The caller commits the draft, or reads the keys that were missing and runs the command again.
 
 pub mod args;
+mod clock;
 mod collection;
 mod commands;
 mod db;
@@ -17,6 +18,7 @@ mod reply;
 mod script;
 mod tree;
 
+pub use self::clock::Clock;
 pub use self::collection::{Kind, generation_of, is_garbage, page_prefix};
 pub use self::commands::{Command, Keys, Names};
 pub use self::db::{Blocked, Context, Db, Effects, Host, Limits, Stop};

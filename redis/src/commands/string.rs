@@ -64,7 +64,7 @@ pub(super) static COMMANDS: &[Command] = &[
     query("pexpiretime", 2, |args| Ok(read(args, Query::Expiry(AT_MILLIS)))),
     update("persist", 2, |args| Ok(Op::Persist(args[0].clone()))),
 
-    reads("time", 1, |db, _| Ok(Reply::time(db.now_ms() * 1_000))).with_keys(Keys::None),
+    reads("time", 1, |db, _| Ok(Reply::time(db.read_time_ms() * 1_000))).with_keys(Keys::None),
     reads("publish", 3, |db, args| Ok(Reply::count(db.publish(&args[0], &args[1])))).with_keys(Keys::None),
     reads("ping", -1, |_, args| Reply::pong(args)).with_keys(Keys::None),
     reads("echo", 2, |_, args| Ok(Reply::Bulk(args[0].clone()))).with_keys(Keys::None),

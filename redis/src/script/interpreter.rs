@@ -269,8 +269,6 @@ fn call(
         return keyspace::keys(db, args);
     } else if is(name, "scan") {
         return keyspace::scan(db, args);
-    } else if is(name, "time") && args.is_empty() {
-        return Ok(Reply::time(eval.clock.now_ms() * 1_000));
     }
     let command = Command::find(name).ok_or_else(|| {
         let name = quoted(name);

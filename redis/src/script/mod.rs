@@ -5,7 +5,6 @@
 mod bit;
 mod budget;
 mod cjson;
-mod clock;
 mod cmsgpack;
 mod convert;
 mod guesses;
@@ -25,7 +24,6 @@ use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{Lua, LuaOptions, StdLib};
 
-use self::clock::Clock;
 use crate::args::integer;
 use crate::{Db, Error, Reply, Stop, quoted};
 
@@ -57,7 +55,6 @@ pub struct Eval {
     pub(crate) may_write: bool,
     /// The number of its runs that lacked a key and ended with an error.
     failed_runs: AtomicU32,
-    clock: Clock,
 }
 
 /// Returns whether the flags in a first line such as `#!lua flags=no-writes` forbid writes.
@@ -157,7 +154,6 @@ impl Eval {
             keys: keys.to_vec(),
             args: args.to_vec(),
             failed_runs: AtomicU32::new(0),
-            clock: Clock::default(),
         }
     }
 
@@ -173,9 +169,7 @@ impl Eval {
             db.stop(Stop::ScriptTime);
             return Reply::Null;
         }
-        self.clock.begin_run(db.now_ms());
         let reply = interpreter::run(self, db, limit.saturating_sub(db.script_time));
-        self.clock.end_run(db.draft().is_incomplete());
         if matches!(reply, Reply::Error(_)) && db.draft().is_incomplete() {
             self.failed_runs.fetch_add(1, Ordering::Relaxed);
         }

@@ -18,7 +18,7 @@ use torc_protocol::io::program::{Draft, DraftError, Evaluation, Need, Program, P
 use torc_protocol::record::Record;
 use torc_protocol::transaction::{InvalidTransaction, TxnOutcome};
 use torc_protocol::version::Digest;
-use torc_redis::{Blocked, Context, Db, Effects, Error, Limits, Stop};
+use torc_redis::{Blocked, Clock, Context, Db, Effects, Error, Limits, Stop};
 
 use super::collections::NodeHost;
 use super::compute::on_own_thread;
@@ -36,6 +36,8 @@ const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(10);
 const SHORT_SCRIPT_BYTES: usize = 4 << 20;
 /// It may run this often to find its keys.
 const SHORT_RUNS_MAX: usize = 32;
+/// Later runs use a [`Clock`]. Most functions need fewer, and are spared its extra run.
+const PLAIN_RUNS_MAX: usize = 8;
 /// The limits of a long function. Its memory is also limited by `limits.bodies`.
 const LONG_DATA_BYTES: usize = 256 << 20;
 const LONG_SCRIPT_TIME: Duration = Duration::from_secs(5);
@@ -75,6 +77,7 @@ struct Attempt<F> {
     is_long: bool,
     full: Option<QuotaExceeded>,
     runs: AtomicUsize,
+    clock: Mutex<Clock>,
     /// When its last run ended, if it is long and that run asked for more keys.
     incomplete_at: Mutex<Option<Instant>>,
     /// The memory of what its runs have read and put.
@@ -106,15 +109,22 @@ impl<F> Attempt<F> {
     where
         F: Fn(&mut Db<'_>) -> Result<T, KeyError>,
     {
-        if self.runs.fetch_add(1, Ordering::Relaxed) >= SHORT_RUNS_MAX && !self.is_long {
+        let earlier_runs = self.runs.fetch_add(1, Ordering::Relaxed);
+        if earlier_runs >= SHORT_RUNS_MAX && !self.is_long {
             return Ok(Err(Stop::TooMuchData));
         }
-        let context = Context {
+        let context = || Context {
             host: &self.host,
             random: rand::random(),
             ..self.template
         };
-        let result = Db::run(draft, context, &*self.function);
+        let result = if earlier_runs < PLAIN_RUNS_MAX {
+            Db::run(draft, context(), &*self.function)
+        } else {
+            let value_bytes_max = self.host.keys.settings().limits.value_bytes;
+            let mut clock = self.clock.lock();
+            clock.run(draft, value_bytes_max, context, &*self.function)
+        };
         if self.is_long {
             *self.incomplete_at.lock() = draft.is_incomplete().then(Instant::now);
         }
@@ -291,6 +301,7 @@ impl Keys {
                     .then(|| self.exceeded_quota(bucket))
                     .flatten(),
                 runs: AtomicUsize::new(0),
+                clock: Mutex::default(),
                 incomplete_at: Mutex::default(),
                 share: Mutex::default(),
             });

@@ -82,6 +82,22 @@ fn script_can_name_an_undeclared_key_after_the_time() {
 }
 
 #[test]
+fn script_with_a_chain_of_undeclared_keys_sees_the_time_of_its_last_run() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    let links: Vec<_> = (0..40).map(|key| format!("{key} {}", key + 1)).collect();
+    client.expect(&format!("MSET {} => +OK", links.join(" ")));
+    // A TTL always counts from the current time. The first loop keeps the runs in different milliseconds.
+    let script = "for _ = 1, 1e6 do end
+        local time, key = redis.call('time'), 0
+        while key do key = redis.call('get', key) end
+        redis.call('set', 'probe', redis.call('incr', 'calls'), 'px', 60000)
+        return redis.call('pexpiretime', 'probe') - (time[1] * 1000 + time[2] / 1000)";
+    assert_eval(&mut client, script, ":60000");
+    client.expect("GET calls => 1");
+}
+
+#[test]
 fn timeout_in_a_chain_of_undeclared_keys_names_its_cause() {
     let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
     let mut client = nodes.client();

@@ -2,15 +2,16 @@
 # Brings the cluster to COUNT nodes, one at a time: a new one joins the ring and takes its share; one that goes
 # leaves the ring first, and only then its pod and its volume go.
 #
-#   CLOUD/kubernetes/scale.sh COUNT
+#   CLOUD/kubernetes/scale.sh COUNT [--accept-rollback-risk]
 #
+# It refuses to scale a Helm release that it cannot protect from rollbacks, unless the option is given.
 # The count is also written into statefulset.yaml, from where `kubectl apply` would set it back: commit that file.
 # After an interruption, at whatever point, give the same command again.
 set -eu
 manifest=$(dirname "$0")/statefulset.yaml
 count=${1:-}
 case $count in
-  '' | *[!0-9]*) echo "usage: $0 COUNT" >&2; exit 2 ;;
+  '' | *[!0-9]*) echo "usage: $0 COUNT [--accept-rollback-risk]" >&2; exit 2 ;;
 esac
 [ "$count" -ge 3 ] || { echo "with fewer than 3 nodes a key has fewer than 3 replicas" >&2; exit 2; }
 
@@ -81,6 +82,7 @@ create_claim() {
     k create --filename -
 }
 
+check_revisions "${2:-}"
 now=$(replicas)
 finish "$now"
 note "$now"

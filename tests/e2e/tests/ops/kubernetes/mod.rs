@@ -7,6 +7,7 @@ mod long;
 mod manifests;
 mod pods;
 mod regions;
+mod revisions;
 mod rollout;
 mod schema;
 mod scripts;

@@ -14,14 +14,19 @@ use crate::address::is_address_change;
 use crate::config::{
     Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Quorum, RingVersion,
 };
+use crate::extensions::Extensions;
 use crate::next_tables::{TableKeys, fresh_tables};
 use crate::owner_table::OwnerTable;
 use crate::recovery::is_forced_recovery;
 use crate::region::Replicas;
 
+mod participants;
+mod running;
 mod staging;
 
-pub use self::staging::stage;
+pub use self::participants::Participants;
+pub use self::running::RunningChange;
+pub use self::staging::{stage, stage_around};
 
 /// One change of the ring; several may be staged into one plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,12 +86,14 @@ pub enum RingChange {
         /// The same for writes.
         w: Option<Quorum>,
     },
+    /// Evens out the members' loads, which changes with members down leave uneven.
+    Rebalance,
 }
 
 /// How the last change of the ring ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastChange {
-    /// The ring version of its joint phase.
+    /// The ring version under which its joint phase began.
     pub ring: RingVersion,
     /// The outcome.
     pub end: ChangeEnd,
@@ -134,6 +141,8 @@ pub enum StageError {
     SpansRegions { bucket: String },
     #[error(transparent)]
     Config(#[from] ConfigError),
+    #[error(transparent)]
+    NotFinalized(#[from] crate::version::NotFinalized),
 }
 
 impl Config {
@@ -155,6 +164,8 @@ impl Config {
         next.current = target;
         next.recovering.clone_from(&self.recovering);
         next.prune_recovering();
+        let holders = &mut next.extensions.hint_holders;
+        holders.retain(|node| next.current.iter().any(|member| member.id == node));
         next.tables.clone_from(&self.target_tables);
         for bucket in &mut next.buckets {
             bucket.n = self.target_replicas(bucket);
@@ -173,7 +184,7 @@ impl Config {
 
     pub(crate) fn ended(&self, end: ChangeEnd) -> Self {
         let last = LastChange {
-            ring: self.ring_version,
+            ring: self.change_begun().unwrap_or(self.ring_version),
             end,
         };
         let mut next = Self {
@@ -185,6 +196,7 @@ impl Config {
             last_change: Some(last),
             ..self.reissued()
         };
+        next.extensions.running_change = RunningChange::default();
         next.prune_recovering();
         next
     }
@@ -300,7 +312,10 @@ pub fn follows(decided: &Config, next: &Config) -> bool {
     let needs_drain = decided.buckets.iter().any(needs_drain);
     // Other extensions may change along with any step.
     let decided = Config {
-        extensions: next.extensions.clone(),
+        extensions: Extensions {
+            running_change: decided.extensions.running_change.clone(),
+            ..next.extensions.clone()
+        },
         ..decided.clone()
     };
     if shifts_time {
@@ -350,6 +365,7 @@ fn is_plain(decided: &Config, next: &Config) -> bool {
         && next.buckets.iter().all(keeps)
 }
 
+/// Whether `next` begins a ring change, or amends the running one.
 pub(crate) fn is_joint(decided: &Config, next: &Config) -> bool {
     let mut begun = Config {
         target: next.target.clone(),
@@ -359,12 +375,16 @@ pub(crate) fn is_joint(decided: &Config, next: &Config) -> bool {
         target_tables: next.target_tables.clone(),
         ..decided.reissued()
     };
+    let running = &mut begun.extensions.running_change;
+    running.clone_from(&next.extensions.running_change);
+    begun.prune_recovering();
     for (bucket, later) in begun.buckets.iter_mut().zip(&next.buckets) {
         if *next.target_setting(later) != later.replicas {
             (bucket.r, bucket.w) = (later.r, later.w);
         }
     }
-    decided.target.is_none() && begun == *next
+    let amends = decided.is_amendable() && next.change_begun() == decided.change_begun();
+    (decided.target.is_none() || amends) && begun == *next
 }
 
 fn is_end(decided: &Config, next: &Config) -> bool {

@@ -134,15 +134,18 @@ impl Config {
         (current.total().into(), target.total().into())
     }
 
-    /// Counts the logs that the ring change of this new joint config gives up.
-    pub(crate) fn count_lost_logs(&mut self) {
-        self.record_lost_logs(&self.abandoned.clone());
-        let departures = self.departing().count() as u64;
+    /// Counts the logs that this new joint config gives up, beyond those that `before` has counted.
+    pub(crate) fn count_lost_logs(&mut self, before: &Self) {
+        let mut abandoned = self.abandoned.clone();
+        abandoned.retain(|node| !before.abandoned.contains(node));
+        self.record_lost_logs(&abandoned);
+        let is_new = |node: &NodeId| before.departing().all(|other| other != *node);
+        let departures = self.departing().filter(is_new).count() as u64;
         for bucket in &self.buckets {
             let (current, target) = self.placed(bucket);
             if let Some(log) = self.extensions.change_logs.0.get_mut(&bucket.id) {
                 log.losses.departures += departures;
-                log.losses.failures += self.abandoned.len() as u64;
+                log.losses.failures += abandoned.len() as u64;
                 // A state that too few replicas had for a read to see it may be on a majority of the
                 // remaining ones, which would not log it again.
                 if current.shrinks_to(&target) {

@@ -135,6 +135,8 @@ sections! {
     log_history: crate::log_history::LogHistory,
     quotas: crate::quota::Quotas,
     secrets: crate::secrets::Secrets,
+    running_change: crate::change::RunningChange,
+    hint_holders: crate::hint_holders::HintHolders,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

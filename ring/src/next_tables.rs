@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::assign::assign;
-use crate::config::{Bucket, Config, Member};
+use crate::config::{Bucket, Config, Member, NodeId};
 use crate::owner_table::OwnerTable;
-use crate::placement::sites;
-use crate::rebalance::{CurrentPlacement, rebalance};
+use crate::placement::{Site, sites};
+use crate::rebalance::{Constraints, CurrentPlacement, rebalance};
 use crate::region::{Replicas, members_in};
 
 /// Pairs of a region and a replica count.
@@ -32,8 +32,12 @@ impl Config {
     }
 }
 
-/// The tables of a joint configuration's target ring.
-pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
+/// The tables of a joint configuration's target ring. `before` is the previous config, whose target it may amend.
+pub(crate) fn target_tables(
+    joint: &Config,
+    before: &Config,
+    absent: &BTreeSet<NodeId>,
+) -> Vec<OwnerTable> {
     let Some(target) = &joint.target else {
         return Vec::new();
     };
@@ -61,13 +65,19 @@ pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
     order.sort_by_key(|((region, n), from)| (joint.table(region, *from).is_none(), *n));
     let (mut tables, bits) = (Vec::new(), joint.partition_bits);
     let mut stored_owners = 0;
+    let planner = Planner {
+        joint,
+        before,
+        absent,
+    };
+    let rebalances = joint.extensions.running_change.rebalances;
     for ((region, n), from) in order {
         let (before, after) = (
             members_in(&joint.current, &region),
             members_in(target, &region),
         );
         let stored = joint.table(&region, from);
-        let next = if before == after && n == from {
+        let next = if before == after && n == from && !rebalances {
             stored
                 .filter(|_| OwnerTable::has_room(n, bits, stored_owners))
                 .cloned()
@@ -76,7 +86,7 @@ pub(crate) fn target_tables(joint: &Config) -> Vec<OwnerTable> {
         } else if from == 0 {
             Some(fresh_table(&after, n, bits))
         } else {
-            Some(next_table((&before, from), stored, (&after, n), bits))
+            Some(planner.next_table(&region, (&before, from), (&after, n)))
         };
         if let Some(table) = next {
             stored_owners += usize::from(n) << bits;
@@ -114,26 +124,80 @@ fn fresh_table(members: &[Member], n: u8, bits: u8) -> OwnerTable {
         each,
         is_empty: true,
     };
-    OwnerTable::pack(n, &rebalance(&present, &sites, each, bits), sites.len())
+    let rows = rebalance(&present, &sites, each, bits, &Constraints::default());
+    OwnerTable::pack(n, &rows, sites.len())
 }
 
-/// Continues from the current owners, which are in `stored` or else computed.
-fn next_table(
-    (current, from): (&[Member], u8),
-    stored: Option<&OwnerTable>,
-    (target, n): (&[Member], u8),
-    bits: u8,
-) -> OwnerTable {
-    let (before, after) = (sites(current), sites(target));
-    let rows = stored
-        .and_then(|table| table.unpack(before.len(), bits))
-        .unwrap_or_else(|| assign(&before, usize::from(from), bits).owners);
-    let present = CurrentPlacement {
-        sites: &before,
-        rows: &rows,
-        each: usize::from(from).min(before.len()),
-        is_empty: false,
-    };
-    let rows = rebalance(&present, &after, usize::from(n), bits);
-    OwnerTable::pack(n, &rows, after.len())
+/// Returns the owners of each partition as positions in `sites`, from `stored` or else computed.
+fn rows_of(sites: &[Site], stored: Option<&OwnerTable>, n: u8, bits: u8) -> Vec<u32> {
+    stored
+        .and_then(|table| table.unpack(sites.len(), bits))
+        .unwrap_or_else(|| assign(sites, usize::from(n), bits).owners)
+}
+
+/// The inputs that all tables of one target ring share.
+struct Planner<'a> {
+    joint: &'a Config,
+    before: &'a Config,
+    absent: &'a BTreeSet<NodeId>,
+}
+
+impl Planner<'_> {
+    /// Continues from the current owners.
+    fn next_table(
+        &self,
+        region: &str,
+        (current, from): (&[Member], u8),
+        (target, n): (&[Member], u8),
+    ) -> OwnerTable {
+        let bits = self.joint.partition_bits;
+        let (old, new) = (sites(current), sites(target));
+        let rows = rows_of(&old, self.joint.table(region, from), from, bits);
+        let present = CurrentPlacement {
+            sites: &old,
+            rows: &rows,
+            each: usize::from(from).min(old.len()),
+            is_empty: self.joint.extensions.running_change.rebalances,
+        };
+        let is_pinned =
+            |site: &Site| self.absent.contains(&site.id) && self.joint.is_current(site.id);
+        let constraints = Constraints {
+            pinned: new.iter().map(is_pinned).collect(),
+            frozen: self.lacking_sources(&present),
+            earlier: self.earlier_target(region, n),
+        };
+        let rows = rebalance(&present, &new, usize::from(n), bits, &constraints);
+        OwnerTable::pack(n, &rows, new.len())
+    }
+
+    /// Returns for each partition whether too few of its replicas are up for a transfer.
+    fn lacking_sources(&self, present: &CurrentPlacement<'_>) -> Vec<bool> {
+        let lacks = |row: &[u32]| {
+            let owners = row.iter().map(|&site| present.sites[site as usize].id);
+            let remaining = owners.filter(|node| !self.joint.abandoned.contains(node));
+            let up = remaining.clone().filter(|node| !self.absent.contains(node));
+            up.count() < remaining.count().min(row.len() / 2 + 1)
+        };
+        present
+            .rows
+            .chunks(present.each.max(1))
+            .map(lacks)
+            .collect()
+    }
+
+    /// Returns the owners of each partition in the target ring that is being amended; nothing if there is none.
+    fn earlier_target(&self, region: &str, n: u8) -> Vec<Vec<NodeId>> {
+        let members = members_in(self.before.target.as_deref().unwrap_or_default(), region);
+        if members.is_empty() {
+            return Vec::new();
+        }
+        let mut tables = self.before.target_tables.iter();
+        let stored = tables.find(|table| table.key() == (region, n));
+        let sites = sites(&members);
+        let rows = rows_of(&sites, stored, n, self.joint.partition_bits);
+        let ids = |row: &[u32]| row.iter().map(|&site| sites[site as usize].id).collect();
+        rows.chunks(usize::from(n).min(sites.len()))
+            .map(ids)
+            .collect()
+    }
 }

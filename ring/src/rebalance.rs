@@ -2,7 +2,8 @@
 //!
 //! 1. Drop owners that cannot stay: former members, owners beyond n, and a zone's extra owners if another zone
 //!    needs a replica.
-//! 2. Fill the gaps with the nodes that are furthest below their fair share.
+//! 2. In an amendment, give new replicas their earlier partitions again, up to their fair share. Fill the remaining
+//!    gaps with the nodes that are furthest below theirs.
 //! 3. Nodes whose fair share grew take the difference from the most loaded nodes. Nodes whose fair share
 //!    shrank, and nodes above their bound, give replicas to the least loaded.
 //! 4. Keep the order of preference, except to put distinct zones first and to spread first owners evenly.
@@ -11,10 +12,12 @@
 //! members. The node that plans a change computes it once; all others read it from the config.
 //!
 //! Each move in step 3 brings two nodes closer to their fair shares, so loads stay within one replica of them
-//! and leave headroom for the next change. Zone diversity takes priority over load.
+//! and leave headroom for the next change. Zone diversity comes first, then leaving the partitions of absent members
+//! alone, then load.
 
 use std::collections::BTreeSet;
 
+use crate::config::NodeId;
 use crate::fair::{ONE, fair_shares};
 use crate::placement::Site;
 use crate::walk::node_hash;
@@ -36,8 +39,19 @@ pub(crate) struct CurrentPlacement<'a> {
     pub(crate) rows: &'a [u32],
     /// Number of owners per partition.
     pub(crate) each: usize,
-    /// Whether the cluster has no data to copy, in which case all loads are evened out.
+    /// Whether all loads are evened out: the cluster has no data to copy, or the operator has asked for it.
     pub(crate) is_empty: bool,
+}
+
+/// What limits the moves. An empty list limits nothing.
+#[derive(Default)]
+pub(crate) struct Constraints {
+    /// By site: it gains or loses a partition only if zones or the replica count leave no choice.
+    pub(crate) pinned: Vec<bool>,
+    /// By partition: it moves only if an owner cannot stay.
+    pub(crate) frozen: Vec<bool>,
+    /// By partition: its owners in the plan that is being amended, which may have copied it already.
+    pub(crate) earlier: Vec<Vec<NodeId>>,
 }
 
 /// The owners of each partition among `sites`, `n` each or as many as there are sites.
@@ -46,9 +60,11 @@ pub(crate) fn rebalance(
     sites: &[Site],
     n: usize,
     bits: u8,
+    constraints: &Constraints,
 ) -> Vec<u32> {
-    let mut shift = Rebalancer::new(present, sites, n, bits);
+    let mut shift = Rebalancer::new(present, sites, n, bits, constraints);
     shift.drop_invalid_owners();
+    shift.repeat_earlier_moves();
     shift.fill_gaps();
     shift.take();
     shift.give();
@@ -70,6 +86,7 @@ pub(crate) fn max_kept_owners(
 
 struct Rebalancer<'a> {
     sites: &'a [Site],
+    constraints: &'a Constraints,
     each: usize,
     zones_each: usize,
     /// `each` slots per partition; before step 1, the previous number if that is larger.
@@ -98,7 +115,13 @@ struct Rebalancer<'a> {
 type Level = (i64, u32, u32);
 
 impl<'a> Rebalancer<'a> {
-    fn new(present: &CurrentPlacement<'_>, sites: &'a [Site], n: usize, bits: u8) -> Self {
+    fn new(
+        present: &CurrentPlacement<'_>,
+        sites: &'a [Site],
+        n: usize,
+        bits: u8,
+        constraints: &'a Constraints,
+    ) -> Self {
         let each = n.min(sites.len());
         let partitions = 1_usize << bits;
         let zones = sites.iter().map(|site| site.zone + 1).max().unwrap_or(0);
@@ -129,6 +152,7 @@ impl<'a> Rebalancer<'a> {
         });
         Self {
             sites,
+            constraints,
             each,
             zones_each: zones.min(each),
             rows,
@@ -171,7 +195,8 @@ impl<'a> Rebalancer<'a> {
                     .filter(|&at| !repeats || is_second(row[at]))
                     .max_by_key(|&at| {
                         let site = row[at] as usize;
-                        (loads[site] - self.fair[site], self.ties[site])
+                        let is_free = !self.is_pinned(row[at]);
+                        (is_free, loads[site] - self.fair[site], self.ties[site])
                     });
                 let Some(goes) = goes else { break };
                 loads[row.remove(goes) as usize] -= REPLICA;
@@ -194,15 +219,50 @@ impl<'a> Rebalancer<'a> {
         self.levels = (0..self.sites.len()).map(|site| self.level(site)).collect();
     }
 
+    /// Step 2, in an amendment. Transfers run in the order of the partitions, so the first ones are most likely copied.
+    fn repeat_earlier_moves(&mut self) {
+        for (partition, earlier) in self.constraints.earlier.iter().enumerate() {
+            for node in earlier {
+                let Ok(taker) = self.sites.binary_search_by_key(node, |site| site.id) else {
+                    continue;
+                };
+                let has_room = self.load(taker) < floor(self.fair[taker]);
+                let taker = taker as u32;
+                if has_room
+                    && !self.is_pinned(taker)
+                    && let Some(donor) = self.donor_in(partition, taker, earlier)
+                {
+                    self.put(partition, donor, taker);
+                }
+            }
+        }
+    }
+
+    /// Returns the slot that `taker` can have: a gap, or an owner above its fair share, preferably the earlier donor.
+    fn donor_in(&self, partition: usize, taker: u32, earlier: &[NodeId]) -> Option<u32> {
+        if self.admits(partition, NOBODY, taker) {
+            return Some(NOBODY);
+        }
+        let can_give = |&donor: &u32| {
+            donor != NOBODY
+                && self.load(donor as usize) > ceil(self.fair[donor as usize])
+                && self.may_move(partition, donor, taker)
+        };
+        let donors = self.row(partition).iter().copied().filter(can_give);
+        donors.max_by_key(|&donor| {
+            let has_lost = !earlier.contains(&self.sites[donor as usize].id);
+            (has_lost, self.level(donor as usize))
+        })
+    }
+
     /// Step 2.
     fn fill_gaps(&mut self) {
         for partition in 0..self.partitions {
             while self.row(partition).contains(&NOBODY) {
-                let lowest = self
-                    .levels
-                    .iter()
-                    .map(|&(.., site)| site)
-                    .find(|&site| self.admits(partition, NOBODY, site));
+                let sites = self.levels.iter().map(|&(.., site)| site);
+                let mut eligible = sites.filter(|&site| self.admits(partition, NOBODY, site));
+                let free = eligible.clone().find(|&site| !self.is_pinned(site));
+                let lowest = free.or_else(|| eligible.next());
                 // While a slot is empty, an eligible site exists: outside the row and, if needed, in a missing zone.
                 let Some(site) = lowest else { break };
                 self.put(partition, NOBODY, site);
@@ -344,8 +404,21 @@ impl<'a> Rebalancer<'a> {
         let start = turn % held.len().max(1);
         let mut around = held[start..].iter().chain(&held[..start]);
         around
-            .find(|&&partition| self.admits(partition as usize, donor, taker))
+            .find(|&&partition| self.may_move(partition as usize, donor, taker))
             .map(|&partition| partition as usize)
+    }
+
+    /// Whether the partition may move from `donor` to `taker` for the sake of their loads.
+    fn may_move(&self, partition: usize, donor: u32, taker: u32) -> bool {
+        let is_frozen = self.constraints.frozen.get(partition) == Some(&true);
+        !is_frozen
+            && !self.is_pinned(donor)
+            && !self.is_pinned(taker)
+            && self.admits(partition, donor, taker)
+    }
+
+    fn is_pinned(&self, site: u32) -> bool {
+        self.constraints.pinned.get(site as usize) == Some(&true)
     }
 
     /// Whether `new` may replace `old` (or fill an empty slot): it is not an owner yet, and the required zones

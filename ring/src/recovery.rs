@@ -100,7 +100,8 @@ impl Config {
             .filter(|m| !self.is_excluded(m.id));
         next.cluster_version = ClusterVersion::LATEST;
         next.keep_unrecorded_quorums(self);
-        next.freeze_lost_buckets(&[]);
+        next.assume_hints_everywhere(self);
+        next.freeze_lost_buckets(&[], &[]);
         next.extensions.recoveries.0.push(Recovery {
             version: next.version,
             at_micros: now_micros,

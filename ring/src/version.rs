@@ -141,9 +141,11 @@ impl Config {
     /// a record in a new format before it has applied this config.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
-        Self {
+        let mut next = Self {
             cluster_version,
             ..self.reissued()
-        }
+        };
+        next.assume_hints_everywhere(self);
+        next
     }
 }

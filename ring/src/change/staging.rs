@@ -1,11 +1,9 @@
-//! Turns a list of ring changes into a joint config.
+//! Turns a list of ring changes into a joint config, which begins a change or amends the running one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{RingChange, StageError};
-use crate::config::{
-    Bucket, BucketId, Config, ConfigError, ConfigVersion, Member, NodeId, Quorum, RingVersion,
-};
+use super::{ChangeEnd, RingChange, RunningChange, StageError};
+use crate::config::{Bucket, BucketId, Config, ConfigError, Member, NodeId, Quorum};
 use crate::next_tables::target_tables;
 use crate::region::{Replicas, count_in};
 use crate::version::Feature;
@@ -22,13 +20,39 @@ pub fn stage(
     if config.target.is_some() {
         return Err(StageError::Running);
     }
+    stage_around(config, changes, waiting, &BTreeSet::new())
+}
+
+/// Like [`stage`], but the members in `absent` keep exactly their partitions, as far as zones and replica counts allow.
+///
+/// Joins, removals and replacements amend a running change, and an empty list only plans it again. New replicas keep
+/// their partitions where they can. If an amendment leaves nothing to change, the result aborts the change.
+///
+/// # Errors
+/// Names the invalid change and the reason.
+pub fn stage_around(
+    config: &Config,
+    changes: &[RingChange],
+    waiting: &BTreeMap<NodeId, Member>,
+    absent: &BTreeSet<NodeId>,
+) -> Result<Config, StageError> {
+    let may_amend = |change: &RingChange| {
+        use RingChange::{Join, Remove, Replace};
+        matches!(change, Join { .. } | Remove { .. } | Replace { .. })
+    };
+    if config.target.is_some() && !(config.is_amendable() && changes.iter().all(may_amend)) {
+        return Err(StageError::Running);
+    }
+    let members = config.target.as_ref().unwrap_or(&config.current);
     let mut staged = Staged {
-        members: config.current.iter().map(|m| (m.id, m.clone())).collect(),
+        members: members.iter().map(|m| (m.id, m.clone())).collect(),
         named: BTreeSet::new(),
-        abandoned: BTreeSet::new(),
-        target_n: BTreeMap::new(),
-        target_regions: BTreeMap::new(),
+        abandoned: config.abandoned.iter().copied().collect(),
+        target_n: config.target_n.iter().copied().collect(),
+        target_regions: config.target_regions.iter().cloned().collect(),
         buckets: config.buckets.clone(),
+        running: config.extensions.running_change.clone(),
+        absent,
     };
     for change in changes {
         staged.add(config, change, waiting)?;
@@ -47,33 +71,50 @@ pub fn stage(
         }
     }
     staged.settle_regions(config, &target)?;
-    if target == config.current && staged.target_n.is_empty() && staged.target_regions.is_empty() {
-        return Err(StageError::Nothing);
+    let keeps_members =
+        target == config.current && staged.target_n.is_empty() && staged.target_regions.is_empty();
+    if keeps_members && !staged.running.rebalances {
+        return config
+            .aborted(ChangeEnd::NoTargetQuorum)
+            .ok_or(StageError::Nothing);
     }
-    let version = ConfigVersion(config.version.0 + 1);
     let mut joint = Config {
-        version,
-        ring_version: RingVersion(version.0),
         target: Some(target),
         target_n: staged.target_n.into_iter().collect(),
         abandoned: staged.abandoned.into_iter().collect(),
         target_regions: staged.target_regions.into_iter().collect(),
+        target_tables: Vec::new(),
         buckets: staged.buckets,
-        ..config.clone()
+        ..config.reissued()
     };
+    joint.prune_recovering();
+    let has_new_rules = config.supports(Feature::AbsentMembers);
+    if has_new_rules {
+        let begun = config.change_begun().or(Some(joint.ring_version));
+        joint.extensions.running_change = RunningChange {
+            begun,
+            ..staged.running
+        };
+    }
     // Validate first too: computing the owners requires a valid config.
     joint.validate()?;
-    joint.count_lost_logs();
-    joint.freeze_lost_buckets(changes);
-    joint.target_tables = target_tables(&joint);
+    joint.count_lost_logs(config);
+    joint.freeze_lost_buckets(changes, &config.target_regions);
+    let nobody = BTreeSet::new();
+    let absent = if has_new_rules { absent } else { &nobody };
+    joint.target_tables = target_tables(&joint, config, absent);
     joint.validate()?;
     Ok(joint)
 }
 
 impl Config {
-    /// Makes each bucket read-only that loses all of its regions in this joint config, unless `changes` give it new
-    /// ones. Its data may not be allowed where it restarts.
-    pub(crate) fn freeze_lost_buckets(&mut self, changes: &[RingChange]) {
+    /// Makes each bucket read-only that loses all of its regions in this joint config, unless `changes` or the
+    /// change that they amend give it new ones. Its data may not be allowed where it restarts.
+    pub(crate) fn freeze_lost_buckets(
+        &mut self,
+        changes: &[RingChange],
+        amended: &[(BucketId, Replicas)],
+    ) {
         let target = self.target.as_ref();
         let Some(target) = target.filter(|_| self.supports(Feature::LostBuckets)) else {
             return;
@@ -83,6 +124,7 @@ impl Config {
             let placement = self.placement(bucket);
             placement.iter().all(|(it, _)| count_in(target, it) == 0)
                 && !changes.iter().any(is_moved)
+                && amended.iter().all(|(id, _)| *id != bucket.id)
         };
         let lost: Vec<_> = self
             .buckets
@@ -96,7 +138,7 @@ impl Config {
     }
 }
 
-struct Staged {
+struct Staged<'a> {
     members: BTreeMap<NodeId, Member>,
     named: BTreeSet<NodeId>,
     abandoned: BTreeSet<NodeId>,
@@ -104,9 +146,11 @@ struct Staged {
     target_regions: BTreeMap<BucketId, Replicas>,
     /// With the quorums that suit their target replicas.
     buckets: Vec<Bucket>,
+    running: RunningChange,
+    absent: &'a BTreeSet<NodeId>,
 }
 
-impl Staged {
+impl Staged<'_> {
     fn add(
         &mut self,
         config: &Config,
@@ -116,10 +160,22 @@ impl Staged {
         match change {
             RingChange::Join { node } => self.join(config, *node, waiting),
             RingChange::Leave { node } => self.remove_member(*node),
-            RingChange::Remove { node } => self.remove(*node),
+            RingChange::Remove { node } => self.remove(config, *node),
             RingChange::Replace { dead, by } => {
-                self.remove(*dead)?;
-                self.join(config, *by, waiting)
+                // A node that started without `--replace` has amended the change already.
+                let has_joined =
+                    config.is_joining(*by) && !self.running.replacements.contains_key(by);
+                self.replace(config, *dead, *by)?;
+                if has_joined {
+                    self.name(*by)
+                } else {
+                    self.join(config, *by, waiting)
+                }
+            }
+            RingChange::Rebalance => {
+                config.require(Feature::AbsentMembers)?;
+                self.running.rebalances = true;
+                Ok(())
             }
             RingChange::Reweigh { node, weight } => {
                 self.member(*node)?.weight = *weight;
@@ -161,7 +217,7 @@ impl Staged {
         waiting: &BTreeMap<NodeId, Member>,
     ) -> Result<(), StageError> {
         self.name(node)?;
-        if config.is_current(node) {
+        if config.member(node).is_some() {
             return Err(StageError::IsMember { node });
         }
         let member = waiting.get(&node).ok_or(StageError::NotWaiting { node })?;
@@ -177,9 +233,43 @@ impl Staged {
         }
     }
 
-    fn remove(&mut self, node: NodeId) -> Result<(), StageError> {
-        self.remove_member(node)?;
-        self.abandoned.insert(node);
+    /// Removes a dead member, even one that was leaving. Removing a joiner also cancels the replacement that it makes.
+    fn remove(&mut self, config: &Config, node: NodeId) -> Result<(), StageError> {
+        self.name(node)?;
+        config.member(node).ok_or(StageError::NoMember { node })?;
+        self.members.remove(&node);
+        if config.is_current(node) {
+            return self
+                .abandoned
+                .insert(node)
+                .then_some(())
+                .ok_or(StageError::Running);
+        }
+        let replaced = self.running.replacements.remove(&node);
+        if let Some(member) = replaced.and_then(|dead| config.member(dead)) {
+            self.abandoned.remove(&member.id);
+            self.members.insert(member.id, member.clone());
+        }
+        Ok(())
+    }
+
+    /// Makes room for `by`. If `dead` is a joiner or already has an absent replacement, `by` takes over that role.
+    fn replace(&mut self, config: &Config, dead: NodeId, by: NodeId) -> Result<(), StageError> {
+        self.name(dead)?;
+        config
+            .member(dead)
+            .ok_or(StageError::NoMember { node: dead })?;
+        let earlier = config.replacement_of(dead);
+        if earlier.is_some_and(|joiner| !self.absent.contains(&joiner)) {
+            return Err(StageError::Running);
+        }
+        let dropped = earlier.unwrap_or(dead);
+        self.members.remove(&dropped);
+        let inherited = self.running.replacements.remove(&dropped);
+        if let Some(member) = inherited.or(config.is_current(dead).then_some(dead)) {
+            self.abandoned.insert(member);
+            self.running.replacements.insert(by, member);
+        }
         Ok(())
     }
 
@@ -258,11 +348,12 @@ impl Staged {
         let abandoned = self.abandoned.iter();
         let dead: BTreeSet<&str> = abandoned.filter_map(|&id| config.region_of(id)).collect();
         for (at, bucket) in config.buckets.iter().enumerate() {
-            if let Some(replicas) = self.target_regions.get(&bucket.id) {
+            let planned = self.target_regions.get(&bucket.id);
+            if let Some(replicas) = planned.filter(|_| config.target.is_none()) {
                 replicas.check_fit(target)?;
                 continue;
             }
-            let placement = config.placement(bucket);
+            let placement = planned.cloned().unwrap_or_else(|| config.placement(bucket));
             let (kept, gone): (Vec<_>, Vec<_>) = placement
                 .iter()
                 .partition(|(region, _)| count_in(target, region) > 0);

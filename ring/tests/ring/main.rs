@@ -1,5 +1,6 @@
 //! Placement and balance of the ring.
 
+mod absent;
 mod history;
 mod placement;
 mod regions;

@@ -14,7 +14,7 @@ from pathlib import Path
 LAYERS = {
     "node/src": (
         "log_rate_limiter fair_pool memory_budget owned_task scheduling tcp "
-        "regions zones logs config pki status metrics monitor transport error"
+        "regions zones absence transfer_space logs config pki status metrics monitor transport error"
         " runtime side service http resp node self"
     ),
     "node/src/http": "context openapi render extract audit handlers routes server self",
@@ -30,7 +30,7 @@ LAYERS = {
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
         "agree clocks effects peers configs context apply history vote trust start join leave"
-        " recovery drive admin probe change self"
+        " recovery holders drive admin probe change self"
     ),
     "protocol/src/shard": (
         "settings topology effects foreground budget clock local"

@@ -5,8 +5,8 @@
 //! - There is one config per version. All are applied in order, and each is reported as applied
 //!   only once that is durable.
 //! - A node votes, proposes and serves only after its start check has passed.
-//! - Membership changes only through a joint config. The ring switches only after every target replica
-//!   has reported, for the joint ring version, that it has all the data that it gains (`drive.rs`).
+//! - Membership changes only through a joint config. The ring switches only after every member that gains
+//!   or loses a partition has reported, for the joint ring version, that its part is done (`drive.rs`).
 //!
 //! Sources: Lamport, "Paxos Made Simple" (2001), one instance per version; Ongaro, Ousterhout, "In
 //! Search of an Understandable Consensus Algorithm" (2014), section 6, for joint consensus. The
@@ -22,6 +22,7 @@ mod context;
 mod drive;
 mod effects;
 mod history;
+mod holders;
 mod join;
 mod leave;
 mod peers;
@@ -40,6 +41,7 @@ pub use self::start::Freshness;
 use self::agree::Verdict;
 use self::context::{Context, Phase};
 use self::effects::{After, Effects};
+use crate::io::admin::{ChangeWait, Obstacles};
 use crate::io::cluster::{
     BootstrapRefusal, ClusterEvent, ClusterInput, ClusterOutput, ClusterSettings, Persisted,
 };
@@ -60,6 +62,7 @@ pub struct Cluster {
     leaver: leave::Leaver,
     recovery: recovery::Recovery,
     drive: drive::Drive,
+    holders: holders::Holders,
     admin: admin::Admin,
     probes: probe::Probes,
     changes: change::Changes,
@@ -93,6 +96,7 @@ impl Cluster {
             leaver: leave::Leaver::default(),
             recovery: recovery::Recovery::new(ring.filter(|_| cx.settings.lost)),
             drive: drive::Drive::new(now.mono),
+            holders: holders::Holders::default(),
             admin: admin::Admin::new(now.mono),
             probes: probe::Probes::default(),
             changes: change::Changes::new(cx.fx.rng.next_u64()),
@@ -167,6 +171,12 @@ impl Cluster {
                 self.drive.on_covered(ring);
             }
             ClusterInput::Progress { ring, progress } => self.drive.on_own_progress(ring, progress),
+            ClusterInput::Obstacles {
+                ring,
+                shard,
+                obstacles,
+            } => self.drive.on_own_obstacles(ring, shard, obstacles),
+            ClusterInput::HintsCleared(ring) => self.holders.on_cleared(ring),
             ClusterInput::Admin(id, request) => self.admin().on_request(id, request),
             ClusterInput::Dialled(node, reached) => self.probes.on_dialled(cx, node, reached),
             ClusterInput::Propose(config) => {
@@ -202,6 +212,7 @@ impl Cluster {
             self.changes.deadline(),
             self.admin.deadline(),
             self.drive.deadline(),
+            self.holders.deadline(),
             self.recovery.deadline(),
             self.history.deadline(),
             self.joiner.rejoin_deadline(),
@@ -238,6 +249,13 @@ impl Cluster {
     #[must_use]
     pub fn data_format(&self) -> ClusterVersion {
         self.cx.fx.data_format()
+    }
+
+    /// Returns what the running ring change waits for, if this node drives it.
+    #[must_use]
+    pub fn change_waits(&self) -> Vec<ChangeWait> {
+        let latest = self.latest().filter(|_| self.drive.is_driving());
+        latest.map_or_else(Vec::new, |latest| self.drive.waits(&self.cx, latest))
     }
 
     fn admin(&mut self) -> admin::Handler<'_> {
@@ -341,7 +359,16 @@ impl Cluster {
             M::Learn { config } => cx.configs.on_learn(&mut cx.fx, &cx.peers, from, &config.0),
             M::Learned { version } => cx.peers.on_learned(from, version),
             M::Ask { ring, drives } => self.drive.on_ask(cx, from, ring, drives),
-            M::Progress { ring, progress } => self.drive.on_progress(cx, from, ring, progress),
+            M::Progress { ring, progress } => {
+                self.drive
+                    .on_progress(cx, from, ring, progress, Obstacles::default())
+            }
+            M::Waiting {
+                ring,
+                progress,
+                obstacles,
+            } => self.drive.on_progress(cx, from, ring, progress, obstacles),
+            M::HintsCleared { ring } => self.holders.on_report(cx, from, ring),
             M::Lost { above } => recovery::Recovery::on_lost(cx, votes, from, above),
             M::Recovered { ring } => recovery::Recovery::on_recovered(cx, votes, from, ring),
         }
@@ -366,6 +393,7 @@ impl Cluster {
         self.trust.raise_offset(cx, votes);
         self.changes.tick(cx, votes);
         self.drive.tick(cx, votes);
+        self.holders.tick(cx, votes);
         self.recovery.tick(cx);
         self.history.tick(cx);
         self.joiner.tick_rejoin(cx);
@@ -384,6 +412,8 @@ impl Cluster {
         for peer in peers {
             cx.ping(peer);
         }
+        cx.peers
+            .watch_applied(cx.configs.latest_version(), cx.now.mono);
         cx.report_round_trips();
         self.trust.evaluate(cx);
         cx.peers.store_bounds(&mut cx.fx);
@@ -525,6 +555,8 @@ impl Cluster {
             | M::Learned { .. }
             | M::Ask { .. }
             | M::Progress { .. }
+            | M::Waiting { .. }
+            | M::HintsCleared { .. }
             | M::Lost { .. }
             | M::Recovered { .. } => self
                 .latest()

@@ -357,4 +357,38 @@ mutants! {
     DeletedKeyKeepsEntry = 307,
     /// A write that arrives while the committer waits for a crowd is acknowledged as part of the previous group.
     GatheredWriteSkipped = 308,
+    /// A ring change waits for absent members that neither gain nor lose a partition.
+    SwitchAwaitsAbsent = 320,
+    /// A ring change skips an absent member that gains a partition.
+    SwitchSkipsGainer = 321,
+    /// A ring change skips an absent member that loses a partition.
+    SwitchSkipsLoser = 322,
+    /// A transfer does not merge from the replica that loses the partition.
+    LoserUnread = 323,
+    /// A ring change that lowers a replica count skips half of the remaining replicas.
+    ShrinkUnchecked = 324,
+    /// A ring change switches to a ring in which most members are absent.
+    TargetMajorityUnchecked = 325,
+    /// A ring change that waits for an absent member is not amended.
+    ChangeNotAmended = 326,
+    /// An amended ring change keeps the reports of its earlier plan.
+    AmendmentKeepsReports = 327,
+    /// A moving partition has no fallback replicas.
+    NoFallbacksWhileMoving = 328,
+    /// A new replica also counts as the fallback of another target replica.
+    FallbackCountsTwice = 329,
+    /// A hint whose recipients are partly down is deleted once any replica has it.
+    HintDeliveredToMinority = 330,
+    /// A floor raise waits for every member.
+    FloorAwaitsAllMembers = 331,
+    /// A floor raise does not ask the fallback replicas.
+    FallbacksUnasked = 332,
+    /// A ring change does not list the former fallback replicas.
+    HoldersNotRecorded = 333,
+    /// A former fallback replica reports its hints as delivered while it holds some.
+    HolderReleasedWithHints = 334,
+    /// A report that hints are delivered counts under a later ring version.
+    StaleHolderReport = 335,
+    /// A new fallback replica inherits only the close, not the promise.
+    PromiseNotInherited = 336,
 }

@@ -234,6 +234,7 @@ impl Shard {
                 self.hints.on_spare_space(&self.topo.settings, bytes);
                 self.holder.on_spare_space(local!(self), bytes);
             }
+            Input::TransferAllowance(bytes) => self.repair.on_allowance(&self.topo.settings, bytes),
             Input::EndSnapshots => self.holder.end_all(local!(self)),
             Input::ClockTrusted(trusted) => {
                 self.clock.set_trusted(trusted);
@@ -500,7 +501,8 @@ impl Shard {
         self.replica.expire_watches(self.now.mono);
         self.early.housekeeping(self.now.mono);
         self.hints.housekeeping(cx!(self));
-        self.repair.housekeeping(local!(self));
+        let hinted: Vec<_> = self.hints.counted_targets().collect();
+        self.repair.housekeeping(local!(self), &hinted);
         self.gc.housekeeping(local!(self));
         self.indexer.advance(local!(self));
         let recovering = if self.sweeper.is_active(&self.topo) {

@@ -13,7 +13,7 @@ mod upgrade;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use torc_ring::change::{StageError, stage};
+use torc_ring::change::{StageError, stage_around};
 use torc_ring::{ChangeEnd, Config, ConfigVersion, Member, NodeId, RingChange};
 
 use super::context::Context;
@@ -190,7 +190,7 @@ impl Handler<'_> {
                 Ok(())
             }
             AdminRequest::Commit { changes, version } => {
-                check_version(version, &latest)?;
+                self.check_plan_version(version, &latest)?;
                 let joint = self.staged(&latest, &changes)?;
                 self.propose_for(id, latest, joint)
             }
@@ -243,6 +243,20 @@ impl Handler<'_> {
         }
     }
 
+    /// Like [`check_version`], but ignores the configs that only release hint holders. They follow each ring change by
+    /// themselves, and alter no plan.
+    fn check_plan_version(
+        &self,
+        version: Option<ConfigVersion>,
+        latest: &Config,
+    ) -> Result<(), AdminError> {
+        check_version(version, latest).or_else(|moved| {
+            let planned = version.and_then(|version| self.cx.configs.at(version));
+            let is_same = planned.is_some_and(|it| it.differs_only_in_hint_holders(latest));
+            is_same.then_some(()).ok_or(moved)
+        })
+    }
+
     fn staged(
         &mut self,
         latest: &Arc<Config>,
@@ -256,7 +270,7 @@ impl Handler<'_> {
             }
         }
         let waiting = self.admin.waiting(self.cx.now.mono);
-        match stage(latest, changes, &waiting) {
+        match stage_around(latest, changes, &waiting, &self.cx.absent_members(latest)) {
             Err(StageError::Running) => Err(AdminError::Busy(Box::new(self.status(latest)))),
             staged => Ok(staged?),
         }
@@ -418,6 +432,8 @@ impl Handler<'_> {
                 .filter(|(member, at)| is_waiting(latest, member, *at, self.cx.now))
                 .map(|(member, _)| member.clone())
                 .collect(),
+            waits: self.drive.waits(self.cx, latest),
+            absent: self.cx.absent_members(latest),
             config: Arc::clone(latest),
         }
     }

@@ -2,12 +2,12 @@
 //!
 //! A node leads one change at a time. It gathers joins that arrive together, probes the joiners'
 //! reachability without storing anything, and proposes a joint config, which [`super::drive`]
-//! completes. If any step fails, the joiners retry.
+//! completes. If a change is running, that config amends it. If any step fails, the joiners retry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::change::stage;
+use torc_ring::change::stage_around;
 use torc_ring::config::{MEMBERS_MAX, WEIGHT_MAX, is_node_name};
 use torc_ring::region::is_region_name;
 use torc_ring::{
@@ -112,7 +112,8 @@ enum Step {
     Proposing,
 }
 
-/// Returns why `member` cannot join `config`, if so. It may reuse the name and address of `dead`.
+/// Returns why `member` cannot join `config`, if so. It may reuse the name and address of `dead`, and
+/// those of an earlier replacement for it.
 fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<JoinRefusal> {
     let address_is_valid = |address: &str| !address.is_empty() && address.len() <= ADDRESS_LEN_MAX;
     let is_valid = is_node_name(&member.name)
@@ -127,7 +128,18 @@ fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<
     if let Some(refusal) = region_refusal(config, member, dead) {
         return Some(refusal);
     }
-    let others = || config.all_members().filter(|other| Some(other.id) != dead);
+    let is_superseded = |other: NodeId| {
+        dead.is_some_and(|dead| {
+            other == dead
+                || config.replacement_of(dead) == Some(other)
+                || config.replacement_of(other) == Some(dead)
+        })
+    };
+    let others = || {
+        config
+            .all_members()
+            .filter(|other| !is_superseded(other.id))
+    };
     if others().any(|other| other.name == member.name) {
         return Some(JoinRefusal::NameTaken {
             name: member.name.clone(),
@@ -138,7 +150,7 @@ fn refusal_of(config: &Config, member: &Member, dead: Option<NodeId>) -> Option<
             address: member.peer.clone(),
         });
     }
-    let count = config.current.len();
+    let count = config.all_members().count();
     (count >= MEMBERS_MAX).then_some(JoinRefusal::TooManyMembers {
         count: count as u32,
     })
@@ -245,11 +257,11 @@ impl Changes {
             return;
         }
         let can_begin = version == latest.version
-            && latest.target.is_none()
+            && (latest.target.is_none() || latest.is_amendable())
             && cx.configs.is_settled()
             && votes.is_quiet()
             && self.running.is_none()
-            && self.gathered.len() < JOINERS_MAX.min(MEMBERS_MAX - latest.current.len());
+            && self.gathered.len() < JOINERS_MAX.min(MEMBERS_MAX - latest.all_members().count());
         if !can_begin {
             cx.fx.send(from, ClusterMessage::JoinBusy);
             return;
@@ -268,11 +280,19 @@ impl Changes {
             return Ok(None);
         };
         let id = name.parse::<NodeId>().ok();
-        let mut members = config.current.iter();
-        match members.find(|m| m.name == name || Some(m.id) == id) {
-            None => Err(JoinRefusal::NoSuchMember { name }),
-            Some(member) if cx.is_alive(member.id) => Err(JoinRefusal::Alive { name }),
-            Some(member) => Ok(Some(member.id)),
+        let mut members = config.all_members();
+        let Some(dead) = members.find(|m| m.name == name || Some(m.id) == id) else {
+            return Err(JoinRefusal::NoSuchMember { name });
+        };
+        if cx.is_alive(dead.id) {
+            return Err(JoinRefusal::Alive { name });
+        }
+        let earlier = config.replacement_of(dead.id).filter(|&it| cx.is_alive(it));
+        match earlier.and_then(|it| config.member(it)) {
+            Some(joiner) => Err(JoinRefusal::Alive {
+                name: joiner.name.clone(),
+            }),
+            None => Ok(Some(dead.id)),
         }
     }
 
@@ -438,7 +458,8 @@ impl Changes {
             .joiners
             .iter()
             .map(|(&node, joiner)| (node, joiner.member.clone()));
-        let staged = stage(&change.base, &changes, &waiting.collect());
+        let absent = cx.absent_members(&change.base);
+        let staged = stage_around(&change.base, &changes, &waiting.collect(), &absent);
         let Ok(proposed) = staged else {
             self.postpone_change(cx);
             return;

@@ -1,5 +1,6 @@
 //! The state that every protocol component borrows for a call, and the queries that they share.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use torc_ring::{ClusterId, Config, Member, NodeId};
@@ -74,6 +75,23 @@ impl Context {
     /// Whether the member was heard from recently.
     pub(super) fn is_alive(&self, node: NodeId) -> bool {
         node == self.node || self.peers.heard_within(node, ALIVE, self.now.mono)
+    }
+
+    /// Returns since when the member has been silent or stalled; `None` if it takes part.
+    pub(super) fn absent_since(&self, node: NodeId) -> Option<Mono> {
+        if self.is_alive(node) {
+            return self.peers.stalled_since(node, self.now.mono);
+        }
+        let since = self.peers.heard_at(node).or(self.peers.behind_since(node));
+        Some(since.unwrap_or(self.now.mono))
+    }
+
+    /// Returns the members that a plan must not rely on.
+    pub(super) fn absent_members(&self, config: &Config) -> BTreeSet<NodeId> {
+        let members = config.all_members().map(|member| member.id);
+        members
+            .filter(|&node| self.absent_since(node).is_some())
+            .collect()
     }
 
     pub(super) fn reaches_majority(&self, config: &Config) -> bool {

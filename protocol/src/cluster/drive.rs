@@ -1,21 +1,26 @@
-//! Drives the joint phase: tracks progress, switches when all members are complete, and aborts when
-//! the target ring is unreachable.
+//! Drives the joint phase: tracks progress, switches when the members are complete, amends the plan when it waits
+//! for absent members, and aborts when the target ring is unreachable.
 //!
 //! Invariants:
-//! - a switch is proposed only when **every** target member and every leaving member has directly
-//!   reported completion for this ring version;
+//! - a switch is proposed only when every member that it needs has directly reported completion for this ring
+//!   version (`reports.rs`). All others are absent, and keep exactly their partitions;
 //! - an abort needs only the current members;
 //! - the node that committed the change drives it. If no driver is heard from, any other current member
-//!   takes over after a jittered delay. Two drivers are harmless: they propose the same config.
+//!   takes over after a jittered delay. Two drivers are harmless: each of their proposals is safe.
+
+mod amend;
+mod reports;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{ChangeEnd, Config, NodeId, PartitionId, Quorum, Ring, RingVersion};
+use torc_ring::{ChangeEnd, Config, Feature, NodeId, PartitionId, Quorum, Ring, RingVersion};
 
+use self::amend::Amender;
+use self::reports::{Reports, reporters};
 use super::context::{Context, RESEND};
 use super::vote::Votes;
-use crate::io::admin::Progress;
+use crate::io::admin::{ChangeWait, Obstacles, Progress};
 use crate::io::cluster::ClusterEvent;
 use crate::mutant::Mutant;
 use crate::types::time::{Mono, SECOND};
@@ -35,35 +40,56 @@ pub(super) struct Drive {
     /// The joint ring version; 0 outside a joint phase.
     ring: RingVersion,
     since: Mono,
+    /// The ring version under which the change began, and when this node learned of it. Amendments keep both.
+    begun: Option<(RingVersion, Mono)>,
     driving: bool,
     /// When this node takes over, unless it hears from a driver first.
     take_over_at: Mono,
     ask_at: Mono,
     /// Progress is polled until this time because of a status request.
     watched_until: Mono,
-    reported: BTreeMap<NodeId, Progress>,
+    reports: Reports,
+    amender: Amender,
     /// The joint config, kept to compute `owners` lazily: few changes stall long enough to need them.
     joint: Option<Arc<Config>>,
     /// The distinct pairs of current and target replica sets of the moving partitions.
     owners: Vec<(Owners, Owners)>,
     check_at: Mono,
-    own: (RingVersion, Progress),
+    own: Own,
     changed: bool,
 }
 
 /// A partition's replicas, and how many are needed to serve it: the read or write quorum, capped at a majority.
 type Owners = (Vec<NodeId>, usize);
 
-/// The members that must report completion before a switch: target members and those leaving gracefully.
-fn needed(config: &Config) -> impl Iterator<Item = NodeId> + '_ {
-    let target = config.target.iter().flatten().map(|member| member.id);
-    let stays = |id: NodeId| config.target.iter().flatten().any(|m| m.id == id);
-    let leavers = config
-        .current
-        .iter()
-        .map(|member| member.id)
-        .filter(move |id| !stays(*id) && !config.abandoned.contains(id));
-    target.chain(leavers)
+/// This node's part in the change with this ring version.
+#[derive(Debug, Default)]
+struct Own {
+    ring: RingVersion,
+    progress: Progress,
+    /// By shard.
+    obstacles: BTreeMap<u8, Obstacles>,
+}
+
+impl Own {
+    /// Returns the state under `ring`, unless that is outdated.
+    fn at(&mut self, ring: RingVersion) -> Option<&mut Self> {
+        if self.ring < ring {
+            *self = Self {
+                ring,
+                ..Self::default()
+            };
+        }
+        (self.ring == ring).then_some(self)
+    }
+
+    fn obstacles(&self) -> Obstacles {
+        let shards = self.obstacles.values();
+        Obstacles {
+            nodes: shards.clone().flat_map(|it| &it.nodes).copied().collect(),
+            disk_space: shards.clone().any(|it| it.disk_space),
+        }
+    }
 }
 
 impl Drive {
@@ -75,17 +101,27 @@ impl Drive {
             take_over_at: now,
             ask_at: now,
             watched_until: Mono(0),
-            reported: BTreeMap::new(),
+            begun: None,
+            reports: Reports::default(),
+            amender: Amender::default(),
             joint: None,
             owners: Vec::new(),
             check_at: now,
-            own: (RingVersion(0), Progress::default()),
+            own: Own::default(),
             changed: false,
         }
     }
 
     pub(super) fn reported(&self, node: NodeId) -> Option<Progress> {
-        self.reported.get(&node).copied()
+        self.reports.of(node)
+    }
+
+    pub(super) fn is_driving(&self) -> bool {
+        self.driving
+    }
+
+    pub(super) fn waits(&self, cx: &Context, config: &Config) -> Vec<ChangeWait> {
+        self.reports.waits(cx, config)
     }
 
     pub(super) fn deadline(&self) -> Option<Mono> {
@@ -107,43 +143,46 @@ impl Drive {
         if ring == self.ring {
             return;
         }
-        let take_over_at = if led {
+        let begun = config.change_begun().map(|begun| {
+            let known = self.begun.filter(|(earlier, _)| *earlier == begun);
+            known.unwrap_or((begun, cx.now.mono))
+        });
+        let continues = begun.is_some() && begun == self.begun;
+        let take_over_at = if led || (continues && self.driving) {
             cx.now.mono
         } else {
             cx.jitter(DRIVE_AFTER.0, DRIVE_AFTER.1)
         };
-        let own = self.own;
-        *self = Self {
-            ring,
-            take_over_at,
-            own,
-            check_at: cx.now.mono.plus(SECOND),
-            joint: Some(Arc::clone(config)),
-            ..Self::new(cx.now.mono)
-        };
+        let earlier = std::mem::replace(self, Self::new(cx.now.mono));
+        (self.ring, self.begun, self.own) = (ring, begun, earlier.own);
+        (self.take_over_at, self.check_at) = (take_over_at, cx.now.mono.plus(SECOND));
+        self.joint = Some(Arc::clone(config));
+        if continues && cx.fx.has(Mutant::AmendmentKeepsReports) {
+            self.reports = earlier.reports;
+        }
     }
 
     /// Records that this node's shards have all the data that it gains under `ring`.
     pub(super) fn on_covered(&mut self, ring: RingVersion) {
-        if self.own.0 < ring {
-            self.own = (ring, Progress::default());
-        }
-        if self.own.0 == ring {
-            self.own.1.covered = true;
+        if let Some(own) = self.own.at(ring) {
+            own.progress.covered = true;
             self.changed = true;
         }
     }
 
     pub(super) fn on_own_progress(&mut self, ring: RingVersion, progress: Progress) {
-        if self.own.0 <= ring {
-            let covered = self.own.0 == ring && self.own.1.covered;
-            self.own = (
-                ring,
-                Progress {
-                    covered,
-                    ..progress
-                },
-            );
+        if let Some(own) = self.own.at(ring) {
+            let covered = own.progress.covered;
+            own.progress = Progress {
+                covered,
+                ..progress
+            };
+        }
+    }
+
+    pub(super) fn on_own_obstacles(&mut self, ring: RingVersion, shard: u8, obstacles: Obstacles) {
+        if let Some(own) = self.own.at(ring) {
+            own.obstacles.insert(shard, obstacles);
         }
     }
 
@@ -158,19 +197,26 @@ impl Drive {
         if drives && from != cx.node && ring == self.ring && !self.driving {
             self.take_over_at = cx.jitter(DRIVE_AFTER.0, DRIVE_AFTER.1);
         }
-        let applied = cx
-            .configs
-            .applied_config()
-            .map(|config| config.ring_version);
-        if applied != Some(ring) {
+        let applied = cx.configs.applied_config();
+        let Some(applied) = applied.filter(|config| config.ring_version == ring) else {
             return;
-        }
-        let progress = match self.own {
-            (own, progress) if own == ring || cx.fx.has(Mutant::StaleCompletion) => progress,
-            _ => Progress::default(),
         };
-        cx.fx
-            .send(from, ClusterMessage::Progress { ring, progress });
+        let (progress, obstacles) = if self.own.ring == ring || cx.fx.has(Mutant::StaleCompletion) {
+            (self.own.progress, self.own.obstacles())
+        } else {
+            Default::default()
+        };
+        let message =
+            if obstacles != Obstacles::default() && applied.supports(Feature::AbsentMembers) {
+                ClusterMessage::Waiting {
+                    ring,
+                    progress,
+                    obstacles,
+                }
+            } else {
+                ClusterMessage::Progress { ring, progress }
+            };
+        cx.fx.send(from, message);
     }
 
     pub(super) fn on_progress(
@@ -179,17 +225,14 @@ impl Drive {
         from: NodeId,
         ring: RingVersion,
         progress: Progress,
+        mut obstacles: Obstacles,
     ) {
         let this_one = ring == self.ring || cx.fx.has(Mutant::StaleCompletion);
         if this_one && self.ring > RingVersion(0) {
-            let reported = self.reported.entry(from).or_default();
-            // Completion is permanent, even if the node restarts and its counters reset.
-            let covered = reported.covered || progress.covered;
-            *reported = Progress {
-                covered,
-                ..progress
-            };
-            self.changed |= covered;
+            let is_member = |node: NodeId| cx.latest().is_some_and(|it| it.member(node).is_some());
+            obstacles.nodes.retain(|&node| is_member(node));
+            self.reports.record(cx.now.mono, from, progress, obstacles);
+            self.changed |= self.reports.is_covered(from);
         }
     }
 
@@ -205,11 +248,7 @@ impl Drive {
     }
 
     pub(super) fn is_complete(&self, cx: &Context, config: &Config) -> bool {
-        let covered = |id: &NodeId| self.reported(*id).is_some_and(|p| p.covered);
-        if cx.fx.has(Mutant::SwitchEarly) {
-            return needed(config).any(|id| covered(&id));
-        }
-        needed(config).all(|id| covered(&id))
+        self.reports.allow_switch(cx, config)
     }
 
     pub(super) fn tick(&mut self, cx: &mut Context, votes: &mut Votes) {
@@ -243,24 +282,53 @@ impl Drive {
             }
             if self.driving {
                 self.propose_switch(cx, votes, &latest);
+                let began = self.begun.map(|(_, at)| at);
+                self.amend(cx, votes, &latest, began);
             }
         }
     }
 
+    /// Proposes a plan without the members for which the change has waited too long. Returns whether there is one.
+    fn amend(
+        &mut self,
+        cx: &mut Context,
+        votes: &mut Votes,
+        latest: &Config,
+        began: Option<Mono>,
+    ) -> bool {
+        if votes.is_proposing() {
+            return false;
+        }
+        let Some(next) = self.amender.next(cx, &self.reports, latest, began) else {
+            return false;
+        };
+        let ring = latest.ring_version;
+        let event = if next.target.is_some() {
+            let absent = self.reports.blockers(cx, latest).into_keys().collect();
+            ClusterEvent::Amending { ring, absent }
+        } else {
+            ClusterEvent::TargetLost { ring }
+        };
+        if votes.propose(cx, Arc::new(next)) {
+            cx.fx.event(event);
+        }
+        true
+    }
+
     fn ask_progress(&mut self, cx: &mut Context, latest: &Arc<Config>) {
-        let members: BTreeSet<NodeId> = needed(latest).collect();
+        let members: BTreeSet<NodeId> = reporters(latest).collect();
         let every = RESEND * (1 + members.len() as u64 / ASK_MEMBERS);
         self.ask_at = cx.now.mono.plus(every);
         let (ring, drives) = (self.ring, self.driving);
         for member in members {
-            if !self.reported(member).is_some_and(|p| p.covered) {
+            if !self.reports.is_covered(member) {
                 cx.fx.send(member, ClusterMessage::Ask { ring, drives });
             }
         }
         // Also poll the completed current members, so that they know there is a driver.
         let others: Vec<NodeId> = latest.current.iter().map(|member| member.id).collect();
         for member in others {
-            if drives && self.reported(member).is_some_and(|p| p.covered) {
+            if drives && self.reports.is_covered(member) {
                 cx.fx.send(member, ClusterMessage::Ask { ring, drives });
             }
         }
@@ -270,7 +338,12 @@ impl Drive {
         if votes.is_proposing() || !self.is_complete(cx, latest) {
             return;
         }
-        let Some(next) = latest.switched() else {
+        let next = if cx.fx.has(Mutant::HoldersNotRecorded) {
+            latest.switched()
+        } else {
+            latest.completed()
+        };
+        let Some(next) = next else {
             return;
         };
         if votes.propose(cx, Arc::new(next)) {
@@ -284,8 +357,8 @@ impl Drive {
         }
     }
 
-    /// Aborts the change if a partition's target replicas stay unreachable, which makes it
-    /// unavailable. Does not abort if its current replicas could not serve it either. Relies only
+    /// Amends or else aborts the change if a partition's target replicas stay unreachable, which makes it
+    /// unavailable. Does neither if its current replicas could not serve it either. Relies only
     /// on this node's own view of liveness, and only while it reaches a majority that could decide.
     fn check_target(&mut self, cx: &mut Context, votes: &mut Votes, latest: &Arc<Config>) {
         // Wait long enough to have heard from every live member.
@@ -309,7 +382,10 @@ impl Drive {
         if !lost {
             // The target is reachable again.
             votes.withdraw(&back);
-        } else if !votes.is_proposing() && may_abort(cx, latest) {
+        } else if !votes.is_proposing()
+            && may_abort(cx, latest)
+            && !self.amend(cx, votes, latest, None)
+        {
             cx.fx.event(ClusterEvent::TargetLost {
                 ring: latest.ring_version,
             });

@@ -45,9 +45,9 @@ impl Leaver {
             return;
         }
         // This node was a joiner and never became a current member.
-        let operator = applied
-            .last_change
-            .is_some_and(|last| last.end == ChangeEnd::Aborted);
+        // While a change runs, an amendment has dropped it, and `last_change` is an earlier one.
+        let last = applied.last_change.filter(|_| applied.target.is_none());
+        let operator = last.is_some_and(|last| last.end == ChangeEnd::Aborted);
         if operator {
             cx.phase = Phase::Removed;
             cx.fx

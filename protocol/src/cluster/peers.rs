@@ -19,6 +19,8 @@ const PING_PEERS: u64 = 64;
 /// A peer's bound is persisted once it has risen by this much, in microseconds. Memory always holds
 /// the newest, so a smaller rollback goes unnoticed only if all reachable members have restarted.
 const BOUND_STEP: u64 = 60 * SECOND;
+/// A peer that lags behind the newest config counts as stalled once it has applied none for this long, in microseconds.
+const STALLED_AFTER: u64 = 30 * SECOND;
 /// Maximum number of foreign nodes that are remembered so that each is reported only once.
 const FOREIGN_MAX: usize = 64;
 
@@ -37,6 +39,9 @@ pub(super) struct Peers {
 #[derive(Debug, Default)]
 struct Peer {
     decided: ConfigVersion,
+    applied: ConfigVersion,
+    /// The time since which it has had a config to apply, and has applied none.
+    behind_since: Option<Mono>,
     bound: Hlc,
     bound_durable: Hlc,
     ping: Option<(u64, Mono)>,
@@ -88,6 +93,24 @@ impl Peers {
         let patience = micros.max(3 * self.ping_every());
         self.heard_at(node)
             .is_some_and(|at| now.since(at) <= patience)
+    }
+
+    /// Starts the clock for the peers that have not applied `latest`.
+    pub(super) fn watch_applied(&mut self, latest: ConfigVersion, now: Mono) {
+        for peer in self.known.values_mut().filter(|peer| peer.applied < latest) {
+            peer.behind_since.get_or_insert(now);
+        }
+    }
+
+    /// The time since which the member has had a config to apply, and has applied none.
+    pub(super) fn behind_since(&self, node: NodeId) -> Option<Mono> {
+        self.known.get(&node)?.behind_since
+    }
+
+    /// Like [`Self::behind_since`], if that is so long ago that its disk must be hung.
+    pub(super) fn stalled_since(&self, node: NodeId, now: Mono) -> Option<Mono> {
+        self.behind_since(node)
+            .filter(|&since| now.since(since) > STALLED_AFTER)
     }
 
     /// The newest config version that the member is known to have decided.
@@ -238,6 +261,9 @@ impl Peers {
     pub(super) fn on_standing(&mut self, from: NodeId, standing: Standing) {
         if let Some(peer) = self.known.get_mut(&from) {
             peer.decided = peer.decided.max(standing.decided);
+            if standing.applied > peer.applied {
+                (peer.applied, peer.behind_since) = (standing.applied, None);
+            }
             peer.bound = peer.bound.max(standing.bound);
         }
     }

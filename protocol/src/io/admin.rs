@@ -15,7 +15,7 @@ use torc_ring::{
     RingVersion,
 };
 
-pub use crate::wire::cluster::Progress;
+pub use crate::wire::cluster::{Obstacles, Progress};
 
 /// Identifies an admin request for the shell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -219,6 +219,41 @@ pub struct Status {
     pub last: Option<LastChange>,
     /// Nodes that recently sent this node a join request.
     pub waiting: Vec<Member>,
+    /// What the running change waits for.
+    pub waits: Vec<ChangeWait>,
+    /// The members that are down or stalled. A new plan leaves their partitions alone.
+    pub absent: BTreeSet<NodeId>,
+}
+
+/// A reason why the running ring change cannot finish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ChangeWait {
+    /// It needs this member, which does not respond.
+    Down(NodeId),
+    /// It needs this member, which responds but applies no config.
+    Stalled(NodeId),
+    /// A member cannot exchange data with another one that it needs.
+    Unreachable {
+        /// The member that is needed.
+        node: NodeId,
+        /// The member that needs it.
+        by: NodeId,
+    },
+    /// This member has paused its transfer, to leave disk space to clients.
+    DiskSpace(NodeId),
+}
+
+impl ChangeWait {
+    /// Returns the member that the change waits for.
+    #[must_use]
+    pub fn node(self) -> NodeId {
+        match self {
+            Self::Down(node)
+            | Self::Stalled(node)
+            | Self::DiskSpace(node)
+            | Self::Unreachable { node, .. } => node,
+        }
+    }
 }
 
 /// The phase of a ring change.

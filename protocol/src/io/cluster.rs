@@ -281,6 +281,17 @@ pub enum ClusterInput {
         /// The progress; `covered` is ignored.
         progress: Progress,
     },
+    /// What keeps one of this node's shards from finishing, replacing its previous report.
+    Obstacles {
+        /// The joint ring version.
+        ring: RingVersion,
+        /// The shard's index.
+        shard: u8,
+        /// What it waits for.
+        obstacles: crate::io::admin::Obstacles,
+    },
+    /// All shards have reported [`crate::io::shard::Output::HintsCleared`] for this ring version.
+    HintsCleared(RingVersion),
     /// An admin request. Answered by one [`ClusterOutput::AdminReply`].
     Admin(AdminId, AdminRequest),
     /// The answer to [`ClusterOutput::Dial`].
@@ -430,6 +441,13 @@ pub enum ClusterEvent {
     Switching {
         /// The joint ring version.
         ring: RingVersion,
+    },
+    /// The running change has waited too long for these members, and this node proposes a plan without them.
+    Amending {
+        /// The joint ring version.
+        ring: RingVersion,
+        /// The members.
+        absent: Vec<NodeId>,
     },
     /// Too few target replicas have been reachable for too long, and this node proposes to abort
     /// the change.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_ring::placement::Ring;
-use torc_ring::{Bucket, BucketId, Config, NodeId, PartitionId, ReadRepair};
+use torc_ring::{Bucket, BucketId, Config, Feature, NodeId, Owners, PartitionId, ReadRepair};
 
 use crate::io::client::{ClientReply, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
@@ -67,6 +67,19 @@ impl View {
         is_internal_name(&key.key) && key.token != self.ring.token(key.bucket, &key.key)
     }
 
+    /// Whether `node` may act as the fallback for `replica`, if it is one of the partition's fallback replicas.
+    /// While the partition moves, one disk must not count twice in the target ring.
+    #[must_use]
+    pub fn may_stand_in_for(&self, owners: Owners<'_>, node: NodeId, replica: NodeId) -> bool {
+        let counts_once = |target: &[NodeId]| {
+            self.config.supports(Feature::AbsentMembers)
+                && !(target.contains(&node) && target.contains(&replica))
+        };
+        owners.current.contains(&replica)
+            && owners.target.is_none_or(counts_once)
+            && self.may_stand_in(node)
+    }
+
     /// Whether `node` may act as a fallback replica. A leaving node may not, because it would have
     /// to deliver those hints first.
     #[must_use]
@@ -100,6 +113,9 @@ pub enum Input {
     Liveness(Vec<NodeId>),
     /// The free bytes of the node's disk beyond its reserve. Hints and snapshots are limited to a part of them.
     SpareSpace(u64),
+    /// The bytes that this node may store for partitions that it gains, until the next such input. Without one,
+    /// there is no limit.
+    TransferAllowance(u64),
     /// End this node's snapshots, because they keep data that is to be erased.
     EndSnapshots,
     /// This node's clock is (not) within the allowed drift of the majority's.
@@ -160,6 +176,11 @@ pub enum Output {
     Drained(torc_ring::RingVersion),
     /// All data that this shard gains under this joint ring version is durable. Emitted once.
     Covered(torc_ring::RingVersion),
+    /// What keeps this shard from finishing under this joint ring version. Emitted when it changes.
+    Obstacles(torc_ring::RingVersion, crate::io::admin::Obstacles),
+    /// The config of this ring version lists this node as a hint holder, and this shard has no counted hint of those
+    /// partitions. Emitted once.
+    HintsCleared(torc_ring::RingVersion),
     /// A peer knows a newer config than this shard; the cluster machine should fetch it.
     NewerConfig(NodeId, torc_ring::ConfigVersion),
     /// For metrics and logs.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{NodeId, PartitionId, RingVersion, Token};
 
+use self::former::CountedPartitions;
 use self::latest::Latest;
 use self::store::NewHint;
 use crate::io::shard::Event;
@@ -19,10 +20,12 @@ use crate::io::store::{
 use crate::shard::effects::{Cx, Notice, Owner};
 use crate::shard::settings::ShardSettings;
 use crate::types::time::{Mono, SECOND};
-use crate::wire::message::{OpId, RecordKey};
+use crate::wire::message::OpId;
 
 mod deliver;
+mod former;
 mod latest;
+mod recipients;
 mod stand_in;
 mod store;
 mod sweep;
@@ -59,6 +62,8 @@ pub(crate) struct Hints {
     shed_up_to: u64,
     /// Hints on disk or being written that counted towards a write quorum.
     counted: u64,
+    /// The ring version for which [`crate::io::shard::Output::HintsCleared`] was last emitted.
+    cleared: RingVersion,
 }
 
 #[derive(Debug, Default)]
@@ -67,6 +72,8 @@ struct TargetHints {
     bytes: u64,
     /// The number of pending hints that counted towards a write quorum.
     counted: u64,
+    /// The partitions of those hints.
+    counted_in: CountedPartitions,
     /// The slots that have hints.
     slots: BTreeMap<u8, Slot>,
     /// Hints that others have made unnecessary. They are not deleted while a batch or a sweep may hold them.
@@ -212,6 +219,12 @@ impl Hints {
         self.counted
     }
 
+    /// Returns the targets of counted hints.
+    pub(crate) fn counted_targets(&self) -> impl Iterator<Item = NodeId> {
+        let counted = self.targets.iter().filter(|(_, target)| target.counted > 0);
+        counted.map(|(&node, _)| node)
+    }
+
     /// Returns each target that has hints, with a time in microseconds that is no later than any of their writes, nor
     /// than those of the hints that they have replaced since this node started.
     pub(crate) fn oldest(&self) -> impl Iterator<Item = (NodeId, u64)> {
@@ -315,6 +328,7 @@ impl Hints {
         for target in targets {
             self.deliver(cx, target);
         }
+        self.report_cleared(cx);
         let is_member = |node| {
             let view = cx.topo.view.as_ref();
             view.is_some_and(|view| view.config.member(node).is_some())
@@ -428,9 +442,13 @@ impl Hints {
                 why = RemovalReason::Replaced;
             }
         }
-        let id = cx
-            .fx
-            .commit(Owner::Handoff, Write::HintDelete { at }, Sync::Policy);
+        // A counted hint that came back after a power loss might be below a floor, and could never be delivered.
+        let sync = if size.counted {
+            Sync::Fsync
+        } else {
+            Sync::Policy
+        };
+        let id = cx.fx.commit(Owner::Handoff, Write::HintDelete { at }, sync);
         self.commits.insert(id, Pending::Delete { at, size, why });
     }
 
@@ -475,36 +493,6 @@ impl Pending {
             Self::Delete { at, .. } => *at,
         }
     }
-}
-
-/// Returns a hint's recipients: the target if it is still a replica, or all current replicas if it is not or is being
-/// removed as dead. While the partition moves, the replicas in the target ring are added: their transfer may have
-/// finished without this write, and a counted hint may be an acknowledged write's only record.
-fn recipients(cx: &Cx<'_>, target: NodeId, key: &RecordKey) -> Vec<NodeId> {
-    let Some(view) = cx.topo.view.as_ref() else {
-        return Vec::new();
-    };
-    let Some(bucket) = view.bucket(key.bucket) else {
-        return Vec::new();
-    };
-    let partition = key.token.partition(view.config.partition_bits);
-    let owners = view.ring.owners_of(bucket, partition);
-    let abandoned = &view.config.abandoned;
-    let mut nodes = if owners.contains(target) && !abandoned.contains(&target) {
-        vec![target]
-    } else {
-        let there = owners
-            .current
-            .iter()
-            .filter(|node| !abandoned.contains(node));
-        there.copied().collect()
-    };
-    for node in owners.target.unwrap_or_default() {
-        if !nodes.contains(node) {
-            nodes.push(*node);
-        }
-    }
-    nodes
 }
 
 #[cfg(test)]

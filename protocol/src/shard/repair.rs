@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
+use self::allowance::Allowance;
 use self::budgets::Budgets;
 use self::catch_up::CatchUp;
 use self::receive::is_key;
@@ -35,6 +36,7 @@ use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal};
 
+mod allowance;
 mod antientropy;
 mod budgets;
 mod bulk;
@@ -53,6 +55,7 @@ mod start;
 mod transfer;
 mod window;
 
+pub(crate) use self::allowance::NO_SPACE;
 pub(crate) use self::purpose::Purpose;
 pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
 
@@ -90,6 +93,7 @@ pub(crate) struct Shared {
     reads: BTreeMap<ReadId, Reader>,
     commits: BTreeMap<CommitId, Storing>,
     budgets: Budgets,
+    allowance: Allowance,
     window: Window,
 }
 
@@ -170,6 +174,7 @@ impl Repair {
                 reads: BTreeMap::new(),
                 commits: BTreeMap::new(),
                 budgets: Budgets::new(settings.repair_rate, settings.transfer_rate),
+                allowance: Allowance::default(),
                 window: Window::new(settings.count),
             },
             sessions: BTreeMap::new(),
@@ -338,8 +343,9 @@ impl Repair {
         if result.is_ok() {
             if let Some(coverage) = &mut self.coverage
                 && storing.transfer
+                && let Some((key, _)) = storing.keys.first()
             {
-                coverage.bytes += storing.bytes;
+                coverage.on_stored((cx.topo.partition(key), storing.from), storing.bytes);
             }
             cx.fx.event(Event::Synced {
                 from: storing.from,
@@ -410,6 +416,7 @@ impl Repair {
         if ring > self.ring {
             self.coverage = None;
             self.shared.window.reset();
+            self.shared.allowance.resume();
         } else if let Some(coverage) = &mut self.coverage {
             coverage.forget_buckets(cx);
         }
@@ -453,12 +460,18 @@ impl Repair {
         self.go_on(cx);
     }
 
-    pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+    /// Sets the bytes that the node may store for partitions that it gains.
+    pub(crate) fn on_allowance(&mut self, settings: &ShardSettings, bytes: u64) {
+        self.shared.allowance.set(bytes / u64::from(settings.count));
+    }
+
+    /// `hinted` are the targets of this shard's counted hints.
+    pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>, hinted: &[NodeId]) {
         self.schedule.housekeeping(cx);
         self.catch_up.housekeeping(cx);
         self.check_silent_peers(cx);
         if let Some(coverage) = &mut self.coverage {
-            coverage.report(cx);
+            coverage.report(cx, hinted, self.shared.allowance.is_paused());
         }
         self.schedule.scrub(cx, &mut self.shared.refresher);
         self.go_on(cx);

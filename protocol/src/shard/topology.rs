@@ -117,6 +117,12 @@ impl Topology {
         config.abandoned.contains(&node) && !self.has(Mutant::AbandonedAwaited)
     }
 
+    /// Whether the running ring change takes this node out of the ring.
+    pub(crate) fn is_leaving(&self) -> bool {
+        let view = self.view.as_ref();
+        view.is_some_and(|view| !view.may_stand_in(self.node()))
+    }
+
     /// Ordering time minus physical time, in microseconds.
     pub(crate) fn clock_offset(&self) -> u64 {
         self.view

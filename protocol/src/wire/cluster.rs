@@ -3,6 +3,8 @@
 //! Configurations travel as [`Blob`]s from [`crate::wire::encode_config`], so a node can forward
 //! one without decoding it. A node that uses one decodes and validates it.
 
+use std::collections::BTreeSet;
+
 use torc_ring::{ClusterId, ConfigVersion, Member, NodeId, RingVersion};
 
 use crate::paxos::Ballot;
@@ -215,6 +217,23 @@ pub enum ClusterMessage {
         /// Its region.
         region: String,
     },
+    /// [`ClusterMessage::Progress`] of a member that cannot finish. Needs [`torc_ring::Feature::AbsentMembers`].
+    Waiting {
+        /// The joint ring version.
+        #[bincode(with_serde)]
+        ring: RingVersion,
+        /// The progress.
+        progress: Progress,
+        /// What it waits for.
+        obstacles: Obstacles,
+    },
+    /// The sender has drained the older ring versions, and holds no counted hint of a partition for which the config
+    /// lists it as a hint holder. Needs [`torc_ring::Feature::AbsentMembers`].
+    HintsCleared {
+        /// The sender's ring version.
+        #[bincode(with_serde)]
+        ring: RingVersion,
+    },
 }
 
 /// The sender's state, included in every ping and pong.
@@ -349,6 +368,16 @@ impl JoinRefusal {
     pub fn is_final(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Alive { .. })
     }
+}
+
+/// What keeps a member from finishing its part of a ring change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct Obstacles {
+    /// Members that are down or do not respond, and that it must copy from or deliver counted hints to.
+    #[bincode(with_serde)]
+    pub nodes: BTreeSet<NodeId>,
+    /// Its transfer has paused, to leave disk space to clients.
+    pub disk_space: bool,
 }
 
 /// One member's progress in a joint phase.

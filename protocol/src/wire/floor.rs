@@ -42,7 +42,7 @@ pub enum FloorBody {
 pub enum FloorAsk {
     /// To a replica: report the highest floor that its own clock allows.
     Limit,
-    /// To a member: durably promise not to hold, create or accept a counted hint up to `to`.
+    /// To a replica or a present or former fallback replica: durably promise not to hold, create or accept a counted hint up to `to`.
     Confirm {
         /// Highest timestamp, inclusive.
         to: Hlc,
@@ -83,6 +83,13 @@ pub enum FloorAnswer {
     },
     /// The request was refused.
     Refused(FloorRefusal),
+    /// [`FloorAnswer::Closed`] with the replica's promise. Needs [`torc_ring::Feature::AbsentMembers`].
+    Promised {
+        /// This replica's highest close.
+        close: Hlc,
+        /// The timestamp up to which it has promised to accept no counted hint.
+        promise: Hlc,
+    },
 }
 
 /// The reason why a node refuses a step. The raise is aborted and retried later.

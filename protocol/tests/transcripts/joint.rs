@@ -417,7 +417,7 @@ fn hint_during_a_move_reaches_target_replicas() {
 }
 
 #[test]
-fn moving_partition_has_no_sloppy_quorum() {
+fn moving_partition_has_no_sloppy_quorum_before_the_upgrade() {
     let mut cluster = Cluster::ring_of(6, &[A, B, C, D]);
     let (owners, stand_in) = cluster.placement(KEY);
     let rest: Vec<NodeId> = [E, F].into_iter().chain([owners[0], owners[1]]).collect();

@@ -8,6 +8,8 @@
     unreachable_pub
 )]
 
+#[cfg(feature = "mutants")]
+mod absent;
 mod antientropy;
 mod changes;
 mod clock_trust;

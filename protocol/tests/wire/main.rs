@@ -5,6 +5,7 @@
 //! wire -- --nocapture` prints what the lines would be.
 #![allow(missing_docs)]
 
+mod absent;
 mod config;
 mod fuzz_short;
 mod regions;

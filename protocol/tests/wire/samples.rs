@@ -846,7 +846,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::regions::catch_up())
         .chain(crate::transactions::replay_samples())
         .chain(crate::transactions::busy_key_samples())
-        .chain(crate::snapshots::samples());
+        .chain(crate::snapshots::samples())
+        .chain(crate::absent::samples());
     bodies
         .map(|(name, body)| {
             (

@@ -33,35 +33,47 @@ impl OpCx<'_> {
         let partition = self.topo.partition(key);
         let w = choice.w.unwrap_or(bucket.w);
         let need = self.topo.need_to_write(bucket, partition, w);
-        let mut stand_ins: Vec<(NodeId, NodeId)> = Vec::new();
-        // No fallback replicas while the partition is moving: the transfer reads from replicas, and would
-        // miss a write that a fallback replica holds.
-        if choice.sloppy.unwrap_or(bucket.sloppy)
-            && !need.is_joint()
-            && let Some(view) = self.topo.view.as_ref()
-        {
-            let is_dead = |node: &NodeId| self.topo.dead.contains(node);
-            for &owner in need
-                .nodes()
-                .iter()
-                .filter(|&owner| is_dead(owner) && need.counts(*owner))
-            {
-                let is_free = |node: &NodeId| {
-                    !is_dead(node)
-                        && view.may_stand_in(*node)
-                        && self.topo.may_replace(*node, owner)
-                        && stand_ins.iter().all(|(_, taken)| taken != node)
-                };
-                let found = view
-                    .ring
-                    .stand_ins_of(bucket, partition)
-                    .iter()
-                    .copied()
-                    .find(is_free);
-                stand_ins.extend(found.map(|node| (owner, node)));
-            }
-        }
+        let stand_ins = if choice.sloppy.unwrap_or(bucket.sloppy) {
+            self.choose_stand_ins(bucket, partition, &need)
+        } else {
+            Vec::new()
+        };
         WritePlan { need, stand_ins }
+    }
+
+    /// Returns the dead replicas that have a fallback replica, each with it.
+    fn choose_stand_ins(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        need: &Need,
+    ) -> Vec<(NodeId, NodeId)> {
+        let mut stand_ins: Vec<(NodeId, NodeId)> = Vec::new();
+        let Some(view) = self.topo.view.as_ref() else {
+            return stand_ins;
+        };
+        let is_dead = |node: &NodeId| self.topo.dead.contains(node);
+        let owners = view.ring.owners_of(bucket, partition);
+        let replicas = need.nodes().iter().copied();
+        let mut dead: PerReplica<NodeId> = replicas
+            .filter(|owner| is_dead(owner) && need.counts(*owner))
+            .collect();
+        // Fallback replicas may be scarce, and the one of a replica that stays counts in both rings.
+        dead.sort_by_key(|&owner| Reverse(need.rings_of(owner)));
+        for owner in dead {
+            let is_free = |node: &NodeId| {
+                !is_dead(node)
+                    && self.topo.may_replace(owners, *node, owner)
+                    && stand_ins.iter().all(|(_, taken)| taken != node)
+            };
+            let fallbacks = view.ring.stand_ins_of(bucket, partition).iter().copied();
+            // A new replica is the last choice, because it then stores a hint instead of the record.
+            let found = fallbacks
+                .filter(is_free)
+                .min_by_key(|&node| owners.contains(node));
+            stand_ins.extend(found.map(|node| (owner, node)));
+        }
+        stand_ins
     }
 
     /// Fails if too few replicas are alive or have a fallback replica in `stand_ins`.

@@ -162,6 +162,8 @@ impl Put {
                 self.tally.ack(owner);
             } else if let Some(&(_, node)) = stand_in {
                 self.send_to(cx, node);
+            } else if self.stand_ins.iter().any(|(_, node)| *node == owner) {
+                // A new replica that acts as a fallback gets one request, and its hint counts for both.
             } else if cx.topo.dead.contains(&owner) {
                 self.tally.fail(owner);
             } else if cx.topo.is_remote(owner) {
@@ -251,14 +253,15 @@ impl Put {
                     self.ack_region(cx, from);
                 }
             }
-            ReplyKind::StoodIn => {
-                if let Some(&(owner, _)) = self.stand_ins.iter().find(|(_, node)| *node == from) {
+            ReplyKind::StoodIn if self.stand_ins.iter().any(|(_, node)| *node == from) => {
+                for owner in self.represented_by(from) {
                     self.hinted.push(owner);
                     self.tally.ack(owner);
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, *refusal),
-            ReplyKind::Full { .. }
+            ReplyKind::StoodIn
+            | ReplyKind::Full { .. }
             | ReplyKind::Digest { .. }
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
@@ -272,12 +275,20 @@ impl Put {
         self.settle(cx)
     }
 
+    /// Returns the replicas for which a node's response counts: the one that it replaces, and itself if it is one.
+    fn represented_by(&self, node: NodeId) -> impl Iterator<Item = NodeId> + use<> {
+        let replaced = self.stand_ins.iter().find(|(_, it)| *it == node);
+        let own = self.tally.nodes().contains(&node).then_some(node);
+        replaced.map(|&(owner, _)| owner).into_iter().chain(own)
+    }
+
+    fn on_failed(&mut self, from: NodeId) {
+        for owner in self.represented_by(from) {
+            self.tally.fail(owner);
+        }
+    }
+
     fn on_refused(&mut self, cx: &mut OpCx<'_>, from: NodeId, refusal: Refusal) {
-        let owner = self
-            .stand_ins
-            .iter()
-            .find(|(_, node)| *node == from)
-            .map_or(from, |&(owner, _)| owner);
         match refusal {
             Refusal::RingVersion { config } => {
                 let ours = cx.topo.view.as_ref().map(|view| view.config.version);
@@ -294,20 +305,18 @@ impl Put {
             }
             Refusal::DiskFull => {
                 self.disk_full = true;
-                self.tally.fail(owner);
+                self.on_failed(from);
             }
             Refusal::Storage => {
                 self.doubt = true;
-                self.tally.fail(owner);
+                self.on_failed(from);
             }
             Refusal::NotOwner
             | Refusal::Expired
             | Refusal::Overloaded
             | Refusal::ClockDrift
             | Refusal::TooManySiblings
-            | Refusal::Closed => {
-                self.tally.fail(owner);
-            }
+            | Refusal::Closed => self.on_failed(from),
         }
     }
 
@@ -409,7 +418,7 @@ impl Put {
             let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             let node = stand_in.map_or(owner, |&(_, node)| node);
             // Local requests are never lost, and a replica that already awaits a retry has stored nothing.
-            if node != own && !self.retry.contains(&node) {
+            if node != own && !self.retry.contains(&node) && !nodes.contains(&node) {
                 nodes.push(node);
             }
         }

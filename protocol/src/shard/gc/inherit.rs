@@ -4,7 +4,8 @@
 //! Otherwise a write that a majority of the current replicas refused as closed could be acknowledged by new
 //! replicas that are unaware of the close, and be dropped when they adopt the floor. A fallback replica
 //! that was not a member, or not a fallback, when a floor was raised has made no promise, and its own clock
-//! says nothing about the clocks of the replicas that closed.
+//! says nothing about the clocks of the replicas that closed. Both also inherit the replicas' promise, because a
+//! replica that has not closed yet may be the one that responds.
 //! Invariant: every replica has closed before a floor rises, and every new replica inherits the close, so
 //! any one of them knows it. A new replica still waits for a majority, of all replicas or of those in its
 //! region, but nothing may depend on that. A fallback replica is needed when replicas are down, so it asks only one.
@@ -12,7 +13,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::owner::Requester;
 use super::state::{Pending, TombstoneGc};
@@ -41,6 +42,7 @@ pub(super) struct Inherit {
     need: usize,
     told: BTreeSet<NodeId>,
     close: Hlc,
+    promise: Hlc,
     ask_at: Mono,
     storing: bool,
 }
@@ -125,6 +127,7 @@ impl TombstoneGc {
             need,
             told: BTreeSet::new(),
             close: Hlc(0),
+            promise: Hlc(0),
             ask_at: cx.now.mono,
             storing: false,
         };
@@ -162,7 +165,18 @@ impl TombstoneGc {
             {
                 upto = upto.max(cx.known.promises.highest_quick());
             }
-            asker.answer(cx, FloorAnswer::Closed { upto });
+            let has_promise = cx.topo.supports(Feature::AbsentMembers)
+                && !cx.topo.has(Mutant::PromiseNotInherited);
+            let answer = if has_promise {
+                let promise = cx.floors.mark(asker.tree).promise;
+                FloorAnswer::Promised {
+                    close: upto,
+                    promise,
+                }
+            } else {
+                FloorAnswer::Closed { upto }
+            };
+            asker.answer(cx, answer);
         }
     }
 
@@ -211,11 +225,15 @@ impl TombstoneGc {
         let Some(inherit) = self.inherits.get_mut(&tree) else {
             return;
         };
-        if let FloorAnswer::Closed { upto } = answer
-            && inherit.owners.contains(&from)
-        {
+        let (close, promise) = match answer {
+            FloorAnswer::Closed { upto } => (upto, upto),
+            FloorAnswer::Promised { close, promise } => (close, promise.max(close)),
+            _ => return,
+        };
+        if inherit.owners.contains(&from) {
             inherit.told.insert(from);
-            inherit.close = inherit.close.max(upto);
+            inherit.close = inherit.close.max(close);
+            inherit.promise = inherit.promise.max(promise);
             self.store_inherited(cx, tree);
         }
     }
@@ -228,18 +246,32 @@ impl TombstoneGc {
         let Some(inherit) = self.inherits.get_mut(&tree) else {
             return;
         };
-        if inherit.storing || !inherit.has_enough(cx) {
+        if inherit.storing {
+            return;
+        }
+        if !inherit.has_enough(cx) {
+            // A new replica can act as a fallback replica meanwhile, which needs only one response.
+            let is_storing = |it: &Pending| matches!(it, Pending::Role(of) if *of == tree);
+            if !inherit.told.is_empty()
+                && cx.floors.is_role_unasked(tree)
+                && cx.topo.supports(Feature::AbsentMembers)
+                && !self.pending.values().any(is_storing)
+            {
+                cx.floors.promise(tree, inherit.promise);
+                self.pending
+                    .insert(cx.store_mark(tree), Pending::Role(tree));
+            }
             return;
         }
         inherit.storing = true;
-        let close = inherit.close;
-        if close == Hlc(0) {
-            // The partition was never closed, so there is nothing to persist.
+        let (close, promise) = (inherit.close, inherit.promise);
+        if promise == Hlc(0) {
+            // The partition never had a raise, so there is nothing to persist.
             return self.on_inherit_stored(cx, tree, true);
         }
         if !cx.topo.has(Mutant::CloseNotInherited) {
             cx.floors.close(tree, close);
-            cx.floors.promise(tree, close);
+            cx.floors.promise(tree, promise);
         }
         let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::Inherit(tree));

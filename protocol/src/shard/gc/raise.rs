@@ -1,19 +1,19 @@
-//! The leader side of a floor raise: asks every replica for the limit by its clock and every member about
+//! The leader side of a floor raise: asks every replica for the limit by its clock and every possible holder about
 //! counted hints, then closes, compares and raises.
 //!
 //! Invariant: a step starts only when all participants have completed the previous one. Any other outcome aborts the
-//! raise, and a new one starts after a pause. The leader persists no progress; closes remain, which is safe. All
-//! members are asked about hints, not only the current fallback replicas, because a former one may still hold some.
+//! raise, and a new one starts after a pause. The leader persists no progress; closes remain, which is safe. Former
+//! fallback replicas are asked about hints too, for as long as the config lists them.
 
 use std::collections::BTreeSet;
 
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::state::{RAISES_MAX, TombstoneGc};
-use crate::io::shard::Event;
+use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::TreeId;
+use crate::shard::topology::{Topology, TreeId};
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
@@ -32,6 +32,7 @@ pub(super) struct Raise {
     pub(super) op: OpId,
     step: Step,
     owners: Vec<NodeId>,
+    /// The participants of the confirm step.
     members: Vec<NodeId>,
     waiting: BTreeSet<NodeId>,
     /// The lowest limit reported so far; after the limit step, the new floor.
@@ -59,6 +60,28 @@ impl Step {
             Self::Raise => "raise",
         }
     }
+}
+
+/// Returns the replicas, and the members that may hold or accept a counted hint of the partition.
+fn confirming_members(
+    topo: &Topology,
+    view: &View,
+    tree: TreeId,
+    owners: &[NodeId],
+) -> Vec<NodeId> {
+    let config = &view.config;
+    if !config.supports(Feature::AbsentMembers) || topo.has(Mutant::FloorAwaitsAllMembers) {
+        return config.all_members().map(|member| member.id).collect();
+    }
+    let mut members: BTreeSet<NodeId> = owners.iter().copied().collect();
+    // Registers have no hints.
+    if let Some(bucket) = view.bucket(tree.0).filter(|_| !topo.has_registers(tree.0)) {
+        if !topo.has(Mutant::FallbacksUnasked) {
+            members.extend(view.ring.stand_ins_of(bucket, tree.1));
+        }
+        members.extend(config.extensions.hint_holders.of(tree.1));
+    }
+    members.into_iter().collect()
 }
 
 impl TombstoneGc {
@@ -116,11 +139,10 @@ impl TombstoneGc {
         let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let members: Vec<NodeId> = view.config.all_members().map(|member| member.id).collect();
+        let members = confirming_members(cx.topo, &view, tree, &owners);
         let dead = members.iter().filter(|node| cx.topo.dead.contains(node));
         let dead: Vec<NodeId> = dead.copied().collect();
         if !dead.is_empty() {
-            // A raise needs every member to be alive.
             self.hold(cx, tree, "begin", "dead", dead);
             return;
         }
@@ -217,7 +239,13 @@ impl TombstoneGc {
                 }
                 raise.to = raise.to.min(upto);
             }
-            (Step::Limit, _) | (_, FloorAnswer::Limit { .. } | FloorAnswer::Closed { .. }) => {
+            (Step::Limit, _)
+            | (
+                _,
+                FloorAnswer::Limit { .. }
+                | FloorAnswer::Closed { .. }
+                | FloorAnswer::Promised { .. },
+            ) => {
                 return;
             }
             (_, FloorAnswer::Done) => {}

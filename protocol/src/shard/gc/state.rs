@@ -78,6 +78,7 @@ pub(super) enum Pending {
     Close(Requester),
     Raise(Requester, Hlc),
     Inherit(TreeId),
+    Role(TreeId),
     Barrier(TreeId),
     Rebuild(TreeId, Hlc, Vec<crate::wire::message::RecordKey>),
     CollectBarrier(TreeId),
@@ -90,6 +91,7 @@ impl Pending {
         match self {
             Self::Promise(asker, _) | Self::Close(asker) | Self::Raise(asker, _) => asker.tree,
             Self::Inherit(tree)
+            | Self::Role(tree)
             | Self::Barrier(tree)
             | Self::CollectBarrier(tree)
             | Self::Rebuild(tree, ..)
@@ -256,6 +258,8 @@ impl TombstoneGc {
             }
             Pending::Raise(asker, to) => self.on_raised(cx, asker, to, ok),
             Pending::Inherit(tree) => self.on_inherit_stored(cx, tree, ok),
+            Pending::Role(tree) if ok => cx.floors.role_inherited(tree),
+            Pending::Role(_) => {}
             Pending::Barrier(tree) => self.on_barrier(cx, tree, ok),
             Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(cx, tree, floor, &keys, ok),
             Pending::CollectBarrier(tree) => self.collect_on(cx, tree, ok),

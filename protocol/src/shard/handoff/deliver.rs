@@ -3,9 +3,10 @@
 use bytes::Bytes;
 use torc_ring::NodeId;
 
+use super::recipients::{must_hand_over, recipients};
 use super::{
     BACKOFF, BatchRead, DELIVERY_DEADLINE, Delivery, Hints, REMOTE_BYTES, REMOTE_DEADLINE,
-    REMOTE_WINDOW, RemovalReason, SentHint, Size, TargetHints, WINDOW, recipients, sweep,
+    REMOTE_WINDOW, RemovalReason, SentHint, Size, TargetHints, WINDOW, sweep,
 };
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
@@ -32,6 +33,7 @@ impl Hints {
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };
+        let is_down = is_down && !(target.counted > 0 && must_hand_over(cx.topo));
         let is_paused = match target.delivery {
             Delivery::Backoff(until) | Delivery::Flying { resume: until, .. } => {
                 until > cx.now.mono
@@ -150,7 +152,7 @@ impl Hints {
                 self.drop_hint(cx, *at, hint, "age");
                 continue;
             }
-            let recipients = recipients(cx, node, &hint.key);
+            let recipients = recipients(cx.topo, node, &hint.key);
             if recipients.is_empty() {
                 self.drop_hint(cx, *at, hint, "left");
                 continue;

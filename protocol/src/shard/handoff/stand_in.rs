@@ -59,11 +59,8 @@ pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Re
             let partition = cx.topo.partition(key);
             let owners = view.ring.owners_of(bucket, partition);
             let stand_ins = view.ring.stand_ins_of(bucket, partition);
-            owners.target.is_none()
-                && owners.current.contains(target)
-                && stand_ins.contains(&cx.topo.settings.node)
-                && cx.topo.may_replace(cx.topo.node(), *target)
-                && view.may_stand_in(cx.topo.settings.node)
+            let node = cx.topo.node();
+            stand_ins.contains(&node) && cx.topo.may_replace(owners, node, *target)
         })
     });
     if !allowed {

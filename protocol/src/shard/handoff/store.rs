@@ -83,6 +83,9 @@ impl Hints {
         let id = cx.fx.commit(Owner::Handoff, write, sync);
         self.commits.insert(id, Pending::Put(Box::new(new)));
         let totals = self.targets.entry(target).or_default();
+        if size.counted {
+            totals.counted_in.add(partition, totals.counted == 0);
+        }
         totals.counted += u64::from(size.counted);
         self.counted += u64::from(size.counted);
         totals.waiting += 1;

@@ -360,6 +360,10 @@ impl Floors {
 
     pub(crate) fn inherited(&mut self, tree: TreeId) {
         self.inheriting.remove(&tree);
+        self.role_inherited(tree);
+    }
+
+    pub(crate) fn role_inherited(&mut self, tree: TreeId) {
         if let Some(place) = self.places.get_mut(&tree) {
             place.role_unasked = false;
         }

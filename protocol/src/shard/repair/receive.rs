@@ -53,7 +53,7 @@ impl SessionCx<'_, '_> {
 
     /// Merges a peer's records. They are fsynced, except in a transfer, which fsyncs once at its end so
     /// that client writes do not wait behind one fsync per page. Returns [`Step::Done`] and stores nothing
-    /// if a record is invalid for this partition, or the node is shutting down.
+    /// if a record is invalid for this partition, the node is shutting down, or a gained partition lacks space.
     pub(super) fn store(
         &mut self,
         tree: TreeId,
@@ -75,6 +75,13 @@ impl SessionCx<'_, '_> {
             return Step::Done;
         }
         let bytes: usize = entries.iter().map(SyncEntry::weight).sum();
+        if !self
+            .shared
+            .allowance
+            .take(self.local.topo, tree, bytes as u64)
+        {
+            return Step::Done;
+        }
         let taken = entries
             .into_iter()
             .filter(|entry| self.local.takes(tree, entry.record.version(), floor))

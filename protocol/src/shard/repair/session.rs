@@ -550,6 +550,7 @@ impl Session {
         match cx.store(tree, self.peer, floor, transfer, entries, then) {
             Step::Wait if early => self.on_stored(cx, Ok(())),
             Step::Wait => Flow::Going,
+            Step::Done if cx.shared.allowance.is_paused() => Flow::Failed(super::NO_SPACE),
             Step::Done => Flow::Failed("peer"),
         }
     }

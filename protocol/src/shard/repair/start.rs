@@ -31,7 +31,8 @@ impl Repair {
             };
             let cover = match &self.coverage {
                 Some(coverage)
-                    if running(Purpose::Cover).count() < self.shared.window.scale(COVERS_MAX) =>
+                    if running(Purpose::Cover).count() < self.shared.window.scale(COVERS_MAX)
+                        && !self.shared.allowance.is_paused() =>
                 {
                     let busy: BTreeSet<PartitionId> = running(Purpose::Cover)
                         .map(|session| session.partition)

@@ -14,15 +14,16 @@
 //!
 //! A replica that stays needs no source if the target ring has at least as many replicas: every majority of the target
 //! replicas contains one that acknowledged a given write and stays, or a new one, which has the write. It merges from
-//! sources anyway, unless its disk is full, since growing the ring is the way to free space there. With several regions, the
+//! sources anyway, unless they are down or its disk is full, since growing the ring is the way to free space there. With several regions, the
 //! same must hold in each of them; `transfer/sources.rs` has their rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{BucketId, ConflictMode, NodeId, PartitionId, RingVersion};
+use torc_ring::{BucketId, ConflictMode, Feature, NodeId, PartitionId, RingVersion};
 
 use self::sources::Item;
+use crate::io::admin::Obstacles;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Sync};
 use crate::mutant::Mutant;
@@ -30,7 +31,7 @@ use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{self};
 use crate::shard::repair::antientropy::PairId;
-use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
+use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE, NO_SPACE};
 use crate::shard::topology::{Topology, TreeId, placement_groups, shard_partitions};
 use crate::types::time::{Mono, SECOND};
 
@@ -38,6 +39,8 @@ mod sources;
 
 /// Backoff for a source after a failed session, in microseconds.
 const BACKOFF: u64 = SECOND / 2;
+/// Number of sessions that fail in a row, without storing anything, before their source counts as unreachable.
+const FAILURES_MAX: u32 = 3;
 /// Interval between progress reports, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
 
@@ -51,12 +54,16 @@ pub(crate) struct Coverage {
     /// Partitions of buckets that had to be transferred at the start.
     total: u64,
     backoff: BTreeMap<PairId, Mono>,
+    /// The number of sessions that have failed since the last one that made progress.
+    failures: BTreeMap<PairId, u32>,
+    /// The obstacles that were last reported.
+    obstacles: Obstacles,
     /// New replicas that are not copied from before the given time, because they were not complete.
     seed_pauses: BTreeMap<NodeId, Mono>,
     /// Partitions that start no session, with any source, before the given time.
     pauses: BTreeMap<PartitionId, Mono>,
     /// Bytes received so far.
-    pub(crate) bytes: u64,
+    bytes: u64,
     reported: Option<Mono>,
     end: End,
     /// The earliest retry of a failed final fsync.
@@ -87,6 +94,13 @@ pub(super) fn is_seed(topo: &Topology, (bucket, partition): TreeId, peer: NodeId
                 .contains(&peer)
         })
     })
+}
+
+/// Returns whether this node's counted hints delay its completion. Such a hint may be an acknowledged write's only
+/// record, so a leaving node must deliver it. One that stays can do so later, once the config lists it as a holder.
+fn awaits_hints(topo: &Topology) -> bool {
+    (topo.is_leaving() || !topo.supports(Feature::AbsentMembers))
+        && !topo.has(Mutant::CountedHintsLeft)
 }
 
 impl Coverage {
@@ -134,6 +148,8 @@ impl Coverage {
                 .collect(),
             items,
             backoff: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            obstacles: Obstacles::default(),
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),
             bytes: 0,
@@ -240,6 +256,12 @@ impl Coverage {
         Some(((partition, source), buckets))
     }
 
+    /// Counts records that a session has stored.
+    pub(crate) fn on_stored(&mut self, pair: PairId, bytes: u64) {
+        self.bytes += bytes;
+        self.failures.remove(&pair);
+    }
+
     /// A session with a source ended.
     pub(crate) fn ended(
         &mut self,
@@ -269,12 +291,16 @@ impl Coverage {
         if let Flow::Failed(reason) = flow {
             let again = cx.now.mono.plus(BACKOFF);
             self.backoff.insert(pair, again);
+            if ![FULL, HIGHER_FLOOR, NO_SPACE].contains(&reason) {
+                *self.failures.entry(pair).or_default() += 1;
+            }
             if reason == HIGHER_FLOOR {
                 // A rebuild must come first, and it starts only while no transfer into this partition is running.
                 self.pauses.insert(partition, again);
             }
             return;
         }
+        self.failures.remove(&pair);
         for group in groups {
             let at = (partition, group);
             let Some(item) = self.items.get_mut(&at) else {
@@ -309,12 +335,10 @@ impl Coverage {
 
     /// Reports completion, once, when all data has arrived and is durable.
     pub(crate) fn announce(&mut self, cx: &mut LocalCx<'_>) {
-        // A write acknowledged through a counted hint may be on no replica. It must be delivered, to the target
-        // replicas too, before the transfer counts as complete and before a decommissioned node exits.
         if self.end != End::Open || cx.now.mono < self.sync_at {
             return;
         }
-        let owes = cx.counted_hints > 0 && !cx.topo.has(Mutant::CountedHintsLeft);
+        let owes = cx.counted_hints > 0 && awaits_hints(cx.topo);
         let inherits = !cx.floors.inheriting.is_empty() && !cx.topo.has(Mutant::ClosesNotAwaited);
         if !self.items.is_empty() || owes || inherits {
             return;
@@ -346,15 +370,49 @@ impl Coverage {
         true
     }
 
-    pub(crate) fn report(&mut self, cx: &mut LocalCx<'_>) {
+    /// Reports progress. `hinted` are the targets of counted hints, and `is_paused` tells that disk space is short.
+    pub(crate) fn report(&mut self, cx: &mut LocalCx<'_>, hinted: &[NodeId], is_paused: bool) {
         self.announce(cx);
         let now = cx.now.mono;
         if self.end != End::Announced
             && self.reported.is_none_or(|at| now.since(at) >= REPORT_EVERY)
         {
             self.reported = Some(now);
+            let mut obstacles = Obstacles {
+                nodes: self.missing_sources(cx.topo),
+                disk_space: is_paused && !self.items.is_empty(),
+            };
+            if awaits_hints(cx.topo) {
+                let down = hinted.iter().filter(|node| cx.topo.dead.contains(node));
+                obstacles.nodes.extend(down);
+            }
+            if obstacles != self.obstacles {
+                self.obstacles.clone_from(&obstacles);
+                cx.fx.emit(Output::Obstacles(self.ring, obstacles));
+            }
             self.tell(cx);
         }
+    }
+
+    /// Returns the sources that are needed but down or failing. Optional transfers are skipped instead.
+    fn missing_sources(&mut self, topo: &Topology) -> BTreeSet<NodeId> {
+        let mut all = BTreeSet::new();
+        if topo.dead.is_empty() && self.failures.is_empty() {
+            return all;
+        }
+        let may_skip = topo.supports(Feature::AbsentMembers);
+        self.items.retain(|&(partition, _), item| {
+            let missing = item.missing_sources(|source| {
+                let failures = self.failures.get(&(partition, source));
+                topo.dead.contains(&source) || failures.is_some_and(|&it| it >= FAILURES_MAX)
+            });
+            let is_skipped = !missing.is_empty() && item.may_lack && may_skip;
+            if !is_skipped {
+                all.extend(missing);
+            }
+            !is_skipped
+        });
+        all
     }
 
     fn tell(&self, cx: &mut LocalCx<'_>) {

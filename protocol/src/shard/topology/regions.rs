@@ -26,9 +26,15 @@ impl Topology {
         !self.same_region(self.node(), node)
     }
 
-    /// Whether `node` may act as the fallback for `owner`.
-    pub(crate) fn may_replace(&self, node: NodeId, owner: NodeId) -> bool {
-        self.same_region(node, owner) || self.has(Mutant::RemoteStandIn)
+    /// Whether `node`, a fallback replica of the partition with these `owners`, may act for `owner`.
+    pub(crate) fn may_replace(&self, mut owners: Owners<'_>, node: NodeId, owner: NodeId) -> bool {
+        if self.has(Mutant::FallbackCountsTwice) {
+            owners.target = None;
+        }
+        let view = self.view.as_ref();
+        view.is_some_and(|view| view.may_stand_in_for(owners, node, owner))
+            && (self.same_region(node, owner) || self.has(Mutant::RemoteStandIn))
+            && !(owners.target.is_some() && self.has(Mutant::NoFallbacksWhileMoving))
     }
 
     /// Whether the bucket is kept out of this node's region.

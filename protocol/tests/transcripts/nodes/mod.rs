@@ -79,6 +79,10 @@ pub struct Cluster {
     pub newer: BTreeSet<(NodeId, NodeId)>,
     pub drained: BTreeSet<(NodeId, RingVersion)>,
     pub covered: Vec<(NodeId, RingVersion)>,
+    /// What each node last reported as keeping it from finishing a ring change.
+    pub obstacles: BTreeMap<NodeId, torc_protocol::cluster_admin::Obstacles>,
+    /// The nodes that have reported the hints of their former partitions as delivered.
+    pub cleared: BTreeSet<NodeId>,
     /// Whether nodes durably apply a config as soon as they drain it, which enables anti-entropy and transfers.
     pub repairs: bool,
     /// Bytes of anti-entropy and transfer messages.
@@ -144,6 +148,8 @@ impl Cluster {
             newer: BTreeSet::new(),
             drained: BTreeSet::new(),
             covered: Vec::new(),
+            obstacles: BTreeMap::new(),
+            cleared: BTreeSet::new(),
             repairs: false,
             sync_bytes: 0,
             scan_bytes: 0,
@@ -478,6 +484,8 @@ impl Cluster {
                     applied = Some(ring).filter(|_| self.repairs);
                 }
                 Output::Covered(ring) => self.covered.push((id, ring)),
+                Output::Obstacles(_, obstacles) => _ = self.obstacles.insert(id, obstacles),
+                Output::HintsCleared(_) => _ = self.cleared.insert(id),
                 Output::ToShard(..) => panic!("these nodes have one shard"),
                 Output::NewerConfig(from, _) => {
                     self.newer.insert((id, from));

@@ -125,7 +125,7 @@ fn only_an_unreachable_target_aborts_a_change() {
 
 #[test]
 fn one_dead_replica_does_not_abort_a_change() {
-    let mut world = formed(28, 4);
+    let mut world = formed_unamendable(28, 4);
     let late = world.add(Flags::Join(vec![0]), 0);
     assert!(world.run_till(5 * SECOND, is_joint));
     world.crash(late);
@@ -142,7 +142,7 @@ fn one_dead_replica_does_not_abort_a_change() {
 /// Aborting would restore no quorum, and the joiner would retry immediately, in an endless loop.
 #[test]
 fn earlier_quorum_loss_does_not_abort_a_change() {
-    let mut world = formed(42, 3);
+    let mut world = formed_unamendable(42, 3);
     let default = world.latest().and_then(|config| config.bucket("default"));
     let mut settings = BucketSettings::of(default.expect("the bucket exists"));
     settings.n = 2;

@@ -49,17 +49,19 @@ fn member_catches_up_after_many_configs() {
 }
 
 #[test]
-fn joins_are_batched_and_a_late_one_waits() {
-    let mut world = formed(3, 3);
-    let before = ring(&world);
-    world.cover_delay = 2 * SECOND;
-    world.add(Flags::Join(vec![0]), 0);
-    world.add(Flags::Join(vec![0]), 0);
-    assert!(world.run_till(5 * SECOND, is_joint));
-    let late = world.add(Flags::Join(vec![2]), 0);
-    let there = |w: &World| w.is_formed() && w.members() == [0, 1, 2, 3, 4, late];
-    assert!(world.run_till(30 * SECOND, there), "{}", world.account());
-    assert_eq!(ring(&world).0, before.0 + 4, "two changes of two steps");
+fn joins_are_batched_and_a_late_one_amends_the_change() {
+    // Before the upgrade is finalized, it waits for a second change of two steps.
+    for (mut world, steps) in [(formed(3, 3), 3), (formed_unamendable(3, 3), 4)] {
+        let before = ring(&world);
+        world.cover_delay = 2 * SECOND;
+        world.add(Flags::Join(vec![0]), 0);
+        world.add(Flags::Join(vec![0]), 0);
+        assert!(world.run_till(5 * SECOND, is_joint));
+        let late = world.add(Flags::Join(vec![2]), 0);
+        let there = |w: &World| w.is_formed() && w.members() == [0, 1, 2, 3, 4, late];
+        assert!(world.run_till(30 * SECOND, there), "{}", world.account());
+        assert_eq!(ring(&world).0, before.0 + steps);
+    }
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! partitions and concurrent requests. `World` stands in for the shards: it drains, cleans up and reports
 //! completed transfers.
 
+mod absent;
 mod buckets;
 mod driving;
 mod forced;
@@ -24,17 +25,32 @@ use torc_protocol::hlc::Hlc;
 use torc_protocol::store::StateKey;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::change::StageError;
-use torc_ring::{ChangeEnd, ConfigVersion, NodeId, Quorum, RingChange, RingVersion};
+use torc_ring::{
+    ChangeEnd, ClusterVersion, ConfigVersion, NodeId, Quorum, RingChange, RingVersion,
+};
 
 fn alone(seed: u64) -> World {
-    let mut world = World::new(seed, Weather::CALM);
-    world.add(Flags::Bootstrap, 0);
-    assert!(world.run_till(SECOND, World::is_formed));
-    world
+    formed(seed, 1)
 }
 
 fn formed(seed: u64, count: usize) -> World {
-    let mut world = alone(seed);
+    formed_at(seed, count, ClusterVersion::LATEST)
+}
+
+/// Forms a cluster of the last version in which a change needs every member, and cannot be amended.
+fn formed_unamendable(seed: u64, count: usize) -> World {
+    formed_at(seed, count, torc_ring::Feature::LostBuckets.version())
+}
+
+fn formed_at(seed: u64, count: usize, version: ClusterVersion) -> World {
+    let mut world = World::new(seed, Weather::CALM);
+    world.bootstrap_version = version;
+    form(world, count)
+}
+
+fn form(mut world: World, count: usize) -> World {
+    world.add(Flags::Bootstrap, 0);
+    assert!(world.run_till(SECOND, World::is_formed));
     for _ in 1..count {
         world.add(Flags::Join(vec![0]), 0);
     }

@@ -118,7 +118,7 @@ fn any_node_reports_progress_of_all_nodes() {
 
 #[test]
 fn status_lists_only_joiners_that_still_wait() {
-    let mut world = formed(42, 3);
+    let mut world = formed_unamendable(42, 3);
     world.cover_delay = 2 * SECOND;
     let late = world.add(Flags::Join(vec![0]), 0);
     let waiting = |world: &mut World| -> Vec<usize> {

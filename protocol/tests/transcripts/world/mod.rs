@@ -158,6 +158,8 @@ pub(crate) struct World {
     /// The extra delay of a message between regions, in microseconds.
     pub(crate) wan_delay: u64,
     pub(crate) bootstrap_version: torc_ring::ClusterVersion,
+    /// Whether a switch that lacks a required report fails the test.
+    pub(crate) checks_switches: bool,
     #[cfg(feature = "mutants")]
     pub(crate) mutant: Option<torc_protocol::mutant::Mutant>,
 }
@@ -192,6 +194,7 @@ impl World {
             cover_delay: 300 * MS,
             wan_delay: 0,
             bootstrap_version: torc_ring::ClusterVersion::LATEST,
+            checks_switches: true,
             #[cfg(feature = "mutants")]
             mutant: None,
         }
@@ -545,13 +548,16 @@ impl World {
         let leaves = |member: &&Member| {
             !target.iter().any(|m| m.id == member.id) && !before.abandoned.contains(&member.id)
         };
-        for member in target.iter().chain(before.current.iter().filter(leaves)) {
-            assert!(
-                self.covered.contains(&(member.id, before.ring_version)),
-                "switched before {} completed its transfer",
-                member.name
-            );
+        let reporters = target.iter().chain(before.current.iter().filter(leaves));
+        let mut missing: BTreeSet<NodeId> = reporters.map(|member| member.id).collect();
+        missing.retain(|&id| !self.covered.contains(&(id, before.ring_version)));
+        if before.is_amendable() {
+            missing = torc_ring::change::Participants::of(before).required(&missing);
         }
+        assert!(
+            missing.is_empty() || !self.checks_switches,
+            "switched before {missing:?} completed their transfers"
+        );
     }
 
     /// The ring version of the config that a node has durably applied.

@@ -4,10 +4,13 @@
 //! needs a majority of this node's region, whose `local` reads it will serve, and of every region that the bucket
 //! leaves. A region that stays keeps its own writes. A recovery also needs half of this node's region.
 //!
+//! Some target replica also merges from each replica that loses the partition, which may hold the only record of a
+//! write with `w=one`.
+//!
 //! A region that is new to a bucket has no local source. Its first replica fetches the partition, and the others copy
 //! from that one before they compare with their sources, so that the data crosses between regions once.
 
-use torc_ring::{NodeId, Owners, PartitionId, Ring};
+use torc_ring::{Feature, NodeId, Owners, PartitionId, Ring};
 
 use crate::io::shard::View;
 use crate::mutant::Mutant;
@@ -21,7 +24,7 @@ pub(super) struct Item {
     quotas: Vec<Quota>,
     /// The new replica to copy from first.
     pub(super) seed: Option<NodeId>,
-    /// The transfer may be skipped if the disk is full.
+    /// The transfer may be skipped if the disk is full, or its sources are down.
     pub(super) may_lack: bool,
     /// Most target replicas are new, so every read of the partition hits one that may be empty and needs read repair.
     pub(super) urgent: bool,
@@ -77,6 +80,15 @@ impl Item {
         } else {
             sources.retain(|&source| counts(source));
         }
+        for loser in losers_to_read(topo, view, owners) {
+            if !sources.contains(&loser) {
+                sources.push(loser);
+            }
+            quotas.push(Quota {
+                among: vec![loser],
+                missing: 1,
+            });
+        }
         for quota in &mut quotas {
             if topo.has(Mutant::SingleSource) {
                 quota.missing = quota.missing.min(1);
@@ -95,6 +107,16 @@ impl Item {
                 .count()
         };
         sources.sort_by_key(|source| (topo.is_remote(*source), std::cmp::Reverse(counted(source))));
+        // The first session copies the data, and a leaving node should not be everyone's first source.
+        let is_loser = |source: &NodeId| owners.target.is_some() && !target.contains(source);
+        if let [first, second, ..] = sources[..]
+            && is_loser(&first)
+            && topo.is_remote(first) == topo.is_remote(second)
+            && usize::from(partition.0) % current.len() != 0
+            && view.config.supports(Feature::AbsentMembers)
+        {
+            sources.swap(0, 1);
+        }
         let is_new_region = current.iter().all(|&owner| topo.is_remote(owner));
         let first_here = target.iter().copied().find(|&owner| !topo.is_remote(owner));
         let in_region_of = |owners: &[NodeId], other| {
@@ -126,6 +148,19 @@ impl Item {
         })
     }
 
+    /// Returns the sources without which a quota cannot be met, among those that `is_missing`.
+    pub(super) fn missing_sources(&self, is_missing: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+        let mut missing = Vec::new();
+        for quota in &self.quotas {
+            let left = quota.among.iter().filter(|it| self.sources.contains(it));
+            let (down, up): (Vec<NodeId>, Vec<NodeId>) = left.partition(|&&it| is_missing(it));
+            if up.len() < quota.missing {
+                missing.extend(down);
+            }
+        }
+        missing
+    }
+
     /// Counts a complete session with `source`.
     pub(super) fn merged(&mut self, source: NodeId) {
         let Some(at) = self.sources.iter().position(|&other| other == source) else {
@@ -141,6 +176,36 @@ impl Item {
             quota.missing = quota.missing.saturating_sub(1);
         }
     }
+}
+
+/// Returns the replicas that lose the partition, and that this node must merge from. That falls to the new replicas in
+/// the loser's region; failing those to all target replicas there, and failing those to all target replicas.
+fn losers_to_read(topo: &Topology, view: &View, owners: Owners<'_>) -> Vec<NodeId> {
+    let (node, current) = (topo.node(), owners.current);
+    let target = owners.target.unwrap_or_default();
+    if !view.config.supports(Feature::AbsentMembers)
+        || !target.contains(&node)
+        || topo.has(Mutant::LoserUnread)
+    {
+        return Vec::new();
+    }
+    let is_heir = |loser: NodeId| {
+        let is_near = |owner: &&NodeId| view.ring.same_region(**owner, loser);
+        let mut near = target.iter().filter(is_near).peekable();
+        if near.peek().is_none() {
+            return true;
+        }
+        let has_new = near.any(|owner| !current.contains(owner));
+        !topo.is_remote(loser) && (!has_new || !current.contains(&node))
+    };
+    let is_skipped = |loser: NodeId| {
+        topo.is_abandoned(&view.config, loser)
+            || (topo.has(Mutant::SwitchSkipsLoser) && topo.dead.contains(&loser))
+    };
+    let losers = current.iter().copied().filter(|it| !target.contains(it));
+    losers
+        .filter(|&loser| !is_skipped(loser) && is_heir(loser))
+        .collect()
 }
 
 /// Returns the sets of current replicas whose majorities may hold a write that this node must have.

@@ -56,26 +56,23 @@ impl World {
                 || self.awaits_rebuild(at, key.token.partition(self.plan.bits))
                 || self.may_have_dropped(at, key, version)
         };
+        let has_hint = |node: &Node| {
+            let mut hints = node.disk.durable().hints.values();
+            sloppy && hints.any(|hint| hint.key == *key && hint.record.digest() >= digest)
+        };
+        // Each disk counts once. A new replica that acts as a fallback stores a hint instead of the record.
+        let counts = |at: usize| has(at) || (set.id.target && has_hint(&self.nodes[at]));
         let owners = set
             .nodes
             .iter()
-            .filter(|id| self.index_of(**id).is_none_or(has))
-            .count();
-        if !sloppy {
-            return owners;
-        }
+            .filter(|id| self.index_of(**id).is_none_or(counts));
         let is_fallback = |node: &&Node| {
             let region = self.plan.region_of(place_of(node.member.id));
             !set.nodes.contains(&node.member.id)
                 && set.region().is_none_or(|own| own == region)
-                && node
-                    .disk
-                    .durable()
-                    .hints
-                    .values()
-                    .any(|hint| hint.key == *key && hint.record.digest() >= digest)
+                && has_hint(node)
         };
-        owners + self.nodes.iter().filter(is_fallback).count()
+        owners.count() + self.nodes.iter().filter(is_fallback).count()
     }
 
     /// Returns whether a node has lost a file, which reset its floor, and has not rebuilt this partition since.

@@ -49,6 +49,7 @@ impl World {
             faults.addresses,
             faults.region_cuts,
             faults.region_losses,
+            faults.absences,
         ];
         let total: u64 = weights.iter().sum();
         let after = self.rng.tailed(faults.every);
@@ -86,6 +87,7 @@ impl World {
                 15 => self.change_addresses(node),
                 16 => self.cut_region(node),
                 17 => self.destroy_region(node),
+                18 => self.rotate_absence(),
                 _ => {
                     self.count("fault: stopped in order");
                     self.stop(node);
@@ -113,6 +115,10 @@ impl World {
             self.mail_all(node, || Input::SpareSpace(0));
             self.mail_all(node, || Input::SpareSpace(u64::MAX));
         }
+        if span % 3 == 1 && self.faults.absences > 0 {
+            self.count("fault: transfers paused");
+            self.mail_all(node, || Input::TransferAllowance(span % 200));
+        }
         // One full disk in twenty is fixed late, so the ring changes and floors rise meanwhile.
         let span = if span.is_multiple_of(20) {
             20 * span
@@ -120,6 +126,13 @@ impl World {
             span
         };
         self.schedule(span, Ev::EndFault(FaultEnd::Full(node)));
+    }
+
+    pub(crate) fn free_disk(&mut self, node: usize) {
+        self.nodes[node].disk.full = false;
+        if self.plan.faults.absences > 0 {
+            self.mail_all(node, || Input::TransferAllowance(u64::MAX));
+        }
     }
 
     /// Cuts one node off from some of the others, in one direction or in both.
@@ -231,10 +244,13 @@ impl World {
     }
 
     /// Returns whether all members know the newest config. Those that do not still need a majority of the previous one.
+    /// A large cluster has that without its absent members.
     pub(crate) fn all_know(&self, latest: &Config) -> bool {
         latest.all_members().all(|member| {
-            self.index_of(member.id)
-                .is_none_or(|at| self.nodes[at].disk.visible.decided() == latest.version.0)
+            self.index_of(member.id).is_none_or(|at| {
+                self.nodes[at].disk.visible.decided() == latest.version.0
+                    || (self.plan.is_large() && self.absences.contains_key(&at))
+            })
         })
     }
 
@@ -457,7 +473,7 @@ impl World {
                 self.cuts.remove(&(a, b));
                 self.cuts.remove(&(b, a));
             }
-            FaultEnd::Full(node) => self.nodes[node].disk.full = false,
+            FaultEnd::Full(node) => self.free_disk(node),
             FaultEnd::Clock(node) => self.set_clock(node, 0),
             FaultEnd::Lag(a, b) => {
                 self.lags.remove(&(a, b));

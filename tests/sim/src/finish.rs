@@ -254,9 +254,10 @@ impl World {
         for node in 0..self.nodes.len() {
             self.set_clock(node, 0);
             let this = &mut self.nodes[node];
-            (this.rate, this.disk.full) = (0, false);
+            this.rate = 0;
             this.slow_until = 0;
             this.doomed = false;
+            self.free_disk(node);
             self.replace_corrupt(node);
             self.schedule(0, Ev::Restart { node });
         }

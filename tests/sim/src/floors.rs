@@ -139,6 +139,9 @@ impl World {
                 self.check_alive(other, &key, theirs);
             }
         }
+        if first {
+            self.check_no_hint_below(partition, floor);
+        }
         if first && self.nodes[node].is_up() {
             self.check_raised(node, partition, floor);
         }
@@ -334,7 +337,9 @@ impl World {
                 let late = matches!(
                     message.body,
                     FloorBody::Ask(FloorAsk::Inherit | FloorAsk::Raise { .. })
-                        | FloorBody::Answer(FloorAnswer::Closed { .. })
+                        | FloorBody::Answer(
+                            FloorAnswer::Closed { .. } | FloorAnswer::Promised { .. }
+                        )
                 );
                 let raises = matches!(message.body, FloorBody::Ask(FloorAsk::Raise { .. }));
                 self.faults.floor_loss * if late { 2 } else { 1 }

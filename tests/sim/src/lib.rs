@@ -5,6 +5,7 @@
 //! Source of the approach: FoundationDB's simulation (Zhou et al., 2021). It does not cover QUIC, RocksDB or processes,
 //! which other tests run for real.
 
+mod absence;
 pub mod check;
 mod client;
 mod copies;

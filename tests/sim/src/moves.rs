@@ -3,7 +3,9 @@
 //!
 //! A request may be refused, or dropped because its node is busy. It then has no effect.
 
-use std::collections::BTreeMap;
+mod switch;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use torc_protocol::cluster_admin::{AdminId, AdminRequest};
@@ -12,14 +14,13 @@ use torc_protocol::hlc::Hlc;
 use torc_protocol::message::RecordKey;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::version::Version;
-use torc_ring::change::stage;
+use torc_ring::change::{stage, stage_around};
 use torc_ring::{
     ChangeEnd, Config, ConfigVersion, Member, NodeId, PartitionId, RingChange, RingVersion,
 };
 
 use crate::check::covered;
-use crate::check::order::{Floor, scopes};
-use crate::place::Set;
+use crate::check::order::Floor;
 use crate::plan::Region;
 use crate::world::{Ev, Fate, World};
 
@@ -48,6 +49,10 @@ pub(crate) enum Act {
     ReplaceMembers(usize),
     /// Take this node down for a long time.
     TakeDown(usize),
+    /// Make this node absent for a while.
+    Vanish(usize),
+    /// End this node's absence.
+    Return(usize),
 }
 
 /// By key: the versions that completed operations have shown to be stored.
@@ -59,6 +64,10 @@ pub(crate) struct Moving {
     pub(crate) ring: RingVersion,
     pub(crate) version: ConfigVersion,
     required: Acknowledged,
+    /// The ring version under which the change began.
+    begun: RingVersion,
+    /// By key: the newest version that a replica that loses it had on disk, and the time of that.
+    handed_over: (BTreeMap<u64, Version>, u64),
     /// By node: the number of commits refused for lack of disk space until then.
     refused: Vec<u64>,
     /// By partition: the time up to which its replicas had closed it.
@@ -78,7 +87,12 @@ impl World {
         if self.plan.regions.is_some() && self.rng.chance(750) {
             return self.change_regions(node);
         }
-        let most = if self.plan.orderly { 8 } else { 16 };
+        // A large cluster stays large.
+        let most = match (self.plan.is_large(), self.plan.orderly) {
+            (true, _) => 9,
+            (_, true) => 8,
+            _ => 16,
+        };
         match self.rng.below(most) {
             0 | 1 => self.wake_spares(),
             2 | 3 => self.decommission_some(node),
@@ -116,7 +130,7 @@ impl World {
         }
     }
 
-    fn spares(&self) -> impl Iterator<Item = usize> + '_ {
+    pub(crate) fn spares(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.nodes.len()).filter(|at| self.nodes[*at].dormant)
     }
 
@@ -178,6 +192,8 @@ impl World {
             Act::RemoveRegion(region) => self.remove_region(*region),
             Act::Abort(node) => self.abort(*node),
             Act::ReplaceMembers(node) => self.replace_members(*node),
+            Act::Vanish(node) => self.vanish(*node),
+            Act::Return(node) => self.return_one(*node),
             Act::TakeDown(node) => self.take_down_for_long(*node),
             Act::AnotherChange(node) => match self.rng.below(3) {
                 0 => self.decommission_some(*node),
@@ -195,7 +211,9 @@ impl World {
         let member = self
             .rng
             .pick(&latest.current.iter().map(|m| m.id).collect::<Vec<_>>());
-        let change = if self.rng.chance(700) {
+        let change = if self.faults.absences > 0 && self.rng.chance(300) {
+            RingChange::Rebalance
+        } else if self.rng.chance(700) {
             let weight = self.rng.pick(&[10, 50, 100, 300]);
             RingChange::Reweigh {
                 node: member,
@@ -213,7 +231,9 @@ impl World {
             return self.change_regions(node);
         }
         self.count("fault: other n");
-        let n = self.rng.between(1, 5) as u8;
+        // With fewer replicas, one absent member is half of some partitions, and no change could finish.
+        let least = if self.plan.is_large() { 3 } else { 1 };
+        let n = self.rng.between(least, 5) as u8;
         let bucket = torc_ring::config::DEFAULT_BUCKET.to_owned();
         self.commit_changes(node, vec![RingChange::Replicas { bucket, n }]);
     }
@@ -245,6 +265,9 @@ impl World {
         else {
             return;
         };
+        if self.plan.is_large() {
+            return self.wake_spares();
+        }
         let members: Vec<NodeId> = latest.current.iter().map(|m| m.id).collect();
         let candidates: Vec<usize> = (0..self.nodes.len())
             .filter(|at| {
@@ -378,6 +401,7 @@ impl World {
     /// Handles a config that is first known to be decided.
     pub(crate) fn newly_decided(&mut self, config: &Config) {
         self.check_recoveries(config);
+        self.check_hint_holders(config);
         if config.target.is_some() {
             if config.ring_version.0 < config.version.0 {
                 // A bucket was created or deleted during the change.
@@ -387,7 +411,17 @@ impl World {
             let closes = self.closes_of(config);
             let required = self.acknowledged();
             let refused = self.nodes.iter().map(|node| node.disk.refused).collect();
+            let begun = config.change_begun().unwrap_or(config.ring_version);
+            if begun < config.ring_version
+                && self.agreed.at(config.version.0 - 1).is_some_and(|it| {
+                    it.target != config.target || it.target_tables != config.target_tables
+                })
+            {
+                self.count("rare: change amended");
+            }
             self.moving = Some(Moving {
+                begun,
+                handed_over: (self.held_by_losers(config), self.now),
                 ring: config.ring_version,
                 version: config.version,
                 required,
@@ -395,12 +429,13 @@ impl World {
                 closes,
             });
             self.maybe_abort_and_retry();
+            self.disturb_change(config);
             return;
         }
         let Some(last) = config.last_change else {
             return;
         };
-        if let Some(moving) = self.moving.take_if(|moving| moving.ring == last.ring) {
+        if let Some(moving) = self.moving.take_if(|moving| moving.begun == last.ring) {
             self.count(match last.end {
                 ChangeEnd::Switched => "ring change switched",
                 ChangeEnd::Aborted => "rare: ring change aborted",
@@ -524,83 +559,6 @@ impl World {
         }
     }
 
-    /// Checks that every replica of the new ring has the writes acknowledged before the change began. If the replica
-    /// count does not shrink, a remaining replica whose disk was full may lack a write, as long as a majority has it.
-    fn check_complete(&mut self, moving: &Moving) {
-        let Some(joint) = self.agreed.at(moving.version.0).cloned() else {
-            return;
-        };
-        self.count_region_changes(&joint);
-        let placed = self.placed(&joint);
-        for node in &self.nodes {
-            let id = node.member.id;
-            if joint.member(id).is_none() || joint.abandoned.contains(&id) {
-                continue;
-            }
-            let hints = node.disk.visible.hints.values().filter(|hint| hint.counted);
-            let moved = hints.filter(|hint| placed.sets(&hint.key).len() > 1);
-            let owed = covered::delivered(id, moved.count());
-            if let Err(violation) = owed {
-                self.fail(violation);
-                return;
-            }
-        }
-        for (&key, floor) in &moving.required {
-            for (scope, required) in scopes().filter_map(|it| Some((it, floor.majority(it)?))) {
-                let mut sets = placed.groups(&self.record_key(key));
-                sets.retain(|set| set.id.scope == scope);
-                self.check_target(moving, key, required, &sets);
-            }
-        }
-    }
-
-    /// Checks the target replicas of one key in one scope.
-    fn check_target(&mut self, moving: &Moving, key: u64, required: Version, sets: &[Set<'_>]) {
-        let record_key = self.record_key(key);
-        let stays = |owner: NodeId| {
-            let mut current = sets.iter().filter(|set| !set.id.target);
-            current.any(|set| set.nodes.contains(&owner))
-        };
-        let current = sets.iter().filter(|set| !set.id.target);
-        let current: usize = current.map(|set| set.nodes.len()).sum();
-        let mut lacking = 0;
-        let target: Vec<NodeId> = sets
-            .iter()
-            .filter(|set| set.id.target)
-            .flat_map(|set| set.nodes.iter().copied())
-            .collect();
-        let of = target.len();
-        for owner in target {
-            let Some(at) = self.index_of(owner).filter(|at| self.has_its_data(*at)) else {
-                continue;
-            };
-            // A remaining replica need not have synced its ordinary writes. If it has lost them, it recovers after the
-            // change.
-            let durably = self.plan.faults.power == 0 || !stays(owner);
-            if !durably && self.nodes[at].disk.lost {
-                continue;
-            }
-            // A replica need not hold versions that are dead at its floor.
-            let is_gone = self.is_collected(at, &record_key, required);
-            let was_full =
-                self.nodes[at].disk.refused > moving.refused.get(at).copied().unwrap_or(0);
-            let found = self.nodes[at].disk.visible.records.get(&record_key);
-            let lacks = found.is_none_or(|record| record.version() < required);
-            if lacks
-                && !is_gone
-                && stays(owner)
-                && was_full
-                && of >= current
-                && 2 * (lacking + 1) < of
-            {
-                self.count("rare: covered without room");
-                lacking += 1;
-                continue;
-            }
-            self.check_holds(at, key, required, durably, is_gone);
-        }
-    }
-
     /// Checks that a node that has applied this config keeps only the data that the config assigns to it.
     pub(crate) fn check_cleaned(&mut self, node: usize, version: u64) {
         let Some(config) = self.agreed.at(version).cloned() else {
@@ -635,8 +593,8 @@ impl World {
         self.has_dropped(node, key.bucket, partition, version)
     }
 
-    /// Acts as operators do once faults have ended: removes permanently lost members, and aborts a change that waits
-    /// for such a member.
+    /// Acts as operators do once faults have ended: removes permanently lost members. If a change waits for one, that
+    /// amends it; before the upgrade is finalized they abort it first.
     pub(crate) fn tidy_ring(&mut self) {
         self.replace_stranded();
         let Some(latest) = self.agreed.latest().cloned() else {
@@ -645,6 +603,7 @@ impl World {
         let gone = |id: NodeId| self.index_of(id).is_none();
         let serving: Vec<usize> = (0..self.nodes.len())
             .filter(|at| self.nodes[*at].serving && latest.is_current(self.nodes[*at].member.id))
+            .filter(|at| !self.absences.contains_key(at))
             .collect();
         if serving.is_empty() {
             return;
@@ -661,8 +620,14 @@ impl World {
         let dead: Vec<RingChange> = dead
             .map(|member| RingChange::Remove { node: member.id })
             .collect();
+        let lost = latest
+            .all_members()
+            .filter(|m| gone(m.id) && !latest.abandoned.contains(&m.id));
+        let lost: Vec<RingChange> = lost.map(|m| RingChange::Remove { node: m.id }).collect();
         let node = self.rng.pick(&serving);
-        if is_stuck {
+        if is_stuck && stage_around(&latest, &lost, &BTreeMap::new(), &BTreeSet::new()).is_ok() {
+            self.commit_changes(node, lost);
+        } else if is_stuck {
             self.admin_request(node, AdminRequest::Abort);
         } else if latest.target.is_none() && !dead.is_empty() {
             self.commit_changes(node, dead);

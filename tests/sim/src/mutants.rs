@@ -203,6 +203,24 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SnapshotIgnoresIntents
         | Mutant::SnapshotAppliesIntents => &[I::Snapshot],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
+        Mutant::SwitchAwaitsAbsent
+        | Mutant::TargetMajorityUnchecked
+        | Mutant::ChangeNotAmended
+        | Mutant::NoFallbacksWhileMoving
+        | Mutant::FloorAwaitsAllMembers => &[I::Progress],
+        Mutant::SwitchSkipsGainer
+        | Mutant::SwitchSkipsLoser
+        | Mutant::LoserUnread
+        | Mutant::ShrinkUnchecked
+        | Mutant::AmendmentKeepsReports => &[I::Covered],
+        // The hint that the new replica keeps may outlive the change before a write is lost.
+        Mutant::FallbackCountsTwice => &[I::Durable, I::Covered],
+        Mutant::HintDeliveredToMinority => &[I::Durable],
+        Mutant::FallbacksUnasked
+        | Mutant::HoldersNotRecorded
+        | Mutant::HolderReleasedWithHints
+        | Mutant::StaleHolderReport
+        | Mutant::PromiseNotInherited => &[I::Floors],
     }
 }
 
@@ -263,6 +281,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         _ if (Mutant::SnapshotWithoutHold..Mutant::GatheredWriteSkipped).contains(&mutant) => {
             crate::plan::SNAPSHOT_SEEDS.start
         }
+        Mutant::SwitchAwaitsAbsent | Mutant::ChangeNotAmended | Mutant::FloorAwaitsAllMembers => {
+            crate::plan::LARGE_SEEDS.start
+        }
         _ => 0,
     }
 }
@@ -282,4 +303,10 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::RestartForgetsPromises,
     Mutant::QuickPromisesNotInherited,
     Mutant::AcceptOverwritesCopy,
+    Mutant::LoserUnread,
+    Mutant::TargetMajorityUnchecked,
+    Mutant::NoFallbacksWhileMoving,
+    Mutant::FallbacksUnasked,
+    Mutant::StaleHolderReport,
+    Mutant::PromiseNotInherited,
 ];

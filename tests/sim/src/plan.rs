@@ -11,6 +11,7 @@ use torc_ring::{ConflictMode, Quorum, ReadRepair};
 
 use crate::rng::Rng;
 
+mod absence;
 mod changes;
 mod read_only;
 mod regions;
@@ -21,6 +22,7 @@ mod snapshots;
 mod themes;
 mod transactions;
 
+pub use self::absence::LARGE_SEEDS;
 pub use self::changes::CHANGES_SEEDS;
 pub(crate) use self::changes::LARGE_LOG;
 pub use self::read_only::READ_ONLY_SEEDS;
@@ -45,7 +47,7 @@ pub struct Plan {
     pub seed: u64,
     /// The number of client operations.
     pub ops: u64,
-    /// The initial number of nodes, 1..=7.
+    /// The initial number of nodes: 1..=8, or up to 96 in [`LARGE_SEEDS`].
     pub nodes: usize,
     /// The number of spare nodes, which run only once an operator starts them.
     pub spares: usize,
@@ -117,7 +119,7 @@ pub struct Plan {
 }
 
 /// The names of a plan's settable numbers. Those from `loss` on are fault rates, where 0 disables the fault.
-pub const NAMES: [&str; 57] = [
+pub const NAMES: [&str; 58] = [
     "nodes",
     "ops",
     "run",
@@ -175,6 +177,7 @@ pub const NAMES: [&str; 57] = [
     "wan_loss",
     "relay_kills",
     "region_losses",
+    "absences",
 ];
 
 /// The error for a name that is not in [`NAMES`].
@@ -284,6 +287,8 @@ pub struct Faults {
     pub relay_kills: u64,
     /// Weight of regions that are destroyed.
     pub region_losses: u64,
+    /// Weight of another member taking over as the absent one. Unless it is 0, some member is always absent.
+    pub absences: u64,
 }
 
 impl Plan {
@@ -300,6 +305,16 @@ impl Plan {
     }
 
     fn draw_world(seed: u64, ops: u64, floors: bool) -> Self {
+        let mut plan = Self::draw_family(seed, ops, floors);
+        if plan.is_large() {
+            plan.draw_large();
+        } else {
+            plan.draw_absences();
+        }
+        plan
+    }
+
+    fn draw_family(seed: u64, ops: u64, floors: bool) -> Self {
         let mut plan = Self::draw_all(seed, ops, floors);
         plan.draw_power();
         // A separate random sequence, so that the seed's other draws are unchanged.
@@ -539,6 +554,7 @@ impl Plan {
             "wan_loss" => &mut faults.wan_loss,
             "relay_kills" => &mut faults.relay_kills,
             "region_losses" => &mut faults.region_losses,
+            "absences" => &mut faults.absences,
             "disaster" => &mut faults.disaster,
             _ => return Err(NoSuchName),
         };
@@ -601,6 +617,7 @@ impl Faults {
         faults
             || self.relay_kills + self.region_losses > 0
             || self.force > 0
+            || self.absences > 0
             || self.addresses > 0
             || self.disaster > 0
     }

@@ -13,6 +13,7 @@ use torc_protocol::time::{MS, SECOND};
 use torc_protocol::wire::{self, WireError};
 use torc_ring::{BucketId, Config, NodeId, Token};
 
+use crate::absence::Absences;
 use crate::check::agreed::Agreed;
 use crate::check::ballots::Ballots;
 use crate::check::clocks::CredibleClocks;
@@ -99,6 +100,7 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
         world.form();
         world.live();
         world.check_registers();
+        world.rehearse_absence();
         if world.should_continue() && plan.faults.disaster > 0 {
             world.lose_majority();
         }
@@ -227,6 +229,7 @@ pub(crate) struct World {
     /// The slow links and their added delays.
     pub(crate) lags: BTreeMap<(usize, usize), u64>,
     pub(crate) wan: wan::Wan,
+    pub(crate) absences: Absences,
     /// Number of the next fault.
     pub(crate) next_fault: u64,
     /// Number of the operators' last request.
@@ -299,6 +302,7 @@ impl World {
             gossiped: BTreeMap::new(),
             lags: BTreeMap::new(),
             wan: wan::Wan::default(),
+            absences: Absences::new(),
             next_fault: 0,
             last_admin_id: 0,
             moving: None,
@@ -358,6 +362,9 @@ impl World {
             self.schedule(after, Ev::Client { client });
         }
         self.start_consumers();
+        if self.faults.absences > 0 {
+            self.rotate_absence();
+        }
     }
 
     /// Runs the safety phase, until the clients have completed all their operations.
@@ -506,7 +513,8 @@ impl World {
 
     /// Returns the index of the node with this ID, or `None` once it has lost its data.
     pub(crate) fn index_of(&self, id: NodeId) -> Option<usize> {
-        self.nodes.iter().position(|node| node.member.id == id)
+        let at = (id.0 > 0).then(|| place_of(id))?;
+        (self.nodes.get(at)?.member.id == id).then_some(at)
     }
 
     pub(crate) fn record_key(&self, number: u64) -> RecordKey {

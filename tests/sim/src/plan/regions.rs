@@ -118,6 +118,10 @@ impl Plan {
         self.antientropy |= self.needs_background_work() || rng.chance(500);
         (self.clients, self.keys) = (self.clients.max(4), self.keys.min(20));
         self.draw_region_faults(rng);
+        // The margin must outlast a write. One from a region without replicas takes two round trips, and a raise
+        // within the other region takes none.
+        let round_trips = self.regions.iter().flat_map(|it| it.round_trips);
+        self.floor_margin = self.floor_margin.max(2 * round_trips.max().unwrap_or(0));
         let has_spares = self.faults.changes > 0;
         self.spares = if has_spares {
             nodes_in(spares).count()

@@ -193,6 +193,7 @@ impl World {
             ClusterEvent::ClockDrift { warn: true, .. } => "rare: clock drift warned of",
             ClusterEvent::FarBehind { .. } => "rare: far behind",
             ClusterEvent::Switching { .. } => "switch proposed",
+            ClusterEvent::Amending { .. } => "rare: change amended for an absent member",
             ClusterEvent::TargetLost { .. } => "rare: target given up",
             ClusterEvent::Recovering { .. } => "rare: recovering",
             ClusterEvent::BadConfig { .. } => {

@@ -285,7 +285,20 @@ impl World {
         let dropped = self
             .index_of(target)
             .is_none_or(|at| self.may_have_dropped(at, &hint.key, since));
+        // A leaving node cannot wait for the target, and gives the write to a majority of each ring instead.
+        let has_left_it = placed.is_some_and(|placed| {
+            let config = &placed.view.config;
+            let has_majority = |set: &crate::place::Set<'_>| {
+                let there = set.nodes.iter().filter(|it| !config.abandoned.contains(it));
+                let holders = there
+                    .clone()
+                    .filter(|id| self.index_of(**id).is_none() || has(**id));
+                holders.count() >= there.count().min(set.nodes.len() / 2 + 1)
+            };
+            config.departing().any(|it| it == this.member.id) && sets.iter().all(has_majority)
+        });
         has(target)
+            || has_left_it
             || dropped
             || (!owns && sets.iter().any(|set| set.nodes.iter().any(|id| has(*id))))
     }

@@ -32,8 +32,11 @@ impl World {
                     || is_retired(record.digest())
                     || record.client_digest().is_none_or(is_retired))
         };
+        // A node serves only once it has applied all configs that it has stored, so never a bucket that they delete.
+        let decided = self.agreed.at(store.decided());
         let missing = store.records.iter().find(|(key, record)| {
             view.is_indexed(key)
+                && decided.is_none_or(|it| it.bucket_by_id(key.bucket).is_some())
                 && !is_deleted(record)
                 && is_built(key.bucket, key.token)
                 && store.index.get(&(key.bucket, key.key.clone())) != Some(&key.token)

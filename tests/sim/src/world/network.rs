@@ -16,6 +16,7 @@ use torc_ring::{NodeId, RingVersion};
 use super::node::{Place, Slot};
 use super::stop::Stopping;
 use super::{Ev, World, number_of_bytes};
+use crate::absence::Absence;
 use crate::check::{Invariant, Violation, exchanges};
 use crate::client::write_of;
 
@@ -41,6 +42,10 @@ impl World {
     /// Returns whether the link from one node to the other is cut.
     pub(crate) fn is_cut(&self, from: usize, to: usize) -> bool {
         self.cuts.contains(&(from, to))
+            || (from != to
+                && [from, to]
+                    .iter()
+                    .any(|&it| self.is_absent(it, Absence::CutOff)))
             || self
                 .wan
                 .is_cut(self.plan.region_of(from), self.plan.region_of(to))

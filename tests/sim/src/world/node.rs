@@ -17,6 +17,7 @@ use torc_ring::{
 use super::rollback::Snapshot;
 use super::stop::Stopping;
 use super::{Ev, World};
+use crate::absence::Absence;
 use crate::check::books::Hints;
 use crate::check::exchanges::Drain;
 use crate::check::order::Floor;
@@ -82,6 +83,7 @@ pub(crate) struct Machine {
     pub(super) handed: Option<ConfigVersion>,
     pub(super) drained: Gather,
     pub(super) covered: Gather,
+    pub(super) hints_cleared: Gather,
     /// Whether a peer has told this node that it remembers a later state than the node's disk holds.
     pub(super) warned: bool,
 }
@@ -284,6 +286,7 @@ impl World {
         if self.plan.faults.addresses > 0
             || self.plan.faults.long_jumps > 0
             || self.plan.seed % 2 == 1
+            || self.plan.is_large()
         {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
@@ -327,7 +330,7 @@ impl World {
 
     pub(super) fn start(&mut self, node: usize) {
         let this = &self.nodes[node];
-        if this.is_up() || this.dormant {
+        if this.is_up() || this.dormant || self.is_absent(node, Absence::Stopped) {
             return;
         }
         self.note_marks_found(node);
@@ -335,8 +338,8 @@ impl World {
         if self.has_begun_to_gain(node) {
             self.count("rare: crash as it gained partitions");
         }
-        // Worlds with regions have twice as many nodes, and each shard takes time.
-        let shards_max = if self.plan.regions.is_some() {
+        // Large worlds and those with regions have more nodes, and each shard takes time.
+        let shards_max = if self.plan.regions.is_some() || self.plan.is_large() {
             1
         } else {
             SHARDS_MAX
@@ -465,6 +468,7 @@ impl World {
             handed: None,
             drained: Gather::default(),
             covered: Gather::default(),
+            hints_cleared: Gather::default(),
             warned: false,
         });
         if !is_new {
@@ -530,6 +534,7 @@ impl World {
 
     /// Wipes the data directory of a node that is down. It returns with a new identity.
     pub(crate) fn wipe(&mut self, node: usize) {
+        self.absences.remove(&node);
         let as_replacement = self.rng.chance(500);
         let plan = &self.plan;
         let this = &mut self.nodes[node];

@@ -207,6 +207,23 @@ impl World {
                 );
                 self.crash_at_step(at.node);
             }
+            Output::Obstacles(ring, obstacles) => {
+                let shard = at.shard;
+                self.mail_cluster(
+                    at.node,
+                    ClusterInput::Obstacles {
+                        ring,
+                        shard,
+                        obstacles,
+                    },
+                );
+            }
+            Output::HintsCleared(ring) => self.gather(
+                at,
+                ring,
+                |machine| &mut machine.hints_cleared,
+                ClusterInput::HintsCleared,
+            ),
             Output::NewerConfig(from, version) => {
                 self.mail_cluster(at.node, ClusterInput::NewerConfig(from, version));
             }

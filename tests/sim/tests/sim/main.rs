@@ -1,5 +1,6 @@
 //! Whole clusters in virtual time.
 
+mod absences;
 mod calm;
 mod changes;
 mod clocks;

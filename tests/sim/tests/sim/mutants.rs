@@ -49,8 +49,20 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::LostLogsUncounted | Mutant::OldCopiesLogged => {
             plan.floor_interval > 0 && plan.faults.changes > 0
         }
+        Mutant::SwitchSkipsGainer
+        | Mutant::SwitchSkipsLoser
+        | Mutant::ShrinkUnchecked
+        | Mutant::AmendmentKeepsReports => changes_often_around_absent(plan),
+        Mutant::FallbackCountsTwice
+        | Mutant::HintDeliveredToMinority
+        | Mutant::HoldersNotRecorded
+        | Mutant::HolderReleasedWithHints => changes_often_around_absent(plan) && plan.sloppy,
         _ => true,
     }
+}
+
+fn changes_often_around_absent(plan: &Plan) -> bool {
+    plan.faults.absences > 0 && plan.faults.changes >= 3
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -201,11 +201,15 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::plan`].
     pub async fn plan_edits(&self, changes: &[RingEdit]) -> Result<PlanReport, Error> {
-        let body = RingEdits {
-            changes: changes.to_vec(),
-            config_version: None,
-        };
-        self.post("/ring/plan", &body).await?.json("a plan")
+        self.plan_request(&RingEdits::new(changes.to_vec())).await
+    }
+
+    /// Like [`Admin::plan_edits`], with all options of the request.
+    ///
+    /// # Errors
+    /// Like [`Admin::plan`]; also `disk-space` if members lack the space and the request has no `force`.
+    pub async fn plan_request(&self, request: &RingEdits) -> Result<PlanReport, Error> {
+        self.post("/ring/plan", request).await?.json("a plan")
     }
 
     /// Starts these changes. Returns once a majority of the members has stored the decision; the data moves afterwards.
@@ -226,11 +230,19 @@ impl Admin {
         changes: &[RingEdit],
         version: Option<u64>,
     ) -> Result<Decided, Error> {
-        let body = RingEdits {
-            changes: changes.to_vec(),
+        let request = RingEdits {
             config_version: version,
+            ..RingEdits::new(changes.to_vec())
         };
-        self.post("/ring/commit", &body)
+        self.commit_request(&request).await
+    }
+
+    /// Like [`Admin::commit_edits`], with all options of the request.
+    ///
+    /// # Errors
+    /// Like [`Admin::commit`] and [`Admin::plan_request`].
+    pub async fn commit_request(&self, request: &RingEdits) -> Result<Decided, Error> {
+        self.post("/ring/commit", request)
             .await?
             .json("a committed change")
     }
@@ -251,6 +263,14 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn change(&self) -> Result<ChangeView, Error> {
+        Ok(self.change_report().await?.change)
+    }
+
+    /// Like [`Admin::change`], with what the change waits for.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn change_report(&self) -> Result<crate::api::ChangeReport, Error> {
         let response = self.get("/ring/change".to_owned()).await?;
         response.json("the ring change status")
     }

@@ -183,7 +183,7 @@ pub struct ProgressView {
 /// How the last change ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastView {
-    /// The ring version of its joint phase.
+    /// The ring version under which it began. Amendments do not change it.
     pub ring_version: u64,
     /// `switched`, `aborted` or `no_target_quorum`.
     pub end: String,

@@ -4,6 +4,7 @@
 //!
 //! Imports run one way: the front ends `http` and `resp` use only `service`, which uses `side`, `runtime` and `transport`, in that order.
 
+mod absence;
 pub mod config;
 mod error;
 mod fair_pool;
@@ -24,6 +25,7 @@ mod service;
 pub mod side;
 mod status;
 mod tcp;
+mod transfer_space;
 pub mod transport;
 mod zones;
 

@@ -631,7 +631,7 @@ async fn watch_disk(handle: RuntimeHandle, store: Store) {
             floors_checked = std::time::Instant::now();
             handle.check_floors();
         }
-        handle.set_spare_space(store.spare_bytes());
+        handle.report_disk_space(&store);
         let full = store.is_disk_full();
         let corrupt = store.is_corrupt();
         let before = handle.state();

@@ -33,6 +33,8 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "region-majority",
     "region-replicas",
     Finding::REGION_UNREACHABLE,
+    "ring-change-waiting",
+    "ring-uneven",
     "store-corrupt",
     "upgrade-not-finalized",
     "writes-refused",

@@ -42,6 +42,15 @@ impl Progress {
         }
     }
 
+    /// Prints a line that stays above the display.
+    pub(crate) fn explain(&self, text: &str) {
+        let print = || output::note(escape::string(text));
+        match &self.bar {
+            Some(bar) => bar.suspend(print),
+            None => print(),
+        }
+    }
+
     /// Updates the progress bar, on a terminal only.
     pub(crate) fn set_position(&self, done: u64, total: u64) {
         let Some(bar) = self.bar.as_ref().filter(|_| total > 0) else {

@@ -1,12 +1,13 @@
 //! Previews a ring change, and follows it until it ends.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use serde::Serialize;
-use torc_client::api::{PlanReport, PlannedQuorums, RingEdit};
+use torc_client::api::{PlanReport, PlannedQuorums, RingEdit, RingEdits};
 use torc_client::{Admin, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
 
 use crate::support::confirm::confirm;
@@ -47,15 +48,33 @@ pub(crate) fn confirm_plan(report: &PlanReport, yes: bool, output: Output) -> an
     confirm(yes, CHANGES_RING, "Apply this change?")
 }
 
+/// Plans the changes, and returns the request that commits them. Older nodes refuse the field `force`, so it is set
+/// only after a refusal for disk space.
+pub(crate) async fn make_plan(
+    admin: &Admin,
+    changes: Vec<RingEdit>,
+    force: bool,
+) -> anyhow::Result<(RingEdits, PlanReport)> {
+    let mut request = RingEdits::new(changes);
+    let mut plan = admin.plan_request(&request).await;
+    let problem = plan.as_ref().err().and_then(torc_client::Error::problem);
+    if force && problem.is_some_and(|it| it.kind.ends_with(":disk-space")) {
+        request.force = true;
+        plan = admin.plan_request(&request).await;
+    }
+    Ok((request, plan?))
+}
+
 /// Commits a confirmed plan. If the config has changed meanwhile, commits only if a new plan is the same.
 pub(crate) async fn commit_plan(
     admin: &Admin,
-    changes: &[RingEdit],
+    mut request: RingEdits,
     confirmed: &PlanReport,
 ) -> anyhow::Result<Decided> {
     let (mut version, mut replans) = (confirmed.plan.config_version, 0);
     loop {
-        let error = match admin.commit_edits(changes, Some(version)).await {
+        request.config_version = Some(version);
+        let error = match admin.commit_request(&request).await {
             Ok(decided) => return Ok(decided),
             Err(error) => error,
         };
@@ -65,7 +84,7 @@ pub(crate) async fn commit_plan(
             return Err(error.into());
         }
         replans += 1;
-        let mut report = admin.plan_edits(changes).await?;
+        let mut report = admin.plan_request(&request).await?;
         version = std::mem::replace(
             &mut report.plan.config_version,
             confirmed.plan.config_version,
@@ -79,19 +98,29 @@ pub(crate) async fn commit_plan(
 
 /// Waits for the change with this joint ring version to end, then prints its outcome.
 pub(crate) async fn follow(admin: &Admin, joint: u64, output: Output) -> anyhow::Result<ExitCode> {
-    follow_planned(admin, joint, &[], output).await
+    follow_planned(admin, joint, &[], &[], output).await
 }
 
-/// Like [`follow`], and adds the plan's `quorums` to the JSON output.
+/// Like [`follow`], and adds the plan's `quorums` to the JSON output. It fails unless the nodes with the ids in
+/// `joiners` end up as members, because an amendment drops a joiner that is down.
 pub(crate) async fn follow_planned(
     admin: &Admin,
     joint: u64,
     quorums: &[PlannedQuorums],
+    joiners: &[String],
     output: Output,
 ) -> anyhow::Result<ExitCode> {
     let began = Instant::now();
     let view = wait(admin, joint).await?;
-    let outcome = outcome(&view, joint);
+    let has_joined = |id: &String| view.nodes.iter().any(|node| node.id == *id);
+    let outcome = outcome(&view, joint).and_then(|done| {
+        let dropped = "done without a joining node, which was down and will join again by itself";
+        joiners
+            .iter()
+            .all(has_joined)
+            .then_some(done)
+            .ok_or(dropped)
+    });
     let (Ok(text) | Err(text)) = outcome;
     output.print(
         &Planned::new(&view, quorums),
@@ -110,15 +139,22 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
     let before = admin.ring().await.ok();
     let mut last_response = Instant::now();
     let mut progress = Progress::new();
+    let mut explained = BTreeSet::new();
     let mut last_view: Option<ChangeView> = None;
     loop {
-        match admin.change().await {
-            Ok(view) if view.is_idle() && view.ring_version >= joint => {
+        match admin.change_report().await {
+            Ok(report) if report.change.is_idle() && report.change.ring_version >= joint => {
                 progress.finish();
-                return Ok(view);
+                return Ok(report.change);
             }
-            Ok(view) => {
+            Ok(report) => {
                 last_response = Instant::now();
+                for wait in report.waits {
+                    if explained.insert((wait.reason, wait.node)) {
+                        progress.explain(&wait.message);
+                    }
+                }
+                let view = report.change;
                 progress.show(&describe(&view));
                 let moved = view.progress();
                 progress.set_position(moved.done, moved.total);
@@ -170,7 +206,9 @@ async fn ring_after_departure(before: &RingView) -> Option<RingView> {
 
 /// Returns the outcome of the change with this joint ring version; an error if it was aborted.
 pub(crate) fn outcome(view: &ChangeView, joint: u64) -> Result<&'static str, &'static str> {
-    let outcome = view.last.as_ref().filter(|last| last.ring_version == joint);
+    // An amended change is reported under the ring version with which it began.
+    let is_this_one = |last: &&LastView| (last.ring_version..view.ring_version).contains(&joint);
+    let outcome = view.last.as_ref().filter(is_this_one);
     match outcome.map(|last| last.end.as_str()) {
         Some("switched") => Ok("done"),
         Some("aborted") => Err("aborted"),

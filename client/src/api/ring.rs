@@ -9,7 +9,7 @@ use torc_ring::Replicas;
 use utoipa::ToSchema;
 
 use super::{BucketBrief, PlannedQuorums};
-use crate::{Change, Owner, OwnersView, PlanView, RingMember, RingTable, plural};
+use crate::{Change, ChangeView, Owner, OwnersView, PlanView, RingMember, RingTable, plural};
 
 /// The ring, with everything that a client needs to compute the replicas of a key.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -211,6 +211,65 @@ pub struct RingEdits {
     /// Commit only if the configuration still has this version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_version: Option<u64>,
+    /// Go ahead even if members lack the disk space. Nodes before 0.5.0 refuse this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub force: bool,
+}
+
+impl RingEdits {
+    /// Creates a request for these changes, at any config version and without `force`.
+    #[must_use]
+    pub fn new(changes: Vec<RingEdit>) -> Self {
+        Self {
+            changes,
+            ..Self::default()
+        }
+    }
+}
+
+/// The status of a ring change, with what it waits for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ChangeReport {
+    /// Its phase and progress.
+    #[serde(flatten)]
+    pub change: ChangeView,
+    /// What keeps it from finishing. Nodes before 0.5.0 omit this.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waits: Vec<ChangeWait>,
+}
+
+impl ChangeReport {
+    /// Combines a change and its waits.
+    #[must_use]
+    pub fn new(change: ChangeView, waits: Vec<ChangeWait>) -> Self {
+        Self { change, waits }
+    }
+}
+
+/// A reason why a ring change cannot finish.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ChangeWait {
+    /// `down`, `stalled`, `unreachable` or `disk-space`.
+    pub reason: String,
+    /// The name of the member that it waits for.
+    pub node: String,
+    /// An explanation, with the commands that end the wait.
+    pub message: String,
+}
+
+impl ChangeWait {
+    /// Describes one wait.
+    #[must_use]
+    pub fn new(reason: &str, node: String, message: String) -> Self {
+        let reason = reason.to_owned();
+        Self {
+            reason,
+            node,
+            message,
+        }
+    }
 }
 
 /// A ring change of any kind.
@@ -222,6 +281,17 @@ pub enum RingEdit {
     Change(Change),
     /// A change of a bucket's regions.
     Regions(RegionChange),
+    /// A change of the members' shares.
+    Balance(BalanceChange),
+}
+
+/// A ring change that names no node or bucket.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(tag = "change", rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum BalanceChange {
+    /// Even out the members' shares, after changes with members down.
+    Rebalance,
 }
 
 /// A ring change that names regions.
@@ -240,6 +310,9 @@ pub enum RegionChange {
 }
 
 impl RingEdit {
+    /// The change that evens out the members' shares.
+    pub const REBALANCE: Self = Self::Balance(BalanceChange::Rebalance);
+
     /// Creates the change that gives `bucket` these replicas.
     pub fn replicas(bucket: impl Into<String>, replicas: Replicas) -> Self {
         let bucket = bucket.into();
@@ -264,6 +337,12 @@ impl<'de> Deserialize<'de> for RingEdit {
             others: serde_json::Map<String, Value>,
         }
         let Fields { replicas, others } = Fields::deserialize(from)?;
+        if replicas.is_none() && others.get("change").is_some_and(|it| it == "rebalance") {
+            return match others.keys().find(|name| *name != "change") {
+                Some(name) => Err(D::Error::custom(format!("unknown field `{name}`"))),
+                None => Ok(Self::REBALANCE),
+            };
+        }
         let Some(replicas) = replicas else {
             return strict_change(&Value::Object(others)).map(Self::Change);
         };

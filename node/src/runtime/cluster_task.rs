@@ -22,7 +22,8 @@ use crate::runtime::RuntimeHandle;
 use crate::runtime::findings::Detector;
 use crate::runtime::identity;
 use crate::runtime::load::Meter;
-use crate::runtime::shard_tally::{Gather, Shares};
+use crate::runtime::ring_findings::RingFindings;
+use crate::runtime::shard_tally::ShardTally;
 use crate::runtime::shard_task::{Mail, ShardNotice, ShardSenders};
 use crate::status::{BucketPart, NotReady, Report};
 use crate::transport::Transport;
@@ -87,18 +88,17 @@ pub(crate) async fn run(
         cluster,
         tools,
         view: None,
-        drained: Gather::default(),
+        tally: ShardTally::default(),
         gossip: None,
         dead: Vec::new(),
         meter: Meter::default(),
         applied: ConfigVersion(0),
-        covered: Gather::default(),
-        progress: Shares::default(),
         operators: BTreeMap::new(),
         next_operator: 0,
         left: None,
         dialled: Vec::new(),
         detector: Detector::new(),
+        ring_findings: RingFindings::default(),
     };
     let mut beat = tokio::time::interval(Duration::from_millis(500));
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -126,7 +126,7 @@ pub(crate) async fn run(
                 ClusterMail::Admin(request, reply) => task.on_admin(request, reply),
                 ClusterMail::Fatal(error) => return Err(*error),
             },
-            Some(news) = outlets.news.recv() => task.on_shard(&news),
+            Some(news) = outlets.news.recv() => task.on_shard(news),
             () = changed(&mut view) => task.on_gossip(),
             _ = beat.tick() => {
                 task.on_gossip();
@@ -171,19 +171,18 @@ struct ClusterTask {
     cluster: Cluster,
     tools: ClusterDependencies,
     view: Option<Arc<View>>,
-    drained: Gather,
+    tally: ShardTally,
     gossip: Option<(Gossip, watch::Receiver<GossipView>)>,
     dead: Vec<NodeId>,
     meter: Meter,
     applied: ConfigVersion,
-    covered: Gather,
-    progress: Shares,
     operators: BTreeMap<AdminId, oneshot::Sender<Result<AdminReply, AdminError>>>,
     next_operator: u64,
     left: Option<Left>,
     /// The members as the transport knows them.
     dialled: Vec<Member>,
     detector: Detector,
+    ring_findings: RingFindings,
 }
 
 impl ClusterTask {
@@ -200,27 +199,9 @@ impl ClusterTask {
         Instant::now() + Duration::from_micros(micros)
     }
 
-    fn on_shard(&mut self, news: &ShardNotice) {
-        let count = self.tools.shards.len();
-        match *news {
-            ShardNotice::Drained(shard, ring) => {
-                if self.drained.add(shard, ring, count) {
-                    self.input(ClusterInput::Drained(ring));
-                }
-            }
-            ShardNotice::Covered(shard, ring) => {
-                if self.covered.add(shard, ring, count) {
-                    self.input(ClusterInput::Covered(ring));
-                }
-            }
-            ShardNotice::Progress(shard, ring, share) => {
-                let progress = self.progress.add(shard, ring, share);
-                self.input(ClusterInput::Progress { ring, progress });
-            }
-            ShardNotice::IssuedAhead(hlc) => self.input(ClusterInput::IssuedAhead(hlc)),
-            ShardNotice::NewerConfig(peer, version) => {
-                self.input(ClusterInput::NewerConfig(peer, version));
-            }
+    fn on_shard(&mut self, notice: ShardNotice) {
+        if let Some(input) = self.tally.add(notice, self.tools.shards.len()) {
+            self.input(input);
         }
     }
 
@@ -497,7 +478,7 @@ impl ClusterTask {
         reports.retain(|node, _| !self.dead.contains(node));
         let lag = handle.region_lag().into_iter();
         let lag = lag.map(|(region, age)| (region, age.as_secs()));
-        let own = Report {
+        let mut own = Report {
             peer: Some(handle.settings().advertise_peer.clone()),
             findings: self
                 .detector
@@ -505,6 +486,9 @@ impl ClusterTask {
             region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
             bucket_parts: handle.state().bucket_parts,
         };
+        let (name, ring) = (&handle.settings().name, &mut self.ring_findings);
+        own.findings
+            .extend(ring.check(name, &self.cluster, &view, &self.dead));
         gossip.set_report(&own);
         handle.update_state(|state| {
             state.findings = own.findings;
@@ -646,6 +630,14 @@ impl ClusterTask {
                 info!(
                     ring = ring.0,
                     "all transfers complete; switching to the new ring"
+                );
+            }
+            ClusterEvent::Amending { ring, absent } => {
+                let absent: Vec<String> = absent.iter().map(ToString::to_string).collect();
+                warn!(
+                    ring = ring.0,
+                    ?absent,
+                    "amending the ring change to finish without absent members"
                 );
             }
             ClusterEvent::TargetLost { ring } => {

@@ -186,11 +186,18 @@ impl RuntimeHandle {
         }
     }
 
-    /// Tells the shards how many bytes the disk has free beyond its reserve.
-    pub(crate) fn set_spare_space(&self, bytes: u64) {
+    /// Tells the shards how many bytes the disk has free beyond its reserve, and how many transfers may take.
+    pub(crate) fn report_disk_space(&self, store: &Store) {
+        let properties = store.properties();
+        let disk = crate::transfer_space::Disk {
+            used: properties.disk_bytes + properties.memtable_bytes,
+            spare: store.spare_bytes(),
+            reserve: self.settings().storage.reserve,
+        };
         for inlet in &self.0.mailboxes.shard_control {
             // A shard exits only when the node stops.
-            let _ = inlet.send(Mail::Control(Input::SpareSpace(bytes)));
+            let _ = inlet.send(Mail::Control(Input::SpareSpace(disk.spare)));
+            let _ = inlet.send(Mail::Control(Input::TransferAllowance(disk.allowance())));
         }
     }
 

@@ -1,4 +1,4 @@
-//! This node's load, gossiped to all members for status displays. No decision depends on it.
+//! This node's load, gossiped to all members for status displays and the disk space check of plans.
 
 use std::time::Instant;
 

@@ -16,6 +16,7 @@ pub(crate) mod outbox;
 pub(crate) mod peer_queue;
 mod published;
 pub(crate) mod rate_limiter;
+mod ring_findings;
 mod shard_tally;
 pub(crate) mod shard_task;
 pub(crate) mod switchboard;

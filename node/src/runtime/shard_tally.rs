@@ -3,18 +3,63 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use torc_protocol::cluster_admin::Progress;
+use torc_protocol::cluster_io::ClusterInput;
 use torc_ring::RingVersion;
+
+use super::shard_task::ShardNotice;
+
+/// The shards' latest reports.
+#[derive(Default)]
+pub(super) struct ShardTally {
+    drained: Gather,
+    covered: Gather,
+    hints_cleared: Gather,
+    progress: Shares,
+}
+
+impl ShardTally {
+    /// Records a notice from one of `count` shards. Returns the input for the cluster machine, if there is one yet.
+    pub(super) fn add(&mut self, notice: ShardNotice, count: usize) -> Option<ClusterInput> {
+        match notice {
+            ShardNotice::Drained(shard, ring) => self
+                .drained
+                .add(shard, ring, count)
+                .then_some(ClusterInput::Drained(ring)),
+            ShardNotice::Covered(shard, ring) => self
+                .covered
+                .add(shard, ring, count)
+                .then_some(ClusterInput::Covered(ring)),
+            ShardNotice::HintsCleared(shard, ring) => self
+                .hints_cleared
+                .add(shard, ring, count)
+                .then_some(ClusterInput::HintsCleared(ring)),
+            ShardNotice::Progress(shard, ring, share) => {
+                let progress = self.progress.add(shard, ring, share);
+                Some(ClusterInput::Progress { ring, progress })
+            }
+            ShardNotice::Obstacles(shard, ring, obstacles) => Some(ClusterInput::Obstacles {
+                ring,
+                shard: shard as u8,
+                obstacles,
+            }),
+            ShardNotice::IssuedAhead(hlc) => Some(ClusterInput::IssuedAhead(hlc)),
+            ShardNotice::NewerConfig(peer, version) => {
+                Some(ClusterInput::NewerConfig(peer, version))
+            }
+        }
+    }
+}
 
 /// The shards that have reported the same ring version.
 #[derive(Default)]
-pub(super) struct Gather {
+struct Gather {
     ring: RingVersion,
     shards: BTreeSet<usize>,
 }
 
 impl Gather {
     /// Records a shard's report. Returns true when it is the last of the `of` shards to report.
-    pub(super) fn add(&mut self, shard: usize, ring: RingVersion, of: usize) -> bool {
+    fn add(&mut self, shard: usize, ring: RingVersion, of: usize) -> bool {
         if ring > self.ring {
             self.ring = ring;
             self.shards.clear();
@@ -25,14 +70,14 @@ impl Gather {
 
 /// Each shard's transfer progress in a joint phase.
 #[derive(Default)]
-pub(super) struct Shares {
+struct Shares {
     ring: RingVersion,
     shards: BTreeMap<usize, Progress>,
 }
 
 impl Shares {
     /// Records a shard's progress, and returns the sum over all shards.
-    pub(super) fn add(&mut self, shard: usize, ring: RingVersion, share: Progress) -> Progress {
+    fn add(&mut self, shard: usize, ring: RingVersion, share: Progress) -> Progress {
         if ring > self.ring {
             self.ring = ring;
             self.shards.clear();

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
-use torc_protocol::cluster_admin::Progress;
+use torc_protocol::cluster_admin::{Obstacles, Progress};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::program::Evaluation;
 use torc_protocol::io::refusals::Refusals;
@@ -81,6 +81,8 @@ pub(crate) enum ShardNotice {
     Covered(usize, RingVersion),
     /// The shard's transfer progress under this joint ring version.
     Progress(usize, RingVersion, Progress),
+    Obstacles(usize, RingVersion, Obstacles),
+    HintsCleared(usize, RingVersion),
     NewerConfig(NodeId, ConfigVersion),
     IssuedAhead(Hlc),
 }
@@ -478,6 +480,8 @@ impl Task {
             }
             Output::Drained(ring) => self.tell(ShardNotice::Drained(index, ring)),
             Output::Covered(ring) => self.tell(ShardNotice::Covered(index, ring)),
+            Output::Obstacles(ring, it) => self.tell(ShardNotice::Obstacles(index, ring, it)),
+            Output::HintsCleared(ring) => self.tell(ShardNotice::HintsCleared(index, ring)),
             Output::NewerConfig(peer, version) => {
                 self.tell(ShardNotice::NewerConfig(peer, version));
             }

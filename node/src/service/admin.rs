@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::JoinError;
 use torc_client::api::{RegionChange, RingEdit};
-use torc_client::{Change, ChangeView, Decided, PlanView, api};
+use torc_client::{Change, Decided, PlanView, api};
 use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, ChangePhase, Status,
 };
@@ -15,6 +15,7 @@ use torc_ring::{
 };
 
 use super::bucket_update::ParsedUpdate;
+use super::plan_space::{self, Shortage};
 use super::{
     Handle, Requester, config_update, plans, quorums, quotas, read_only, regions, registers,
     tokens, views,
@@ -39,6 +40,8 @@ pub(crate) enum Failure {
     },
     /// `read_only` is stored, but the members with these names have not confirmed it.
     Unconfirmed(Vec<String>),
+    /// These members lack the disk space for a ring change.
+    DiskSpace(Vec<Shortage>),
     Invalid(String),
     UnknownNode(String),
     BucketExists(String),
@@ -157,10 +160,19 @@ pub(crate) async fn plan(
             let members = views::planned_members(&joint);
             let planned_quorums = quorums::planned(&present, &joint);
             warnings.extend(quorums::warnings(&planned_quorums));
-            let plan = plans::compute(Arc::from(joint)).await?.unwrap_or(Plan {
+            let joint: Arc<Config> = Arc::from(joint);
+            let plan = plans::compute(Arc::clone(&joint)).await?.unwrap_or(Plan {
                 partitions: 0,
                 layouts: Vec::new(),
             });
+            let shortages = plan_space::shortages(handle, &plan);
+            if !shortages.is_empty() && !request.force {
+                return Err(Failure::DiskSpace(shortages));
+            }
+            warnings.extend(plan_space::warning(&shortages));
+            let absent = status(handle).await?.absent;
+            let of_absent = move || crate::absence::plan_warnings(&joint, &absent);
+            warnings.extend(tokio::task::spawn_blocking(of_absent).await?);
             let plan = PlanView {
                 config_version: present.version.0,
                 estimated_bytes: estimate(handle, &present, &plan),
@@ -184,9 +196,25 @@ pub(crate) async fn commit(
     let version = request.config_version.map(ConfigVersion);
     let build = || async {
         let changes = resolve(handle, request.changes.clone()).await?;
+        if !request.force {
+            check_space(handle, changes.clone()).await?;
+        }
         Ok((AdminRequest::Commit { changes, version }, ()))
     };
     Ok(decide(handle, client, build).await?.0)
+}
+
+/// Fails if members lack the disk space for these changes. Other faults are left to the commit.
+async fn check_space(handle: &Handle, changes: Vec<RingChange>) -> Result<(), Failure> {
+    let Ok(AdminReply::Planned { joint, .. }) = handle.admin(AdminRequest::Plan(changes)).await
+    else {
+        return Ok(());
+    };
+    let plan = plans::compute(Arc::from(joint)).await?;
+    match plan.map(|plan| plan_space::shortages(handle, &plan)) {
+        Some(shortages) if !shortages.is_empty() => Err(Failure::DiskSpace(shortages)),
+        _ => Ok(()),
+    }
 }
 
 /// Aborts the running ring change. A retry does not abort one that has started meanwhile.
@@ -218,14 +246,17 @@ pub(crate) async fn delete_bucket(
     decide(handle, client, build).await.map(drop)
 }
 
-pub(crate) async fn change(handle: &Handle) -> Result<ChangeView, Failure> {
+pub(crate) async fn change(handle: &Handle) -> Result<api::ChangeReport, Failure> {
     let status = status(handle).await?;
     let plan = if status.phase == ChangePhase::Idle {
         None
     } else {
         handle.0.plans.running(&status.config).await?
     };
-    Ok(views::change(handle, &status, plan.as_deref()))
+    let waits = status.waits.iter();
+    let waits = waits.map(|&wait| crate::absence::describe(&status.config, wait));
+    let change = views::change(handle, &status, plan.as_deref());
+    Ok(api::ChangeReport::new(change, waits.collect()))
 }
 
 /// Creates or updates a bucket. A new one has no id in the result: the proposer assigns it.
@@ -328,6 +359,7 @@ async fn resolve(handle: &Handle, written: Vec<RingEdit>) -> Result<Vec<RingChan
                         w,
                     });
                 }
+                RingEdit::Balance(_) => return Ok(RingChange::Rebalance),
                 _ => return Err(Failure::Internal),
             };
             Ok(match change {

@@ -11,7 +11,7 @@ use torc_client::{
     WaitingView, api,
 };
 use torc_protocol::client::{Held, Holding};
-use torc_protocol::cluster_admin::Status;
+use torc_protocol::cluster_admin::{NodeStatus, Role, Status};
 use torc_protocol::message::Refusal;
 use torc_protocol::shard_io::View;
 use torc_ring::config::DEFAULT_BUCKET;
@@ -394,12 +394,7 @@ pub(super) fn change(handle: &Handle, status: &Status, moves: Option<&Plan>) -> 
         role: node.role.name().to_owned(),
         silent_ms: node.silent_us.map(|micros| micros / 1_000),
         config_version: node.version.0,
-        progress: node.progress.map(|progress| ProgressView {
-            covered: progress.covered,
-            done: progress.done,
-            total: progress.total,
-            bytes: progress.bytes,
-        }),
+        progress: progress(status, node),
     });
     let waiting = status.waiting.iter().map(|member| WaitingView {
         id: member.id.to_string(),
@@ -420,4 +415,20 @@ pub(super) fn change(handle: &Handle, status: &Status, moves: Option<&Plan>) -> 
         }),
         waiting: waiting.collect(),
     }
+}
+
+/// Returns a member's progress. One that is down gains nothing unless the change waits for it, and so is complete.
+fn progress(status: &Status, node: &NodeStatus) -> Option<ProgressView> {
+    let id = node.member.id;
+    let is_skipped = status.config.is_amendable()
+        && node.role == Role::Stays
+        && status.absent.contains(&id)
+        && status.waits.iter().all(|wait| wait.node() != id);
+    let progress = node.progress.or(is_skipped.then(Default::default))?;
+    Some(ProgressView {
+        covered: progress.covered || is_skipped,
+        done: progress.done,
+        total: progress.total,
+        bytes: progress.bytes,
+    })
 }

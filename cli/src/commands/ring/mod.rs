@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use anyhow::bail;
 use clap::{Args, Subcommand};
 use torc_client::api::RingEdit;
-use torc_client::{Change, ChangeView};
+use torc_client::{Admin, Change, ChangeView};
 
 use crate::support::args::{AdminArgs, ChangeArgs};
 use crate::support::confirm::confirm;
@@ -18,7 +18,8 @@ use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
 use crate::support::ring_change::{
-    CHANGES_RING, Planned, commit_plan, confirm_plan, follow, follow_planned, show_report,
+    CHANGES_RING, Planned, commit_plan, confirm_plan, follow, follow_planned, make_plan,
+    show_report,
 };
 
 #[derive(Debug, Subcommand)]
@@ -32,6 +33,8 @@ pub(crate) enum RingCommand {
         /// Changes, such as leave:node-3 reweigh:node-1=200; see `torc ring plan --help`
         #[arg(required = true, value_name = "CHANGE")]
         changes: Vec<String>,
+        #[command(flatten)]
+        force: Force,
         #[command(flatten)]
         how: ChangeArgs,
     },
@@ -47,13 +50,15 @@ pub(crate) enum RingCommand {
         /// Name or id of the node
         node: String,
         #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
         how: ChangeArgs,
     },
     /// Remove a node that is permanently down
     Remove {
         /// Name or id of the node
         node: String,
-        /// Accept the loss of data that only this node holds
+        /// Accept the loss of data that only this node holds, and go ahead even if disk space is short
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -68,6 +73,8 @@ pub(crate) enum RingCommand {
         /// Name or id of the new node, started with --join
         by: String,
         #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
         how: ChangeArgs,
     },
     /// Change a node's weight (its share of the ring)
@@ -77,6 +84,8 @@ pub(crate) enum RingCommand {
         /// Relative share, 1 to 10,000; nodes default to 100
         weight: u32,
         #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
         how: ChangeArgs,
     },
     /// Move a node to another zone (failure domain)
@@ -85,6 +94,15 @@ pub(crate) enum RingCommand {
         node: String,
         /// New zone
         zone: String,
+        #[command(flatten)]
+        force: Force,
+        #[command(flatten)]
+        how: ChangeArgs,
+    },
+    /// Even out the nodes' shares, after ring changes during which a node was down
+    Rebalance {
+        #[command(flatten)]
+        force: Force,
         #[command(flatten)]
         how: ChangeArgs,
     },
@@ -100,11 +118,18 @@ pub(crate) enum RingCommand {
     },
 }
 
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct Force {
+    /// Go ahead even if nodes lack the disk space; the transfer then pauses when it runs short
+    #[arg(long)]
+    force: bool,
+}
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Changes: join:NODE, leave:NODE, remove:NODE, replace:DEAD=NEW, \
         reweigh:NODE=WEIGHT,\n\
-        rezone:NODE=ZONE, replicas:BUCKET=N, replicas:BUCKET=REGION=N[,REGION=N...].\n\
+        rezone:NODE=ZONE, replicas:BUCKET=N, replicas:BUCKET=REGION=N[,REGION=N...], rebalance.\n\
         Several changes are applied together, so data moves only once."
 )]
 pub(crate) struct PlanArgs {
@@ -112,20 +137,31 @@ pub(crate) struct PlanArgs {
     #[arg(required = true, value_name = "CHANGE")]
     changes: Vec<String>,
     #[command(flatten)]
+    force: Force,
+    #[command(flatten)]
     admin: AdminArgs,
 }
 
 pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
     match command {
-        RingCommand::Plan(PlanArgs { changes, admin }) => {
-            let plan = connect::cluster(&admin)?
-                .plan_edits(&parse(&changes)?)
-                .await?;
+        RingCommand::Plan(PlanArgs {
+            changes,
+            force,
+            admin,
+        }) => {
+            let connection = connect::cluster(&admin)?;
+            let (_, plan) = make_plan(&connection, parse(&changes)?, force.force).await?;
             admin.output.print(&plan, show_report(&plan))?;
             Ok(ExitCode::SUCCESS)
         }
-        RingCommand::Commit { changes, how } => apply(parse(&changes)?, &how).await,
-        RingCommand::Leave { node, how } => apply(vec![Change::Leave { node }], &how).await,
+        RingCommand::Commit {
+            changes,
+            force,
+            how,
+        } => apply(parse(&changes)?, force, &how).await,
+        RingCommand::Leave { node, force, how } => {
+            apply(vec![Change::Leave { node }], force, &how).await
+        }
         RingCommand::Remove { node, force, how } => {
             if !force {
                 bail!(Usage(format!(
@@ -134,16 +170,28 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
                      permanently down, add --force"
                 )));
             }
-            apply(vec![Change::Remove { node }], &how).await
+            apply(vec![Change::Remove { node }], Force { force }, &how).await
         }
-        RingCommand::Replace { dead, by, how } => {
-            apply(vec![Change::Replace { dead, by }], &how).await
-        }
-        RingCommand::Reweigh { node, weight, how } => {
-            apply(vec![Change::Reweigh { node, weight }], &how).await
-        }
-        RingCommand::Rezone { node, zone, how } => {
-            apply(vec![Change::Rezone { node, zone }], &how).await
+        RingCommand::Replace {
+            dead,
+            by,
+            force,
+            how,
+        } => apply(vec![Change::Replace { dead, by }], force, &how).await,
+        RingCommand::Reweigh {
+            node,
+            weight,
+            force,
+            how,
+        } => apply(vec![Change::Reweigh { node, weight }], force, &how).await,
+        RingCommand::Rezone {
+            node,
+            zone,
+            force,
+            how,
+        } => apply(vec![Change::Rezone { node, zone }], force, &how).await,
+        RingCommand::Rebalance { force, how } => {
+            apply(vec![RingEdit::REBALANCE], force, &how).await
         }
         RingCommand::Recover(args) => recover::run(args).await,
         RingCommand::Abort { how } => abort(&how).await,
@@ -160,19 +208,33 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
 }
 
 /// Previews the data movement, asks for confirmation, commits the changes and follows them.
-async fn apply(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::Result<ExitCode> {
+async fn apply(
+    changes: Vec<impl Into<RingEdit>>,
+    force: Force,
+    how: &ChangeArgs,
+) -> anyhow::Result<ExitCode> {
     let changes: Vec<RingEdit> = changes.into_iter().map(Into::into).collect();
     let admin = connect::cluster(&how.admin)?;
-    let plan = admin.plan_edits(&changes).await?;
+    let (request, plan) = make_plan(&admin, changes, force.force).await?;
+    let layouts = &plan.plan.layouts;
+    if request.changes == [RingEdit::REBALANCE]
+        && layouts.iter().all(|it| it.partitions_moving == 0)
+    {
+        let text = "The ring is as even as its live nodes allow; nothing was changed.";
+        how.admin.output.print(&admin.change().await?, text)?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let mut shown = plan.clone();
-    shown.warnings.extend(loss_warning(&changes));
+    shown.warnings.extend(loss_warning(&request.changes));
     confirm_plan(&shown, how.yes, how.admin.output)?;
-    let decided = commit_plan(&admin, &changes, &plan).await?;
+    let joiners = joiners(&admin, &request.changes).await?;
+    let decided = commit_plan(&admin, request, &plan).await?;
     if !how.no_wait {
         return follow_planned(
             &admin,
             decided.ring_version,
             &plan.quorums,
+            &joiners,
             how.admin.output,
         )
         .await;
@@ -185,6 +247,21 @@ async fn apply(changes: Vec<impl Into<RingEdit>>, how: &ChangeArgs) -> anyhow::R
         .output
         .print(&Planned::new(&decided, &plan.quorums), text)?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the ids of the waiting nodes that these changes add.
+async fn joiners(admin: &Admin, changes: &[RingEdit]) -> anyhow::Result<Vec<String>> {
+    let named = changes.iter().filter_map(|change| match change {
+        RingEdit::Change(Change::Join { node } | Change::Replace { by: node, .. }) => Some(node),
+        _ => None,
+    });
+    let named: Vec<&String> = named.collect();
+    if named.is_empty() {
+        return Ok(Vec::new());
+    }
+    let waiting = admin.change().await?.waiting.into_iter();
+    let added = waiting.filter(|it| named.contains(&&it.name) || named.contains(&&it.id));
+    Ok(added.map(|it| it.id).collect())
 }
 
 /// Warns of the nodes that these changes drop without a transfer of their data.
@@ -253,7 +330,7 @@ fn show_change(change: &ChangeView) -> String {
 }
 
 /// Parses changes: `leave:NODE`, `remove:NODE`, `replace:DEAD=NEW`, `reweigh:NODE=WEIGHT`, `rezone:NODE=ZONE`,
-/// `replicas:BUCKET=N`, `replicas:BUCKET=REGION=N,...`, `join:NODE`.
+/// `replicas:BUCKET=N`, `replicas:BUCKET=REGION=N,...`, `join:NODE`, `rebalance`.
 fn parse(words: &[String]) -> Result<Vec<RingEdit>, Usage> {
     words.iter().map(|word| parse_one(word)).collect()
 }
@@ -263,9 +340,12 @@ fn parse_one(word: &str) -> Result<RingEdit, Usage> {
         Usage(format!(
             "invalid change `{word}`: expected leave:NODE, remove:NODE, replace:DEAD=NEW, \
              reweigh:NODE=WEIGHT, rezone:NODE=ZONE, replicas:BUCKET=N, \
-             replicas:BUCKET=REGION=N[,REGION=N...] or join:NODE"
+             replicas:BUCKET=REGION=N[,REGION=N...], join:NODE or rebalance"
         ))
     };
+    if word == "rebalance" {
+        return Ok(RingEdit::REBALANCE);
+    }
     let parts = word.split_once(':').filter(|(_, rest)| !rest.is_empty());
     let (kind, rest) = parts.ok_or_else(invalid)?;
     let node = rest.to_owned();

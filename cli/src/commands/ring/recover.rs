@@ -54,7 +54,7 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
     )?;
     let decided = admin.force_recovery_with(&options, &preview.plan).await?;
     if !args.how.no_wait {
-        return follow_planned(&admin, decided.ring_version, &preview.quorums, format).await;
+        return follow_planned(&admin, decided.ring_version, &preview.quorums, &[], format).await;
     }
     let started = "recovery started; `torc ring follow` shows its progress";
     format.print(&Planned::new(&decided, &preview.quorums), started)?;

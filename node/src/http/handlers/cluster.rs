@@ -143,7 +143,7 @@ pub(crate) async fn status(call: &Call<'_>) -> Reply {
     monitor::add_sync(handle, &view.config, &mut seen).await;
     call.hide_keys(&mut seen.cluster.findings);
     let change = if ring.ring.changing {
-        Some(crate::service::admin::change(handle).await?)
+        Some(crate::service::admin::change(handle).await?.change)
     } else {
         None
     };

@@ -3,7 +3,7 @@
 use http::StatusCode;
 use hyper::body::Incoming;
 use serde_json::json;
-use torc_client::{ChangeView, Decided, api};
+use torc_client::{Decided, api};
 
 use crate::http::context::Call;
 use crate::http::extract::json;
@@ -16,7 +16,7 @@ use crate::service::admin;
     request_body = api::RingEdits,
     responses(
         (status = 200, description = "The data that would move", body = api::PlanReport),
-        (status = 409, description = "Another change is running or was committed first"),
+        (status = 409, description = "Another change is running or was committed first, or disk space is too short"),
     ),
 )]
 pub(crate) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
@@ -33,7 +33,7 @@ pub(crate) async fn plan(call: &Call<'_>, body: Incoming) -> Reply {
     request_body = api::RingEdits,
     responses(
         (status = 200, description = "Decided", body = Decided),
-        (status = 409, description = "Another change is running or was committed first"),
+        (status = 409, description = "Another change is running or was committed first, or disk space is too short"),
     ),
 )]
 pub(crate) async fn commit(call: &Call<'_>, body: Incoming) -> Reply {
@@ -62,7 +62,7 @@ pub(crate) async fn abort(call: &Call<'_>, body: Incoming) -> Reply {
 
 /// Show the progress of a ring change
 #[utoipa::path(get, path = "/ring/change", tag = "cluster",
-    responses((status = 200, description = "The running or the last change", body = ChangeView)),
+    responses((status = 200, description = "The running or the last change", body = api::ChangeReport)),
 )]
 pub(crate) async fn change(call: &Call<'_>) -> Reply {
     no_parameters(call)?;

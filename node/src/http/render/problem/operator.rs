@@ -8,6 +8,7 @@ use torc_ring::change::StageError;
 use super::{Problem, Refused, shorten};
 use crate::service::admin::Failure;
 use crate::service::auth::Denial;
+use crate::service::plan_space;
 
 impl From<Failure> for Refused {
     fn from(failure: Failure) -> Self {
@@ -31,6 +32,13 @@ impl From<Failure> for Refused {
                 Problem::new(status, "read-only-pending", "Change not complete", detail)
                     .with("nodes", nodes)
                     .with("outcome", "unknown")
+                    .boxed()
+            }
+            Failure::DiskSpace(shortages) => {
+                let (title, detail) = ("Too little disk space", plan_space::refusal(&shortages));
+                let nodes: Vec<String> = shortages.into_iter().map(|it| it.name).collect();
+                Problem::new(StatusCode::CONFLICT, "disk-space", title, detail)
+                    .with("nodes", nodes)
                     .boxed()
             }
             Failure::Invalid(detail) => Problem::bad_json(detail),
@@ -96,7 +104,9 @@ impl Problem {
                 conflict("overtaken", "Another change was committed first", text)
                     .with("config_version", version.0)
             }
-            AdminError::NotFinalized(_) | AdminError::Config(ConfigError::NotFinalized(_)) => {
+            AdminError::NotFinalized(_)
+            | AdminError::Config(ConfigError::NotFinalized(_))
+            | AdminError::Stage(StageError::NotFinalized(_)) => {
                 conflict("upgrade-not-finalized", "Upgrade not finalized", text)
             }
             AdminError::UpgradeBlocked { .. } => {

@@ -1,0 +1,153 @@
+//! Tells operators what members that are down mean for a ring change: what it waits for, and how to go on.
+
+use std::collections::BTreeSet;
+
+use torc_client::api;
+use torc_protocol::cluster_admin::ChangeWait;
+use torc_ring::change::Participants;
+use torc_ring::{Config, Feature, NodeId};
+
+/// Names in one message.
+const NAMES_MAX: usize = 8;
+
+fn name(config: &Config, node: NodeId) -> String {
+    let member = config.member(node);
+    member.map_or_else(|| node.to_string(), |member| member.name.clone())
+}
+
+fn names(config: &Config, nodes: &[NodeId]) -> String {
+    let mut names: Vec<String> = nodes.iter().map(|&node| name(config, node)).collect();
+    names.sort_unstable();
+    if names.len() > NAMES_MAX {
+        return format!("{} and {} more nodes", names[0], names.len() - 1);
+    }
+    names.join(", ")
+}
+
+/// Returns the sentence that says how to go on without a node that the change needs.
+fn if_gone(config: &Config, node: NodeId) -> String {
+    let name = name(config, node);
+    if config.is_forced() {
+        return "If it is gone for good, run `torc ring recover` again without it.".to_owned();
+    }
+    let abort = if config.is_amendable() {
+        ""
+    } else {
+        "`torc ring abort`, and then "
+    };
+    if config.is_joining(node) && config.is_amendable() {
+        // A replacement may have the name of the member that it replaces.
+        return format!("To go on without it, run `torc ring remove {node} --force`.");
+    }
+    if config.is_joining(node) {
+        return "To go on without it, run `torc ring abort`.".to_owned();
+    }
+    let holders = if config.abandoned.is_empty() {
+        "it holds".to_owned()
+    } else {
+        format!(
+            "it and {} hold, even those with a quorum",
+            names(config, &config.abandoned)
+        )
+    };
+    format!(
+        "If it is gone for good, run {abort}`torc ring remove {name} --force` or start a new node with \
+         `--replace {name}`; either gives up the writes that only {holders}."
+    )
+}
+
+/// Describes one reason why the running change cannot finish.
+pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
+    let (reason, node, message) = match wait {
+        ChangeWait::Down(node) => (
+            "down",
+            node,
+            format!(
+                "The ring change waits for {}, which is down: start it. {}",
+                name(config, node),
+                if_gone(config, node)
+            ),
+        ),
+        ChangeWait::Stalled(node) => (
+            "stalled",
+            node,
+            format!(
+                "The ring change waits for {}, which responds but applies no config: check its disk, or stop it. {}",
+                name(config, node),
+                if_gone(config, node)
+            ),
+        ),
+        ChangeWait::Unreachable { node, by } => (
+            "unreachable",
+            node,
+            format!(
+                "The ring change waits for {}, with which {} cannot exchange data: check their link and their logs, \
+             or stop it. {}",
+                name(config, node),
+                name(config, by),
+                if_gone(config, node)
+            ),
+        ),
+        ChangeWait::DiskSpace(node) => {
+            let add = if config.is_amendable() {
+                "start another node with `--join`, "
+            } else {
+                ""
+            };
+            (
+                "disk-space",
+                node,
+                format!(
+                    "The ring change waits for {}, which has paused its transfer to leave disk space to clients: \
+                 {add}free or add space there, or run `torc ring abort`.",
+                    name(config, node)
+                ),
+            )
+        }
+    };
+    api::ChangeWait::new(reason, name(config, node), message)
+}
+
+/// Returns the warnings of a plan that is made while the `absent` members are down. It computes the ring.
+pub(crate) fn plan_warnings(joint: &Config, absent: &BTreeSet<NodeId>) -> Vec<String> {
+    let mut absent = absent.clone();
+    absent.retain(|&node| joint.member(node).is_some() && !joint.abandoned.contains(&node));
+    if absent.is_empty() || joint.target.is_none() {
+        return Vec::new();
+    }
+    let awaited = if joint.supports(Feature::AbsentMembers) {
+        Participants::of(joint).awaited(&absent)
+    } else {
+        absent.clone()
+    };
+    let waits = awaited.iter().take(NAMES_MAX).map(|&node| {
+        let (name, remedy) = (name(joint, node), if_gone(joint, node));
+        format!("the change cannot finish while {name} is down. {remedy}")
+    });
+    let mut warnings: Vec<String> = waits.collect();
+    let skipped: Vec<NodeId> = absent.difference(&awaited).copied().collect();
+    if skipped.is_empty() {
+        return warnings;
+    }
+    let down = names(joint, &skipped);
+    let (verb, keep) = if skipped.len() == 1 {
+        ("is", "keeps its")
+    } else {
+        ("are", "keep their")
+    };
+    warnings.push(format!(
+        "{down} {verb} down and {keep} partitions, so the ring may become uneven. `torc ring rebalance` evens it later."
+    ));
+    if joint.departing().next().is_some() || !joint.abandoned.is_empty() {
+        let has_logs = joint.extensions.change_logs.iter().next().is_some();
+        let cursors = if has_logs {
+            ", and consumers of the change stream can get a gap (410)"
+        } else {
+            ""
+        };
+        warnings.push(format!(
+            "snapshots taken without {down} become unreadable once another node has left{cursors}."
+        ));
+    }
+    warnings
+}

@@ -7,6 +7,7 @@ mod disasters;
 mod floor;
 mod lifecycle;
 mod many_buckets;
+mod nodes_down;
 mod released_client;
 mod released_data;
 mod ring;

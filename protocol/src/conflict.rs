@@ -6,8 +6,8 @@ use torc_ring::ConflictMode;
 
 use crate::types::hlc::Hlc;
 use crate::types::record::{
-    HEADER_LEN, KIND_REGISTER, KIND_SIBLINGS, KIND_TOMBSTONE, KIND_VALUE, Kind, Outline, Record,
-    RecordError, check, digest, expiry, u64_at, value_range,
+    HEADER_LEN, Kind, Outline, Record, RecordError, check, digest, expiry, kind_of, u64_at,
+    value_range,
 };
 use crate::types::siblings::{self, Causal, Dot, Siblings};
 use crate::types::version::Digest;
@@ -16,6 +16,7 @@ mod expiry;
 pub(crate) mod lww;
 pub(crate) mod register;
 pub(crate) mod sibling_set;
+pub(crate) mod stubs;
 
 /// Whether two replicas that differ each need the other's state, whichever digest is greater.
 pub(crate) fn needs_both_states(mode: ConflictMode) -> bool {
@@ -120,7 +121,7 @@ impl Record {
     /// If the records cannot belong to the same key (a `siblings` and an `lww` record).
     pub fn merge(self, other: Self) -> Result<Self, RecordError> {
         match (self.kind(), other.kind()) {
-            (Kind::Siblings, Kind::Siblings) => siblings::merge(self.as_bytes(), other.as_bytes()),
+            (Kind::Siblings, Kind::Siblings) => siblings::merge(self, other),
             (Kind::Siblings, _) | (_, Kind::Siblings) => Err(RecordError::Incompatible),
             _ => Ok(
                 if lww::merge_order(self.as_bytes()) >= lww::merge_order(other.as_bytes()) {
@@ -144,7 +145,7 @@ impl Record {
     }
 
     /// Returns the lowest floor at which this record can be collected. The floor must reach a
-    /// tombstone's version, or both a value's version and its expiry. Returns `None` for a value
+    /// tombstone's version, or both the version and the expiry of a value or stub. Returns `None` for a value
     /// without expiry, and for a set that holds one.
     #[must_use]
     pub fn dead_at(&self) -> Option<Hlc> {
@@ -171,38 +172,42 @@ pub fn dead_at(bytes: &[u8]) -> Option<Hlc> {
         return None;
     }
     let version = Hlc(u64_at(bytes, 2));
-    let expiry = if bytes[1] == KIND_SIBLINGS {
+    let kind = kind_of(bytes);
+    let expiry = if kind == Kind::Siblings {
         siblings::last_expiry(bytes)?
     } else {
         u64_at(bytes, 26)
     };
-    match (bytes[1], expiry) {
-        (KIND_TOMBSTONE, _) | (KIND_SIBLINGS, 0) => Some(version),
-        (KIND_REGISTER, at) if at != 0 => Some(Hlc(at)),
-        (KIND_VALUE | KIND_SIBLINGS, expiry) if expiry != 0 => {
+    match (kind, expiry) {
+        (Kind::Tombstone | Kind::Siblings, 0) => Some(version),
+        (Kind::Value | Kind::Register, 0) => None,
+        (Kind::Register, at) => Some(Hlc(at)),
+        (Kind::Value | Kind::Tombstone | Kind::Siblings, expiry) => {
             // An expiry too large for a timestamp is never reached.
             let expiry = (expiry <= u64::MAX >> crate::types::hlc::COUNTER_BITS)
                 .then(|| Hlc::from_micros(expiry))?;
             Some(version.max(expiry))
         }
-        _ => None,
     }
 }
 
 /// Returns the physical time before which a valid encoded record must not be collected, if it holds a value
-/// that expires.
+/// that expires, or a stub.
 #[must_use]
 pub fn last_expiry(bytes: &[u8]) -> Option<u64> {
-    if bytes[1] == KIND_SIBLINGS {
+    if kind_of(bytes) == Kind::Siblings {
         return siblings::last_expiry(bytes).filter(|at| *at != 0);
     }
     crate::types::record::client_bytes(bytes).and_then(expiry)
 }
 
-/// Returns whether a valid encoded record is, or is a register that holds, something other than a tombstone.
+/// Returns whether a valid encoded record stores any value, expired or not.
 #[must_use]
 pub fn holds_value(bytes: &[u8]) -> bool {
-    crate::types::record::client_bytes(bytes).is_some_and(|bytes| bytes[1] != KIND_TOMBSTONE)
+    if kind_of(bytes) == Kind::Siblings {
+        return siblings::has_content(bytes);
+    }
+    crate::types::record::client_bytes(bytes).is_some_and(|bytes| kind_of(bytes) == Kind::Value)
 }
 
 /// Delays `dead_at` until the ordering time at which the physical clocks reach `expiry`.
@@ -227,7 +232,7 @@ pub fn check_outline(bytes: &[u8]) -> Result<Outline, RecordError> {
 fn outline(bytes: &[u8]) -> Outline {
     Outline {
         digest: digest(bytes),
-        live: bytes[1] != KIND_TOMBSTONE,
+        live: kind_of(bytes) != Kind::Tombstone,
         expiry: expiry(bytes),
         dead_at: dead_at(bytes),
         last_expiry: last_expiry(bytes),

@@ -32,6 +32,7 @@ pub use self::wire::{
 /// Records, and the conflict rules that storage applies to their encoded bytes.
 pub mod record {
     pub use crate::conflict::lww::merge_picks_first;
+    pub use crate::conflict::stubs::ExpiryTimes;
     pub use crate::conflict::{Summary, check_outline, dead_at, holds_value, last_expiry};
     pub use crate::types::record::*;
 }

@@ -146,33 +146,61 @@ mod tests {
     use proptest::prelude::*;
     use torc_protocol::hlc::Hlc;
     use torc_protocol::record::Parts;
+    use torc_protocol::siblings::{Causal, Content, Dot, Sibling, Siblings};
     use torc_protocol::version::Version;
     use torc_ring::NodeId;
 
     use super::*;
 
     fn operand() -> impl Strategy<Value = Vec<u8>> {
-        let good = (0..4_u64, 0..2_u64, prop::collection::vec(any::<u8>(), 0..3)).prop_map(
-            |(hlc, node, value)| {
-                let version = Version {
-                    hlc: Hlc(hlc),
-                    node: NodeId(node),
-                };
-                Record::value(Parts {
-                    version,
-                    expiry: None,
-                    content_type: b"",
-                    value: &value,
-                })
-                .as_bytes()
-                .to_vec()
-            },
-        );
+        let good = (0..4_u64, 0..2_u64, 0..3_u8, 0..3_u8).prop_map(|(hlc, node, byte, age)| {
+            let version = Version {
+                hlc: Hlc(hlc),
+                node: NodeId(node),
+            };
+            let value = Record::value(Parts {
+                version,
+                expiry: Some(1),
+                content_type: b"",
+                value: &[byte; 9],
+            });
+            let stub = value.with_stubs(1).expect("expired");
+            let raised = stub.without_early_stubs(0).expect("early");
+            [value, stub, raised][usize::from(age)].as_bytes().to_vec()
+        });
         prop_oneof![4 => good, 1 => prop::collection::vec(any::<u8>(), 0..50)]
     }
 
     fn merged(operands: &[Vec<u8>]) -> Vec<u8> {
         merge_all(b"k", operands.iter().map(Vec::as_slice))
+    }
+
+    #[test]
+    fn sibling_set_with_stubs_keeps_its_digest_in_any_order() {
+        let mut set = Siblings::default();
+        for expiry in [1, 2] {
+            let dot = Dot {
+                node: NodeId(1),
+                epoch: 1,
+                hlc: Hlc(expiry),
+            };
+            let sibling = Sibling {
+                write: expiry.into(),
+                expiry: Some(expiry),
+                content: Some(Content {
+                    content_type: Bytes::new(),
+                    value: vec![7; 100].into(),
+                }),
+            };
+            set.write(&Causal::new(), dot, sibling);
+        }
+        let set = set.to_record().expect("fits");
+        let stubbed = |micros| set.with_stubs(micros).expect("expired").as_bytes().to_vec();
+        let mut operands = [set.as_bytes().to_vec(), stubbed(1), stubbed(2)];
+        for _ in 0..operands.len() {
+            operands.rotate_left(1);
+            assert_eq!(merged(&operands), stubbed(2));
+        }
     }
 
     proptest! {

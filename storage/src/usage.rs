@@ -71,7 +71,7 @@ impl Inner {
             }
             let outline = record::check_outline(value);
             if outline.is_ok_and(|it| {
-                record::holds_value(value) && it.expiry.is_none_or(|at| at > now_micros)
+                record::holds_value(value) && it.last_expiry.is_none_or(|at| at > now_micros)
             }) {
                 count.keys += u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
                 count.bytes += (key.len() + value.len()) as u64;
@@ -122,13 +122,66 @@ impl Inner {
 #[cfg(test)]
 mod tests {
     use torc_protocol::message::RecordKey;
-    use torc_protocol::record::Record;
+    use torc_protocol::record::{Parts, Record};
+    use torc_protocol::siblings::{Causal, Content, Dot, Sibling, Siblings};
     use torc_protocol::store::Write;
     use xxhash_rust::xxh3::xxh3_64;
 
     use super::*;
     use crate::testing::{Writer, key, record};
     use crate::{Options, Store};
+
+    #[test]
+    fn expired_and_deleted_keys_are_not_counted_in_any_mode() {
+        let value = Record::value(Parts {
+            version: record(1).version(),
+            expiry: Some(5),
+            content_type: b"",
+            value: &[7; 100],
+        });
+        let set = |expiry, content: Option<&'static [u8]>| {
+            let (node, hlc) = (value.version().node, value.version().hlc);
+            let content = content.map(|value| Content {
+                content_type: "".into(),
+                value: value.into(),
+            });
+            let (mut set, write) = (Siblings::default(), 1);
+            let dot = Dot {
+                node,
+                epoch: 1,
+                hlc,
+            };
+            set.write(
+                &Causal::new(),
+                dot,
+                Sibling {
+                    write,
+                    expiry,
+                    content,
+                },
+            );
+            set.to_record().unwrap()
+        };
+        let expiring = [value.clone(), set(Some(5), Some(&[7; 100]))];
+        let stubs = expiring.iter().filter_map(|it| it.with_stubs(5));
+        let records = stubs.chain(expiring.clone()).chain([set(None, None)]);
+        let writes = (0..).zip(records).map(|(n, record)| {
+            let token = Token(n);
+            Write::merge(RecordKey { token, ..key() }, record)
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = Options::new(directory.path());
+        options.reserve = 0;
+        let (store, _) = Store::open(options).unwrap();
+        Writer::new(&store).commit(writes.collect()).unwrap();
+        let keys = |now| {
+            store
+                .usage(key().bucket, now, usize::MAX, |_| 1.0)
+                .unwrap()
+                .keys
+        };
+        assert_eq!([keys(4), keys(5)], [2, 0]);
+    }
 
     #[test]
     fn live_keys_are_counted_or_estimated_within_a_tenth() {

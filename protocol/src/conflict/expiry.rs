@@ -3,6 +3,7 @@
 
 use super::sibling_set::set_of;
 use crate::types::record::{Kind, Record};
+use crate::types::siblings::Sibling;
 use crate::types::version::Digest;
 
 impl Record {
@@ -11,7 +12,7 @@ impl Record {
     #[must_use]
     pub fn digest_at(&self, micros: u64) -> Digest {
         let expired = self.expiries().filter(|&at| at <= micros).count();
-        let mut digest = self.digest();
+        let mut digest = self.written_digest();
         digest.hash ^= expired as u64;
         digest
     }
@@ -22,12 +23,15 @@ impl Record {
         self.expiries().filter(|&at| at > micros).min()
     }
 
+    /// Returns the expiry of each value. A stub has expired at any time.
     fn expiries(&self) -> impl Iterator<Item = u64> {
         let mut of_siblings = Vec::new();
         if self.kind() == Kind::Siblings {
             let set = set_of(Some(self));
-            of_siblings.extend(set.siblings().filter_map(|(_, sibling)| sibling.expiry));
+            let expiry = |(_, it): (_, &Sibling)| if it.is_stub() { Some(0) } else { it.expiry };
+            of_siblings.extend(set.siblings().filter_map(expiry));
         }
-        self.expiry().into_iter().chain(of_siblings)
+        let own = self.expiry().map(|at| if self.is_stub() { 0 } else { at });
+        own.into_iter().chain(of_siblings)
     }
 }

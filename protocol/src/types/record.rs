@@ -10,6 +10,7 @@
 //!
 //! `kind` is 1 for a value, 2 for a tombstone, 3 for a set of siblings (see [`crate::types::siblings`]; its
 //! bytes 2..26 hold the same digest). `hash` covers everything else, so it is also the checksum. `expiry` is microseconds since 1970, 0 for never.
+//! Kind 4 is a register, and kinds 5 and 6 are the stubs of a value and of a set; each has its own module.
 //!
 //! Invariant: bytes 2..26 order records of kind 1 and 2 exactly as the semilattice does, so their merge is
 //! one comparison of 24 bytes.
@@ -23,6 +24,7 @@ use crate::types::siblings;
 use crate::types::version::{Digest, Version};
 
 mod register;
+pub(crate) mod stub;
 
 pub(crate) use self::register::{TransactionSection, client_bytes};
 
@@ -40,6 +42,8 @@ pub(crate) const KIND_VALUE: u8 = 1;
 pub(crate) const KIND_TOMBSTONE: u8 = 2;
 pub(crate) const KIND_SIBLINGS: u8 = 3;
 pub(crate) const KIND_REGISTER: u8 = 4;
+pub(crate) const KIND_STUB: u8 = 5;
+pub(crate) const KIND_SIBLING_STUBS: u8 = 6;
 const VERSION: std::ops::Range<usize> = 2..18;
 pub(crate) const DIGEST: std::ops::Range<usize> = 2..26;
 
@@ -52,7 +56,7 @@ pub struct Record(Bytes);
 pub enum Kind {
     /// One value.
     Value,
-    /// A deletion.
+    /// A deletion, or the stub of an expired value.
     Tombstone,
     /// Concurrent values.
     Siblings,
@@ -201,12 +205,7 @@ impl Record {
     /// Returns the record's kind.
     #[must_use]
     pub fn kind(&self) -> Kind {
-        match self.0[1] {
-            KIND_VALUE => Kind::Value,
-            KIND_TOMBSTONE => Kind::Tombstone,
-            KIND_REGISTER => Kind::Register,
-            _ => Kind::Siblings,
-        }
+        kind_of(&self.0)
     }
 
     /// Returns the version; for a sibling set, that of its highest dot.
@@ -271,6 +270,16 @@ pub struct Outline {
     pub value_len: u64,
 }
 
+/// Returns the kind of bytes that passed [`check`].
+pub(crate) fn kind_of(bytes: &[u8]) -> Kind {
+    match bytes[1] {
+        KIND_VALUE => Kind::Value,
+        KIND_TOMBSTONE | KIND_STUB => Kind::Tombstone,
+        KIND_REGISTER => Kind::Register,
+        _ => Kind::Siblings,
+    }
+}
+
 /// Returns the digest of bytes that passed [`check`].
 pub(crate) fn digest(bytes: &[u8]) -> Digest {
     Digest {
@@ -294,8 +303,8 @@ pub(crate) fn value_range(bytes: &[u8]) -> std::ops::Range<usize> {
 }
 
 pub(crate) fn expiry(bytes: &[u8]) -> Option<u64> {
-    match (bytes[1], u64_at(bytes, 26)) {
-        (KIND_SIBLINGS | KIND_REGISTER, _) | (_, 0) => None,
+    match (kind_of(bytes), u64_at(bytes, 26)) {
+        (Kind::Siblings | Kind::Register, _) | (_, 0) => None,
         (_, at) => Some(at),
     }
 }
@@ -320,13 +329,11 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
         return Err(RecordError::Truncated { len: bytes.len() });
     }
     let (format, kind) = (bytes[0], bytes[1]);
-    if format != FORMAT
-        || !matches!(
-            kind,
-            KIND_VALUE | KIND_TOMBSTONE | KIND_SIBLINGS | KIND_REGISTER
-        )
-    {
+    if format != FORMAT || !(KIND_VALUE..=KIND_SIBLING_STUBS).contains(&kind) {
         return Err(RecordError::Unknown { format, kind });
+    }
+    if stub::is_stub(bytes) {
+        return stub::check(bytes);
     }
     if content_hash(bytes) != u64_at(bytes, 18) {
         return Err(RecordError::Checksum);

@@ -17,7 +17,8 @@
 //! ```
 //!
 //! The version in the shared header is the greatest of the context's dots, so it never falls. There is one
-//! encoding of each set, so equal sets have equal digests.
+//! encoding of each set, so equal sets have equal digests. The exception is a set whose expired values have just become
+//! stubs, which are tombstones with an expiry: it keeps its earlier digest until a merge changes it.
 //!
 //! Coordinators give a write one dot. Should a write ever have two, **both stay in the set, and a reader is
 //! shown one** (the greatest dot). To drop the lower dot in a merge would break associativity: with
@@ -34,7 +35,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use torc_ring::NodeId;
 
 use crate::types::hlc::Hlc;
-use crate::types::record::{CONTENT_TYPE_MAX, Kind, Record, RecordError, VALUE_LEN_MAX};
+use crate::types::record::{CONTENT_TYPE_MAX, Kind, Record, RecordError, VALUE_LEN_MAX, stub};
 use crate::types::version::Version;
 
 /// Bytes of the header that all records share.
@@ -152,7 +153,7 @@ pub struct Sibling {
     pub write: u128,
     /// Microseconds since 1970; `None` for never. Never `Some(0)`.
     pub expiry: Option<u64>,
-    /// Content type and value; `None` for a deletion.
+    /// Content type and value; `None` for a deletion or a stub.
     pub content: Option<Content>,
 }
 
@@ -168,6 +169,17 @@ pub struct Content {
 impl Sibling {
     fn is_visible(&self, micros: u64) -> bool {
         self.content.is_some() && self.expiry.is_none_or(|at| at > micros)
+    }
+
+    /// Whether it is what remains of an expired value.
+    #[must_use]
+    pub fn is_stub(&self) -> bool {
+        self.content.is_none() && self.expiry.is_some()
+    }
+
+    /// Orders the siblings of one dot. A stub is above its value.
+    fn rank(&self) -> impl Ord {
+        (self.write, self.expiry, self.is_stub(), &self.content)
     }
 }
 
@@ -237,6 +249,13 @@ impl Siblings {
         self.dots.retain(|dot, sibling| keep(*dot, sibling));
     }
 
+    /// Turns siblings that have an expiry into stubs.
+    pub(crate) fn drop_content(&mut self, is_expired: impl Fn(&Sibling) -> bool) {
+        for sibling in self.dots.values_mut().filter(|it| is_expired(it)) {
+            sibling.content = None;
+        }
+    }
+
     /// Whether this write is in the set: a retry of it changes nothing.
     #[must_use]
     pub fn holds(&self, write: u128) -> bool {
@@ -264,7 +283,7 @@ impl Siblings {
         for (dot, sibling) in other.dots {
             match self.dots.entry(dot) {
                 Entry::Occupied(mut held) => {
-                    if sibling > *held.get() {
+                    if sibling.rank() > held.get().rank() {
                         held.insert(sibling);
                     }
                 }
@@ -309,7 +328,7 @@ impl Siblings {
 }
 
 impl Sibling {
-    fn content_len(&self) -> usize {
+    pub(crate) fn content_len(&self) -> usize {
         self.content.as_ref().map_or(0, |content| {
             content.content_type.len() + content.value.len()
         })
@@ -430,7 +449,7 @@ fn walk(
     mut on_seen: impl FnMut(Dot),
     mut on_sibling: impl FnMut(Framed),
 ) -> Result<(), RecordError> {
-    let mut reader = Reader::new(bytes)?;
+    let mut reader = Reader::new(stub::body(bytes))?;
     let (seen, siblings) = reader.counts()?;
     let context_start = reader.at;
     let mut last: Option<Dot> = None;
@@ -525,24 +544,61 @@ pub(crate) fn is_visible(bytes: &Bytes, micros: u64) -> bool {
     decode(bytes).is_ok_and(|set| set.visible(micros).next().is_some())
 }
 
-/// Returns when the last value of an encoded set expires: 0 if it has none, `None` if one never does.
+/// Returns when the last value or stub of an encoded set expires: 0 if it has none, `None` if one never does.
 pub(crate) fn last_expiry(bytes: &[u8]) -> Option<u64> {
     let mut last = Some(0);
-    let on_sibling = |sibling: Framed| {
-        if !sibling.tombstone {
-            last = last
-                .filter(|_| sibling.expiry != 0)
-                .map(|last| sibling.expiry.max(last));
+    let on_sibling = |sibling: SiblingOutline| {
+        if sibling.content_len.is_some() || sibling.is_stub() {
+            last = last.zip(sibling.expiry).map(|(last, at)| at.max(last));
         }
     };
-    walk(bytes, |_| {}, on_sibling).ok()?;
+    outlines(bytes, on_sibling).ok()?;
     last
 }
 
-pub(crate) fn merge(a: &Bytes, b: &Bytes) -> Result<Record, RecordError> {
-    let mut merged = decode(a)?;
-    merged.merge(decode(b)?);
-    merged.to_record()
+/// Whether an encoded set stores any value, expired or not.
+pub(crate) fn has_content(bytes: &[u8]) -> bool {
+    let mut found = false;
+    outlines(bytes, |sibling| found |= sibling.content_len.is_some()).is_err() || found
+}
+
+/// A sibling's expiry, and the length of its content if it has any.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SiblingOutline {
+    pub(crate) expiry: Option<u64>,
+    pub(crate) content_len: Option<usize>,
+}
+
+impl SiblingOutline {
+    pub(crate) fn is_stub(self) -> bool {
+        self.content_len.is_none() && self.expiry.is_some()
+    }
+}
+
+/// Passes the outline of each sibling of an encoded set to `visit`, without allocating.
+pub(crate) fn outlines(
+    bytes: &[u8],
+    mut visit: impl FnMut(SiblingOutline),
+) -> Result<(), RecordError> {
+    let on_sibling = |it: Framed| {
+        visit(SiblingOutline {
+            expiry: (it.expiry > 0).then_some(it.expiry),
+            content_len: (!it.tombstone).then_some(it.value.end - it.content_type.start),
+        });
+    };
+    walk(bytes, |_| {}, on_sibling)
+}
+
+/// Merges two sets. If the result is one of them that keeps an earlier digest, it keeps that digest too.
+pub(crate) fn merge(a: Record, b: Record) -> Result<Record, RecordError> {
+    let mut merged = decode(a.as_bytes())?;
+    merged.merge(decode(b.as_bytes())?);
+    let merged = merged.to_record()?;
+    let is_result = |set: &Record| {
+        set.is_stub() && stub::body(set.as_bytes())[SHARED_LEN..] == merged.as_bytes()[SHARED_LEN..]
+    };
+    let kept = [a, b].into_iter().filter(is_result);
+    Ok(kept.max_by_key(Record::digest).unwrap_or(merged))
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ mod aside {
         for hlc in [5, 9, 12] {
             let content = Content {
                 content_type: Bytes::from_static(b"t"),
-                value: Bytes::from_static(b"value"),
+                value: Bytes::from_static(b"a sibling"),
             };
             let sibling = Sibling {
                 write: u128::from(hlc),
@@ -88,6 +88,8 @@ mod aside {
             value(None),
             value(Some(77)),
             Record::tombstone(version(8)),
+            value(Some(77)).with_stubs(77).expect("expired"),
+            set.with_stubs(77).expect("expired"),
             set,
         ]
     }

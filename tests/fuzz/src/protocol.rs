@@ -74,7 +74,17 @@ fn check_record(bytes: Bytes) {
         let set = Siblings::read(&record).expect("a parsed set can be read");
         assert_eq!(set.visible(1_000).next().is_some(), visible);
         let again = set.to_record().expect("a set that was read can be written");
-        assert_eq!(again, record);
+        if record.is_stub() {
+            assert_eq!(again.merge(record.clone()).as_ref(), Ok(&record));
+        } else {
+            assert_eq!(again, record);
+        }
+    }
+    let _ = (record.digest_at(1_000), record.dead_at(), record.summary(0));
+    let changed = [record.with_stubs(1_000), record.without_early_stubs(0)];
+    for after in changed.into_iter().flatten() {
+        assert_eq!(Record::parse(after.as_bytes().clone()).as_ref(), Ok(&after));
+        assert!(after.len() <= record.len());
     }
     assert_eq!(record.clone().merge(record.clone()), Ok(record));
 }
@@ -82,7 +92,13 @@ fn check_record(bytes: Bytes) {
 /// Returns the bytes with the correct record checksum filled in.
 fn with_checksum(data: &[u8]) -> Bytes {
     let mut bytes = data.to_vec();
-    if bytes.len() >= 26 {
+    if matches!(data, [_, 5 | 6, ..]) && bytes.len() >= 10 {
+        // A stub ends with its checksum.
+        let end = bytes.len() - 8;
+        let mut hasher = Xxh3::with_seed(u64::from(bytes[1]));
+        hasher.update(&bytes[2..end]);
+        bytes[end..].copy_from_slice(&hasher.digest().to_be_bytes());
+    } else if bytes.len() >= 26 {
         let mut hasher = Xxh3::with_seed(u64::from(bytes[1]));
         hasher.update(&bytes[2..18]);
         hasher.update(&bytes[26..]);

@@ -90,9 +90,9 @@ impl Record {
     #[must_use]
     pub fn is_deletion(&self) -> bool {
         if self.kind() == Kind::Siblings {
-            return crate::types::siblings::last_expiry(&self.0) == Some(0);
+            return !crate::types::siblings::has_content(&self.0);
         }
-        client_bytes(&self.0).is_none_or(|bytes| bytes[1] == KIND_TOMBSTONE) && !self.has_staged()
+        client_bytes(&self.0).is_none_or(|bytes| bytes[1] != KIND_VALUE) && !self.has_staged()
     }
 
     /// Returns whether this is a register with an intent or a commit record.

@@ -313,7 +313,7 @@ proptest! {
         let _ = (check(&bytes), is_visible(&bytes, 1));
         if let Ok(set) = decode(&bytes) {
             let _ = set.to_record();
-            let _ = merge(&bytes, &bytes);
+            let _ = (has_content(&bytes), last_expiry(&bytes));
         }
     }
 }

@@ -251,6 +251,10 @@ metrics! {
     "torc_tombstones_collected_total", "Tombstones and expired values dropped from this node's disk"
     collected: Counter = Counter::default();
 
+    "torc_expired_freed_total",
+    "Keys whose expired values this node freed before they could be collected, as when a replica is down"
+    expired_freed: Counter = Counter::default();
+
     "torc_floor_raises_total",
     "Times that this node raised a partition's floor, the timestamp below which tombstones are collected"
     raises: Counter = Counter::default();
@@ -421,6 +425,7 @@ impl Metrics {
             Event::Synced { keys, .. } => self.keys_repaired.add(*keys),
             Event::SyncFailed { reason, .. } => self.sessions_failed.add(reason, 1),
             Event::Collected { count } => self.collected.add(*count),
+            Event::ExpiredFreed { count } => self.expired_freed.add(*count),
             Event::FloorRaised { .. } => self.raises.add(1),
             Event::FloorGivenUp { reason, .. } => self.raises_failed.add(reason, 1),
             // Not counted here: the handle keeps the gauges, and `Event::Replica` already counts repairs.

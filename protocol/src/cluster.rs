@@ -416,6 +416,7 @@ impl Cluster {
             .watch_applied(cx.configs.latest_version(), cx.now.mono);
         cx.report_round_trips();
         self.trust.evaluate(cx);
+        trust::ClockTrust::report_time(cx);
         cx.peers.store_bounds(&mut cx.fx);
         self.probes.drop_old_probes(cx);
         // A member that was started at new addresses records them in the config.

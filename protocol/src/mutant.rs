@@ -391,4 +391,18 @@ mutants! {
     StaleHolderReport = 335,
     /// A new fallback replica inherits only the close, not the promise.
     PromiseNotInherited = 336,
+    /// An expired value loses its content by this node's clock alone.
+    StubByOwnClock = 340,
+    /// A stub whose value has not expired after all keeps the digest of that value.
+    EarlyStubKept = 341,
+    /// A stub gets entries in the change log and the change feed.
+    StubLogged = 342,
+    /// Expired values keep their space while a member is down.
+    ExpiryNeedsAllReplicas = 343,
+    /// A stub is stored although the ring has changed since its value was read.
+    StubAcrossRings = 344,
+    /// A snapshot takes a stub for its value, although that had not expired at the snapshot's time.
+    SnapshotTrustsEarlyStub = 345,
+    /// An expired value is not left to its floor first, so a short jump of all clocks loses it.
+    StubWithoutGrace = 346,
 }

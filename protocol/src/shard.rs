@@ -245,6 +245,7 @@ impl Shard {
                 self.set_time(now);
             }
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
+            Input::TimeReached(time) => self.topo.on_time_reached(now.mono, time),
             Input::RoundTrips(round_trips) => self.latency.set_round_trips(round_trips),
             Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => {
@@ -253,7 +254,10 @@ impl Shard {
                 self.replica.logs.fit_to_config(local!(self));
             }
             Input::Repair => self.repair.on_wish(local!(self)),
-            Input::CheckFloors => self.gc.make_all_due(now.mono),
+            Input::CheckFloors => {
+                self.gc.make_all_due(now.mono);
+                self.gc.hurry_expiry();
+            }
             Input::Save => {
                 self.topo.closing = true;
                 self.repair.save();
@@ -488,6 +492,12 @@ impl Shard {
                 Notice::DeletionsMerged(id, keys) => self.replica.scanner.sweep_after(id, keys),
                 Notice::UnsyncedCopy(id) => self.replica.acceptor.on_unsynced_copy(id),
                 Notice::Leftover(key, leftover) => self.coordinator.recover(&key, &leftover),
+                Notice::ExpiredRegister(op, key) => {
+                    self.coordinator.delete_expired(op!(self), op, key);
+                }
+                Notice::RegisterExpired(op, is_freed) => {
+                    self.gc.on_register_expired(local!(self), op, is_freed);
+                }
             }
         }
     }
@@ -578,6 +588,7 @@ impl Shard {
         if let Some(ring) = self.drain
             && (!self.replica.has_commits_below(ring) || self.topo.has(Mutant::DrainSkipped))
             && !self.repair.has_commits_below(ring)
+            && !self.gc.has_commits_below(ring)
             && !self.gc.has_falling()
         {
             self.drain = None;

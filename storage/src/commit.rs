@@ -451,6 +451,7 @@ fn weight(batch: &Batch) -> usize {
         Write::Drop(_)
         | Write::IndexDrop { .. }
         | Write::LogTrim { .. }
+        | Write::Garbage { .. }
         | Write::HintDelete { .. }
         | Write::StateDelete { .. } => 0,
     };

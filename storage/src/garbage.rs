@@ -35,6 +35,7 @@ impl Scope {
         match write {
             Write::Drop(range) => Some(Self::Bucket(range.bucket)),
             Write::Remove { key } => Some(Self::Bucket(key.bucket)),
+            Write::Garbage { bucket, .. } => Some(Self::Bucket(*bucket)),
             Write::Merge { key, record, .. } if record.is_deletion() => {
                 Some(Self::Bucket(key.bucket))
             }
@@ -114,6 +115,9 @@ pub(crate) struct Size {
 pub(crate) struct Garbage {
     range_drops: u64,
     deletes: u64,
+    /// The size of those removed values whose size is known. While floors are blocked, old stubs and tombstones can
+    /// outnumber any burst of deletes.
+    known_bytes: u64,
     /// Times of the first and the last removal since the last assessment.
     burst: Option<[Instant; 2]>,
 }
@@ -124,6 +128,7 @@ impl Garbage {
             Write::Drop(_) | Write::IndexDrop { .. } | Write::LogTrim { .. } => {
                 self.range_drops += 1;
             }
+            Write::Garbage { bytes, .. } => self.known_bytes += bytes,
             _ => self.deletes += 1,
         }
         self.burst.get_or_insert([now; 2])[1] = now;
@@ -156,14 +161,17 @@ impl Garbage {
             return size.bytes >= BYTES_MIN;
         }
         let bytes = size.bytes / size.entries.max(1) * self.deletes.min(size.entries.max(1));
-        bytes >= BYTES_MIN && self.deletes >= size.entries / DELETED_ONE_IN
+        (bytes >= BYTES_MIN && self.deletes >= size.entries / DELETED_ONE_IN)
+            || (!size.is_negligible()
+                && self.known_bytes >= BYTES_MIN.max(size.bytes / DELETED_ONE_IN))
     }
 
     /// Forgets the removals in `handled`. Returns whether others have arrived since.
     pub(crate) fn subtract(&mut self, handled: &Self) -> bool {
         self.range_drops -= handled.range_drops;
         self.deletes -= handled.deletes;
-        self.range_drops + self.deletes > 0
+        self.known_bytes -= handled.known_bytes;
+        self.range_drops + self.deletes + self.known_bytes > 0
     }
 }
 
@@ -199,6 +207,21 @@ mod tests {
         assert!(!deleted(249).is_worth_compacting(size, false));
         assert!(deleted(250).is_worth_compacting(size, false));
         assert!(deleted(1).is_worth_compacting(size, true));
+    }
+
+    #[test]
+    fn few_large_values_among_many_stubs_are_worth_compacting() {
+        let size = Size {
+            bytes: 1 << 30,
+            entries: 1_000_000,
+        };
+        let mut garbage = Garbage::default();
+        let (bucket, bytes) = (key().bucket, 1 << 27);
+        let verdicts = [(); 2].map(|()| {
+            garbage.add(&Write::Garbage { bucket, bytes }, Instant::now());
+            garbage.is_worth_compacting(size, false)
+        });
+        assert_eq!(verdicts, [false, true]);
     }
 
     #[test]

@@ -63,6 +63,7 @@ impl Digests {
             digest,
             dead_at: record::dead_at(value),
             last_expiry: record::last_expiry(value),
+            expiry_times: record::ExpiryTimes::of(value),
         });
     }
 

@@ -164,6 +164,7 @@ impl RecordCache {
             | Write::IndexDrop { .. }
             | Write::LogAppend(_)
             | Write::LogTrim { .. }
+            | Write::Garbage { .. }
             | Write::StatePut { .. }
             | Write::StateDelete { .. } => {}
         }
@@ -209,7 +210,8 @@ impl Slot {
         };
         let merged = news.and_then(|news| known.clone().merge(news.clone()).ok());
         match merged.filter(is_small) {
-            Some(merged) if merged.digest() == known.digest() => {}
+            // A stub has the digest of its value.
+            Some(merged) if (merged.digest(), merged.len()) == (known.digest(), known.len()) => {}
             Some(merged) => *known = merged.detached(),
             None => {
                 drop(known);
@@ -252,6 +254,21 @@ mod tests {
             content_type: b"",
             value: &vec![b'x'; len],
         })
+    }
+
+    #[test]
+    fn stub_replaces_its_cached_value() {
+        let value = Record::value(Parts {
+            version: record(1, 0).version(),
+            expiry: Some(1),
+            content_type: b"",
+            value: &[7; 100],
+        });
+        let (cache, key) = (RecordCache::new(1 << 24), key(1));
+        cache.keep(&key, Some(&value), Ticket::default());
+        let stub = value.with_stubs(1).unwrap();
+        cache.written(&merge(&key, &stub), true);
+        assert!(matches!(cache.look(&key), Lookup::Hit(found) if found == stub));
     }
 
     fn merge(key: &RecordKey, record: &Record) -> Write {

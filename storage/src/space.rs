@@ -43,6 +43,7 @@ pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
         // Its record decides.
         | Write::LogAppend(_)
         | Write::LogTrim { .. }
+        | Write::Garbage { .. }
         | Write::Remove { .. }
         | Write::HintDelete { .. }
         | Write::StatePut { .. }

@@ -159,7 +159,7 @@ impl Writer {
             Write::IndexDelete { key } => {
                 out.delete_cf(inner.family(INDEX), schema::index_key(key.bucket, &key.key));
             }
-            Write::IndexSweep { .. } | Write::IndexRetire { .. } => {}
+            Write::IndexSweep { .. } | Write::IndexRetire { .. } | Write::Garbage { .. } => {}
             Write::LogAppend(append) => logs.append(inner, append, out),
             Write::LogTrim { bucket, bytes_max } => logs.trim(inner, *bucket, *bytes_max, out),
             Write::IndexDrop { bucket } => {

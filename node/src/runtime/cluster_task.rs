@@ -255,6 +255,7 @@ impl ClusterTask {
                 self.to_shards(|| Input::RoundTrips(times.clone()));
             }
             ClusterOutput::MajorityTime(time) => self.to_shards(|| Input::MajorityTime(time)),
+            ClusterOutput::TimeReached(time) => self.to_shards(|| Input::TimeReached(time)),
             ClusterOutput::ClockConfirmed(confirmed) => {
                 self.to_shards(|| Input::ClockConfirmed(confirmed));
                 if !confirmed {

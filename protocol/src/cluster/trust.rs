@@ -121,6 +121,13 @@ impl ClockTrust {
         voters.time(cx.now).filter(|_| agrees)
     }
 
+    /// Tells the shards the time that a majority of the voters has reached, if it agrees with this node's clock.
+    pub(super) fn report_time(cx: &mut Context) {
+        if let Some(time) = Self::majority_time(cx) {
+            cx.fx.output(ClusterOutput::TimeReached(time.wall));
+        }
+    }
+
     pub(super) fn evaluate(&mut self, cx: &mut Context) {
         let Some(voters) = Self::voter_clocks(cx) else {
             return;

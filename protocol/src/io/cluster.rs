@@ -334,6 +334,8 @@ pub enum ClusterOutput {
     ClockConfirmed(bool),
     /// For the shards: the majority's time, or an early estimate of it. Repeated while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
+    /// For the shards: see [`crate::io::shard::Input::TimeReached`]. Repeated while a majority agrees with this node's clock.
+    TimeReached(crate::types::time::Wall),
     /// For the shards: see [`crate::io::shard::Input::RoundTrips`]. Only in a cluster with several regions.
     RoundTrips(Vec<(NodeId, u64)>),
     /// The join was refused. If [`JoinRefusal::is_final`], the node should report it and exit;

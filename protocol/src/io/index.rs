@@ -75,6 +75,7 @@ pub fn scan(
         examined += 1;
         read_bytes += record.as_ref().map_or(0, Record::len);
         if let Some(record) = record.filter(needs_entry) {
+            let record = record.comparable_at(request.now_micros);
             if let Some(mut entry) = entry(reader, &key, &record, request.now_micros)? {
                 if entry.live.is_some() {
                     live += 1;

@@ -98,6 +98,7 @@ impl Tables {
                 self.corrupt.remove(&key);
                 self.records.remove(&key);
             }
+            Write::Garbage { .. } => {}
             Write::HintPut { at, hint } => drop(self.hints.insert(at, hint)),
             Write::HintDelete { at } => drop(self.hints.remove(&at)),
             Write::StatePut { key, value } => drop(self.states.insert(key, value)),

@@ -115,6 +115,7 @@ fn list(
             for (key, record) in entries {
                 examined += 1;
                 bytes += record.len();
+                let record = record.comparable_at(micros);
                 let at = Cursor {
                     token: key.token,
                     key: Blob(Bytes::copy_from_slice(&key.key)),

@@ -125,6 +125,8 @@ pub enum Input {
     ClockConfirmed(bool),
     /// The majority's time, for judging expiry while this node's clock is in doubt.
     MajorityTime(crate::types::time::Now),
+    /// The clocks of a majority of the members have reached this time. No expired value loses its content before they do.
+    TimeReached(crate::types::time::Wall),
     /// The round trips to the members in other regions, in microseconds, replacing the previous list. Timers add them.
     RoundTrips(Vec<(NodeId, u64)>),
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
@@ -351,6 +353,11 @@ pub enum Event {
     /// Records below their floor were deleted from disk.
     Collected {
         /// How many.
+        count: u64,
+    },
+    /// Expired values that their floor has not collected were replaced by stubs, or deleted by consensus.
+    ExpiredFreed {
+        /// The number of keys.
         count: u64,
     },
     /// A replica that had missed a floor raise was rebuilt.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 
+use crate::conflict::stubs::ExpiryTimes;
 use crate::io::change_log::LogAppend;
 use crate::io::changes::Lane;
 use crate::io::pinned::{PinQuery, PinRead, Pinned};
@@ -67,6 +68,13 @@ pub enum Write {
     Remove {
         /// The key.
         key: RecordKey,
+    },
+    /// Changes nothing. Tells the store that the batch removes values, whose space a compaction can free.
+    Garbage {
+        /// The bucket.
+        bucket: BucketId,
+        /// The size of the values, in bytes.
+        bytes: u64,
     },
     /// Store a hint.
     HintPut {
@@ -465,6 +473,7 @@ impl Found {
                     digest: record.digest(),
                     dead_at: record.dead_at(),
                     last_expiry: crate::conflict::last_expiry(record.as_bytes()),
+                    expiry_times: record.expiry_times(),
                 })
                 .collect(),
             reached,
@@ -517,6 +526,8 @@ pub struct DigestEntry {
     pub dead_at: Option<Hlc>,
     /// The physical time at which its last value expires.
     pub last_expiry: Option<u64>,
+    /// When it needs attention because of expiry.
+    pub expiry_times: ExpiryTimes,
 }
 
 /// The reason why a storage operation failed. The store logs the details.

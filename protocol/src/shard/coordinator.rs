@@ -19,6 +19,7 @@ use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 mod changes;
 mod deletions;
 mod drive;
+mod expired;
 mod fanout;
 mod forward;
 mod get;

@@ -111,6 +111,10 @@ pub(crate) enum Notice {
     UnsyncedCopy(CommitId),
     /// A stored register has held this for too long.
     Leftover(RecordKey, Leftover),
+    /// A stored register has expired, and is to be deleted by an operation with this id.
+    ExpiredRegister(OpId, RecordKey),
+    /// That operation has ended. The flag is true if the register has no value now.
+    RegisterExpired(OpId, bool),
 }
 
 /// What an unfinished transaction has left in a register.

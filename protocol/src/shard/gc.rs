@@ -9,6 +9,7 @@
 //! Source: protocol, section 7.
 
 mod collect;
+mod expire;
 mod inherit;
 mod owner;
 mod raise;

@@ -21,9 +21,11 @@ use crate::wire::message::RecordKey;
 
 mod mutants;
 mod placement;
+mod reached;
 mod regions;
 
 pub(crate) use self::placement::{Placement, placement_groups, placement_key, shard_partitions};
+pub(crate) use self::reached::GRACE_INTERVALS;
 
 /// Maximum lead of an upper bound over the stored versions, in microseconds.
 pub(crate) const FUTURE_MARGIN: u64 = 6 * SECOND;
@@ -50,6 +52,7 @@ pub(crate) struct Topology {
     pub(crate) clock_orders: bool,
     /// The physical time, for expiry. A context's `now` is ordering time.
     pub(crate) physical: Wall,
+    reached: reached::TimesReached,
     /// The current input carries a value that exceeds the node's memory budget.
     pub(crate) over_budget: bool,
     pub(crate) serving: bool,
@@ -81,6 +84,7 @@ impl Topology {
             clock_fit: true,
             clock_orders: true,
             physical: Wall(0),
+            reached: reached::TimesReached::default(),
             over_budget: false,
             serving: false,
             closing: false,

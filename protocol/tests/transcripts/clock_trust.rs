@@ -149,3 +149,17 @@ fn minority_cannot_raise_the_offset() {
     world.run(10 * SECOND);
     assert_eq!(offset(&world), 0);
 }
+
+#[test]
+fn minority_that_creeps_ahead_reports_no_time_beyond_the_majoritys() {
+    for linked in [0, 1] {
+        let mut world = partitioned(linked);
+        // Small enough for the clocks to stay confirmed.
+        set_clocks(&mut world, 40 * SECOND.cast_signed());
+        assert_eq!(trust(&world), (true, true));
+        let now = world.time(0).wall;
+        let reached = |node: usize| world.nodes[node].time_reached.expect("a time");
+        assert!((0..5).all(|node| reached(node).0 <= now.0 + SECOND));
+        assert!(reached(0).0 + 5 * SECOND >= now.0);
+    }
+}

@@ -34,6 +34,7 @@ mod scans;
 mod shard;
 mod siblings;
 mod snapshots;
+mod stubs;
 mod transactions;
 mod transfer;
 mod verify;

@@ -150,6 +150,38 @@ fn collected_keys_free_their_space() {
 }
 
 #[test]
+fn stubs_free_the_space_of_their_values_among_many_older_records() {
+    let expiring = |number| {
+        Record::value(Parts {
+            version: record(1).version(),
+            expiry: Some(1),
+            content_type: b"",
+            value: &large(number).value_bytes(),
+        })
+    };
+    let stub = |number| expiring(number).with_stubs(1).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = open(&directory, ClusterVersion::LATEST);
+    let mut writer = Writer::new(&store);
+    let older = (COUNT..20 * COUNT).map(|n| Write::merge(numbered(n), record(1)));
+    let values = (0..COUNT).map(|n| Write::merge(numbered(n), expiring(n)));
+    writer.commit(older.chain(values).collect()).unwrap();
+    store.inner().flush_all().unwrap();
+    let before = store.properties().disk_bytes;
+    assert!(store.inner().blob_bytes().total >= 4 << 20);
+
+    let (bucket, bytes) = (key().bucket, COUNT << 15);
+    let stubs = (0..COUNT).map(|n| Write::merge(numbered(n), stub(n)));
+    let writes = stubs.chain([Write::Garbage { bucket, bytes }]);
+    writer.commit(writes.collect()).unwrap();
+    wait_until("space", || store.properties().disk_bytes < before / 8);
+    let late = Write::merge(numbered(7), expiring(7));
+    writer.commit(vec![late]).unwrap();
+    let found = store.query(&Query::Record(numbered(7)));
+    assert_eq!(found, Ok(Found::Record(Some(stub(7)))));
+}
+
+#[test]
 fn delivered_hints_free_their_space() {
     let at = |seq| HintKey {
         target: NodeId(1),

@@ -117,6 +117,7 @@ impl World {
         if self.should_continue() && self.plan.faults.long_jumps > 0 && self.lost_members() == 0 {
             self.check_clock_recovery();
         }
+        self.check_expiry_without_a_replica();
         self.stop_all();
     }
 
@@ -564,7 +565,7 @@ impl World {
                 let floor = store.floor(record_key.bucket, partition);
                 let stored = store.records.get(&record_key);
                 let alive = |r: &&Record| r.dead_at().is_none_or(|dead_at| dead_at > floor);
-                (at, stored.filter(alive).cloned())
+                (at, stored.filter(alive).map(|it| self.as_compared(it)))
             })
             .collect()
     }

@@ -95,7 +95,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable],
         Mutant::CountedHintsLeft | Mutant::SingleSource => &[I::Covered],
         Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
-        Mutant::LeftoversKept => &[I::Cleaned],
+        Mutant::LeftoversKept | Mutant::StubAcrossRings => &[I::Cleaned],
         Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {
             &[I::Progress]
         }
@@ -120,12 +120,13 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ClosesNotAwaited
         | Mutant::RoleWithoutCloses
         | Mutant::FloorOverwritten => &[I::Floors],
-        Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => &[I::Converge],
+        Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
         Mutant::OffsetNotRaised
         | Mutant::StoredVersionsIgnored
         | Mutant::EverybodyAborts
         | Mutant::QueueServesYoungest
+        | Mutant::ExpiryNeedsAllReplicas
         | Mutant::ShardsShareIds => &[I::Progress],
         Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
@@ -175,6 +176,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::EntryInLaterBatch
         | Mutant::NumberReused
         | Mutant::OldCopiesLogged
+        | Mutant::StubLogged
         | Mutant::LogOutlivesSetting => &[I::Logged],
         Mutant::FailedReadSkipped
         | Mutant::LostLogsUncounted
@@ -201,7 +203,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SnapshotReadsOneReplica
         | Mutant::SnapshotReadsAnyQuorum
         | Mutant::SnapshotIgnoresIntents
+        | Mutant::SnapshotTrustsEarlyStub
         | Mutant::SnapshotAppliesIntents => &[I::Snapshot],
+        Mutant::StubByOwnClock | Mutant::StubWithoutGrace => &[I::Readable],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
         Mutant::SwitchAwaitsAbsent
         | Mutant::TargetMajorityUnchecked
@@ -257,6 +261,8 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::MinorityConfirmsClock
         | Mutant::StoredVersionsIgnored
         | Mutant::OffsetAgesIdempotencyKeys
+        | Mutant::StubByOwnClock
+        | Mutant::EarlyStubKept
         | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches
@@ -309,4 +315,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::FallbacksUnasked,
     Mutant::StaleHolderReport,
     Mutant::PromiseNotInherited,
+    Mutant::StubAcrossRings,
+    Mutant::SnapshotTrustsEarlyStub,
+    Mutant::StubWithoutGrace,
 ];

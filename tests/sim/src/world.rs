@@ -50,6 +50,7 @@ mod node;
 mod rollback;
 mod shards;
 mod stop;
+mod stubs;
 mod text;
 mod trees;
 mod votes;

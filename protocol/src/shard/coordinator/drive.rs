@@ -18,7 +18,8 @@ use crate::shard::coordinator::scan::{QuorumCache, Scan};
 use crate::shard::coordinator::transaction::Response;
 use crate::shard::coordinator::watch::{RENEW, Watch};
 use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
-use crate::shard::effects::{RequestHeader, Step};
+use crate::shard::effects::{Notice, RequestHeader, Step};
+use crate::types::record::Record;
 use crate::wire::message::{OpId, RecordKey};
 
 impl Coordinator {
@@ -61,6 +62,10 @@ impl Coordinator {
             }
             ReadRecipient::Changes(op) => {
                 self.update_changes(cx, op, |changes, cx| changes.on_read(cx, read, outcome));
+            }
+            ReadRecipient::Gc => {
+                let is_freed = outcome.is_ok_and(|it| it.as_ref().is_none_or(Record::is_deletion));
+                cx.fx.notify(Notice::RegisterExpired(read, is_freed));
             }
         }
     }
@@ -345,7 +350,7 @@ impl Coordinator {
         let owner = match recipient {
             ReadRecipient::Client => id,
             ReadRecipient::Scan(owner) | ReadRecipient::Task(owner) => owner,
-            ReadRecipient::Watch(_) | ReadRecipient::Changes(_) => return,
+            ReadRecipient::Watch(_) | ReadRecipient::Changes(_) | ReadRecipient::Gc => return,
         };
         let owner = match self.ops.get(&owner) {
             Some(Op::Task(task)) => task.first_member().and_then(|it| self.ops.get(&it)),

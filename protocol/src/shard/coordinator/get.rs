@@ -39,6 +39,8 @@ pub(crate) enum ReadRecipient {
     Task(OpId),
     /// A page of the change stream in this shard.
     Changes(OpId),
+    /// Garbage collection, which has found an expired register.
+    Gc,
 }
 
 /// The quorums of a read.
@@ -434,7 +436,7 @@ impl Get {
                 Some(so_far) => {
                     if conflict::greatest_wins(&record)
                         && so_far.version() == record.version()
-                        && so_far.digest() != record.digest()
+                        && so_far.written_digest() != record.written_digest()
                     {
                         let partition = cx.topo.partition(&self.fanout.query.key);
                         cx.fx.event(Event::VersionCollision { partition });

@@ -109,7 +109,10 @@ impl OpCx<'_> {
                     && (r.is_majority(bucket.n) || r == Quorum::LOCAL)
                     && self.topo.has_change_log(bucket.id)
             }
-            ReadRecipient::Client | ReadRecipient::Watch(_) | ReadRecipient::Task(_) => false,
+            ReadRecipient::Client
+            | ReadRecipient::Watch(_)
+            | ReadRecipient::Task(_)
+            | ReadRecipient::Gc => false,
         };
         let (repair, w) = if feeds_consumer && !self.topo.has(Mutant::StreamReadUnrepaired) {
             (ReadRepair::Blocking, Quorum::Quorum)

@@ -1,4 +1,5 @@
 //! Deletes dead records up to the floor from disk, page by page, and counts those that can be collected later.
+//! The same scan finds the expired values that the floor has left too long (`expire.rs`).
 //!
 //! Invariant: a key is deleted only if it has not been written since a barrier that precedes the read that
 //! found it dead, so no newer version is deleted with it.
@@ -8,7 +9,9 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use torc_ring::Token;
 
+use super::expire::{Expiring, ExpiryClock};
 use super::state::{Pending, TombstoneGc};
+use crate::conflict::stubs::ExpiryTimes;
 use crate::io::shard::Event;
 use crate::io::store::{Found, Query, ReadId, StoreError, Sync, Write};
 use crate::shard::effects::Owner;
@@ -30,12 +33,15 @@ const LOOK: u64 = 16 << 10;
 /// The collection scan of one partition.
 #[derive(Debug)]
 pub(super) struct Collect {
-    tree: TreeId,
+    pub(super) tree: TreeId,
     reading: Option<ReadId>,
     after: Option<(Token, Bytes)>,
     ended: bool,
     earliest: Option<Hlc>,
     ages: Ages,
+    /// Whether it frees expired values above the floor too.
+    frees_expired: bool,
+    pub(super) expiring: Expiring,
 }
 
 impl Collect {
@@ -70,9 +76,14 @@ impl TombstoneGc {
         self.uncollected.push(tree);
     }
 
+    /// Whether the partition is being scanned. Its count is unknown until the scan ends.
+    pub(super) fn is_collecting(&self, tree: TreeId) -> bool {
+        self.collect.as_ref().is_some_and(|c| c.tree == tree)
+    }
+
     /// Aborts the partition's collection, and queues it again.
     pub(super) fn drop_collection(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
-        if self.collect.as_ref().is_some_and(|c| c.tree == tree) {
+        if self.is_collecting(tree) {
             self.collect = None;
             cx.floors.unwatch(tree);
             cx.floors.uncounted(tree);
@@ -82,7 +93,7 @@ impl TombstoneGc {
 
     pub(super) fn begin_collection(&mut self, cx: &mut LocalCx<'_>) {
         if self.collect.is_some() {
-            self.read_page(cx);
+            self.next_page(cx);
             return;
         }
         if self.budget.wait(cx.now.mono) > 0 {
@@ -93,6 +104,7 @@ impl TombstoneGc {
         };
         self.budget.take(LOOK, cx.now.mono);
         cx.floors.watch(tree);
+        let frees_expired = cx.floors.expiry_mut(tree).is_due;
         cx.floors.begin_count(tree);
         self.collect = Some(Collect {
             tree,
@@ -101,6 +113,8 @@ impl TombstoneGc {
             ended: false,
             earliest: None,
             ages: Ages::default(),
+            frees_expired,
+            expiring: Expiring::default(),
         });
         // Write barrier: once the mark is on disk, so are all earlier writes.
         let id = cx.store_mark(tree);
@@ -130,23 +144,16 @@ impl TombstoneGc {
             return;
         }
         if ok {
-            self.read_page(cx);
+            self.next_page(cx);
         } else {
             self.drop_collection(cx, tree);
         }
     }
 
     fn read_page(&mut self, cx: &mut LocalCx<'_>) {
-        let Some(collect) = self.collect.as_mut().filter(|_| !cx.topo.closing) else {
+        let Some(collect) = self.collect.as_mut() else {
             return;
         };
-        let waits = self
-            .pending
-            .values()
-            .any(|pending| matches!(pending, Pending::CollectBarrier(_) | Pending::Remove(..)));
-        if waits || collect.reading.is_some() || self.budget.wait(cx.now.mono) > 0 {
-            return;
-        }
         let bits = cx.topo.partition_bits();
         let (bucket, partition) = collect.tree;
         let id = cx.fx.read(
@@ -163,6 +170,7 @@ impl TombstoneGc {
     }
 
     pub(super) fn on_collected(&mut self, cx: &mut LocalCx<'_>, result: Result<Found, StoreError>) {
+        let clock = ExpiryClock::read(cx);
         // During shutdown, Merkle trees that are already saved would miss these deletions.
         let Some(collect) = self.collect.as_mut().filter(|_| !cx.topo.closing) else {
             return;
@@ -183,8 +191,14 @@ impl TombstoneGc {
             return;
         };
         self.budget.take(bytes, cx.now.mono);
-        let mut keys = Vec::new();
+        let clock = clock.filter(|_| collect.frees_expired);
+        let (mut keys, mut kept) = (Vec::new(), ExpiryTimes::default());
+        collect.expiring = Expiring::default();
         for entry in entries {
+            if !cx.floors.is_dead(tree, entry.dead_at) && !collect.expiring.add(tree, clock, &entry)
+            {
+                kept.add(entry.expiry_times);
+            }
             let Some(dead_at) = entry.dead_at else {
                 continue;
             };
@@ -206,6 +220,8 @@ impl TombstoneGc {
         }
         collect.ended = reached.is_none();
         collect.after = reached;
+        cx.floors.add_expiry_times(tree, kept);
+        self.charge_deletions(cx);
         if keys.is_empty() {
             self.next_page(cx);
             return;
@@ -251,11 +267,30 @@ impl TombstoneGc {
         }
     }
 
-    fn next_page(&mut self, cx: &mut LocalCx<'_>) {
-        if self.collect.as_ref().is_some_and(|collect| !collect.ended) {
-            self.read_page(cx);
+    /// Goes on with the scan, unless it waits for the disk or the budget.
+    pub(super) fn next_page(&mut self, cx: &mut LocalCx<'_>) {
+        let Some(collect) = self.collect.as_ref().filter(|_| !cx.topo.closing) else {
+            return;
+        };
+        let is_own = |pending: &Pending| {
+            matches!(
+                pending,
+                Pending::CollectBarrier(_) | Pending::Remove(..) | Pending::Stubs(_)
+            )
+        };
+        if collect.reading.is_some() || self.pending.values().any(is_own) {
             return;
         }
+        if !collect.expiring.is_done() {
+            self.expire_next(cx);
+        } else if collect.ended {
+            self.end_collection(cx);
+        } else if self.budget.wait(cx.now.mono) == 0 {
+            self.read_page(cx);
+        }
+    }
+
+    fn end_collection(&mut self, cx: &mut LocalCx<'_>) {
         let Some(collect) = self.collect.take() else {
             return;
         };

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use torc_ring::{Bucket, NodeId};
 
 use super::collect::{Collect, CollectQueue};
+use super::expire::StubCommit;
 use super::inherit::{Inherit, InheritWindow};
 use super::owner::{Compare, Requester, Scan};
 use super::raise::Raise;
@@ -59,6 +60,8 @@ pub(crate) struct TombstoneGc {
     pub(super) early: Vec<Requester>,
     pub(super) collect: Option<Collect>,
     pub(super) uncollected: CollectQueue,
+    /// A disk is full, so expired values are not left to floors that may be blocked.
+    pub(super) is_expiry_urgent: bool,
     pub(super) pending: BTreeMap<CommitId, Pending>,
     /// Commits that reset or delete the floor of a partition that this node no longer holds.
     falling: BTreeSet<CommitId>,
@@ -83,6 +86,7 @@ pub(super) enum Pending {
     Rebuild(TreeId, Hlc, Vec<crate::wire::message::RecordKey>),
     CollectBarrier(TreeId),
     Remove(TreeId, Vec<crate::wire::message::RecordKey>),
+    Stubs(StubCommit),
 }
 
 impl Pending {
@@ -96,6 +100,7 @@ impl Pending {
             | Self::CollectBarrier(tree)
             | Self::Rebuild(tree, ..)
             | Self::Remove(tree, _) => *tree,
+            Self::Stubs(commit) => commit.tree,
         }
     }
 
@@ -121,6 +126,7 @@ impl TombstoneGc {
             early: Vec::new(),
             collect: None,
             uncollected: CollectQueue::default(),
+            is_expiry_urgent: false,
             pending: BTreeMap::new(),
             falling: BTreeSet::new(),
             budget: crate::shard::budget::Budget::new(settings.repair_rate),
@@ -264,6 +270,7 @@ impl TombstoneGc {
             Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(cx, tree, floor, &keys, ok),
             Pending::CollectBarrier(tree) => self.collect_on(cx, tree, ok),
             Pending::Remove(tree, keys) => self.on_removed(cx, tree, &keys, ok),
+            Pending::Stubs(commit) => self.on_stubs_stored(cx, &commit, ok),
         }
     }
 
@@ -278,8 +285,10 @@ impl TombstoneGc {
             self.on_scanned(cx, scan, &result);
             return;
         }
-        if self.collect.as_ref().is_some_and(|c| c.reads(id)) {
-            self.on_collected(cx, result);
+        match &self.collect {
+            Some(collect) if collect.reads(id) => self.on_collected(cx, result),
+            Some(collect) if collect.expiring.reads(id) => self.on_expired_read(cx, result),
+            _ => {}
         }
     }
 
@@ -459,7 +468,7 @@ impl TombstoneGc {
         for tree in trees.iter() {
             // Dead records remain after a write during collection, or a crash between raise and collection.
             let floor = cx.floors.floor(tree);
-            if floor == Hlc(0) {
+            if floor == Hlc(0) || self.is_collecting(tree) {
                 continue;
             }
             let dying = cx.floors.dying(tree);
@@ -468,6 +477,7 @@ impl TombstoneGc {
                 self.want_collection(tree);
             }
         }
+        self.find_overdue(cx);
         let status = self.status(cx.floors, cx.topo, cx.now);
         cx.fx.event(Event::Floors(status));
     }

@@ -11,6 +11,7 @@ use super::{
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Cx, Owner, RequestHeader, Timer};
+use crate::shard::topology::GRACE_INTERVALS;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
@@ -273,10 +274,12 @@ impl Hints {
             deadline,
             trace: Bytes::new(),
         };
+        let horizon = cx.topo.lasting_expiry_horizon(cx.now.mono, GRACE_INTERVALS);
+        let stub = horizon.and_then(|at| hint.record.with_stubs(at));
         for &node in &recipients {
             let kind = RequestKind::Write {
                 key: hint.key.clone(),
-                record: hint.record.clone(),
+                record: stub.as_ref().unwrap_or(&hint.record).clone(),
                 purpose: WritePurpose::Hint,
                 floor: Hlc(0),
                 // The fallback replica fsynced the write before its ack; delivery must not weaken that durability.

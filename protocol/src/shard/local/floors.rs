@@ -22,6 +22,7 @@ mod ages;
 mod expiry;
 
 pub(crate) use self::ages::Ages;
+use self::expiry::Expiry;
 
 /// Maximum number of keys that one rebuild may drop.
 pub(crate) const DOOMED_MAX: usize = 262_144;
@@ -147,6 +148,7 @@ pub(crate) struct Place {
     pub(crate) ages: Ages,
     /// The previous scan's histogram, kept while a new scan runs.
     pub(crate) ages_before: Option<Ages>,
+    expiry: Expiry,
     /// The highest version that was written since this node started.
     pub(crate) newest: Hlc,
     no_room: Option<DiskFullGap>,
@@ -265,6 +267,7 @@ impl Floors {
         (place.mark.floor, place.intake) = (Hlc(0), Hlc(0));
         (place.dying, place.watch) = (Collectable::default(), None);
         (place.ages, place.ages_before) = (Ages::default(), None);
+        place.expiry = Expiry::default();
         had
     }
 
@@ -377,7 +380,7 @@ impl Floors {
     /// Resets the count of collectable records at the start of a scan.
     pub(crate) fn begin_count(&mut self, tree: TreeId) {
         let place = self.place_mut(tree);
-        place.dying = Collectable::default();
+        (place.dying, place.expiry) = (Collectable::default(), Expiry::default());
         let ages = std::mem::take(&mut place.ages);
         place.ages_before.get_or_insert(ages);
     }
@@ -419,6 +422,7 @@ impl Floors {
         let dead_at = self.dead_at(record);
         let place = self.place_mut(tree);
         place.newest = place.newest.max(record.version().hlc);
+        place.expiry.times.add(record.expiry_times());
         if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
             let earliest = place.dying.earliest.unwrap_or(dead_at);
             place.dying.earliest = Some(earliest.min(dead_at));

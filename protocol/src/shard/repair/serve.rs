@@ -555,6 +555,7 @@ mod tests {
                 digest: tombstone(1).digest(),
                 dead_at: None,
                 last_expiry: None,
+                expiry_times: crate::record::ExpiryTimes::default(),
             };
             match digests((1..=count).map(entry).collect(), None) {
                 SyncAnswer::Digests { entries, reached } => {

@@ -276,6 +276,7 @@ impl Acceptor {
             && self.unsynced_copy.is_some()
             && !cx.topo.has(Mutant::CopyVotesUnsynced);
         let before = register.as_ref().and_then(Record::client_digest);
+        let value_len = (register.as_ref().filter(|it| !it.is_deletion())).map(Record::len);
         let promised = promise.max(register.as_ref().map(Record::version));
         let mut batch = Batch {
             key,
@@ -334,6 +335,12 @@ impl Acceptor {
                 record: record.clone(),
                 key,
             });
+        }
+        if let Some(len) = value_len
+            && batch.register.as_ref().is_some_and(Record::is_deletion)
+        {
+            let (bucket, bytes) = (tree.0, len as u64);
+            writes.push(Write::Garbage { bucket, bytes });
         }
         let id = if batch.client_digest() == before {
             cx.commit_without_feed(Owner::Acceptor, writes, Sync::Fsync)

@@ -165,7 +165,8 @@ fn merge(stored: &[&Stored]) -> Stored {
         if record.kind() == Kind::Siblings {
             return Some(without_collected(record, floor, witnesses()));
         }
-        let counts = record.version().hlc > floor || witnesses().any(|it| it == record);
+        let counts =
+            record.version().hlc > floor || witnesses().any(|it| it.digest() == record.digest());
         counts.then(|| record.clone())
     });
     // Only corruption puts records of different kinds under one key.

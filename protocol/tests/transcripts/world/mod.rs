@@ -118,6 +118,8 @@ pub(crate) struct Node {
     pub(crate) confirmed: bool,
     /// The last time given to its shards for expiry checks.
     pub(crate) expiry_time: Option<Wall>,
+    /// The last time that a majority was reported to have reached.
+    pub(crate) time_reached: Option<Wall>,
     pub(crate) refused: Option<JoinRefusal>,
     pub(crate) amnesia: bool,
     pub(crate) removed: bool,
@@ -248,6 +250,7 @@ impl World {
             trusted: true,
             confirmed: true,
             expiry_time: None,
+            time_reached: None,
             refused: None,
             amnesia: false,
             removed: false,
@@ -686,6 +689,7 @@ impl World {
             ClusterOutput::Recovered => node.lost = false,
             ClusterOutput::RoundTrips(round_trips) => node.round_trips = round_trips,
             ClusterOutput::MajorityTime(time) => node.expiry_time = Some(time.wall),
+            ClusterOutput::TimeReached(time) => node.time_reached = Some(time),
             ClusterOutput::ClockConfirmed(confirmed) => node.confirmed = confirmed,
             ClusterOutput::ClockTrusted(trusted) => node.trusted = trusted,
             ClusterOutput::JoinRefused(refusal) => {

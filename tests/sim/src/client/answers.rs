@@ -107,7 +107,9 @@ impl World {
                 self.fail(Violation::new(Invariant::Genuine, what));
             }
         }
-        let seen = self.mint.seen(key, record.digest(), write_of(record));
+        let seen = self
+            .mint
+            .seen(key, record.written_digest(), write_of(record));
         self.check(seen);
     }
 

@@ -131,6 +131,7 @@ impl World {
         }
         if self.plan.ttl && self.rng.chance(300) {
             update.expiry = Expiry::After(self.rng.pick(&[1, 20, 300, 3_000]));
+            update.content_type = super::probes::large_content_type();
         }
         // Idempotency keys delay collection, so half of the registers never see one.
         if (key % 2 == 1 || self.plan.archives_receipts()) && self.rng.chance(700) {

@@ -68,7 +68,7 @@ impl World {
             self.own_quorum(),
             self.rng.below(puts + 2 * deletes + 1) >= puts,
         );
-        self.write_sibling(Some(client), node, key, w, delete);
+        self.write_sibling(Some(client), node, key, w, delete, None);
     }
 
     pub(super) fn write_sibling(
@@ -78,6 +78,7 @@ impl World {
         key: u64,
         w: Option<Quorum>,
         delete: bool,
+        ttl_ms: Option<u64>,
     ) -> RequestId {
         let reads = self.clients.siblings.reads.entry(key).or_default();
         let read = match self.rng.below(8) {
@@ -86,12 +87,14 @@ impl World {
             _ => reads.last(),
         };
         let (seen, replaces) = read.cloned().unwrap_or_default();
-        let expires_ms = (self.plan.ttl && self.rng.chance(300))
-            .then(|| (EPOCH + self.now) / 1_000 + self.rng.between(1, 3_000));
+        let ttl_ms = ttl_ms.or_else(|| {
+            (self.plan.ttl && self.rng.chance(300)).then(|| self.rng.between(1, 3_000))
+        });
+        let expires_ms = ttl_ms.map(|ttl_ms| (EPOCH + self.now) / 1_000 + ttl_ms);
         let write = self.clients.next;
         let value = (!delete).then(|| Value {
             bytes: self.clients.value_of(write),
-            content_type: Bytes::new(),
+            content_type: ttl_ms.map_or_else(Bytes::new, |_| super::probes::large_content_type()),
             ttl_ms: None,
             // Overrides the bucket's TTL, which operators change.
             expires_ms: expires_ms.or(Some(0)),

@@ -121,6 +121,7 @@ impl World {
                 self.nodes[node].disk.lost = false;
             }
             ClusterOutput::MajorityTime(time) => self.mail_all(node, || Input::MajorityTime(time)),
+            ClusterOutput::TimeReached(time) => self.report_time(node, time),
             ClusterOutput::RoundTrips(times) => {
                 self.mail_all(node, || Input::RoundTrips(times.clone()));
             }

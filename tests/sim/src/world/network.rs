@@ -325,7 +325,7 @@ impl World {
         self.saw(key, record);
         let seen = self
             .mint
-            .seen(number_of_bytes(&key.key), record.digest(), write);
+            .seen(number_of_bytes(&key.key), record.written_digest(), write);
         self.check(seen);
         if purpose == WritePurpose::Client {
             self.clients

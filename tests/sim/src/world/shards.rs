@@ -148,9 +148,11 @@ impl World {
                 self.schedule_read(at, id, query);
             }
             Output::Commit(id, mut batch) => {
-                self.check_log_entries(at, &batch.writes);
                 self.check_residency(at, &batch.writes);
-                self.take_feed_entries(at, &mut batch.writes);
+                if !self.check_stubs(at, &batch.writes) {
+                    self.check_log_entries(at, &batch.writes);
+                    self.take_feed_entries(at, &mut batch.writes);
+                }
                 for write in &batch.writes {
                     match write {
                         Write::Merge { key, record, .. } => {
@@ -306,6 +308,7 @@ impl World {
             Event::FloorRaised { .. } => "rare: floor raised",
             Event::FloorGivenUp { .. } => "rare: raise given up",
             Event::Collected { .. } => "rare: tombstone collected",
+            Event::ExpiredFreed { .. } => "rare: expired value freed",
             Event::Rebuilt { .. } => "rare: copy rebuilt",
             Event::RebuildFailed { .. } => "rare: rebuild failed",
             Event::HintsDropped {

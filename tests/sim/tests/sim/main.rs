@@ -16,6 +16,7 @@ mod regressions;
 mod scans;
 mod siblings;
 mod snapshots;
+mod stubs;
 mod swarm;
 mod transactions;
 

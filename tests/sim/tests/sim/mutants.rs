@@ -39,6 +39,10 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::RemoteStandIn => plan.sloppy,
         Mutant::DigestOfVersion => plan.faults.twins > 0,
         Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,
+        Mutant::StubByOwnClock
+        | Mutant::EarlyStubKept
+        | Mutant::StubLogged
+        | Mutant::ExpiryNeedsAllReplicas => plan.ttl && plan.floor_interval > 0,
         Mutant::ShardsShareIds => plan.is_contended(),
         Mutant::WithdrawalIgnoresDecide => plan.withdraws(),
         Mutant::LockAppliedTwice => plan.faults.late_steps > 0,

@@ -1,14 +1,35 @@
-//! Converts expiry, which is physical time, into the ordering time of floors.
+//! Converts expiry, which is physical time, into the ordering time of floors, and tracks when a partition's values expire.
 
 use super::Floors;
 use crate::conflict::delayed;
+use crate::conflict::stubs::ExpiryTimes;
 use crate::io::store::Found;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
+use crate::types::time::Mono;
+
+/// A partition's values that expire, and its stubs: those that the last scan has left, and those written since.
+#[derive(Debug, Default)]
+pub(crate) struct Expiry {
+    pub(crate) times: ExpiryTimes,
+    /// The next scan frees the expired values.
+    pub(crate) is_due: bool,
+    /// After a failure, no scan is due before this time.
+    pub(crate) retry_at: Mono,
+}
 
 impl Floors {
+    pub(crate) fn expiry_mut(&mut self, tree: TreeId) -> &mut Expiry {
+        &mut self.place_mut(tree).expiry
+    }
+
+    pub(crate) fn add_expiry_times(&mut self, tree: TreeId, times: ExpiryTimes) {
+        self.expiry_mut(tree).times.add(times);
+    }
+
     /// Returns the lowest floor at which the record is dead.
     pub(crate) fn dead_at(&self, record: &Record) -> Option<Hlc> {
         record.dead_at_with(self.clock_offset)

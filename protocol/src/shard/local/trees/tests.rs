@@ -65,6 +65,7 @@ fn answer(refresher: &mut Refresher, cx: &mut LocalCx<'_>, keys: u64) -> usize {
             key: at.to_be_bytes().to_vec().into(),
             digest: tombstone(9).digest(),
             last_expiry: None,
+            expiry_times: crate::record::ExpiryTimes::default(),
             dead_at: (at % 2 == 1).then_some(Hlc(5)),
         };
         let found = Found::Digests {

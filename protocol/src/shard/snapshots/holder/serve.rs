@@ -6,6 +6,7 @@ use torc_ring::layout::IndexOrigin;
 use super::{Entry, Holder, Sender, Stage};
 use crate::io::pinned::{PinQuery, PinRead, Pinned};
 use crate::io::store::{Found, Query, ReadId, StoreError};
+use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::Mark;
@@ -114,9 +115,14 @@ impl Holder {
         let Some(entry) = self.entries.get(&read.id) else {
             return from.reply(cx, SnapshotReply::Gone);
         };
-        let Ok(Found::Pinned(pinned)) = result else {
+        let Ok(Found::Pinned(mut pinned)) = result else {
             return from.answer(cx, ReplyKind::Refused(Refusal::Storage));
         };
+        if let Pinned::Record(record, _) = &mut *pinned
+            && !cx.topo.has(Mutant::SnapshotTrustsEarlyStub)
+        {
+            *record = record.take().map(|it| it.comparable_at(read.id.micros));
+        }
         match *pinned {
             Pinned::Record(record, _) if read.digest_only => {
                 let digest = record.as_ref().map(Record::digest);

@@ -405,4 +405,12 @@ mutants! {
     SnapshotTrustsEarlyStub = 345,
     /// An expired value is not left to its floor first, so a short jump of all clocks loses it.
     StubWithoutGrace = 346,
+    /// A `siblings` write goes to a replica that has not responded to a probe.
+    MintWithoutProbe = 350,
+    /// A `siblings` write has the operation id of its probes.
+    MintSharesProbeId = 351,
+    /// A stopping node does not wait for the `siblings` writes whose probes it has accepted.
+    StopIgnoresProbes = 352,
+    /// A replica with a slow disk is chosen to mint.
+    SlowMinterChosen = 353,
 }

@@ -264,6 +264,7 @@ impl Shard {
             }
             Input::Stop => {
                 self.sweeper.is_stopped = true;
+                self.replica.minter.stop();
                 self.coordinator.stop(op!(self));
             }
             Input::Cancel(id) => self.coordinator.cancel(op!(self), id),
@@ -350,11 +351,13 @@ impl Shard {
         self.fx.next_deadline()
     }
 
-    /// Whether no client request or transaction is pending, and no hint write, GC write or tree save is in flight.
+    /// Whether no client request, transaction or forwarded `siblings` write is pending, and no hint write, GC write or tree
+    /// save is in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.open_requests() == 0
             && !self.coordinator.is_settling()
+            && self.replica.minter.is_idle(self.now.mono)
             && !self.hints.has_writes()
             && !self.gc.has_writes()
             && !self.repair.is_saving()

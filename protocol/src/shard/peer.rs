@@ -15,6 +15,7 @@ use crate::types::record::KEY_LEN_MAX;
 use crate::wire::message::{
     PeerBody, PeerMessage, Refusal, Relay, Reply, ReplyKind, Request, RequestKind, Route,
 };
+use crate::wire::register::ProposerRequest;
 use crate::wire::sync::{SyncAnswer, SyncBody};
 
 /// Returns whether a request that a shard sends to its own node goes to the other shards too.
@@ -96,6 +97,7 @@ impl Shard {
 
     fn on_reply(&mut self, from: NodeId, reply: Reply) {
         self.latency.heard(from);
+        self.latency.writes.on_reply(from, &reply, self.now.mono);
         if let ReplyKind::Refused(Refusal::RingVersion { config }) = reply.kind
             && self.topo.is_behind(config)
         {
@@ -131,6 +133,15 @@ impl Shard {
         }
         if let RequestKind::StandIn { .. } = request.kind {
             self.on_stand_in(from, request);
+        } else if let RequestKind::Proposer {
+            key,
+            request: ProposerRequest::Probe,
+        } = &request.kind
+            && self.topo.has_siblings(key.bucket)
+        {
+            let crossing = self.latency.crossing([from], 0);
+            let minter = &mut self.replica.minter;
+            minter.on_probe(local!(self), from, &request, crossing);
         } else if let RequestKind::Proposer { .. } = request.kind {
             self.proposer
                 .on_request(op!(self), &self.floors, from, request);

@@ -117,7 +117,8 @@ pub enum ProposerRequest {
     Read,
     /// Apply an update.
     Update(UpdateId, Box<Update>),
-    /// Report whether the request with the same operation id is in progress.
+    /// Report whether the request with the same operation id is in progress. In a `siblings` bucket: whether the
+    /// replica is ready to mint.
     Probe,
     /// Apply a request of a transaction.
     Transaction(Box<TxnRequest>),

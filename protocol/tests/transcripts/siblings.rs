@@ -8,17 +8,23 @@ use torc_protocol::siblings::{Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
 
-use crate::nodes::{Cluster, delete, put, put_with, stored};
+use crate::nodes::{Cluster, Tune, delete, put, put_with, stored};
+
+mod forwarding;
 
 const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 const C: NodeId = NodeId(3);
 
 fn cluster(nodes: u64) -> Cluster {
-    let mut cluster = Cluster::build(nodes, 0, |_, settings| {
+    cluster_with(nodes, |_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
-    });
+    })
+}
+
+fn cluster_with(nodes: u64, tune: Tune) -> Cluster {
+    let mut cluster = Cluster::build(nodes, 0, tune);
     let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
     config.buckets[0].conflict = ConflictMode::Siblings;
     let view = View::new(config);
@@ -120,30 +126,6 @@ fn hint_replaces_only_the_sets_that_it_includes() {
     cluster.believe_dead(outsider, &[]);
     cluster.advance(2 * SECOND);
     assert_stored(&cluster, &owners, &["a", "b", "c"]);
-}
-
-#[test]
-fn write_fails_over_only_after_a_refusal() {
-    let mut cluster = cluster(4);
-    let (owners, outsider) = cluster.placement(b"k");
-    for &owner in &owners[..2] {
-        cluster.fill_disk(owner, true);
-    }
-    assert!(stored(run(&mut cluster, outsider, blind("v"))).is_some());
-    assert_stored(&cluster, &owners[2..], &["v"]);
-
-    let mut cluster = self::cluster(4);
-    cluster.isolate(outsider);
-    let request = cluster.client(outsider, blind("v"));
-    cluster.advance(10 * SECOND);
-    assert!(matches!(
-        cluster.reply(request),
-        Some(ClientReply::Failed(ClientError::Quorum {
-            maybe_applied: true,
-            ..
-        }))
-    ));
-    assert_eq!(cluster.lost_requests(outsider).len(), 1);
 }
 
 #[test]

@@ -225,6 +225,10 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::HolderReleasedWithHints
         | Mutant::StaleHolderReport
         | Mutant::PromiseNotInherited => &[I::Floors],
+        Mutant::MintSharesProbeId => &[I::Causal],
+        Mutant::MintWithoutProbe | Mutant::StopIgnoresProbes | Mutant::SlowMinterChosen => {
+            &[I::Progress]
+        }
     }
 }
 
@@ -294,8 +298,8 @@ pub fn first_seed(mutant: Mutant) -> u64 {
     }
 }
 
-/// Mutants that need a longer chain of events than random faults produce. Each has a transcript that fails with it,
-/// in `protocol/tests/transcripts/`.
+/// Mutants that need a longer chain of events than random faults produce, or that only fail or delay single requests.
+/// Each has a transcript that fails with it, in `protocol/tests/transcripts/`.
 pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
@@ -318,4 +322,8 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::StubAcrossRings,
     Mutant::SnapshotTrustsEarlyStub,
     Mutant::StubWithoutGrace,
+    Mutant::MintWithoutProbe,
+    Mutant::MintSharesProbeId,
+    Mutant::StopIgnoresProbes,
+    Mutant::SlowMinterChosen,
 ];

@@ -289,7 +289,7 @@ impl Coordinator {
         }
     }
 
-    /// Ends an attempt of a forwarded write with `change`, and tracks the operation that continues it.
+    /// Applies `change` to a forwarded write, and tracks the operation that continues it.
     pub(super) fn update_forward(
         &mut self,
         cx: &mut OpCx<'_>,

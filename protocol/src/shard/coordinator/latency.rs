@@ -8,8 +8,11 @@ use std::collections::BTreeMap;
 
 use torc_ring::{BucketId, NodeId};
 
+use self::writes::WriteLatencies;
 use crate::shard::coordinator::resend::ResendBudget;
 use crate::types::time::{MS, Mono, SECOND};
+
+mod writes;
 
 /// Maximum number of tracked peers. Beyond it, the slowest is evicted.
 const PEERS_MAX: usize = 2_000;
@@ -44,6 +47,7 @@ pub(crate) struct Latencies {
     late: BTreeMap<NodeId, (Mono, u64)>,
     /// Limits the resends to peers in other regions.
     pub(super) resends: ResendBudget,
+    pub(crate) writes: WriteLatencies,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -4,6 +4,9 @@
 //! that has seen those. Therefore the writes of a key are served in batches, one at a time, and a set
 //! is committed before it is sent anywhere. The epoch changes whenever the stored state may lack an
 //! earlier dot: with the ring version, and with each start, because a disk can be rolled back unnoticed.
+//!
+//! A coordinator cannot replace a minter that falls silent. So a stopping node refuses probes, and stays until it has
+//! served the writes that follow the probes that it has accepted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,18 +16,25 @@ use super::{Requester, admit_write, did, mutants, refusal_of, refuse, stale};
 use crate::conflict::sibling_set::{after_write, set_of};
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
+use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::{LocalCx, trees};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::siblings::{Causal, Dot, Siblings};
+use crate::types::time::{Mono, SECOND};
 use crate::types::version::Digest;
-use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, SiblingWrite, WritePurpose};
+use crate::wire::message::{
+    OpId, RecordKey, Refusal, ReplyKind, Request, SiblingWrite, WritePurpose,
+};
+use crate::wire::register::RegisterReply;
 
 /// Memory of a queued request besides its record, in bytes.
 const REQUEST_BYTES: usize = 8 << 10;
 /// The number of recent requests remembered to detect duplicates.
 const RECENT_MAX: usize = 4_096;
+/// A write is expected for this many microseconds after its probe. The transport drops messages that wait longer.
+const WRITE_AFTER_PROBE_MAX: u64 = SECOND;
 const OP: &str = "write";
 
 /// The sibling writes in progress in a shard.
@@ -37,6 +47,9 @@ pub(crate) struct Minter {
     commits: BTreeMap<CommitId, Batch>,
     recent: BTreeSet<(NodeId, OpId)>,
     recent_order: VecDeque<(NodeId, OpId)>,
+    is_stopping: bool,
+    /// Until then, writes may follow the probes that were accepted.
+    expects_until: Mono,
 }
 
 #[derive(Debug)]
@@ -66,6 +79,42 @@ impl Minter {
             self.recent.remove(&oldest);
         }
         false
+    }
+
+    /// Tells a coordinator whether to send its write here. `crossing` is the extra time to allow for another region, in
+    /// microseconds.
+    pub(crate) fn on_probe(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        from: NodeId,
+        probe: &Request,
+        crossing: u64,
+    ) {
+        let reply = if self.is_stopping || !cx.topo.serving {
+            ReplyKind::Refused(Refusal::Overloaded)
+        } else {
+            if !cx.topo.has(Mutant::StopIgnoresProbes) {
+                let until = cx.now.mono.plus(WRITE_AFTER_PROBE_MAX + crossing);
+                self.expects_until = self.expects_until.max(until);
+            }
+            if probe.ring == cx.topo.ring_version() {
+                ReplyKind::Register(RegisterReply::InProgress(false))
+            } else {
+                // The write follows all the same: one of the two nodes is about to catch up.
+                ReplyKind::Refused(stale(cx))
+            }
+        };
+        cx.fx.answer(from, probe.op, probe.ring, reply);
+    }
+
+    /// Begins graceful shutdown. Writes are still served, for coordinators that have no other replica left.
+    pub(crate) fn stop(&mut self) {
+        self.is_stopping = true;
+    }
+
+    /// Returns whether no write is in progress or expected.
+    pub(crate) fn is_idle(&self, now: Mono) -> bool {
+        self.queues.is_empty() && now >= self.expects_until
     }
 
     pub(super) fn on_request(

@@ -585,6 +585,10 @@ impl Cluster {
         self.peek(id).shard.open_requests()
     }
 
+    pub fn is_idle(&self, id: NodeId) -> bool {
+        self.peek(id).shard.is_idle()
+    }
+
     /// Returns the node's next timer deadline.
     pub fn wakes_at(&self, id: NodeId) -> Option<Mono> {
         self.peek(id).shard.next_deadline()

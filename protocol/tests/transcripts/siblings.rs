@@ -129,6 +129,24 @@ fn hint_replaces_only_the_sets_that_it_includes() {
 }
 
 #[test]
+fn different_hints_that_merge_into_one_set_are_both_stored() {
+    let mut cluster = cluster(3);
+    cluster.isolate(A);
+    run(&mut cluster, B, blind("earlier"));
+    run(&mut cluster, A, blind("later"));
+    let [own, earlier] = [A, B].map(|node| cluster.stored(node, b"k").expect("a set"));
+    let both = own.merge(earlier.clone()).expect("a set");
+    cluster.hold_commits(&[A]);
+    for (from, hint) in [(B, earlier), (C, both)] {
+        let refusal = cluster.ask_write(A, from, b"k", hint, WritePurpose::Hint);
+        assert_eq!(refusal, None);
+    }
+    cluster.release_commits(A);
+    cluster.settle();
+    assert_stored(&cluster, &[A], &["earlier", "later"]);
+}
+
+#[test]
 fn full_set_refuses_writes_that_grow_it() {
     let mut cluster = cluster(3);
     let refused = Some(ClientReply::Failed(ClientError::TooManySiblings));

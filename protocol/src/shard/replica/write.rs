@@ -157,7 +157,9 @@ impl Replica {
             return;
         }
         // A slow replica also gets hints for writes that it is still committing. The next delivery finds them stored.
-        if commit.purpose == WritePurpose::Hint && self.commits.values().any(is_same) {
+        // Different sibling sets can merge into the same one. Refusing those would starve hints that need several replicas.
+        let is_same_write = |open: &Commit| is_same(open) && open.stored == commit.stored;
+        if commit.purpose == WritePurpose::Hint && self.commits.values().any(is_same_write) {
             let name = purpose_name(commit.purpose);
             return refuse(cx, &commit.from, name, Refusal::Overloaded);
         }

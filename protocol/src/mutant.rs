@@ -413,4 +413,6 @@ mutants! {
     StopIgnoresProbes = 352,
     /// A replica with a slow disk is chosen to mint.
     SlowMinterChosen = 353,
+    /// A cursor counts the logs that it has skipped in one zone as one, although they share keys.
+    CrowdedZoneSkippedOnce = 354,
 }

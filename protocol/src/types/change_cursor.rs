@@ -6,7 +6,8 @@
 //! format u8   cluster u64   bucket u32   recoveries u32   ring u64   since u64
 //! format 1:   departures u64   failures u64   tolerance u8   skipped u8
 //! format 2:   before scan u8   count u8   (since u64, minority u8, skipped u8, length u8, region)*
-//! (node u64, position u64)*, rising by node; the position is 2^64 - 1 if unknown
+//! (node u64, position u64)*, rising by node; the position is 2^64 - 1 if unknown, and 2^64 - 2 if it is unknown
+//!                           and the node's zone has been counted as skipped
 //! checksum u64: xxh3-64 of all bytes before it
 //! ```
 //!
@@ -31,6 +32,9 @@ const SCOPE_LEN_MAX: usize = 11 + 32;
 const POSITION_LEN: usize = 16;
 const CHECKSUM_LEN: usize = 8;
 const UNKNOWN: u64 = u64::MAX;
+/// Stands for the unknown position of a member whose zone has been counted as skipped. Needs
+/// [`torc_ring::Feature::AbsentMembers`].
+pub(crate) const SKIPPED_WITH_ZONE: u64 = u64::MAX - 1;
 
 /// The regions of both rings, and their union.
 pub(crate) const SCOPES_MAX: usize = 2 * REPLICAS_MAX as usize + 1;
@@ -53,7 +57,7 @@ pub struct ChangeCursor {
     /// The ring version under which the log was switched on.
     pub(crate) since: RingVersion,
     pub(crate) coverage: Coverage,
-    /// The last consumed entry of each member; `None` until the member has responded once.
+    /// The last consumed entry of each member; `None` or [`SKIPPED_WITH_ZONE`] until the member has responded once.
     pub(crate) positions: BTreeMap<NodeId, Option<u64>>,
 }
 
@@ -249,7 +253,8 @@ impl ChangeCursor {
     /// Returns the position in a member's log, if the cursor has one.
     #[must_use]
     pub fn position(&self, node: NodeId) -> Option<u64> {
-        self.positions.get(&node).copied().flatten()
+        let position = self.positions.get(&node).copied().flatten();
+        position.filter(|it| *it != SKIPPED_WITH_ZONE)
     }
 }
 

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
 use torc_protocol::io::stream::{ChangeCursor, ChangePage, ChangesOp};
 use torc_protocol::message::{PeerBody, Refusal, ReplyKind, WritePurpose};
+use torc_protocol::mutant::Mutant;
 use torc_protocol::shard_io::{Input, View};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::change::stage;
@@ -13,7 +14,7 @@ use torc_ring::{
     BucketId, ChangeEnd, ClusterVersion, Config, NodeId, Quorum, ReadRepair, RingChange,
 };
 
-use crate::nodes::{A, B, C, Cluster, D, E, delete, member, put_with};
+use crate::nodes::{A, B, C, Cluster, D, E, F, Tune, delete, member, put_with};
 
 const BUCKET: BucketId = BucketId(1);
 const LARGE: u64 = 1 << 20;
@@ -429,7 +430,7 @@ fn majority_of_logs_lost_unread_is_a_gap() {
 #[test]
 fn recounting_before_the_end_of_the_logs_hides_the_gap() {
     let cluster = Cluster::with(5, |_, settings| {
-        settings.mutant = Some(torc_protocol::mutant::Mutant::RecountedEarly);
+        settings.mutant = Some(Mutant::RecountedEarly);
     });
     assert!(resume_after_departures(cluster).is_ok());
 }
@@ -481,6 +482,55 @@ fn member_that_was_unreachable_at_the_start_counts_as_lost_for_good() {
     apply(&mut cluster, recovering);
     assert!(next(&mut cluster, &complete).is_ok());
     assert_eq!(next(&mut cluster, &partial), Err(ClientError::CursorGap));
+}
+
+/// Takes a cursor while the zone of C and F is unreachable, and uses it once C is back. F is back afterwards.
+fn with_half_a_zone_skipped(tune: Tune, replicas: u8) -> (Cluster, ChangeCursor) {
+    let mut cluster = Cluster::with(6, tune);
+    let mut config = cluster.view(A).config.reissued();
+    config.buckets[0].n = replicas;
+    for member in &mut config.current {
+        member.zone = format!("z{}", member.id.0 % 3);
+    }
+    apply(&mut cluster, config);
+    follow(&mut cluster, LARGE);
+    cluster.believe_dead(A, &[C, F]);
+    let cursor = run(&mut cluster, A, op(None)).expect("a majority").cursor;
+    cluster.believe_dead(A, &[F]);
+    let cursor = next(&mut cluster, &cursor).expect("one loss").cursor;
+    assert!(cursor.position(C).is_some() && cursor.position(F).is_none());
+    cluster.believe_dead(A, &[]);
+    let cursor = ChangeCursor::decode(&cursor.encode()).expect("a cursor");
+    (cluster, cursor)
+}
+
+#[test]
+fn zone_that_was_unreachable_at_the_start_is_one_loss_within_one_ring() {
+    let (mut cluster, cursor) = with_half_a_zone_skipped(|_, _| {}, 3);
+    cluster.write(A, b"k", b"v");
+    let page = next(&mut cluster, &cursor).expect("one loss");
+    assert_eq!(items(&page), ["k=v"]);
+    assert!(page.cursor.position(F).is_some());
+
+    let config = cluster.view(A).config.reissued();
+    apply(&mut cluster, config);
+    assert!(next(&mut cluster, &page.cursor).is_ok());
+    assert_eq!(next(&mut cluster, &cursor), Err(ClientError::CursorGap));
+}
+
+#[test]
+fn unreachable_zone_with_two_replicas_of_a_key_is_two_losses() {
+    let survives_another_loss = |tune: Tune| {
+        let (mut cluster, cursor) = with_half_a_zone_skipped(tune, 5);
+        let cursor = next(&mut cluster, &cursor).expect("two losses").cursor;
+        let recovering = cluster.view(A).config.with_recovering(B).expect("a member");
+        apply(&mut cluster, recovering);
+        next(&mut cluster, &cursor).is_ok()
+    };
+    assert!(!survives_another_loss(|_, _| {}));
+    assert!(survives_another_loss(
+        |_, it| it.mutant = Some(Mutant::CrowdedZoneSkippedOnce)
+    ));
 }
 
 #[test]

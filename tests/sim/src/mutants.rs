@@ -226,6 +226,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::StaleHolderReport
         | Mutant::PromiseNotInherited => &[I::Floors],
         Mutant::MintSharesProbeId => &[I::Causal],
+        Mutant::CrowdedZoneSkippedOnce => &[I::Streamed],
         Mutant::MintWithoutProbe | Mutant::StopIgnoresProbes | Mutant::SlowMinterChosen => {
             &[I::Progress]
         }
@@ -326,4 +327,5 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::MintSharesProbeId,
     Mutant::StopIgnoresProbes,
     Mutant::SlowMinterChosen,
+    Mutant::CrowdedZoneSkippedOnce,
 ];

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use torc_ring::change_log::ChangeLog;
-use torc_ring::{Bucket, Config, Feature, NodeId, Quorum};
+use torc_ring::{Bucket, Config, Feature, NodeId, PartitionId, Quorum};
 
 use super::scopes;
 use crate::io::client::ClientError;
@@ -14,7 +14,7 @@ use crate::io::stream::ChangeCursor;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::has_registers;
 use crate::shard::topology::Topology;
-use crate::types::change_cursor::{Coverage, LossCounts};
+use crate::types::change_cursor::{Coverage, LossCounts, SKIPPED_WITH_ZONE};
 use crate::wire::change_log::{LogPage, PageEnd};
 
 fn config(topo: &Topology) -> &Config {
@@ -122,6 +122,42 @@ pub(super) fn note_reads(topo: &Topology, cursor: &mut ChangeCursor, bucket: &Bu
     cursor.ring = topo.ring_version();
 }
 
+fn share_zone(config: &Config, one: NodeId, other: NodeId) -> bool {
+    let zone = |node| config.member(node).map(|it| (&it.region, &it.zone));
+    zone(one) == zone(other)
+}
+
+/// Marks the members in the zone of a skipped log that the cursor has not reached either.
+fn mark_zone(config: &Config, cursor: &mut ChangeCursor, skipped: NodeId) {
+    if config.supports(Feature::AbsentMembers) {
+        for (&node, position) in &mut cursor.positions {
+            if position.is_none() && share_zone(config, node, skipped) {
+                *position = Some(SKIPPED_WITH_ZONE);
+            }
+        }
+    }
+}
+
+/// Returns whether skipping all logs in the zone of `node` skips at most one of each key: no partition has had two
+/// replicas there since the cursor's only scope began.
+fn zone_counts_once(topo: &Topology, cursor: &ChangeCursor, bucket: &Bucket, node: NodeId) -> bool {
+    let (Coverage::Scopes(scopes), Some(view)) = (&cursor.coverage, &topo.view) else {
+        return false;
+    };
+    let config = &view.config;
+    let has_one_replica = |partition| {
+        let owners = view.ring.owners_of(bucket, PartitionId(partition as u16));
+        let inside = owners
+            .current
+            .iter()
+            .filter(|it| share_zone(config, **it, node));
+        inside.count() <= 1 || topo.has(Mutant::CrowdedZoneSkippedOnce)
+    };
+    matches!(&scopes.list[..], [scope] if scope.since == config.ring_version)
+        && config.target.is_none()
+        && (0..view.ring.partitions()).all(has_one_replica)
+}
+
 /// Notes what a poll found out about the logs themselves, and removes the pages of trimmed logs that the cursor
 /// does not depend on.
 pub(super) fn on_pages(
@@ -135,11 +171,16 @@ pub(super) fn on_pages(
         scopes::note_scan(config, bucket, topo.node(), scopes);
     }
     for (&node, page) in pages.iter().filter(|(_, page)| page.after.is_none()) {
-        cursor.positions.insert(node, Some(page.next));
+        let before = cursor.positions.insert(node, Some(page.next));
+        let is_counted =
+            before == Some(Some(SKIPPED_WITH_ZONE)) && zone_counts_once(topo, cursor, bucket, node);
         match &mut cursor.coverage {
-            _ if is_first => {}
+            _ if is_first || is_counted => {}
             Coverage::Counts(counts) => counts.skipped = counts.skipped.saturating_add(1),
-            Coverage::Scopes(scopes) => scopes::note_skipped(config, bucket, node, scopes),
+            Coverage::Scopes(scopes) => {
+                scopes::note_skipped(config, bucket, node, scopes);
+                mark_zone(config, cursor, node);
+            }
         }
     }
     note_reads(topo, cursor, bucket);

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TokioRuntime, TransportConfig, VarInt,
+    AckFrequencyConfig, ClientConfig, EndpointConfig, IdleTimeout, ServerConfig, TokioRuntime,
+    TransportConfig, VarInt,
 };
 use rustls::server::WebPkiClientVerifier;
 use rustls_pki_types::CertificateDer;
@@ -24,6 +25,9 @@ use crate::pki::{self, Identity};
 pub(super) const ALPN: &[u8] = b"torc-peer/1";
 /// Interval of keep-alives.
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
+/// The longest time that a peer may delay an acknowledgement. A lost packet that no other follows is resent after this
+/// and a round trip, so QUIC's default of 25 ms would set the tail latency on a lossy link.
+const ACK_DELAY_MAX: Duration = Duration::from_millis(3);
 /// Idle timeout in milliseconds, after which a silent peer's connection is closed.
 const IDLE_MS_MAX: u32 = 3_000;
 /// Bytes that one stream may have in flight: a value of the default maximum size needs no window update.
@@ -134,8 +138,13 @@ pub(super) fn client_config(
 }
 
 fn transport_config() -> Arc<TransportConfig> {
+    let mut acks = AckFrequencyConfig::default();
+    // A gap is reported at once, as it is without this extension.
+    acks.max_ack_delay(Some(ACK_DELAY_MAX))
+        .reordering_threshold(VarInt::from_u32(1));
     let mut config = TransportConfig::default();
     config
+        .ack_frequency_config(Some(acks))
         .max_concurrent_bidi_streams(VarInt::from_u32(BIDI_STREAMS_MAX))
         .max_concurrent_uni_streams(VarInt::from_u32(UNI_STREAMS_MAX))
         .stream_receive_window(VarInt::from_u32(STREAM_WINDOW))

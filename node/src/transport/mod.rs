@@ -46,7 +46,7 @@ pub use self::build::Build;
 pub use self::error::{Reason, TransportError};
 use self::hello::Hello;
 use self::peer::{Link, Peer, Role};
-pub(crate) use self::query::{Query, QueryError};
+pub(crate) use self::query::{Activity, Query, QueryError};
 pub(crate) use self::queue::payload_len;
 use self::queue::{Bounds, Rejected};
 pub(crate) use self::wan::Traffic;

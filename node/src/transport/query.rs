@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use torc_ring::NodeId;
 
 use super::connection::rest;
@@ -24,6 +24,8 @@ const REQUEST_BYTES_MAX: usize = 12 << 20;
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// Maximum queries that wait for the task that responds.
 const QUEUED_MAX: usize = 64;
+/// How often [`Transport::silence`] looks at a connection within its patience.
+const SILENCE_CHECKS: u32 = 10;
 
 /// A request, and the channel for its response. An empty response means that the request is not understood.
 pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
@@ -36,7 +38,44 @@ pub(crate) enum QueryError {
     Unsupported,
 }
 
+/// Changes whenever a datagram arrives from a peer. A process that runs acknowledges every packet, however busy it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Activity {
+    link: u64,
+    datagrams: u64,
+}
+
 impl Transport {
+    /// Returns a peer's activity and round trip; `None` without a connection.
+    pub(crate) fn activity(&self, node: NodeId) -> Option<(Activity, Duration)> {
+        let link = self.0.peer(node)?.chosen.borrow().clone()?;
+        let stats = link.connection.stats();
+        let activity = Activity {
+            link: link.id,
+            datagrams: stats.udp_rx.datagrams,
+        };
+        Some((activity, stats.path.rtt))
+    }
+
+    /// Resolves once nothing has arrived from a connected peer for `patience` and two round trips, and returns its
+    /// activity then. The caller must have sent it something. A pause of this process does not count as silence.
+    pub(crate) async fn silence(&self, node: NodeId, patience: Duration) -> Activity {
+        let (mut last, mut silent_for) = (None, Duration::ZERO);
+        let interval = patience / SILENCE_CHECKS;
+        loop {
+            sleep(interval).await;
+            match self.activity(node) {
+                Some((activity, round_trip)) if Some(activity) == last => {
+                    silent_for += interval;
+                    if silent_for >= patience + 2 * round_trip {
+                        return activity;
+                    }
+                }
+                other => (last, silent_for) = (other.map(|it| it.0), Duration::ZERO),
+            }
+        }
+    }
+
     /// Returns the queries that arrive from now on. Only the first caller gets any.
     pub(crate) fn queries(&self) -> mpsc::Receiver<Query> {
         let (sender, receiver) = mpsc::channel(QUEUED_MAX);

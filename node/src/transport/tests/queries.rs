@@ -40,3 +40,16 @@ async fn guest_gets_no_response() {
     assert_eq!(ask(&guest, 1).await, Err(QueryError::Unreachable));
     assert_eq!(member.refused(Reason::Guest), 1);
 }
+
+#[tokio::test]
+async fn activity_changes_with_each_exchange() {
+    let mut nodes = Cluster::new().nodes(2);
+    nodes.iter().for_each(echo);
+    nodes[0].link(2, true).await;
+    nodes[1].link(1, true).await;
+    let activity = |node| nodes[0].transport.activity(NodeId(node)).map(|it| it.0);
+    let before = activity(2);
+    assert!(ask(&nodes[0], 2).await.is_ok());
+    assert!(before.is_some() && activity(2) != before);
+    assert_eq!(activity(9), None);
+}

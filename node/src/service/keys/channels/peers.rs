@@ -2,6 +2,9 @@
 //!
 //! Invariant: a member gets the items of this node at most once and in order. One batch at a time is in flight to it, none
 //! is sent again, and it ignores a batch that a later one has overtaken.
+//!
+//! A request waits for every member's answer, to count its subscribers. It stops waiting for a member that acknowledges no
+//! packets, long before the failure detector would, and waits for it again as soon as a packet arrives.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,12 +16,12 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::time::{Instant, timeout_at};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until};
 use torc_ring::NodeId;
 
 use crate::service::keys::Keys;
-use crate::transport::{Query, Transport};
+use crate::transport::{Activity, Query, QueryError, Transport};
 
 /// The first byte of a batch. Other queries are JSON.
 const TAG: u8 = 1;
@@ -28,6 +31,11 @@ const BATCH_BYTES: usize = 256 << 10;
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// How long a request waits for a member that has been responding, beyond a round trip.
 const WAIT: Duration = Duration::from_secs(1);
+/// Gossip intervals without a packet after which a member is taken for dead or frozen.
+const SILENT_INTERVALS: u32 = 2;
+/// Bounds of that time. The lower one allows for a few lost packets.
+const SILENCE_MIN: Duration = Duration::from_millis(100);
+const SILENCE_MAX: Duration = Duration::from_millis(500);
 
 /// Bytes, as base64 in JSON.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -81,8 +89,59 @@ struct Link {
     /// Bounded by `room`.
     queue: mpsc::UnboundedSender<Queued>,
     room: Arc<Semaphore>,
-    /// Set from a timeout or a failure until its next response. Nothing waits for it meanwhile.
-    is_silent: Arc<AtomicBool>,
+    health: Arc<Health>,
+}
+
+/// The reasons not to wait for a member.
+#[derive(Debug, Default)]
+struct Health {
+    /// It has let a request time out although packets arrive, and has not responded since.
+    is_overdue: AtomicBool,
+    /// Its activity when it last fell silent.
+    silent_at: watch::Sender<Option<Activity>>,
+}
+
+/// The answers that a request awaits from one member, each with the position of its item.
+struct Awaited {
+    member: NodeId,
+    health: Arc<Health>,
+    answers: Vec<(usize, oneshot::Receiver<Answer>)>,
+}
+
+impl Health {
+    /// Sends a batch, and watches for silence until the response arrives.
+    async fn query(
+        &self,
+        transport: &Transport,
+        to: NodeId,
+        request: Bytes,
+        patience: Duration,
+    ) -> Option<Bytes> {
+        let mut query = std::pin::pin!(transport.query(to, request));
+        let result = loop {
+            tokio::select! {
+                biased;
+                result = &mut query => break result,
+                activity = transport.silence(to, patience) => {
+                    self.silent_at.send_replace(Some(activity));
+                }
+            }
+        };
+        if result != Err(QueryError::Timeout) {
+            self.is_overdue.store(false, Ordering::Relaxed);
+            self.silent_at.send_if_modified(|at| at.take().is_some());
+        }
+        result.ok()
+    }
+
+    /// Resolves while nothing has arrived from the member since it fell silent.
+    async fn silence(&self, transport: &Transport, member: NodeId) {
+        let is_silent = |at: &Option<Activity>| {
+            at.is_some_and(|at| transport.activity(member).is_none_or(|now| now.0 == at))
+        };
+        // It fails only without a sender, which `self` holds.
+        let _ = self.silent_at.subscribe().wait_for(is_silent).await;
+    }
 }
 
 #[derive(Debug)]
@@ -140,17 +199,17 @@ impl Item {
 
 impl Peers {
     /// Starts the task that sends to a member. It ends with the link.
-    fn connect(&self, transport: Transport, from: NodeId, to: NodeId) -> Link {
+    fn connect(&self, transport: Transport, from: NodeId, to: NodeId, patience: Duration) -> Link {
         let (queue, mut queued) = mpsc::unbounded_channel::<Queued>();
         let link = Link {
             queue,
             room: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
-            is_silent: Arc::default(),
+            health: Arc::default(),
         };
-        let (run, batches, is_silent) = (
+        let (run, batches, health) = (
             self.run,
             Arc::clone(&self.batches),
-            Arc::clone(&link.is_silent),
+            Arc::clone(&link.health),
         );
         tokio::spawn(async move {
             while let Some(first) = queued.recv().await {
@@ -174,10 +233,9 @@ impl Peers {
                     },
                 )
                 .expect("strings and numbers serialize");
-                let response = transport.query(to, request.into()).await.ok();
+                let response = health.query(&transport, to, request.into(), patience).await;
                 let answers: Option<Vec<Answer>> =
                     response.and_then(|it| serde_json::from_slice(&it).ok());
-                is_silent.store(answers.is_none(), Ordering::Relaxed);
                 for ((_, reply, _), answer) in taken.into_iter().zip(answers.unwrap_or_default()) {
                     // The request may have stopped waiting.
                     let _ = reply.send(answer);
@@ -221,28 +279,37 @@ impl Keys {
     pub(super) async fn broadcast(&self, items: Vec<Item>) -> Vec<Answer> {
         let items: Vec<_> = items.into_iter().map(Arc::new).collect();
         let mut answers: Vec<_> = items.iter().map(|item| self.answer(item)).collect();
+        let Some(transport) = self.runtime().parts().map(|it| &it.transport) else {
+            return answers;
+        };
         let deadline = Instant::now() + WAIT + self.runtime().wan_round_trip();
-        for (at, reply, is_silent) in self.enqueue_items(&items) {
-            match timeout_at(deadline, reply).await {
-                Ok(Ok(mut answer)) => {
-                    answers[at].count += answer.count;
-                    answers[at].names.append(&mut answer.names);
+        for awaited in self.enqueue_items(transport, &items) {
+            let collect = async {
+                for (at, reply) in awaited.answers {
+                    if let Ok(mut answer) = reply.await {
+                        answers[at].count += answer.count;
+                        answers[at].names.append(&mut answer.names);
+                    }
                 }
-                _ => is_silent.store(true, Ordering::Relaxed),
+            };
+            tokio::select! {
+                biased;
+                () = collect => {}
+                () = awaited.health.silence(transport, awaited.member) => {}
+                () = sleep_until(deadline) => awaited.health.is_overdue.store(true, Ordering::Relaxed),
             }
         }
         answers
     }
 
-    /// Queues items for the other members, and returns the answers to wait for, each with the position of its item.
-    fn enqueue_items(
-        &self,
-        items: &[Arc<Item>],
-    ) -> Vec<(usize, oneshot::Receiver<Answer>, Arc<AtomicBool>)> {
+    /// Queues items for the other members, and returns the answers to wait for.
+    fn enqueue_items(&self, transport: &Transport, items: &[Arc<Item>]) -> Vec<Awaited> {
         let (runtime, peers, mut awaited) = (self.runtime(), &self.0.channels.peers, Vec::new());
-        let (Some(view), Some(parts)) = (runtime.view(), runtime.parts()) else {
+        let Some(view) = runtime.view() else {
             return awaited;
         };
+        let patience = runtime.settings().gossip_interval * SILENT_INTERVALS;
+        let patience = patience.clamp(SILENCE_MIN, SILENCE_MAX);
         let mut links = peers.links.lock();
         links.retain(|id, _| view.config.member(*id).is_some());
         for member in view
@@ -250,8 +317,9 @@ impl Keys {
             .all_members()
             .filter(|it| it.id != runtime.node())
         {
-            let connect = || peers.connect(parts.transport.clone(), runtime.node(), member.id);
+            let connect = || peers.connect(transport.clone(), runtime.node(), member.id, patience);
             let link = links.entry(member.id).or_insert_with(connect);
+            let mut answers = Vec::new();
             for (at, item) in items.iter().enumerate() {
                 let Ok(place) = Arc::clone(&link.room).try_acquire_many_owned(item.bytes() as u32)
                 else {
@@ -259,10 +327,16 @@ impl Keys {
                     continue;
                 };
                 let (reply, answer) = oneshot::channel();
-                let is_sent = link.queue.send((Arc::clone(item), reply, place)).is_ok();
-                if is_sent && !link.is_silent.load(Ordering::Relaxed) {
-                    awaited.push((at, answer, Arc::clone(&link.is_silent)));
+                if link.queue.send((Arc::clone(item), reply, place)).is_ok() {
+                    answers.push((at, answer));
                 }
+            }
+            if !link.health.is_overdue.load(Ordering::Relaxed) {
+                awaited.push(Awaited {
+                    member: member.id,
+                    health: Arc::clone(&link.health),
+                    answers,
+                });
             }
         }
         awaited

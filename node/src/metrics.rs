@@ -353,6 +353,12 @@ impl Metrics {
         self.commit_batch.observe(batches as u64);
     }
 
+    /// Returns the number of group commits so far, and their total duration in seconds.
+    pub(crate) fn commits(&self) -> (u64, f64) {
+        let (seconds, count, _) = self.commit_seconds.snapshot();
+        (count, seconds)
+    }
+
     /// Counts bytes sent to or received from a peer; `None` for a non-member. Hot paths should keep the counters from
     /// [`Self::peer_bytes`] instead.
     pub fn on_peer_bytes(&self, peer: Option<NodeId>, direction: Direction, bytes: u64) {

@@ -19,6 +19,7 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "certificate-invalid",
     "clock-ahead",
     "clock-untrusted",
+    "disk-slow",
     Finding::DISK_STALLED,
     "identity-conflict",
     INTENTS_STUCK,
@@ -308,18 +309,21 @@ pub struct Load {
     pub free_bytes: u64,
     /// Whether it refuses writes because its disk is full.
     pub disk_full: bool,
+    /// Mean duration of its commits in microseconds, over the last few seconds; 0 if it had none or does not report it.
+    pub commit_micros: u64,
 }
 
 impl Load {
     /// Decimal numbers; later versions append more.
     pub(crate) fn encode(self) -> String {
         format!(
-            "{} {} {} {} {}",
+            "{} {} {} {} {} {}",
             self.requests,
             self.agreement_age,
             self.disk_bytes,
             self.free_bytes,
-            u8::from(self.disk_full)
+            u8::from(self.disk_full),
+            self.commit_micros
         )
     }
 
@@ -332,6 +336,7 @@ impl Load {
             disk_bytes: next()?,
             free_bytes: next()?,
             disk_full: next()? != 0,
+            commit_micros: next().unwrap_or(0),
         })
     }
 }
@@ -348,7 +353,10 @@ mod tests {
             disk_bytes: 3,
             free_bytes: 4,
             disk_full: true,
+            commit_micros: 5,
         };
+        let released = Load::decode("1 2 3 4 1");
+        assert_eq!(released.map(|it| it.commit_micros), Some(0));
         assert_eq!(Load::decode(&load.encode()), Some(load));
         assert_eq!(Load::decode(&format!("{} 7", load.encode())), Some(load));
         assert_eq!(Load::decode("1 2 3"), None);

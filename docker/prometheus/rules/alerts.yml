@@ -39,6 +39,15 @@ groups:
           description: "The node is not ready and counts toward no write quorum. Check its volume and kernel log, and stop no other node meanwhile."
           runbook: "docs/runbook.md#torcdiskstalled"
 
+      - alert: TorcDiskSlow
+        expr: torc_finding{kind="disk-slow"} == 1
+        for: 10m
+        labels: {severity: ticket}
+        annotations:
+          summary: "the disk of {{ $labels.instance }} is much slower than those of the other nodes"
+          description: "Requests wait for it once another replica is down. Check its volume."
+          runbook: "docs/runbook.md#torcdiskslow"
+
       - alert: TorcPeerUnreachable
         expr: torc_finding{kind="peer-unreachable"} == 1
         for: 1m

@@ -91,6 +91,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="disk-stalled"}', values: '0x4 1x20'}
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="disk-slow"}', values: '0x4 1x20'}
       - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="peer-unreachable"}', values: '0x4 1x20'}
       - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="log-stalled"}', values: '0x4 1x20'}
       - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="zone-missing"}', values: '0x4 1x20'}
@@ -106,6 +107,15 @@ tests:
               summary: "the disk of node-1:9081 does not complete writes"
               description: "The node is not ready and counts toward no write quorum. Check its volume and kernel log, and stop no other node meanwhile."
               runbook: "docs/runbook.md#torcdiskstalled"
+      - {eval_time: 7m, alertname: TorcDiskSlow, exp_alerts: []}
+      - eval_time: 16m
+        alertname: TorcDiskSlow
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: disk-slow, severity: ticket}
+            exp_annotations:
+              summary: "the disk of node-1:9081 is much slower than those of the other nodes"
+              description: "Requests wait for it once another replica is down. Check its volume."
+              runbook: "docs/runbook.md#torcdiskslow"
       - {eval_time: 4m, alertname: TorcPeerUnreachable, exp_alerts: []}
       - eval_time: 7m
         alertname: TorcPeerUnreachable

@@ -387,10 +387,11 @@ impl ClusterTask {
         };
         let mut seen = receiver.borrow_and_update().clone();
         let own = self.tools.handle.node();
-        if let Some(load) = self.meter.look(&self.tools.handle) {
+        if let Some(load) = self.meter.sample(&self.tools.handle) {
             gossip.set_load(load);
-            seen.loads.insert(own, load);
+            self.detector.on_load(load, &seen);
         }
+        seen.loads.extend(self.meter.load().map(|load| (own, load)));
         self.tools.handle.set_loads(seen.loads);
         let heard: BTreeMap<NodeId, bool> = seen
             .dead

@@ -14,7 +14,9 @@ use torc_ring::{ClusterVersion, Config, Feature, NodeId};
 use super::RuntimeHandle;
 use super::links::{LinkMonitor, PeerState};
 use super::published::STALLED_AFTER;
-use crate::status::{INTENTS_STUCK, KEYS_HEADING, Report, State};
+use super::slow_disk::{self, SlowDisk};
+use crate::status::{INTENTS_STUCK, KEYS_HEADING, Load, Report, State};
+use crate::transport::gossip::GossipView;
 use crate::transport::{Reason, Transport};
 use crate::{logs, regions, zones};
 
@@ -39,9 +41,10 @@ const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
 const LOG_DROPS_SHOWN: Duration = Duration::from_secs(60);
 /// Kinds that are logged when they appear. The others are logged where they are detected.
-const LOGGED_KINDS: [&str; 6] = [
+const LOGGED_KINDS: [&str; 7] = [
     "admin-token-expired",
     "admin-token-expiring",
+    "disk-slow",
     Finding::DISK_STALLED,
     Finding::PEER_UNREACHABLE,
     Finding::REGION_UNREACHABLE,
@@ -53,6 +56,7 @@ pub(super) struct Detector {
     /// When this node was last ready, or started.
     ready_at: Instant,
     links: LinkMonitor,
+    disk: SlowDisk,
 }
 
 impl Detector {
@@ -60,12 +64,20 @@ impl Detector {
         Self {
             ready_at: Instant::now(),
             links: LinkMonitor::default(),
+            disk: SlowDisk::default(),
         }
     }
 
     /// Records a message that came directly from `peer`.
     pub(super) fn heard(&mut self, peer: NodeId) {
         self.links.heard(peer, Instant::now());
+    }
+
+    /// Compares a new sample of this node's load with those of the other live members.
+    pub(super) fn on_load(&mut self, own: Load, seen: &GossipView) {
+        let others = seen.live.iter().filter_map(|node| seen.loads.get(node));
+        self.disk
+            .on_sample(own.commit_micros, others.map(|it| it.commit_micros));
     }
 
     /// Returns this node's findings. `reports` are those of the other live members.
@@ -100,6 +112,12 @@ impl Detector {
 
         let mut found = local(handle, transport, config, self.ready_at);
         unreachable(&mut found, config, &silent);
+        // Only a note: quorums do not need this node, and waiting for a healthy cluster would block the restart that may cure it.
+        if self.disk.is_slow() {
+            let (node, factor) = (found.node, slow_disk::FACTOR);
+            found.notice("disk-slow", format!("The disk of {node} is slow: its commits have taken at least {factor} times as long as those of \
+                other nodes. Requests wait for it only if their quorum needs it. Check its volume, or replace the node."));
+        }
         for finding in &found.all {
             if LOGGED_KINDS.contains(&finding.kind.as_str()) && !state.findings.contains(finding) {
                 tracing::warn!(finding = finding.kind, "{}", finding.message);

@@ -19,6 +19,7 @@ pub(crate) mod rate_limiter;
 mod ring_findings;
 mod shard_tally;
 pub(crate) mod shard_task;
+mod slow_disk;
 pub(crate) mod switchboard;
 pub(crate) mod tenants;
 pub(crate) mod tokens;

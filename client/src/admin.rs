@@ -13,6 +13,7 @@ use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+pub use self::safe_to_stop::StopVerdict;
 use crate::api::{
     BucketDetails, BucketList, BucketUpdate, Buckets, PlanReport, RingEdit, RingEdits,
 };

@@ -62,7 +62,7 @@ mod transaction;
 mod transport;
 mod value_condition;
 
-pub use admin::{Admin, Agreement};
+pub use admin::{Admin, Agreement, StopVerdict};
 pub use batch::{BATCH_OPERATIONS_MAX, BatchLine, BatchOp, BatchReply};
 pub use change::{
     BucketView, BucketWish, Change, ChangeNode, ChangeView, Decided, LastView, LayoutView,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use clap::{Args, ValueEnum};
 use torc_client::api::RegionOverview;
-use torc_client::{Admin, Status, StatusReport, Verdict, plural};
+use torc_client::{Admin, Status, StatusReport, StopVerdict, Verdict, plural};
 
 use crate::support::args::{AdminArgs, time};
 use crate::support::connect;
@@ -36,9 +36,10 @@ pub(crate) struct StatusArgs {
     /// Wait until the cluster is in this state; for scripts
     #[arg(long, value_enum, value_name = "STATE")]
     until: Option<Until>,
-    /// Exit 0 only if every bucket keeps its read and write quorums without this node
-    #[arg(long, value_name = "NODE", conflicts_with_all = ["watch", "until"])]
-    safe_to_stop: Option<String>,
+    /// Exit 0 only if every bucket keeps its read and write quorums without all of these nodes. Separate them with
+    /// commas or spaces; `zone:NAME` stands for the nodes of a zone
+    #[arg(long, value_name = "NODE", num_args = 1.., conflicts_with_all = ["watch", "until"])]
+    safe_to_stop: Vec<String>,
     /// Exit 0 only if the cluster is healthy now; 1 if it is degraded, 3 if unavailable
     #[arg(long, conflicts_with_all = ["watch", "until", "safe_to_stop"])]
     check: bool,
@@ -61,8 +62,8 @@ pub(crate) enum Until {
 
 pub(crate) async fn run(args: StatusArgs) -> anyhow::Result<ExitCode> {
     let admin = connect(args.admin.admin.clone()).await?;
-    if let Some(node) = &args.safe_to_stop {
-        return safe_to_stop(&admin, node, args.admin.output).await;
+    if !args.safe_to_stop.is_empty() {
+        return safe_to_stop(&admin, &args.safe_to_stop, args.admin.output).await;
     }
     if args.watch {
         return watch(&admin, args.admin.output).await;
@@ -200,13 +201,29 @@ impl Until {
     }
 }
 
-async fn safe_to_stop(admin: &Admin, node: &str, output: Output) -> anyhow::Result<ExitCode> {
-    let reason = admin.safe_to_stop(node).await?.err();
-    let text = match &reason {
-        None => format!("{node} is safe to stop"),
-        Some(reason) => format!("{node} is not safe to stop: {reason}"),
+async fn safe_to_stop(admin: &Admin, lists: &[String], output: Output) -> anyhow::Result<ExitCode> {
+    let is_separator = |it: char| it == ',' || it.is_whitespace();
+    let given = lists.iter().flat_map(|list| list.split(is_separator));
+    let given: Vec<&str> = given.filter(|it| !it.is_empty()).collect();
+    let StopVerdict { nodes, reason, .. } = admin.safe_to_stop_together(&given).await?;
+    let subject = match given[..] {
+        [] => "an empty list is".to_owned(),
+        [zone] if zone.contains(':') && !nodes.is_empty() => {
+            format!("{zone} ({}) is", nodes.join(", "))
+        }
+        [one] => format!("{one} is"),
+        _ => format!("{} are", given.join(", ")),
     };
-    let json = serde_json::json!({"node": node, "safe": reason.is_none(), "reason": reason});
+    let text = match &reason {
+        None => format!("{subject} safe to stop"),
+        Some(reason) => format!("{subject} not safe to stop: {reason}"),
+    };
+    let json = serde_json::json!({
+        "node": given.join(","),
+        "nodes": nodes,
+        "safe": reason.is_none(),
+        "reason": reason,
+    });
     output.print(&json, text)?;
     Ok(success_if(reason.is_none()))
 }

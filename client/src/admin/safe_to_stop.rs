@@ -1,5 +1,6 @@
-//! Whether the cluster keeps serving without a node.
+//! Whether the cluster keeps serving without some of its nodes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::Admin;
@@ -12,6 +13,19 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of times that reports are collected while they are incomplete or outdated.
 const ROUNDS_MAX: u32 = 4;
+
+/// Selects all members of a zone. No node's name has a colon.
+const ZONE_PREFIX: &str = "zone:";
+
+/// The result of [`Admin::safe_to_stop_together`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StopVerdict {
+    /// The names of the selected members, sorted. Empty if the selection is invalid.
+    pub nodes: Vec<String>,
+    /// The reason why they are not safe to stop, or why that is unknown; `None` if they are safe to stop.
+    pub reason: Option<String>,
+}
 
 /// One node's reports.
 struct Reports {
@@ -29,6 +43,20 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn safe_to_stop(&self, node: &str) -> Result<Result<(), String>, Error> {
+        let verdict = self.safe_to_stop_together(&[node]).await?;
+        Ok(verdict.reason.map_or(Ok(()), Err))
+    }
+
+    /// Like [`Admin::safe_to_stop`], for members that stop at the same time. Each entry of `nodes` is a name, an id, or
+    /// `zone:NAME` for the members of that zone in all regions. Members that are already down count as stopped, whether
+    /// they are listed or not. An empty list and an entry that matches no member are not safe.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn safe_to_stop_together(
+        &self,
+        nodes: &[impl AsRef<str>],
+    ) -> Result<StopVerdict, Error> {
         let mut rounds = 1;
         loop {
             let reports = Reports {
@@ -36,10 +64,10 @@ impl Admin {
                 ring: self.ring_report().await?,
                 seen: self.cluster_with_quorums().await?,
             };
-            let mut nodes = reports.seen.cluster.nodes.iter();
-            let is_complete = !nodes.any(|it| it.member.alive && has_no_report(it));
+            let mut seen = reports.seen.cluster.nodes.iter();
+            let is_complete = !seen.any(|it| it.member.alive && has_no_report(it));
             if (is_complete && reports.are_current()) || rounds == ROUNDS_MAX {
-                return Ok(reports.check(node));
+                return Ok(reports.judge(nodes));
             }
             rounds += 1;
         }
@@ -105,15 +133,56 @@ impl Reports {
         faults
     }
 
-    fn check(&self, node: &str) -> Result<(), String> {
-        let ring = &self.ring.ring;
-        let Some(stopped) = ring
-            .members
-            .iter()
-            .position(|m| m.name == node || m.id == node)
-        else {
-            return Err("no member has this name or id".to_owned());
+    /// Returns the indexes of the members that `nodes` names.
+    fn select(&self, nodes: &[impl AsRef<str>]) -> Result<BTreeSet<usize>, String> {
+        let members = &self.ring.ring.members;
+        let mut selected = BTreeSet::new();
+        for entry in nodes.iter().map(AsRef::as_ref) {
+            let zone = entry.strip_prefix(ZONE_PREFIX);
+            let is_named = |at: &usize| match zone {
+                Some(zone) => members[*at].zone == zone,
+                None => members[*at].name == entry || members[*at].id == entry,
+            };
+            let named: Vec<usize> = (0..members.len()).filter(is_named).collect();
+            if named.is_empty() {
+                let zones: BTreeSet<&str> = members.iter().map(|it| it.zone.as_str()).collect();
+                return Err(match zone {
+                    Some(zone) => {
+                        let zones = Vec::from_iter(zones).join(", ");
+                        format!("no member is in zone `{zone}`; the zones are {zones}")
+                    }
+                    None if zones.contains(entry) => format!(
+                        "no member has the name or id `{entry}`; for the zone, write `{ZONE_PREFIX}{entry}`"
+                    ),
+                    None => format!("no member has the name or id `{entry}`"),
+                });
+            }
+            selected.extend(named);
+        }
+        if selected.is_empty() {
+            return Err("no member is named".to_owned());
+        }
+        Ok(selected)
+    }
+
+    fn judge(&self, nodes: &[impl AsRef<str>]) -> StopVerdict {
+        let (stopped, reason) = match self.select(nodes) {
+            Ok(stopped) => {
+                let reason = self.check(&stopped).err();
+                (stopped, reason)
+            }
+            Err(reason) => (BTreeSet::new(), Some(reason)),
         };
+        let name = |at: usize| self.ring.ring.members[at].name.clone();
+        let names: BTreeSet<String> = stopped.into_iter().map(name).collect();
+        StopVerdict {
+            nodes: names.into_iter().collect(),
+            reason,
+        }
+    }
+
+    fn check(&self, stopped: &BTreeSet<usize>) -> Result<(), String> {
+        let ring = &self.ring.ring;
         if ring.changing {
             return Err("the ring is changing; wait with `torc ring follow`".to_owned());
         }
@@ -121,16 +190,21 @@ impl Reports {
             return Err("the node reports an invalid ring".to_owned());
         };
         let mut faults = self.faults();
-        faults.worsen(stopped, Condition::Down);
+        for &member in stopped {
+            faults.worsen(member, Condition::Down);
+        }
+        let may_serve_unseen = |at: &&usize| sets.may_serve_unseen(**at, |it| self.is_silent(it));
         let mut reason = if !self.are_current() {
             "the config is changing, or the responding node is behind; try again".to_owned()
         } else if let Some(shortage) = sets.shortage(&faults) {
             shortage
         } else if let Some(bucket) = sets.unknown_bucket {
             format!("the quorums of bucket `{bucket}` are unknown; ask another node")
-        } else if sets.may_serve_unseen(stopped, |at| self.is_silent(at)) {
-            "its region does not respond, but may be cut off and still serving; ask a node there"
-                .to_owned()
+        } else if let Some(&member) = stopped.iter().find(may_serve_unseen) {
+            format!(
+                "the region of {} does not respond, but may be cut off and still serving; ask a node there",
+                ring.members[member].name
+            )
         } else {
             return Ok(());
         };
@@ -205,7 +279,7 @@ mod tests {
 
     /// Returns the numbers of the nodes that are safe to stop.
     fn stoppable(reports: &Reports) -> Vec<usize> {
-        let is_safe = |number: &usize| reports.check(&format!("node-{number}")).is_ok();
+        let is_safe = |number: &usize| reports.judge(&[format!("node-{number}")]).reason.is_none();
         (1..=reports.ring.ring.members.len())
             .filter(is_safe)
             .collect()
@@ -276,7 +350,64 @@ mod tests {
         for node in &mut reports.seen.cluster.nodes[5..] {
             node.member.alive = false;
         }
-        let reason = reports.check("node-6").expect_err("it may be serving");
+        let reason = reports
+            .judge(&["node-6"])
+            .reason
+            .expect("it may be serving");
         assert!(reason.contains("may be cut off"), "{reason}");
+    }
+
+    /// Returns six nodes in the zones `z1` (node-1 and node-4), `z2` and `z0`.
+    fn three_zones() -> Reports {
+        let mut reports = healthy(&[6], 3, "quorum", "quorum");
+        for (at, member) in reports.ring.ring.members.iter_mut().enumerate() {
+            member.zone = format!("z{}", (at + 1) % 3);
+        }
+        reports
+    }
+
+    #[test]
+    fn nodes_are_judged_together() {
+        let reports = three_zones();
+        let verdict = reports.judge(&["zone:z1", "node-4"]);
+        assert_eq!(verdict.nodes, ["node-1", "node-4"]);
+        assert_eq!(verdict.reason, None);
+        assert_eq!(stoppable(&reports), [1, 2, 3, 4, 5, 6]);
+        for nodes in [["node-1", "node-2"], ["zone:z1", "zone:z2"]] {
+            let reason = reports.judge(&nodes).reason.expect("two zones");
+            assert!(
+                reason.contains("no quorum without node-1, node-2"),
+                "{reason}"
+            );
+        }
+    }
+
+    #[test]
+    fn dead_node_counts_whether_it_is_listed_or_not() {
+        let mut reports = three_zones();
+        reports.responsive.remove(3);
+        reports.seen.cluster.nodes[3].member.alive = false;
+        for nodes in [&["zone:z1"][..], &["node-1", "node-4"], &["node-4"]] {
+            assert_eq!(reports.judge(nodes).reason, None, "{nodes:?}");
+        }
+        let reason = reports.judge(&["zone:z2"]).reason.expect("two zones");
+        assert!(reason.contains("node-2, node-4, node-5"), "{reason}");
+    }
+
+    #[test]
+    fn unknown_names_approve_nothing() {
+        let reports = three_zones();
+        for (nodes, expected) in [
+            (&["node-1", "node-7"][..], "name or id `node-7`"),
+            (&["zone:a"], "zone `a`; the zones are z0, z1, z2"),
+            (&["zone:"], "zone ``"),
+            (&["z1"], "write `zone:z1`"),
+            (&[], "no member is named"),
+        ] {
+            let verdict = reports.judge(nodes);
+            assert!(verdict.nodes.is_empty());
+            let reason = verdict.reason.expect("a reason");
+            assert!(reason.contains(expected), "{reason}");
+        }
     }
 }

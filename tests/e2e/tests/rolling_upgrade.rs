@@ -1,60 +1,109 @@
-//! A rolling upgrade from a released binary under quorum load. Run by `make upgrade-test`.
+//! A rolling upgrade from a released binary under quorum load, one zone at a time, with more nodes than replicas.
+//! Run by `make upgrade-test`.
 
 #[allow(dead_code)] // The Redis tests use the rest.
 #[path = "services/resp/client.rs"]
 mod redis;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, RwLock};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX, REQUEST_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX, REQUEST_MAX, STOP_MAX};
 use torc_e2e::http::{self, Request, Response};
 use torc_e2e::workload::{Load, Mix, seed};
 use torc_e2e::{linearize, ports, wait};
 use torc_ring::{ClusterVersion, Feature};
 
 const FINALIZE: &str = "upgrade finalize --yes";
+/// The zone of each node. The last three are in the region `us`, and exist only if the old binary has regions.
+const ZONES: [&str; 9] = ["a", "b", "c", "a", "b", "c", "d", "e", "f"];
+const EU_NODES: usize = 6;
 
-/// Sends each request to the next node, and retries it while nodes are stopped or unavailable.
-struct Client(std::iter::Cycle<std::vec::IntoIter<SocketAddr>>);
+/// What the clients know about the nodes, by their indexes. Each request holds a read lock.
+#[derive(Clone, Default)]
+struct Fleet(Arc<RwLock<FleetState>>);
+
+#[derive(Default)]
+struct FleetState {
+    /// The nodes that get no requests, because they are stopping, down or starting.
+    absent: BTreeSet<usize>,
+    /// The nodes that run the old binary.
+    old: BTreeSet<usize>,
+}
+
+impl Fleet {
+    /// Waits for the requests in flight, and changes the state for all later ones.
+    fn update(&self, change: impl FnOnce(&mut FleetState)) {
+        change(&mut self.0.write().expect("the fleet"));
+    }
+
+    /// Returns a client of the nodes with these indexes. `listeners` has the addresses of all nodes.
+    fn client(&self, listeners: &[SocketAddr], nodes: Range<usize>) -> Client {
+        let nodes: Vec<_> = nodes.map(|index| (index, listeners[index])).collect();
+        Client {
+            fleet: self.clone(),
+            nodes: nodes.into_iter().cycle(),
+        }
+    }
+
+    fn client_of_all(&self, listeners: &[SocketAddr]) -> Client {
+        self.client(listeners, 0..listeners.len())
+    }
+}
+
+impl FleetState {
+    /// Releases up to 0.4.0 forward a `siblings` write to a replica that is gone, and stop without serving those that are
+    /// on their way to them.
+    fn may_fail(&self, request: &Request, coordinator: usize) -> bool {
+        let is_siblings_write =
+            request.method() != "GET" && request.target().starts_with("/kv/carts/");
+        let forwards_blindly = self.old.contains(&coordinator) && !self.absent.is_empty();
+        is_siblings_write && (forwards_blindly || !self.old.is_disjoint(&self.absent))
+    }
+}
+
+/// Sends each request to the next running node. It retries only the failures that [`FleetState::may_fail`] excuses.
+struct Client {
+    fleet: Fleet,
+    nodes: std::iter::Cycle<std::vec::IntoIter<(usize, SocketAddr)>>,
+}
 
 impl Client {
-    fn new(nodes: Vec<SocketAddr>) -> Self {
-        Self(nodes.into_iter().cycle())
+    fn on_next_node<T>(&mut self, run: impl FnOnce(&FleetState, usize, SocketAddr) -> T) -> T {
+        let state = self.fleet.0.read().expect("the fleet");
+        let next = self.nodes.find(|(index, _)| !state.absent.contains(index));
+        let (index, address) = next.expect("a node");
+        run(&state, index, address)
     }
 
     fn send(&mut self, request: &Request) -> Response {
         wait::until(request.target(), READY_MAX, || {
-            let node = self.0.next().expect("a node");
-            let response = http::send(node, request, REQUEST_MAX).map_err(|e| e.to_string())?;
-            match response.status {
-                503 => Err(response.text()),
-                200..=300 => Ok(response),
-                _ => panic!("{}: {}", request.target(), response.text()),
-            }
+            self.on_next_node(|state, index, address| {
+                let what = format!("{} on node-{}", request.target(), index + 1);
+                let response = http::send(address, request, REQUEST_MAX).expect(&what);
+                match response.status {
+                    200..=300 => Ok(response),
+                    503 if state.may_fail(request, index) => {
+                        eprintln!("the old binary has failed {what}");
+                        Err(response.text())
+                    }
+                    _ => panic!("{what}: {}", response.text()),
+                }
+            })
         })
     }
 
-    /// Sends an idempotent command to Redis listeners, and returns the text of its reply.
+    /// Sends a command to a Redis listener, and returns the text of its reply.
     fn call(&mut self, command: &[&str]) -> String {
-        wait::until(command[0], READY_MAX, || {
-            let node = self.0.next().expect("a node");
-            let reply = redis::Client::try_connect(node).and_then(|mut connection| {
-                connection.send(&redis::encode(command))?;
-                connection.receive()
-            });
-            let text = reply.map_err(|error| error.to_string())?.text();
-            match text.split_once(' ') {
-                Some(("-TRYAGAIN" | "-LOADING" | "-UNKNOWN", _)) => Err(text),
-                _ => Ok(text),
-            }
-        })
+        self.on_next_node(|_, _, address| redis::Client::connect(address).call(command).text())
     }
 }
 
@@ -94,11 +143,21 @@ impl Rounds {
     }
 }
 
+/// Writes to the `siblings` bucket often enough that some writes are in flight whenever a node stops.
+fn write_siblings(cluster: &Cluster, fleet: &Fleet) -> Rounds {
+    let mut client = fleet.client_of_all(&cluster.addresses());
+    Rounds::start("siblings", move |round| {
+        for item in 0..10 {
+            client.send(&Request::put(&format!("/kv/carts/{round}-{item}"), "v"));
+        }
+    })
+}
+
 /// Uses the features of 0.2.0: counters with retries, siblings, scans and blob files.
-fn use_conflict_modes(cluster: &Cluster) -> Rounds {
+fn use_conflict_modes(cluster: &Cluster, fleet: &Fleet) -> Rounds {
     cluster.create_linearizable_bucket("atomic");
     cluster.create_bucket_in_mode("carts", "siblings");
-    let mut client = Client::new(cluster.addresses());
+    let mut client = fleet.client_of_all(&cluster.addresses());
     Rounds::start("every conflict mode", move |round| {
         let (number, large) = (round.to_string(), format!("{round:020000}"));
         let incr = Request::new("POST", "/kv/atomic/counter?incr=1");
@@ -126,14 +185,16 @@ struct Consumer {
 
 impl Consumer {
     /// Creates a bucket with a change log and these flags, and starts following it.
-    fn of_new_bucket(cluster: &Cluster, bucket: &str, flags: &str) -> Self {
+    fn of_new_bucket(cluster: &Cluster, fleet: &Fleet, bucket: &str, flags: &str) -> Self {
         let create = format!("bucket create {bucket} --changes 16MiB {flags}");
         cluster.nodes[0].assert_command(&create, 0, bucket);
         for node in &cluster.nodes {
             node.wait_command("bucket list", bucket);
         }
         let target = format!("/kv/{bucket}/_changes");
-        let first = Client::new(cluster.addresses()).send(&post(&target, &json!({})));
+        let first = fleet
+            .client_of_all(&cluster.addresses())
+            .send(&post(&target, &json!({})));
         Self {
             target,
             cursor: first.json()["cursor"].take(),
@@ -162,10 +223,10 @@ impl Consumer {
 }
 
 /// Uses the transactions of 0.3.0 across regions, and follows their changes. Each is sent twice and must apply once.
-fn use_transactions(cluster: &Cluster) -> Rounds {
+fn use_transactions(cluster: &Cluster, fleet: &Fleet) -> Rounds {
     let flags = "--conflict linearizable --replicas eu=2,us=1";
-    let mut consumer = Consumer::of_new_bucket(cluster, "ledger", flags);
-    let mut client = Client::new(cluster.addresses());
+    let mut consumer = Consumer::of_new_bucket(cluster, fleet, "ledger", flags);
+    let mut client = fleet.client_of_all(&cluster.addresses());
     Rounds::start("transactions", move |round| {
         let (number, debt, entry) = (round.to_string(), format!("-{round}"), format!("n{round}"));
         let transfer = json!({"ops": [
@@ -190,10 +251,11 @@ fn use_transactions(cluster: &Cluster) -> Rounds {
 }
 
 /// Uses the regional quorums of 0.3.0: writes in one region, and reads and follows the changes in the other.
-fn use_regions(cluster: &Cluster) -> Rounds {
-    let mut consumer = Consumer::of_new_bucket(cluster, "sessions", "--replicas eu=3,us=3");
+fn use_regions(cluster: &Cluster, fleet: &Fleet) -> Rounds {
+    let mut consumer = Consumer::of_new_bucket(cluster, fleet, "sessions", "--replicas eu=3,us=3");
     let addresses = cluster.addresses();
-    let mut clients = [0..3, 3..6].map(|nodes| Client::new(addresses[nodes].to_vec()));
+    let mut clients =
+        [0..EU_NODES, EU_NODES..ZONES.len()].map(|nodes| fleet.client(&addresses, nodes));
     Rounds::start("regional quorums", move |round| {
         clients.reverse();
         let ([writer, reader], number) = (&mut clients, round.to_string());
@@ -220,8 +282,8 @@ const APPEND_SCRIPT: &str = "
 
 /// Uses the collections and stored scripts of 0.4.0. The first script is loaded only once, so restarted nodes must
 /// find it in the cluster.
-fn use_collections(mut listeners: Vec<SocketAddr>) -> Rounds {
-    let mut client = Client::new(listeners.clone());
+fn use_collections(listeners: &[SocketAddr], fleet: &Fleet) -> Rounds {
+    let mut client = fleet.client_of_all(listeners);
     let append = client.call(&["SCRIPT", "LOAD", APPEND_SCRIPT]);
     Rounds::start("collections and scripts", move |round| {
         let lengths = client.call(&["EVALSHA", &append, "0", &round.to_string()]);
@@ -243,9 +305,6 @@ fn use_collections(mut listeners: Vec<SocketAddr>) -> Rounds {
         let number = round % 500;
         let sha = client.call(&["SCRIPT", "LOAD", &format!("return {number}")]);
         assert_eq!(client.call(&["EVALSHA", &sha, "0"]), format!(":{number}"));
-        // The next round starts one node further.
-        listeners.rotate_left(1);
-        client = Client::new(listeners.clone());
     })
 }
 
@@ -255,7 +314,7 @@ fn assert_queries_work(cluster: &Cluster, listeners: &[SocketAddr]) {
         let mut subscriber = redis::Client::connect(listeners[to]);
         subscriber.expect(&format!("SUBSCRIBE {to} => [subscribe {to} :1]"));
         let mut publisher = redis::Client::connect(listeners[from]);
-        // A node that has restarted is counted only after its first response.
+        // Release 0.4.0 counts a node that has restarted only after its first response.
         wait::until("the subscriber to be counted", READY_MAX, || {
             let count = publisher.inline(&format!("PUBLISH {to} hello")).text();
             (count == ":1").then_some(()).ok_or(count)
@@ -282,28 +341,52 @@ fn run_load(load: &Load) {
     });
 }
 
-fn stop(cluster: &mut Cluster, load: &Load, index: usize) {
-    let mut others = cluster.addresses();
-    others.remove(index);
+/// Stops a node, or all nodes of `zone:NAME` at once.
+fn stop(cluster: &mut Cluster, load: &Load, fleet: &Fleet, selection: &str) {
+    let is_selected = |index: &usize| {
+        selection == cluster.nodes[*index].name || selection == format!("zone:{}", ZONES[*index])
+    };
+    let (nodes, others): (Vec<_>, Vec<_>) = (0..cluster.nodes.len()).partition(is_selected);
+    let others: Vec<_> = others.iter().map(|&it| cluster.nodes[it].http).collect();
     load.set_nodes(&others);
-    let node = &mut cluster.nodes[index];
-    node.wait_command(
-        &format!("status --safe-to-stop {}", node.name),
-        "is safe to stop",
-    );
+    let question = format!("status --safe-to-stop {selection}");
+    cluster.nodes[nodes[0]].wait_command(&question, "is safe to stop");
     run_load(load);
-    node.stop();
+    fleet.update(|state| state.absent.extend(&nodes));
+    for &index in &nodes {
+        cluster.nodes[index].signal(Signal::SIGTERM);
+    }
+    for &index in &nodes {
+        assert!(cluster.nodes[index].wait_exit(STOP_MAX).success());
+    }
+    fleet.update(|state| state.old.retain(|index| !nodes.contains(index)));
 }
 
-fn start(cluster: &mut Cluster, load: &Load, index: usize, binary: Option<&PathBuf>) {
+/// Starts the stopped nodes, with the old binary if one is given.
+fn start(cluster: &mut Cluster, load: &Load, fleet: &Fleet, old: Option<&PathBuf>) {
     run_load(load);
-    cluster.nodes[index].binary = binary.cloned();
+    for node in cluster.nodes.iter_mut().filter(|it| !it.is_launched()) {
+        node.binary = old.cloned();
+    }
     cluster.restart_all();
+    fleet.update(|state| {
+        let started = std::mem::take(&mut state.absent);
+        if old.is_some() {
+            state.old.extend(started);
+        }
+    });
     load.set_nodes(&cluster.addresses());
     run_load(load);
 }
 
-/// Starts three nodes of the old binary, or if it has regions, three in each of two. Also returns their Redis
+fn restart_each_zone(cluster: &mut Cluster, load: &Load, fleet: &Fleet) {
+    for zone in BTreeSet::from_iter(&ZONES[..cluster.nodes.len()]) {
+        stop(cluster, load, fleet, &format!("zone:{zone}"));
+        start(cluster, load, fleet, None);
+    }
+}
+
+/// Starts six nodes of the old binary and, if it has regions, three more in a second region. Also returns their Redis
 /// listeners, if it has collections.
 fn start_old_cluster(old: &Path, supports: impl Fn(Feature) -> bool) -> (Cluster, Vec<SocketAddr>) {
     let has_regions = supports(Feature::Regions);
@@ -312,11 +395,13 @@ fn start_old_cluster(old: &Path, supports: impl Fn(Feature) -> bool) -> (Cluster
         config: has_regions.then(|| "partition_bits = 5\n".to_owned()),
         ..Options::default()
     });
-    for index in 0..if has_regions { 6 } else { 3 } {
+    let size = if has_regions { ZONES.len() } else { EU_NODES };
+    for (index, zone) in ZONES.into_iter().enumerate().take(size) {
         let node = cluster.add();
+        node.options.arguments.push(format!("--zone={zone}"));
         node.binary = Some(old.to_owned());
         if has_regions {
-            let flags = ["--region", ["eu", "us"][index / 3]];
+            let flags = ["--region", ["eu", "us"][index / EU_NODES]];
             node.options.arguments.extend(flags.map(str::to_owned));
         }
         if supports(Feature::Collections) {
@@ -344,15 +429,21 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
         .expect("a number");
     let supports = |feature: Feature| ClusterVersion(version) >= feature.version();
     let (mut cluster, listeners) = start_old_cluster(&old, supports);
+    let fleet = Fleet::default();
+    fleet.update(|state| state.old.extend(0..cluster.nodes.len()));
     let mut rounds = Vec::new();
     if supports(Feature::BlobFiles) {
-        rounds.push(use_conflict_modes(&cluster));
+        rounds.push(use_conflict_modes(&cluster, &fleet));
+        rounds.push(write_siblings(&cluster, &fleet));
     }
     if supports(Feature::Regions) {
-        rounds.extend([use_transactions(&cluster), use_regions(&cluster)]);
+        rounds.extend([
+            use_transactions(&cluster, &fleet),
+            use_regions(&cluster, &fleet),
+        ]);
     }
     if supports(Feature::Collections) {
-        rounds.push(use_collections(listeners.clone()));
+        rounds.push(use_collections(&listeners, &fleet));
     }
     let mix = Mix {
         clients: 4,
@@ -365,10 +456,9 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     if version == 1 {
         cluster.nodes[0].assert_command(FINALIZE, 1, "an upgraded node");
     }
-    for index in 0..cluster.nodes.len() {
-        stop(&mut cluster, &load, index);
-        start(&mut cluster, &load, index, None);
-    }
+    restart_each_zone(&mut cluster, &load, &fleet);
+    // No failure is excused now, although the cluster still has its old version.
+    restart_each_zone(&mut cluster, &load, &fleet);
     let status = cluster.nodes[0].ask_admin(&Request::get("/upgrade"));
     let status = status.expect("a response").json();
     assert_eq!(status["cluster_version"], version);
@@ -377,12 +467,12 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
 
     // The old binary must also read a config that the new one has written.
     cluster.nodes[1].assert_command("bucket create mixed", 0, "mixed");
-    stop(&mut cluster, &load, 1);
-    cluster.nodes[0].assert_command("status --safe-to-stop node-3", 1, "no quorum");
+    stop(&mut cluster, &load, &fleet, "node-2");
+    cluster.nodes[0].assert_command("status --safe-to-stop zone:c", 1, "no quorum");
     if has_new_formats {
         cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` is unreachable");
     }
-    start(&mut cluster, &load, 1, Some(&old));
+    start(&mut cluster, &load, &fleet, Some(&old));
     if supports(Feature::Collections) {
         assert_queries_work(&cluster, &listeners);
     }
@@ -390,8 +480,8 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
         cluster.nodes[0].assert_command("upgrade status", 0, "is waiting for node-2");
         cluster.nodes[0].assert_command(FINALIZE, 1, "`node-2` supports cluster version");
     }
-    stop(&mut cluster, &load, 1);
-    start(&mut cluster, &load, 1, None);
+    stop(&mut cluster, &load, &fleet, "node-2");
+    start(&mut cluster, &load, &fleet, None);
     let health = cluster.nodes[0].assert_command("status --until healthy", 0, "healthy");
     assert_eq!(
         health.contains("not finalized"),
@@ -401,11 +491,11 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     cluster.nodes[0].assert_command(FINALIZE, 0, ": finalized");
 
     if has_new_formats {
-        stop(&mut cluster, &load, 2);
+        stop(&mut cluster, &load, &fleet, "node-3");
         cluster.nodes[2].binary = Some(old.clone());
         let verb = if version == 1 { "knows" } else { "supports" };
         cluster.nodes[2].assert_exits(&Formation::Known, &format!("{verb} format {version}"));
-        start(&mut cluster, &load, 2, None);
+        start(&mut cluster, &load, &fleet, None);
     }
 
     let seen = load.finish_reading(&cluster.addresses());

@@ -21,3 +21,4 @@ mod regions;
 mod settings;
 mod slow_disk;
 mod transactions;
+mod zones;

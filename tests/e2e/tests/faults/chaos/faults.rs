@@ -23,7 +23,7 @@ pub(crate) enum Fault {
     Pause,
     /// One direction between two nodes is cut.
     CutOneWay,
-    /// Both directions between two nodes are cut; the third one sees both.
+    /// Both directions between two nodes are cut; the others see both.
     CutPair,
     /// Delay, loss, duplication and reordering on every link (proxies only).
     BadLinks,
@@ -37,7 +37,7 @@ pub(crate) enum Fault {
     KillAll,
     /// SIGTERM, followed by a restart.
     Restart,
-    /// SIGSTOP of two nodes: no quorum anywhere.
+    /// SIGSTOP of two nodes: no quorum for the keys that they share.
     PauseMajority,
 }
 
@@ -59,8 +59,9 @@ pub(crate) const ALL_FAULTS: [Fault; 12] = [
 
 /// Injects a fault and undoes it. Returns `false` if this setup does not support it.
 pub(crate) fn inject(scenario: &mut Scenario, fault: Fault) -> bool {
-    let victim = scenario.random.below(3);
-    let other = (victim + 1 + scenario.random.below(2)) % 3;
+    let size = scenario.cluster.nodes.len();
+    let victim = scenario.random.below(size);
+    let other = (victim + 1 + scenario.random.below(size - 1)) % size;
     match fault {
         Fault::Isolate => isolate(scenario, victim),
         Fault::Kill => {
@@ -129,7 +130,8 @@ fn start(scenario: &mut Scenario, node: usize) {
 
 /// Also checks that cuts work: the other nodes must see the victim go down and come back.
 fn isolate(scenario: &mut Scenario, victim: usize) {
-    let others: Vec<usize> = (0..3).filter(|node| *node != victim).collect();
+    let size = scenario.cluster.nodes.len();
+    let others: Vec<usize> = (0..size).filter(|node| *node != victim).collect();
     let live = |scenario: &Scenario, count: f64| {
         for node in &others {
             let node = &scenario.cluster.nodes[*node];
@@ -143,10 +145,10 @@ fn isolate(scenario: &mut Scenario, victim: usize) {
         }
     };
     both(true);
-    live(scenario, 2.0);
+    live(scenario, others.len() as f64);
     thread::sleep(Duration::from_millis(500));
     both(false);
-    live(scenario, 3.0);
+    live(scenario, size as f64);
 }
 
 fn bad_links(scenario: &mut Scenario) -> bool {
@@ -178,7 +180,7 @@ fn jump_clock(scenario: &mut Scenario, victim: usize, by_ms: i64, from_ms: u64, 
     set(scenario, 0);
 }
 
-/// Fills the last node's disk. The node must survive, and accept writes again afterwards.
+/// Fills the third node's disk. The node must survive, and accept writes again afterwards.
 fn full_disk(scenario: &mut Scenario) -> bool {
     let Some(disk) = &scenario.disk else {
         return false;
@@ -191,9 +193,16 @@ fn full_disk(scenario: &mut Scenario) -> bool {
         }
         Err("the node has not noticed".to_owned())
     });
-    // The other two nodes keep working, but a write that needs the third replica must fail.
+    // The other nodes keep working, but a write that needs this replica must fail.
+    let is_replica = |key: &String| {
+        let owners = node.assert_command(&format!("ring owners {key} --output json"), 0, "");
+        let owners: serde_json::Value = serde_json::from_str(&owners).expect("JSON");
+        owners["owners"].to_string().contains(&node.name)
+    };
+    let mut keys = (0..50).map(|number| format!("full-disk-{number}"));
+    let key = keys.find(is_replica).expect("a key of this node");
     let write_to_all = || {
-        let request = Request::put("/kv/default/full-disk?w=all&deadline=2s", "x");
+        let request = Request::put(&format!("/kv/default/{key}?w=all&deadline=2s"), "x");
         node.ask(&request).map(|response| response.status)
     };
     let refused = write_to_all();

@@ -4,7 +4,7 @@
 //! `make chaos` sets `CHAOS_SECONDS` (default 120, divided between the two networks) and `CHAOS_SEED`. Without them,
 //! each fault is injected once, for its minimum duration; `TORC_LONG=1` injects faults for 25 s. One cluster runs in
 //! network namespaces, where the kernel cuts the links. The other runs on loopback, behind proxies that also delay,
-//! drop, duplicate and reorder datagrams.
+//! drop, duplicate and reorder datagrams. Its long form has five nodes, and so more nodes than replicas.
 
 mod faults;
 mod net;
@@ -38,7 +38,7 @@ struct Scenario {
     cluster: Cluster,
     net: Net,
     clocks: Vec<Clock>,
-    /// The last node's disk, if mounting is allowed.
+    /// The third node's disk, if mounting is allowed.
     disk: Option<Tmpfs>,
     load: Option<Load>,
     random: Random,
@@ -88,14 +88,18 @@ fn settings() -> (u64, Duration) {
 fn start(net: Net, durability: &'static str, seed: u64, long: bool) -> Scenario {
     let mut cluster = Cluster::empty(options_for(long, durability, CONFIG));
     let disk = Tmpfs::mount_or_skip(DISK_MEBIBYTES);
-    for number in 0..3 {
+    let size = match net {
+        Net::Proxies(_) if long => 5,
+        _ => 3,
+    };
+    for number in 0..size {
         let name = format!("node-{}", number + 1);
         match &disk {
             Some(disk) if number == 2 => cluster.add_in(&name, &disk.path().join("data")),
             _ => cluster.add(),
         };
     }
-    let clocks: Vec<Clock> = (1..=3)
+    let clocks: Vec<Clock> = (1..=size)
         .map(|number| {
             let path = cluster.folder().join(format!("clock-{number}"));
             Clock::in_file(path).unwrap_or_else(|error| panic!("create a clock: {error}"))

@@ -38,13 +38,17 @@ class ProbedTorc(Torc):
         super().create()
 
     def system_calls(self) -> int:
-        return sum(struct.unpack("2Q", (self.directory / str(pid)).read_bytes())[0] for pid in self.pids())
+        return sum(struct.unpack_from("Q", (self.directory / str(pid)).read_bytes())[0] for pid in self.pids())
 
     def delay_fsyncs(self, millis: int) -> None:
         for pid in self.pids():
-            with (self.directory / str(pid)).open("r+b") as file:
-                file.seek(8)
-                file.write(struct.pack("Q", millis * 1000))
+            self.set_faults(pid, fsync_delay_ms=millis)
+
+    def set_faults(self, pid: int, fsync_delay_ms: int = 0, lossy_port: int = 0, lost_permille: int = 0) -> None:
+        """Replaces the faults of one process."""
+        with (self.directory / str(pid)).open("r+b") as file:
+            file.seek(8)
+            file.write(struct.pack("3Q", fsync_delay_ms * 1000, lossy_port, lost_permille))
 
 
 class CountedTorc(ProbedTorc):

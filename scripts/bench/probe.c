@@ -1,6 +1,7 @@
-// Preloaded into a node: counts its system calls, and can make each fsync slower.
+// Preloaded into a node: counts its system calls, and can make each fsync slower and lose datagrams.
 //
-// The file $PROBE_DIR/PID holds two 64-bit numbers that the benchmark shares: the count, and the delay in microseconds.
+// The file $PROBE_DIR/PID holds four 64-bit numbers that the benchmark shares: the count, the delay in microseconds, a
+// UDP port, and how many of 1,000 sends to that port are lost.
 // Calls that the C library makes internally, such as the futex calls of its own locks, are not counted.
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -16,7 +17,7 @@ int getpid(void);
 int ftruncate(int, long);
 
 static struct {
-  _Atomic unsigned long calls, fsync_delay_us;
+  _Atomic unsigned long calls, fsync_delay_us, lossy_port, lost_permille;
 } unshared, *state = &unshared;
 
 __attribute__((constructor)) static void share(void) {
@@ -34,6 +35,28 @@ static void delay(void) {
   unsigned long micros = state->fsync_delay_us;
   struct timespec time = {micros / 1000000, micros % 1000000 * 1000};
   if (micros) nanosleep(&time, NULL);
+}
+
+// The start of struct msghdr. sys/socket.h is left out for the same reason as unistd.h.
+struct message {
+  const unsigned char *address;
+  unsigned address_bytes;
+  const struct {
+    const void *start;
+    size_t bytes;
+  } *parts;
+  size_t part_count;
+};
+
+// Returns the length of a message that is to be lost, or else 0.
+static long lost_bytes(const struct message *message) {
+  if (!state->lost_permille || !message->address) return 0;
+  // IPv4 and IPv6 addresses both have their port here, in network byte order.
+  unsigned long port = message->address[2] << 8 | message->address[3];
+  if (port != state->lossy_port || (unsigned long)random() % 1000 >= state->lost_permille) return 0;
+  long bytes = 0;
+  for (size_t at = 0; at < message->part_count; at++) bytes += message->parts[at].bytes;
+  return bytes;
 }
 
 // On x86-64 and AArch64, integers and pointers are passed alike, so one signature fits all of these functions.
@@ -59,7 +82,7 @@ WRAP(recv, )
 WRAP(recvmsg, )
 WRAP(recvmmsg, )
 WRAP(send, )
-WRAP(sendmsg, )
+WRAP(sendmsg, long lost = lost_bytes((const void *)b); if (lost) return lost)
 WRAP(epoll_wait, )
 WRAP(sched_yield, )
 WRAP(getrusage, )

@@ -45,11 +45,12 @@ CATCH_UP_SECONDS_MAX = 20
 
 @dataclass(frozen=True)
 class Scale:
-    """Shrinks a run for smoke tests, or fixes its number of keys and its duration."""
+    """Shrinks a run for smoke tests, or fixes its number of keys, its duration and the rate of the fault rows."""
 
     factor: float = 1
     fixed_keys: int | None = None
     fixed_seconds: float | None = None
+    fixed_rate: int | None = None
 
     def keys(self, full: int) -> int:
         return self.fixed_keys or max(100, round(full * self.factor / KEYS_PER_PREFIX) * KEYS_PER_PREFIX)
@@ -552,7 +553,7 @@ class Row:
     on_etcd: bool = True
     on_nginx: bool = False
     on_valkey: bool = False
-    # The row that this one is compared with. It is selected with this row, and the two take turns.
+    # The row that this one is compared with. It is selected with this row, and takes turns with all that name it.
     baseline: str | None = None
     # Whether it has only one turn.
     once: bool = False

@@ -31,13 +31,14 @@ import chart
 import counters
 import data_rows
 import deployment_rows
+import fault_rows
 import resp_rows
 import rows as http_rows
 import tables
 from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported, Valkey
 from rows import Bench, Result, Row, Scale, Stage
 
-STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_rows.STAGES]
+STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_rows.STAGES, *fault_rows.STAGES]
 OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}
@@ -110,12 +111,13 @@ def parse_arguments() -> argparse.Namespace:
     add("--scale", metavar="FACTOR", type=positive, default=1, help="scale keys, nodes and seconds, such as 0.01")
     add("--keys", type=int, help="number of keys in every stage")
     add("--seconds", type=positive, help="duration of every measurement")
+    add("--rate", type=int, help=f"operations per second in the group `faults` (default: {fault_rows.RATE})")
     arguments = parser.parse_args()
     arguments.generator = arguments.generator or arguments.torc
     if bool(arguments.torc) == bool(arguments.report):
         parser.error("give either a torc binary or --report")
-    if arguments.scale > 1 or arguments.turns < 1 or (arguments.keys is not None and arguments.keys < 1):
-        parser.error("--scale must be at most 1, and --keys and --turns at least 1")
+    if arguments.scale > 1 or any(n is not None and n < 1 for n in (arguments.turns, arguments.keys, arguments.rate)):
+        parser.error("--scale must be at most 1, and --keys, --rate and --turns at least 1")
     if len(dict(arguments.variant)) < len(arguments.variant):
         parser.error("two variants have the same name")
     patterns = arguments.rows.split(",") if arguments.rows else ["small", arguments.size]
@@ -162,7 +164,7 @@ class Run:
 
     def __init__(self, arguments: argparse.Namespace) -> None:
         self.arguments = arguments
-        self.scale = Scale(arguments.scale, arguments.keys, arguments.seconds)
+        self.scale = Scale(arguments.scale, arguments.keys, arguments.seconds, arguments.rate)
         self.started = time.monotonic()
         self.results: tables.Results = {}
         self.before: tables.Results = {}
@@ -178,7 +180,7 @@ class Run:
             self.before, self.subjects["before"] = earlier["rows"], earlier["subjects"]["torc"]
 
     def describe(self, subject: str, server: Server) -> dict[str, str]:
-        sizes = {name: getattr(self.arguments, name) for name in ("turns", "scale", "keys", "seconds")}
+        sizes = {name: getattr(self.arguments, name) for name in ("turns", "scale", "keys", "seconds", "rate")}
         return {
             "version": output_of(server.binary, "-v" if subject == "nginx" else "--version").partition("\n")[0],
             "date": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
@@ -259,9 +261,10 @@ class Run:
                     for row in plans[subject]:
                         self.record(row, subject, describe_error(error))
             for row in plans["torc"]:
-                if any(row.name == other.baseline for other in plans["torc"]):
+                peers = [other.name for other in plans["torc"] if row.baseline and other.baseline == row.baseline]
+                if any(row.name == other.baseline for other in plans["torc"]) or row.name in peers[1:]:
                     continue
-                names = (row.baseline, row.name)
+                names = (row.baseline, row.name, *peers)
                 pending = [(one, name) for name in benches for one in plans[name] if one.name in names]
                 for turn in range(1 if row.once or row.loads else self.arguments.turns):
                     # Reversing the order cancels a steady drift of the machine's speed.

@@ -17,6 +17,7 @@ COLUMNS = {
     "mb_per_second": "MB/s",
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
+    "p999_ms": "p99.9 ms",
     "errors": "errors",
     "refused": "refused",
     "unknown_outcomes": "unknown outcome",
@@ -54,7 +55,7 @@ COLUMNS = {
 SUMMARY = [
     *("per_second", "p99_ms", "cpu_us", "switches", "amplification", "amplification_settled", "idle_cpu_percent"),
     *("gap_ms", "lag_ms", "added_cpu_percent", "elapsed_seconds", "cpu_seconds", "peak_of_memory", "disk_mib"),
-    *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written"),
+    *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written", "p999_ms"),
 ]
 RATIOS = ["per_second", "p50_ms", "p99_ms", "cpu_us", "switches", "amplification", "idle_cpu_percent", "cpu_seconds"]
 TOTALS = ["succeeded", "errors", "refused", "unknown_outcomes", "missing"]
@@ -120,6 +121,11 @@ AIMS = [
     Aim("count-transfer", "record_reads", "≤", 21.5),
     Aim("incr-hot", "per_second", "≥", 1, "incr"),
     Aim("failover", "gap_ms", "≤", 300),
+    *(
+        Aim(f"{mode}-{fault}", "p999_ms", "≤", 2, f"{mode}-healthy")
+        for mode in ("lww", "siblings", "linearizable")
+        for fault in ("slow-disk", "lossy-link", "dead-node")
+    ),
     Aim("put-changes", "cpu_us", "≤", 1.15, "put-unlogged"),
     Aim("changes-latency", "p99_ms", "≤", 50),
     Aim("changes-idle", "added_cpu_percent", "≤", 5),
@@ -150,11 +156,15 @@ def combine(turns: list[Result]) -> Result:
     return result | {"reasons": dict(reasons), "turns": turns}
 
 
-def ratio(result: Result, other: Result, field: str) -> float | None:
-    """Returns the median of the ratios within a turn or, if the turns do not pair up, the ratio of the medians."""
+def turn_ratios(result: Result, other: Result, field: str) -> list[float]:
+    """Returns the ratios within each turn or, if the turns do not pair up, the ratio of the medians."""
     turns, others = result.get("turns", []), other.get("turns", [])
     pairs = zip(turns, others, strict=True) if turns and len(turns) == len(others) else [(result, other)]
-    found = [one[field] / two[field] for one, two in pairs if one.get(field) is not None and two.get(field)]
+    return [one[field] / two[field] for one, two in pairs if one.get(field) is not None and two.get(field)]
+
+
+def ratio(result: Result, other: Result, field: str) -> float | None:
+    found = turn_ratios(result, other, field)
     return median(found) if found else None
 
 
@@ -231,6 +241,32 @@ def notes(result: Result) -> list[str]:
     return found
 
 
+def spread(values: list[float]) -> str:
+    """Formats the median, and the range if there are several values."""
+    if len(values) < 2:
+        return "".join(map(number, values))
+    return f"{number(median(values))} ({number(min(values))} to {number(max(values))})"
+
+
+def tail_latencies(results: Results) -> list[str]:
+    def cells(result: Result, baseline: Result) -> list[str]:
+        turns = [turn["p999_ms"] for turn in result["turns"] or [result] if "p999_ms" in turn]
+        tail = [spread(turns), spread(turn_ratios(result, baseline, "p999_ms"))]
+        failed = f"{result['errors']:,} of {result['errors'] + result['succeeded']:,}"
+        return [number(result["p50_ms"]), number(result["p99_ms"]), *tail, failed]
+
+    return table(
+        "Tail latency: medians of the turns, and their range",
+        ["row", "of", "p50 ms", "p99 ms", "p99.9 ms", "p99.9 relative to healthy", "failed"],
+        (
+            [row, name, *cells(result, results.get(result["baseline"], {}).get(name, {}))]
+            for row, by_name in results.items()
+            for name, result in by_name.items()
+            if "p999_ms" in result
+        ),
+    )
+
+
 def markdown(report: dict[str, Any]) -> str:
     results: Results = report["rows"]
     subjects = list(report["subjects"])
@@ -260,6 +296,7 @@ def markdown(report: dict[str, Any]) -> str:
             ["row", "of", "thread name", "all threads", "busiest thread"],
             ([row, name, *cells] for row, name, result in measured for cells in threads(result.get(field, {}))),
         )
+    lines += tail_latencies(results)
     compared = ratios(results)
     columns = [name for name in RATIOS if any(name in one for one in compared)]
     lines += table(

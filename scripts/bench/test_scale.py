@@ -87,6 +87,15 @@ class Report(unittest.TestCase):
         result = tables.combine([quiet, {"errors": 2, "peak_rss_mib": 9, "reasons": {"timeout": 2}}, quiet])
         self.assertEqual((result["errors"], result["peak_rss_mib"], result["reasons"]), (2, 9, {"timeout": 2}))
 
+    def test_tail_latencies_show_their_range_and_failures(self):
+        def result(tails, errors, baseline):
+            turns = [{"p50_ms": 1, "p99_ms": 2, "p999_ms": tail, "errors": errors, "succeeded": 9} for tail in tails]
+            return {"torc": tables.combine(turns) | {"baseline": baseline}}
+
+        results = {"well": result([4.0, 8.0, 5.0], 0, None), "ill": result([8.0, 8.0, 20.0], 1, "well")}
+        line = "| ill | torc | 1 | 2 | 8.00 (8.00 to 20.0) | 2.00 (1.00 to 4.00) | 3 of 30 |"
+        self.assertIn(line, tables.tail_latencies(results))
+
     def test_numbers_have_two_or_three_digits(self):
         numbers = [tables.number(value) for value in (37012.0, 999.7, 35.14, 2.0, 0.414, 0.0, 1234)]
         self.assertEqual(numbers, ["37,000", "1,000", "35.1", "2.00", "0.41", "0", "1,234"])
@@ -111,7 +120,8 @@ class Schedule(unittest.TestCase):
 
             return rows.Row(name, "", measure, **options)
 
-        stage = rows.Stage("", [row("l", loads=True), row("a"), row("b", baseline="a"), row("m", loads=True), row("c")])
+        compared = [row("a"), row("b", baseline="a"), row("d", baseline="a")]
+        stage = rows.Stage("", [row("l", loads=True), *compared, row("m", loads=True), row("c")])
         with mock.patch("sys.argv", ["", "torc", "--turns=2", "--variant=new"]), mock.patch("scale.output_of"):
             run = scale.Run(scale.parse_arguments())
         run.arguments.selection, run.prepare = selection, lambda _, subject, __: mock.MagicMock(subject=subject[0])
@@ -121,6 +131,9 @@ class Schedule(unittest.TestCase):
 
     def test_subjects_and_baselines_alternate(self):
         self.assertEqual(self.calls({"b"}), "t:L n:L t:A t:B n:A n:B n:b n:a t:b t:a")
+
+    def test_rows_with_one_baseline_share_its_turns(self):
+        self.assertEqual(self.calls({"b", "d"}), "t:L n:L t:A t:B t:D n:A n:B n:D n:d n:b n:a t:d t:b t:a")
 
     def test_a_failed_row_keeps_the_cluster(self):
         self.assertEqual(self.calls({"a", "c"}, ("t", "a")), "t:L n:L t:A n:A n:a t:M n:M t:C n:C n:c t:c")

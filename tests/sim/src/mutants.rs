@@ -40,6 +40,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::ContextUnheard
         | Mutant::DotCounterRestarts
         | Mutant::BlindWriteReplaces
+        | Mutant::MintSharesProbeId
         | Mutant::EpochSurvivesRestart => &[I::Causal],
         Mutant::DigestOfVersion => &[I::Converge, I::Durable],
         // Reads may detect that replicas disagree before the final check does.
@@ -127,6 +128,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::EverybodyAborts
         | Mutant::QueueServesYoungest
         | Mutant::ExpiryNeedsAllReplicas
+        | Mutant::MintWithoutProbe
+        | Mutant::StopIgnoresProbes
+        | Mutant::SlowMinterChosen
         | Mutant::ShardsShareIds => &[I::Progress],
         Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
@@ -181,6 +185,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::FailedReadSkipped
         | Mutant::LostLogsUncounted
         | Mutant::RecountedEarly
+        | Mutant::CrowdedZoneSkippedOnce
         | Mutant::StreamReadUnrepaired => &[I::Streamed],
         // The consumer stays before the trimmed entries, and gets neither changes nor a gap.
         Mutant::TrimUnnoticed => &[I::Streamed, I::Progress],
@@ -225,11 +230,6 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::HolderReleasedWithHints
         | Mutant::StaleHolderReport
         | Mutant::PromiseNotInherited => &[I::Floors],
-        Mutant::MintSharesProbeId => &[I::Causal],
-        Mutant::CrowdedZoneSkippedOnce => &[I::Streamed],
-        Mutant::MintWithoutProbe | Mutant::StopIgnoresProbes | Mutant::SlowMinterChosen => {
-            &[I::Progress]
-        }
     }
 }
 

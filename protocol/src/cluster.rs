@@ -361,7 +361,7 @@ impl Cluster {
             M::Ask { ring, drives } => self.drive.on_ask(cx, from, ring, drives),
             M::Progress { ring, progress } => {
                 self.drive
-                    .on_progress(cx, from, ring, progress, Obstacles::default())
+                    .on_progress(cx, from, ring, progress, Obstacles::default());
             }
             M::Waiting {
                 ring,

@@ -477,6 +477,15 @@ mod tests {
         (cluster, Arc::new(config))
     }
 
+    fn receive(cluster: &mut Cluster, from: NodeId, ring: RingVersion, progress: Progress) {
+        let Cluster { drive, cx, .. } = cluster;
+        drive.on_progress(cx, from, ring, progress, Obstacles::default());
+    }
+
+    fn own(cluster: &Cluster) -> (RingVersion, Progress) {
+        (cluster.drive.own.ring, cluster.drive.own.progress)
+    }
+
     #[test]
     fn a_majority_is_more_than_half() {
         let hears = |members: u64, heard: u64| {
@@ -509,15 +518,11 @@ mod tests {
     fn completion_persists_while_counters_change() {
         let (mut cluster, config) = joint(3);
         let ring = config.ring_version;
-        cluster
-            .drive
-            .on_progress(&cluster.cx, NodeId(2), ring, progress(true, 5));
-        cluster
-            .drive
-            .on_progress(&cluster.cx, NodeId(2), ring, progress(false, 1));
+        receive(&mut cluster, NodeId(2), ring, progress(true, 5));
+        receive(&mut cluster, NodeId(2), ring, progress(false, 1));
         assert_eq!(cluster.drive.reported(NodeId(2)), Some(progress(true, 1)));
-        cluster.drive.on_progress(
-            &cluster.cx,
+        receive(
+            &mut cluster,
             NodeId(3),
             RingVersion(ring.0 + 1),
             progress(true, 5),
@@ -530,16 +535,16 @@ mod tests {
         // The same holds for this node's own progress.
         cluster.drive.on_own_progress(ring, progress(false, 3));
         cluster.drive.on_covered(ring);
-        assert_eq!(cluster.drive.own, (ring, progress(true, 3)));
+        assert_eq!(own(&cluster), (ring, progress(true, 3)));
         cluster.drive.on_own_progress(ring, progress(false, 4));
-        assert_eq!(cluster.drive.own, (ring, progress(true, 4)));
+        assert_eq!(own(&cluster), (ring, progress(true, 4)));
         cluster
             .drive
             .on_own_progress(RingVersion(ring.0 - 1), progress(false, 9));
-        assert_eq!(cluster.drive.own, (ring, progress(true, 4)));
+        assert_eq!(own(&cluster), (ring, progress(true, 4)));
         let next = RingVersion(ring.0 + 1);
         cluster.drive.on_own_progress(next, progress(false, 0));
-        assert_eq!(cluster.drive.own, (next, progress(false, 0)));
+        assert_eq!(own(&cluster), (next, progress(false, 0)));
     }
 
     #[test]
@@ -579,14 +584,14 @@ mod tests {
     #[test]
     fn only_the_driver_polls_complete_members() {
         let (mut cluster, config) = joint(4);
-        cluster.drive.on_progress(
-            &cluster.cx,
+        receive(
+            &mut cluster,
             NodeId(2),
             config.ring_version,
             progress(true, 0),
         );
-        cluster.drive.on_progress(
-            &cluster.cx,
+        receive(
+            &mut cluster,
             NodeId(1),
             config.ring_version,
             progress(true, 0),
@@ -617,7 +622,7 @@ mod tests {
         config.target = Some(vec![member(1), member(5)]);
         config.abandoned = vec![NodeId(4)];
         assert_eq!(
-            needed(&config).map(|id| id.0).collect::<Vec<_>>(),
+            reporters(&config).map(|id| id.0).collect::<Vec<_>>(),
             [1, 5, 2, 3]
         );
     }

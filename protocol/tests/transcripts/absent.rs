@@ -56,7 +56,9 @@ fn apply(cluster: &mut Cluster, config: Config) {
 }
 
 fn lose(cluster: &mut Cluster, dead: &[NodeId]) {
-    dead.iter().for_each(|&id| cluster.isolate(id));
+    for &id in dead {
+        cluster.isolate(id);
+    }
     for id in cluster.ids() {
         cluster.believe_dead(id, dead);
     }

@@ -1,5 +1,6 @@
 use bytes::Bytes;
 
+use super::recipients::recipients;
 use super::*;
 use crate::fixture::{START, config, key, node_two, tombstone};
 use crate::io::shard::View;
@@ -313,14 +314,14 @@ fn failed_batch_backs_off_after_its_last_hint() {
 #[test]
 fn hints_for_removed_node_go_to_other_replicas() {
     let mut cx = node_two(3);
-    assert_eq!(recipients(&cx, TARGET, &key(0)), [TARGET]);
+    assert_eq!(recipients(cx.topo, TARGET, &key(0)), [TARGET]);
     let mut removal = config(3);
     removal.target = Some(removal.current[..2].to_vec());
     removal.abandoned = vec![TARGET];
     crate::fixture::edit(&mut cx.topo, |topo| {
         topo.view = Some(View::new(removal));
     });
-    let mut found = recipients(&cx, TARGET, &key(0));
+    let mut found = recipients(cx.topo, TARGET, &key(0));
     found.sort_unstable();
     assert_eq!(found, [NodeId(1), NodeId(2)]);
 }

@@ -502,6 +502,8 @@ mod tests {
             groups: (0..3).map(|id| [BucketId(id)].into()).collect(),
             items,
             backoff: BTreeMap::new(),
+            failures: BTreeMap::new(),
+            obstacles: Obstacles::default(),
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),
             bytes: 0,
@@ -548,7 +550,7 @@ mod tests {
         let mut coverage = coverage(&[(0, 1, 1, false)]);
         let mut told = |after: u64| {
             cx.now.mono = cx.now.mono.plus(after);
-            coverage.report(&mut cx);
+            coverage.report(&mut cx, &[], false);
             let done = |event| match event {
                 Event::Progress { done, total, .. } => Some((done, total)),
                 _ => None,

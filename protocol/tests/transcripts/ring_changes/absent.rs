@@ -7,7 +7,9 @@ use super::*;
 
 /// Crashes members, and waits until the others have noticed.
 fn lose(world: &mut World, indexes: &[usize]) {
-    indexes.iter().for_each(|&index| world.crash(index));
+    for &index in indexes {
+        world.crash(index);
+    }
     world.run(6 * SECOND);
 }
 

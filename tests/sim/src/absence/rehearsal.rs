@@ -242,7 +242,7 @@ impl World {
             member.is_some_and(|it| it.weight == weight) && world.is_steady()
         };
         self.await_step("a reweigh", is_reweighed, |world| {
-            world.request(&RingChange::Reweigh { node, weight })
+            world.request(&RingChange::Reweigh { node, weight });
         });
     }
 

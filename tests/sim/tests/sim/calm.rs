@@ -37,6 +37,7 @@ fn calm(seed: u64, ops: u64) -> Plan {
         "relics",
         "force",
         "stops",
+        "absences",
     ] {
         plan.set(name, 0)
             .unwrap_or_else(|_| panic!("{name} is a fault"));

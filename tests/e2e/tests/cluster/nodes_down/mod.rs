@@ -168,16 +168,18 @@ fn restart_zone(cluster: &mut Cluster, clients: &Clients, zone: &str) {
     let is_inside =
         |node: &&mut Node| node.is_launched() && node.options.arguments.iter().any(|it| it == zone);
     let mut nodes: Vec<&mut Node> = cluster.nodes.iter_mut().filter(is_inside).collect();
-    nodes.iter().for_each(|node| clients.drain(node.http));
+    for node in &*nodes {
+        clients.drain(node.http);
+    }
     std::thread::scope(|scope| {
         for node in &mut nodes {
             scope.spawn(|| node.stop());
         }
     });
     clients.wait_for_requests(100);
-    nodes
-        .iter_mut()
-        .for_each(|node| node.launch(&Formation::Known));
+    for node in &mut *nodes {
+        node.launch(&Formation::Known);
+    }
     for node in nodes {
         node.wait_ready();
         clients.add(node.http);

@@ -16,6 +16,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ScanVotesUnsynced
         | Mutant::CopyVotesUnsynced
         | Mutant::GatheredWriteSkipped
+        | Mutant::HintDeliveredToMinority
         | Mutant::FsyncUnheard => &[I::Durable],
         Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
         Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort => &[I::Durable, I::Order],
@@ -94,7 +95,13 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
             &[I::Covered, I::Order, I::Readable]
         }
         Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable],
-        Mutant::CountedHintsLeft | Mutant::SingleSource => &[I::Covered],
+        Mutant::CountedHintsLeft
+        | Mutant::SwitchSkipsGainer
+        | Mutant::SwitchSkipsLoser
+        | Mutant::LoserUnread
+        | Mutant::ShrinkUnchecked
+        | Mutant::AmendmentKeepsReports
+        | Mutant::SingleSource => &[I::Covered],
         Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
         Mutant::LeftoversKept | Mutant::StubAcrossRings => &[I::Cleaned],
         Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {
@@ -120,6 +127,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
         | Mutant::RoleWithoutCloses
+        | Mutant::FallbacksUnasked
+        | Mutant::HoldersNotRecorded
+        | Mutant::HolderReleasedWithHints
+        | Mutant::StaleHolderReport
+        | Mutant::PromiseNotInherited
         | Mutant::FloorOverwritten => &[I::Floors],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
@@ -131,6 +143,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::MintWithoutProbe
         | Mutant::StopIgnoresProbes
         | Mutant::SlowMinterChosen
+        | Mutant::SwitchAwaitsAbsent
+        | Mutant::TargetMajorityUnchecked
+        | Mutant::ChangeNotAmended
+        | Mutant::NoFallbacksWhileMoving
+        | Mutant::FloorAwaitsAllMembers
         | Mutant::ShardsShareIds => &[I::Progress],
         Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],
@@ -212,24 +229,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SnapshotAppliesIntents => &[I::Snapshot],
         Mutant::StubByOwnClock | Mutant::StubWithoutGrace => &[I::Readable],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
-        Mutant::SwitchAwaitsAbsent
-        | Mutant::TargetMajorityUnchecked
-        | Mutant::ChangeNotAmended
-        | Mutant::NoFallbacksWhileMoving
-        | Mutant::FloorAwaitsAllMembers => &[I::Progress],
-        Mutant::SwitchSkipsGainer
-        | Mutant::SwitchSkipsLoser
-        | Mutant::LoserUnread
-        | Mutant::ShrinkUnchecked
-        | Mutant::AmendmentKeepsReports => &[I::Covered],
         // The hint that the new replica keeps may outlive the change before a write is lost.
         Mutant::FallbackCountsTwice => &[I::Durable, I::Covered],
-        Mutant::HintDeliveredToMinority => &[I::Durable],
-        Mutant::FallbacksUnasked
-        | Mutant::HoldersNotRecorded
-        | Mutant::HolderReleasedWithHints
-        | Mutant::StaleHolderReport
-        | Mutant::PromiseNotInherited => &[I::Floors],
     }
 }
 

@@ -250,7 +250,7 @@ impl Status {
             .filter(|(name, report)| *name != own_name && report.disk_full == Some(true));
         let full = others.map(|(name, _)| *name);
         for name in full.chain(cluster.disk_full.then_some(own_name)) {
-            reasons.push(format!("The disk of {name} is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member."));
+            reasons.push(format!("The disk of {name} is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up."));
         }
         if cluster.clock_trusted == Some(false) {
             reasons.push(format!(
@@ -560,7 +560,7 @@ mod tests {
         assert_eq!(
             full,
             [
-                "The disk of node-2 is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member."
+                "The disk of node-2 is full: it refuses writes. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up."
             ]
         );
     }

@@ -82,8 +82,8 @@ REPAIR = [
     ("Version collisions", "short", [("sum(torc_version_collisions_total)", "must stay 0")]),
     ("Anti-entropy: time since verification", "s", [("torc_antientropy_age_seconds", "{{instance}}"), ("job:torc_antientropy_age_seconds:max", "oldest")], "Time since the least recently verified replica pair was verified."),
     ("Anti-entropy: replica pairs that may differ", "short", [("torc_antientropy_doubts", "{{instance}}"), ("torc_antientropy_pairs", "{{instance}} all")]),
-    ("Tombstones and expiring values", "short", [("torc_tombstones", "{{instance}} {{state}}")], "Those counted so far. Due ones are collected as soon as all members are alive and in sync."),
-    ("Tombstone collection lag", "s", [("torc_floor_age_seconds", "{{instance}}")], "How long the oldest tombstone has been due. A member that is down blocks all collection."),
+    ("Tombstones and expiring values", "short", [("torc_tombstones", "{{instance}} {{state}}")], "Those counted so far. Due ones are collected as soon as their replicas and fallback replicas are alive and in sync."),
+    ("Tombstone collection lag", "s", [("torc_floor_age_seconds", "{{instance}}")], "How long the oldest tombstone has been due. A member that is down blocks collection where it is a replica or a fallback replica."),
     ("Tombstones collected, floors raised", "ops", [(rate("torc_tombstones_collected_total", "instance"), "{{instance}} collected"), (rate("torc_floor_raises_total", "instance"), "{{instance}} raised")]),
     ("Anti-entropy: keys repaired", "ops", [(rate("torc_antientropy_keys_repaired_total", "instance"), "{{instance}}")]),
 ]

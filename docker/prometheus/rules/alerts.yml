@@ -147,7 +147,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "tombstone collection on {{ $labels.instance }} is {{ $value | humanizeDuration }} overdue"
-          description: "The only effect is wasted disk space. Tombstones are collected only while every member is alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+          description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
           runbook: "docs/runbook.md#torcfloorfrozen"
 
       - alert: TorcRingChangeStuck
@@ -167,7 +167,7 @@ groups:
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.instance }} refuses writes: its disk is full"
-          description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member. Writes resume automatically once free space exceeds storage.reserve."
+          description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up. Writes resume automatically once free space exceeds storage.reserve."
           runbook: "docs/runbook.md#torcdiskfull"
 
       - alert: TorcDiskFilling

@@ -164,7 +164,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "tombstone collection on node-1:9081 is 6h 40m 0s overdue"
-              description: "The only effect is wasted disk space. Tombstones are collected only while every member is alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+              description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
               runbook: "docs/runbook.md#torcfloorfrozen"
   - name: a node runs but does not serve
     interval: 15s
@@ -236,7 +236,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
               summary: "node-1:9081 refuses writes: its disk is full"
-              description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member. Writes resume automatically once free space exceeds storage.reserve."
+              description: "Reads are still served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on that node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up. Writes resume automatically once free space exceeds storage.reserve."
               runbook: "docs/runbook.md#torcdiskfull"
   - name: the disk loses a gigabyte an hour
     interval: 15s

@@ -183,8 +183,8 @@ keys! {
 
     /// Approximate interval between collections of a partition's tombstones and expired values. They are collected once
     /// older than `deadline_max` plus twice `clock.drift_max` (plus `queue.lifetime` if there is a queue), and only
-    /// while all members are alive. While a member's disk is full, the interval is at most 10s. 0s disables collection.
-    /// An expired value that is still there two intervals later frees its space without a collection.
+    /// while the partition's replicas and fallback replicas are alive. An expired value that is still there two intervals
+    /// later frees its space anyway. While a member's disk is full, the interval is at most 10s. 0s disables collection.
     /// All of these settings must match on every node.
     FLOOR_INTERVAL: Key<Duration> = ("floor.interval", Time(0..=30 * DAY), "\"30m\"");
 

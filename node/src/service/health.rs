@@ -35,7 +35,7 @@ impl Handle {
             degraded("corrupt data: writes are refused, reads served; replace this node")
         } else if state.disk_full {
             degraded(
-                "disk full: writes are refused, reads served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on this node. Expired values are freed only once they are collected, which takes a few minutes (plus queue.lifetime with a queue) and needs every member",
+                "disk full: writes are refused, reads served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on this node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up",
             )
         } else {
             HealthStatus::Ok.into()

@@ -15,7 +15,8 @@ pub(super) fn must_hand_over(topo: &Topology) -> bool {
 /// removed as dead. While the partition moves, the replicas in the target ring are added: their transfer may have
 /// finished without this write, and a counted hint may be an acknowledged write's only record.
 ///
-/// If some of those are down, all live replicas get it instead, provided that they are a majority of each ring.
+/// If some of those are down, all live replicas get it instead, provided that they are a majority of each ring. Only a
+/// leaving node passes over the target itself, which may have died since the hint was read.
 pub(super) fn recipients(topo: &Topology, target: NodeId, key: &RecordKey) -> Vec<NodeId> {
     let Some(view) = topo.view.as_ref() else {
         return Vec::new();
@@ -35,13 +36,15 @@ pub(super) fn recipients(topo: &Topology, target: NodeId, key: &RecordKey) -> Ve
         }
         nodes
     };
-    let usual = with_next(if owners.contains(target) && is_there(&target) {
+    let is_replica = owners.contains(target) && is_there(&target);
+    let usual = with_next(if is_replica {
         vec![target]
     } else {
         current.clone()
     });
     let is_up = |node: &NodeId| !topo.dead.contains(node);
-    if usual.iter().all(is_up) || !view.config.supports(Feature::AbsentMembers) {
+    let awaits_target = is_replica && !is_up(&target) && !must_hand_over(topo);
+    if awaits_target || usual.iter().all(is_up) || !view.config.supports(Feature::AbsentMembers) {
         return usual;
     }
     let has_majority = |nodes: &[NodeId], of: usize| {

@@ -312,6 +312,16 @@ fn failed_batch_backs_off_after_its_last_hint() {
 }
 
 #[test]
+fn hint_is_kept_for_a_target_that_has_just_died() {
+    let mut cx = node_two(3);
+    crate::fixture::edit(&mut cx.topo, |topo| {
+        topo.dead.insert(TARGET);
+    });
+    assert!(cx.topo.supports(torc_ring::Feature::AbsentMembers));
+    assert_eq!(recipients(cx.topo, TARGET, &key(0)), [TARGET]);
+}
+
+#[test]
 fn hints_for_removed_node_go_to_other_replicas() {
     let mut cx = node_two(3);
     assert_eq!(recipients(cx.topo, TARGET, &key(0)), [TARGET]);

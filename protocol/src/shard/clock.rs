@@ -56,7 +56,12 @@ impl ClockGuard {
     /// Takes a reading of the physical clock, updates the time fields of `topo`, and returns the ordering time.
     pub(crate) fn observe(&mut self, now: Now, topo: &mut Topology, fx: &mut Effects) -> Now {
         let ordering = now.shifted(topo.clock_offset());
-        let trusted = self.jump.look(now)
+        let (was_steady, is_steady) = (self.jump.is_steady(), self.jump.look(now));
+        if was_steady && !is_steady && !(self.trusted && self.confirmed) {
+            // The clock has left a wrong time. If it goes back, the verdict on its corrected time must not apply.
+            self.jump.forget_baseline();
+        }
+        let trusted = is_steady
             && self.trusted
             && torc_ring::clock::is_usable_time(now.wall.0, ordering.wall.0);
         let can_recover = topo
@@ -183,6 +188,34 @@ impl ClockGuard {
             cx.fx.clock.on_bound_durable(cx.now.wall);
         } else {
             cx.fx.clock.on_bound_failed();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{START, edit, node_two};
+
+    #[test]
+    fn corrected_clock_that_goes_wrong_again_expires_nothing() {
+        const HOUR: u64 = 3_600 * SECOND;
+        let (mut cx, mut guard) = (node_two(3), ClockGuard::new(START, 60 * SECOND));
+        // The second, the clock's error, and the cluster machine's verdict after that reading.
+        for (second, error, is_trusted) in [
+            (0, 0, true),
+            (1, HOUR, false),
+            (20, HOUR, false),
+            (21, 0, true),
+            (22, HOUR, false),
+        ] {
+            let mono = START.mono.plus(second * SECOND);
+            let wall = START.wall_at(mono);
+            edit(&mut cx.topo, |topo| {
+                guard.observe(Now { mono, wall }.shifted(error), topo, cx.fx);
+            });
+            guard.set_trusted(is_trusted);
+            assert_eq!(cx.topo.physical, wall, "at second {second}");
         }
     }
 }

@@ -58,7 +58,7 @@ impl Now {
 #[derive(Clone, Copy, Debug)]
 pub struct JumpGuard {
     /// The baseline of wall minus monotonic time, in microseconds, from when the clock was trusted.
-    offset: i128,
+    offset: Option<i128>,
     /// The next baseline and when it was sampled. It replaces `offset` once there has been time to
     /// compare with peers. Otherwise small daily steps would add up to a jump.
     next: (i128, Mono),
@@ -77,7 +77,7 @@ impl JumpGuard {
     #[must_use]
     pub fn new(now: Now, allowed: u64) -> Self {
         Self {
-            offset: offset(now),
+            offset: Some(offset(now)),
             next: (offset(now), now.mono),
             allowed,
             since: None,
@@ -86,11 +86,11 @@ impl JumpGuard {
 
     /// Checks the clocks, and returns whether the wall clock may be used.
     pub fn look(&mut self, now: Now) -> bool {
-        let moved = (offset(now) - self.offset).unsigned_abs();
-        if moved <= u128::from(self.allowed) {
+        let moved = self.offset.map(|baseline| offset(now).abs_diff(baseline));
+        if moved.is_some_and(|moved| moved <= u128::from(self.allowed)) {
             self.since = None;
             if now.mono.since(self.next.1) > JUMP_DISTRUST {
-                self.offset = self.next.0;
+                self.offset = Some(self.next.0);
                 self.next = (offset(now), now.mono);
             }
             return true;
@@ -103,6 +103,11 @@ impl JumpGuard {
             *self = Self::new(now, self.allowed);
         }
         self.is_steady()
+    }
+
+    /// Makes a return to the time before the current jump count as another jump.
+    pub(crate) fn forget_baseline(&mut self) {
+        self.offset = None;
     }
 
     /// Returns the result of the last [`Self::look`].

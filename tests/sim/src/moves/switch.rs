@@ -70,6 +70,8 @@ impl World {
             sets.flat_map(|set| set.nodes.iter().copied()).collect()
         };
         let (current, target) = (nodes_of(false), nodes_of(true));
+        // The scope of a region that leaves the bucket passes to the other regions' replicas, which are not new.
+        let replicas = self.placed(joint).sets(&record_key)[0].nodes.to_vec();
         let mut lacking = 0;
         for &owner in &target {
             let Some(at) = self.index_of(owner).filter(|at| self.has_its_data(*at)) else {
@@ -86,11 +88,11 @@ impl World {
             let is_gone = self.is_collected(at, &record_key, required);
             let was_full =
                 self.nodes[at].disk.refused > moving.refused.get(at).copied().unwrap_or(0);
-            let may_lag = joint.supports(Feature::AbsentMembers)
-                || (was_full && target.len() >= current.len());
+            let may_lag = (joint.supports(Feature::AbsentMembers) && replicas.contains(&owner))
+                || (stays && was_full && target.len() >= current.len());
             let found = self.nodes[at].disk.visible.records.get(&record_key);
             let lacks = found.is_none_or(|record| record.version() < required);
-            if lacks && !is_gone && stays && may_lag && lacking < (target.len() - 1) / 2 {
+            if lacks && !is_gone && may_lag && lacking < (target.len() - 1) / 2 {
                 self.count("rare: switch past a lagging replica");
                 lacking += 1;
                 continue;

@@ -4,7 +4,22 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 31] = [
+const SEEDS: [(u64, u64, &str); 34] = [
+    (
+        2_000_007_100_298,
+        1_000,
+        "a hint went to the other replicas when its target had just died",
+    ),
+    (
+        3_000_007_100_405,
+        1_000,
+        "a corrected clock was trusted when it went back to its wrong time",
+    ),
+    (
+        50_000_007_100_167,
+        1_000,
+        "the checker took an absent replica for a new one when a region left",
+    ),
     (3, 500, "a late promise was blamed on its sender"),
     (
         64,

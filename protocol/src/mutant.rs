@@ -391,6 +391,8 @@ mutants! {
     StaleHolderReport = 335,
     /// A new fallback replica inherits only the close, not the promise.
     PromiseNotInherited = 336,
+    /// A joiner waits for a dead member before it serves, although quorums already need it.
+    JoinerAwaitsAbsent = 337,
     /// An expired value loses its content by this node's clock alone.
     StubByOwnClock = 340,
     /// A stub whose value has not expired after all keeps the digest of that value.

@@ -8,6 +8,7 @@ use torc_ring::{ClusterId, NodeId};
 
 use super::context::{ALIVE, Context, Phase};
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::mutant::Mutant;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::cluster::ClusterMessage;
@@ -19,6 +20,9 @@ const WAIT_HEARD: u64 = 10 * SECOND;
 /// Maximum wait of a joiner for members in other regions, in microseconds. The `local` quorums of its region may
 /// already need it, so this is well below a request's default deadline.
 const WAIT_REMOTE: u64 = 900 * MS;
+/// Maximum wait of a joiner for the rest once a majority has responded, in microseconds. Quorums already need it
+/// wherever it shares a partition with a dead member.
+const WAIT_MINORITY: u64 = 300 * MS;
 const ASK_EVERY: u64 = 300 * MS;
 const NOTIFY_EVERY: u64 = 5 * SECOND;
 
@@ -174,9 +178,13 @@ impl StartCheck {
         if self.is_joiner && waited >= WAIT_REMOTE && responded.iter().any(is_current) {
             silent.retain(|&id| !Self::is_remote(cx, id));
         }
+        let current = responded.iter().filter(|id| is_current(id)).count();
+        let has_majority = latest.is_some_and(|config| 2 * current > config.current.len());
+        let may_skip = self.is_joiner && has_majority && !cx.fx.has(Mutant::JoinerAwaitsAbsent);
         let nobody_is_late = || silent.iter().all(|id| !cx.peers.was_heard(*id));
         let anybody = alone || !responded.is_empty();
         self.passed |= silent.is_empty()
+            || (may_skip && waited >= WAIT_MINORITY)
             || (anybody && waited >= WAIT && nobody_is_late())
             || (anybody && waited >= WAIT_HEARD);
     }

@@ -145,6 +145,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SlowMinterChosen
         | Mutant::SwitchAwaitsAbsent
         | Mutant::TargetMajorityUnchecked
+        | Mutant::JoinerAwaitsAbsent
         | Mutant::ChangeNotAmended
         | Mutant::NoFallbacksWhileMoving
         | Mutant::FloorAwaitsAllMembers
@@ -321,6 +322,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::FallbacksUnasked,
     Mutant::StaleHolderReport,
     Mutant::PromiseNotInherited,
+    Mutant::JoinerAwaitsAbsent,
     Mutant::StubAcrossRings,
     Mutant::SnapshotTrustsEarlyStub,
     Mutant::StubWithoutGrace,

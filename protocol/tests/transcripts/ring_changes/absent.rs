@@ -197,6 +197,17 @@ mod mutants {
     }
 
     #[test]
+    fn joiner_serves_without_waiting_for_a_dead_member() {
+        for mutant in [None, Some(Mutant::JoinerAwaitsAbsent)] {
+            let mut world = formed_with(11, 7, mutant);
+            lose(&mut world, &[6]);
+            let late = begin_join(&mut world);
+            let serves = world.run_till(SECOND, |w| w.nodes[late].serves);
+            assert_eq!(serves, mutant.is_none(), "{}", world.account());
+        }
+    }
+
+    #[test]
     fn switch_needs_a_majority_of_the_new_ring() {
         for mutant in [None, Some(Mutant::TargetMajorityUnchecked)] {
             // With one replica, the dead members have no part in the leavers' partitions.

@@ -6,8 +6,9 @@ mod space;
 use std::time::{Duration, Instant};
 
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
-use torc_e2e::http::Request;
+use torc_e2e::http::{self, Request};
 use torc_e2e::wait;
+use torc_e2e::workload::is_long;
 
 use clients::{BUCKETS, Clients};
 
@@ -88,9 +89,27 @@ fn collected(cluster: &Cluster) -> f64 {
         .sum()
 }
 
+/// Sends a request for each of 150 keys that the clients leave alone, and asserts the status of the response.
+#[track_caller]
+fn send_to_idle_keys(node: &Node, status: u16, request: impl Fn(&str) -> Request) {
+    for bucket in BUCKETS {
+        for key in 0..50 {
+            let path = format!("/kv/{bucket}/idle-{key}");
+            let response = http::send(node.http, &request(&path), READY_MAX).expect("a response");
+            assert_eq!(response.status, status, "{path}: {}", response.text());
+        }
+    }
+}
+
 #[test]
 fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
-    let mut cluster = start(12, 3, CONFIG);
+    // The long form has the machine to itself, so its requests must meet the default deadline.
+    let config = if is_long() {
+        CONFIG.replace("deadline = \"10s\"\n", "")
+    } else {
+        CONFIG.to_owned()
+    };
+    let mut cluster = start(12, 3, &config);
     for mode in &BUCKETS[1..] {
         cluster.create_bucket_in_mode(mode, mode);
     }
@@ -104,7 +123,11 @@ fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
     };
     clients.wait_for_requests(600);
     let (dead, leaver, replaced) = (4, 5, 7);
+    send_to_idle_keys(&cluster.nodes[0], 204, |path| {
+        Request::put(&format!("{path}?w=all"), "deleted later")
+    });
     kill(&mut cluster, dead);
+    send_to_idle_keys(&cluster.nodes[0], 204, Request::delete);
 
     let joined = [join(&mut cluster, 1, None), join(&mut cluster, 2, None)];
     wait_ring(&cluster.nodes[0], 14, &[]);
@@ -127,7 +150,6 @@ fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
     cluster.nodes[replacement].wait_ready();
     clients.add(cluster.nodes[replacement].http);
 
-    // The keys of these tombstones are never written again, and the dead node has their values.
     let before = collected(&cluster);
     wait::slowly_until("tombstones to be collected", CHANGE_MAX, || {
         (collected(&cluster) > before).then_some(()).ok_or("none")
@@ -136,6 +158,7 @@ fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
     cluster.nodes[dead].start(&Formation::Known);
     cluster.wait_members(13);
     clients.add(cluster.nodes[dead].http);
+    send_to_idle_keys(&cluster.nodes[dead], 404, Request::get);
     cluster.nodes[0].wait_command("status", "torc ring rebalance");
     cluster.nodes[0].assert_command("ring rebalance --yes", 0, "done");
     cluster.wait_members(13);
@@ -155,6 +178,9 @@ fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
     for keys in keys {
         keys.check_all(cluster.nodes[dead].http);
     }
+    send_to_idle_keys(&cluster.nodes[dead], 404, |path| {
+        Request::get(&format!("{path}?r=all"))
+    });
 }
 
 fn restart_zone(cluster: &mut Cluster, clients: &Clients, zone: &str) {

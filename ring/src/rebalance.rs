@@ -27,6 +27,8 @@ const REPLICA: i64 = 1 << 32;
 /// Precision of fair shares.
 const ROUNDING: i64 = REPLICA / 1000;
 const NOBODY: u32 = u32::MAX;
+/// Maximum number of partitions among which one without an absent replica is sought.
+const CANDIDATES_MAX: usize = 64;
 /// Maximum node pairs that all `find_move_chain` searches examine together, which bounds their time.
 const TRIES_MAX: usize = 1 << 16;
 /// Maximum rounds of swapping first owners.
@@ -397,15 +399,21 @@ impl<'a> Rebalancer<'a> {
 
     /// Finds a partition that can move from `donor` to `taker`. The search starts at an offset derived from
     /// both, so that a new node does not share all its partitions with the same peers.
+    ///
+    /// It prefers a partition without an absent replica, whose quorums then do not depend on the taker.
     fn passes(&self, donor: u32, taker: u32) -> Option<usize> {
         let held = &self.held[donor as usize];
         let salt = self.ties[taker as usize] ^ self.ties[donor as usize].rotate_left(16);
         let turn = (salt as usize).wrapping_add(self.held[taker as usize].len().wrapping_mul(7919));
         let start = turn % held.len().max(1);
-        let mut around = held[start..].iter().chain(&held[..start]);
-        around
-            .find(|&&partition| self.may_move(partition as usize, donor, taker))
+        let around = held[start..].iter().chain(&held[..start]);
+        let mut movable = around
             .map(|&partition| partition as usize)
+            .filter(|&partition| self.may_move(partition, donor, taker))
+            .peekable();
+        let first = movable.peek().copied();
+        let is_intact = |&it: &usize| self.row(it).iter().all(|&site| !self.is_pinned(site));
+        movable.take(CANDIDATES_MAX).find(is_intact).or(first)
     }
 
     /// Whether the partition may move from `donor` to `taker` for the sake of their loads.

@@ -289,8 +289,9 @@ impl Changes {
         }
         let earlier = config.replacement_of(dead.id).filter(|&it| cx.is_alive(it));
         match earlier.and_then(|it| config.member(it)) {
-            Some(joiner) => Err(JoinRefusal::Alive {
-                name: joiner.name.clone(),
+            Some(joiner) => Err(JoinRefusal::BeingReplaced {
+                name,
+                by: joiner.name.clone(),
             }),
             None => Ok(Some(dead.id)),
         }

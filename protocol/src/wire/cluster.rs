@@ -360,13 +360,26 @@ pub enum JoinRefusal {
         /// Its region.
         region: String,
     },
+    /// The member to be replaced has a live replacement.
+    #[error(
+        "member `{name}` is already being replaced by `{by}`: stop that node first, or join without --replace"
+    )]
+    BeingReplaced {
+        /// The name given.
+        name: String,
+        /// The name of its replacement.
+        by: String,
+    },
 }
 
 impl JoinRefusal {
     /// Whether retrying is pointless.
     #[must_use]
     pub fn is_final(&self) -> bool {
-        !matches!(self, Self::Unreachable { .. } | Self::Alive { .. })
+        !matches!(
+            self,
+            Self::Unreachable { .. } | Self::Alive { .. } | Self::BeingReplaced { .. }
+        )
     }
 }
 

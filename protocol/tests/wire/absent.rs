@@ -1,7 +1,7 @@
 //! The messages and config sections of ring changes with members down.
 
 use torc_protocol::cluster_admin::{Obstacles, Progress};
-use torc_protocol::cluster_message::ClusterMessage;
+use torc_protocol::cluster_message::{ClusterMessage, JoinRefusal};
 use torc_protocol::floor_message::{FloorAnswer, FloorBody, FloorMessage};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{OpId, PeerBody};
@@ -49,6 +49,15 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
             PeerBody::Cluster(ClusterMessage::HintsCleared { ring }),
         ),
         ("floor promised", PeerBody::Floor(promised)),
+        (
+            "join refused being replaced",
+            PeerBody::Cluster(ClusterMessage::JoinRefused {
+                refusal: JoinRefusal::BeingReplaced {
+                    name: "n".into(),
+                    by: "m".into(),
+                },
+            }),
+        ),
     ]
 }
 
@@ -85,6 +94,12 @@ fn sections_keep_their_bytes() {
         number(3),
         number(2),
         "00".into(),
+        number(1),
+        number(2),
+        "00000000".into(),
+        hex(&member().weight.to_le_bytes()),
+        number(member().zone.len() as u64),
+        text(&member().zone),
     ];
     let holders = [
         text("hint_holders"),

@@ -1,6 +1,6 @@
 //! What an amendment must know about the running ring change, beyond its target ring.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -17,6 +17,16 @@ pub struct RunningChange {
     pub(crate) replacements: BTreeMap<NodeId, NodeId>,
     /// Whether it also evens out the members' loads.
     pub(crate) rebalances: bool,
+    /// What was planned for these members before they got a replacement. It applies again if that is dropped.
+    pub(crate) superseded: BTreeMap<NodeId, Intent>,
+}
+
+/// What a ring change does to one of the current members.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Intent {
+    Keep { weight: u32, zone: String },
+    Decommission,
+    Remove,
 }
 
 impl Section for RunningChange {
@@ -31,6 +41,10 @@ impl Section for RunningChange {
         };
         if !self.replacements.iter().all(is_valid) {
             return Err("a replacement needs a joiner and a dead member".to_owned());
+        }
+        let replaced: BTreeSet<&NodeId> = self.replacements.values().collect();
+        if !self.superseded.keys().eq(replaced) {
+            return Err("exactly the replaced members need an earlier plan".to_owned());
         }
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::running::Intent;
 use super::{ChangeEnd, RingChange, RunningChange, StageError};
 use crate::config::{Bucket, BucketId, Config, ConfigError, Member, NodeId, Quorum};
 use crate::next_tables::target_tables;
@@ -247,8 +248,18 @@ impl Staged<'_> {
         }
         let replaced = self.running.replacements.remove(&node);
         if let Some(member) = replaced.and_then(|dead| config.member(dead)) {
-            self.abandoned.remove(&member.id);
-            self.members.insert(member.id, member.clone());
+            let intent = self.running.superseded.remove(&member.id);
+            if intent != Some(Intent::Remove) {
+                self.abandoned.remove(&member.id);
+            }
+            if let Some(Intent::Keep { weight, zone }) = intent {
+                let kept = Member {
+                    zone,
+                    weight,
+                    ..member.clone()
+                };
+                self.members.insert(member.id, kept);
+            }
         }
         Ok(())
     }
@@ -264,11 +275,16 @@ impl Staged<'_> {
             return Err(StageError::Running);
         }
         let dropped = earlier.unwrap_or(dead);
-        self.members.remove(&dropped);
+        let intent = match self.members.remove(&dropped) {
+            Some(Member { weight, zone, .. }) => Intent::Keep { weight, zone },
+            None if self.abandoned.contains(&dropped) => Intent::Remove,
+            None => Intent::Decommission,
+        };
         let inherited = self.running.replacements.remove(&dropped);
         if let Some(member) = inherited.or(config.is_current(dead).then_some(dead)) {
             self.abandoned.insert(member);
             self.running.replacements.insert(by, member);
+            self.running.superseded.entry(member).or_insert(intent);
         }
         Ok(())
     }

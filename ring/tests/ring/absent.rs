@@ -166,6 +166,17 @@ fn amendment_spares_a_donor_and_keeps_the_other_copies() {
 }
 
 #[test]
+fn joiner_avoids_the_partitions_of_an_absent_member() {
+    let (config, dead, joiner) = (cluster(3, 12, 3, 10), NodeId(id(3, 0)), node(3, 13, 3));
+    let ring = Ring::compute(&config);
+    let gained = gains(&join(&config, &joiner, &[dead]), joiner.id);
+    assert!(gained.len() > 200, "a fifth of its zone's partitions");
+    for partition in gained {
+        assert!(!ring.owners_of(&config.buckets[0], partition).contains(dead));
+    }
+}
+
+#[test]
 fn rebalance_evens_what_an_absence_left_uneven() {
     let absent = NodeId(id(2, 0));
     let config = complete(&join(&cluster(2, 7, 1, 8), &node(2, 7, 1), &[absent]));
@@ -266,6 +277,30 @@ fn dead_replacement_is_replaced_or_cancelled() {
         Some(ChangeEnd::NoTargetQuorum)
     );
     assert_eq!(back.current, config.current);
+}
+
+#[test]
+fn cancelled_replacement_restores_the_earlier_plan() {
+    let (config, dead) = (cluster(5, 6, 3, 6), NodeId(id(5, 0)));
+    let (first, second) = (node(5, 6, 3), node(5, 9, 3));
+    for change in [
+        RingChange::Remove { node: dead },
+        RingChange::Leave { node: dead },
+        RingChange::Reweigh {
+            node: dead,
+            weight: 50,
+        },
+    ] {
+        let planned = next(&config, &[change], &[], &[dead]);
+        let joint = replace(&planned, dead, &first, &[dead]);
+        let joint = replace(&joint, dead, &second, &[dead, first.id]);
+        let cancel = [RingChange::Remove { node: second.id }];
+        let back = next(&joint, &cancel, &[], &[dead, second.id]);
+        assert_eq!(
+            (back.target, back.abandoned),
+            (planned.target, planned.abandoned)
+        );
+    }
 }
 
 #[test]

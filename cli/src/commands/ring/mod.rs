@@ -18,8 +18,7 @@ use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
 use crate::support::ring_change::{
-    CHANGES_RING, Planned, commit_plan, confirm_plan, follow, follow_planned, make_plan,
-    show_report,
+    CHANGES_RING, Planned, commit_plan, confirm_plan, follow_planned, make_plan, show_report,
 };
 
 #[derive(Debug, Subcommand)]
@@ -198,7 +197,16 @@ pub(crate) async fn run(command: RingCommand) -> anyhow::Result<ExitCode> {
         RingCommand::Follow(admin) => {
             let connection = connect::cluster(&admin)?;
             let change = connection.change().await?;
-            follow(&connection, change.ring_version, admin.output).await
+            let joining = change.nodes.into_iter().filter(|it| it.role == "joins");
+            let joiners: Vec<String> = joining.map(|it| it.id).collect();
+            follow_planned(
+                &connection,
+                change.ring_version,
+                &[],
+                &joiners,
+                admin.output,
+            )
+            .await
         }
         RingCommand::Show(admin) => show::ring(&admin).await,
         RingCommand::Owners { key, bucket, admin } => {

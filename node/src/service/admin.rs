@@ -11,7 +11,8 @@ use torc_protocol::cluster_admin::{
     AdminError, AdminReply, AdminRequest, BucketChange, ChangePhase, Status,
 };
 use torc_ring::{
-    Config, ConfigError, ConfigVersion, Feature, Member, NodeId, Plan, RingChange, RingVersion,
+    Bucket, Config, ConfigError, ConfigVersion, Feature, Member, NodeId, Plan, RingChange,
+    RingVersion,
 };
 
 use super::bucket_update::ParsedUpdate;
@@ -165,7 +166,7 @@ pub(crate) async fn plan(
                 partitions: 0,
                 layouts: Vec::new(),
             });
-            let shortages = plan_space::shortages(handle, &plan);
+            let shortages = plan_space::shortages(handle, &plan).await;
             if !shortages.is_empty() && !request.force {
                 return Err(Failure::DiskSpace(shortages));
             }
@@ -210,11 +211,28 @@ async fn check_space(handle: &Handle, changes: Vec<RingChange>) -> Result<(), Fa
     else {
         return Ok(());
     };
-    let plan = plans::compute(Arc::from(joint)).await?;
-    match plan.map(|plan| plan_space::shortages(handle, &plan)) {
-        Some(shortages) if !shortages.is_empty() => Err(Failure::DiskSpace(shortages)),
-        _ => Ok(()),
+    if let Some(plan) = plans::compute(Arc::from(joint)).await? {
+        let shortages = plan_space::shortages(handle, &plan).await;
+        if !shortages.is_empty() {
+            return Err(Failure::DiskSpace(shortages));
+        }
     }
+    Ok(())
+}
+
+/// Returns the ring change that gives an existing bucket the replicas of `updated`, unless it has them.
+fn replica_change(config: &Config, updated: &Bucket) -> Option<RingChange> {
+    let (before, bucket) = (config.bucket(&updated.name)?, updated.name.clone());
+    if before.replicas == updated.replicas {
+        let n = updated.n;
+        return (before.n != n).then_some(RingChange::Replicas { bucket, n });
+    }
+    Some(RingChange::Regions {
+        bucket,
+        replicas: updated.replicas.clone(),
+        r: Some(updated.r),
+        w: Some(updated.w),
+    })
 }
 
 /// Aborts the running ring change. A retry does not abort one that has started meanwhile.
@@ -272,6 +290,9 @@ pub(crate) async fn put_bucket(
         let config = status(handle).await?.config;
         let created = config.bucket(&name).is_none();
         let (bucket, settings) = parsed.apply(&config)?;
+        if let Some(change) = replica_change(&config, &bucket) {
+            check_space(handle, vec![change]).await?;
+        }
         let change = BucketChange::Put {
             name: name.clone(),
             settings,

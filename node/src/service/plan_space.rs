@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use torc_ring::plan::LayoutPlan;
 use torc_ring::{NodeId, Plan};
 
-use super::Handle;
+use super::{Handle, storage};
 use crate::transfer_space::Disk;
 
 /// Members that one message names.
@@ -22,7 +22,8 @@ pub(crate) struct Shortage {
 }
 
 /// Returns the members that lack the space for the plan, by the disk usage that they last gossiped.
-pub(super) fn shortages(handle: &Handle, plan: &Plan) -> Vec<Shortage> {
+pub(super) async fn shortages(handle: &Handle, plan: &Plan) -> Vec<Shortage> {
+    let sizes = layout_sizes(handle, plan).await;
     let reserve = handle.settings().storage.reserve;
     let nodes = plan.layouts.iter().flat_map(|layout| &layout.nodes);
     let disks = nodes.filter_map(|it| {
@@ -37,39 +38,48 @@ pub(super) fn shortages(handle: &Handle, plan: &Plan) -> Vec<Shortage> {
             },
         ))
     });
-    estimate(plan, &disks.collect())
+    estimate(plan, &sizes, &disks.collect())
 }
 
-fn estimate(plan: &Plan, disks: &BTreeMap<NodeId, Disk>) -> Vec<Shortage> {
-    // The sizes of single buckets are unknown, so a change of only some buckets' replicas cannot be judged.
-    let is_judged = |layout: &&LayoutPlan| {
-        plan.layouts.len() == 1
-            || (layout.n_before, &layout.regions_before) == (layout.n_after, &layout.regions_after)
+/// Returns the relative size of each layout's data, by a sample of this node's store.
+async fn layout_sizes(handle: &Handle, plan: &Plan) -> Vec<f64> {
+    if plan.layouts.len() < 2 {
+        return vec![1.0];
+    }
+    let (store, view, node) = (storage::store(handle), handle.view(), handle.node());
+    // Expired values count too, because they are copied until they are freed.
+    let sample = move || storage::usage(&store?, &*view?, node, 0).ok();
+    let usage = tokio::task::spawn_blocking(sample).await.ok().flatten();
+    let buckets = usage.into_iter().flat_map(|it| it.buckets);
+    let known: BTreeMap<String, f64> = buckets.map(|it| (it.name, it.bytes as f64)).collect();
+    // The assumed size of a bucket of which this node stores nothing.
+    let mean = known.values().sum::<f64>().max(1.0) / known.len().max(1) as f64;
+    let size = |layout: &LayoutPlan| {
+        let names = layout.buckets.iter();
+        names.map(|it| known.get(it).unwrap_or(&mean)).sum()
     };
-    let mut held = BTreeMap::<NodeId, u64>::new();
-    for node in plan.layouts.iter().flat_map(|layout| &layout.nodes) {
-        *held.entry(node.node).or_default() += u64::from(node.before);
-    }
-    let known = held
-        .iter()
-        .filter_map(|(node, held)| Some((disks.get(node)?.used, *held)));
-    let (bytes, replicas) = known.fold((0, 0), |sum, it| (sum.0 + it.0, sum.1 + it.1));
-    let replica_bytes = bytes.checked_div(replicas).unwrap_or(0);
+    plan.layouts.iter().map(size).collect()
+}
 
-    let mut gains = BTreeMap::<(&str, NodeId), u64>::new();
-    for node in plan
-        .layouts
-        .iter()
-        .filter(is_judged)
-        .flat_map(|layout| &layout.nodes)
-    {
-        *gains.entry((&node.name, node.node)).or_default() += u64::from(node.gains);
+fn estimate(plan: &Plan, sizes: &[f64], disks: &BTreeMap<NodeId, Disk>) -> Vec<Shortage> {
+    // Both in partition replicas, weighted by their size.
+    let (mut held, mut gains) = (0.0, BTreeMap::<(&str, NodeId), f64>::new());
+    for (layout, size) in plan.layouts.iter().zip(sizes) {
+        for node in layout
+            .nodes
+            .iter()
+            .filter(|it| disks.contains_key(&it.node))
+        {
+            held += size * f64::from(node.before);
+            *gains.entry((&node.name, node.node)).or_default() += size * f64::from(node.gains);
+        }
     }
-    let shortage = |((name, node), gains): ((&str, NodeId), u64)| {
-        let (needed, room) = (
-            gains.saturating_mul(replica_bytes),
-            disks.get(&node)?.room(),
-        );
+    if held == 0.0 {
+        return Vec::new();
+    }
+    let used: f64 = disks.values().map(|disk| disk.used as f64).sum();
+    let shortage = |((name, node), gains): ((&str, NodeId), f64)| {
+        let (needed, room) = ((used * gains / held) as u64, disks[&node].room());
         (needed > room).then(|| Shortage {
             name: name.to_owned(),
             needed,
@@ -87,8 +97,9 @@ pub(crate) fn refusal(shortages: &[Shortage]) -> String {
         format!("{name} would receive about {needed:.0} MiB and has room for {room:.0} MiB")
     });
     format!(
-        "too little disk space for this change: {}. Add a node or free some space first. To start it anyway, pass \
-         --force to the `torc ring` command (`\"force\": true` over HTTP); the transfer then pauses when space runs short",
+        "{}. Add a node or free some space first. To start the change anyway, pass --force to its `torc ring` command, \
+         which for a bucket is `torc ring commit replicas:BUCKET=N` (over HTTP, `\"force\": true` in /ring/commit); \
+         the transfer then pauses when space runs short",
         named.collect::<Vec<_>>().join("; ")
     )
 }

@@ -1,6 +1,7 @@
 //! A decommission that the remaining disks cannot hold. The data directories are on tmpfs, which needs root.
 
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
+use torc_e2e::http::Request;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
 use torc_e2e::workload::Random;
@@ -53,7 +54,14 @@ fn decommission_without_space_is_refused_then_pauses_and_a_join_amends_it() {
 
     // Members gossip their disk usage every few seconds.
     let first = &cluster.nodes[0];
-    first.wait_command("ring plan leave:node-4", "too little disk space");
+    first.wait_command("ring plan leave:node-4", "Too little disk space");
+    first.assert_command("bucket create empty", 0, "empty");
+    first.assert_command("ring plan replicas:empty=4", 0, "n = 3 to 4");
+    first.assert_command("bucket update default -n 4 --yes", 1, "replicas:BUCKET=N");
+    let update =
+        Request::put("/buckets/default", r#"{"n":4}"#).header("Content-Type", "application/json");
+    let refusal = first.ask_admin(&update).expect("a response").text();
+    assert!(refusal.contains(":disk-space"), "{refusal}");
     first.assert_command("ring leave node-4 --yes", 1, "--force");
     first.assert_command(
         "ring leave node-4 --yes --force --no-wait",

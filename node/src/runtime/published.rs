@@ -404,6 +404,13 @@ impl RuntimeHandle {
             return Err(NotReady::Stalled { seconds });
         }
         let view = self.published().view.read();
+        // A joiner that was dropped from its change keeps running, and joins again.
+        if view
+            .as_ref()
+            .is_some_and(|view| view.config.member(self.node()).is_none())
+        {
+            return Err(NotReady::Removed);
+        }
         let current = view.as_ref().map_or(&[][..], |view| &view.config.current);
         let (alive, members) = (state.alive(current), current.len());
         let has_region = |view: &Arc<View>| {

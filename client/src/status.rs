@@ -192,7 +192,17 @@ impl Status {
         change: Option<&ChangeView>,
         agreement_age_seconds: Option<f64>,
     ) -> Self {
-        let change = change.filter(|seen| !seen.is_idle()).map(Into::into);
+        let mut change = change
+            .filter(|seen| !seen.is_idle())
+            .map(ChangeStatus::from);
+        if let Some(change) = &mut change
+            && cluster
+                .findings
+                .iter()
+                .any(|it| it.kind == "ring-change-waiting")
+        {
+            change.seconds_left = None;
+        }
         let nodes = nodes(ring, cluster);
         let tolerance = sets.map_or_else(Tolerance::default, |sets| sets.tolerance(cluster));
         let (spare, margin) = (tolerance.spare, tolerance.failures);

@@ -42,17 +42,15 @@ fn if_gone(config: &Config, node: NodeId) -> String {
     if config.is_joining(node) {
         return "To go on without it, run `torc ring abort`.".to_owned();
     }
-    let holders = if config.abandoned.is_empty() {
-        "it holds".to_owned()
+    let cancel = if config.is_amendable() {
+        "`torc ring abort` cancels the change. "
     } else {
-        format!(
-            "it and {} hold, even those with a quorum",
-            names(config, &config.abandoned)
-        )
+        ""
     };
     format!(
-        "If it is gone for good, run {abort}`torc ring remove {name} --force` or start a new node with \
-         `--replace {name}`; either gives up the writes that only {holders}."
+        "{cancel}If the node is gone for good, run {abort}`torc ring remove {name} --force` or start a new node with \
+         `--replace {name}`. Either gives up the writes that only dead nodes hold: even quorum writes, if several of \
+         them share a partition."
     )
 }
 
@@ -89,17 +87,19 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
             ),
         ),
         ChangeWait::DiskSpace(node) => {
-            let add = if config.is_amendable() {
-                "start another node with `--join`, "
+            let remedy = if config.is_joining(node) {
+                "add space there, or run `torc ring abort` and let it join again, empty and with a lower `--weight`"
+            } else if config.is_amendable() {
+                "start another node in its zone with `--join`, free or add space there, or run `torc ring abort`"
             } else {
-                ""
+                "free or add space there, or run `torc ring abort`"
             };
             (
                 "disk-space",
                 node,
                 format!(
                     "The ring change waits for {}, which has paused its transfer to leave disk space to clients: \
-                 {add}free or add space there, or run `torc ring abort`.",
+                 {remedy}.",
                     name(config, node)
                 ),
             )

@@ -149,12 +149,14 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
             }
             Ok(report) => {
                 last_response = Instant::now();
+                let mut view = report.change;
+                // A change that waits has no estimate.
+                view.running_seconds.take_if(|_| !report.waits.is_empty());
                 for wait in report.waits {
                     if explained.insert((wait.reason, wait.node)) {
                         progress.explain(&wait.message);
                     }
                 }
-                let view = report.change;
                 progress.show(&describe(&view));
                 let moved = view.progress();
                 progress.set_position(moved.done, moved.total);
@@ -290,11 +292,10 @@ fn show_layout(layout: &LayoutView, partitions: u32) -> String {
     } else {
         format!("n = {} to {}", layout.n_before, layout.n_after)
     };
-    let overhead = if layout.unavoidable >= 0.5 {
-        format!(
-            " ({:.2} times the minimum)",
-            f64::from(layout.replicas_moved) / layout.unavoidable
-        )
+    // A plan around absent members can move less than an even ring would need.
+    let moved = f64::from(layout.replicas_moved);
+    let overhead = if (0.5..moved + 1.0).contains(&layout.unavoidable) {
+        format!(" ({:.2} times the minimum)", moved / layout.unavoidable)
     } else {
         String::new()
     };

@@ -414,7 +414,7 @@ impl ClusterTask {
             .collect();
         if dead != self.dead {
             for node in &self.dead {
-                if !dead.contains(node) {
+                if !dead.contains(node) && view.config.member(*node).is_some() {
                     info!(peer = %node, "peer is up again");
                 }
             }

@@ -413,7 +413,9 @@ pub enum AdminError {
         name: String,
     },
     /// A member that is to be removed as dead is alive.
-    #[error("node {node} is still alive: decommission it with `torc ring leave`, or stop it first")]
+    #[error(
+        "node {node} is still alive, or was within the last 5 s: stop it first or, if it has finished joining, decommission it with `torc ring leave`"
+    )]
     Alive {
         /// The member.
         node: NodeId,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use torc_ring::change::Participants;
 use torc_ring::{Config, ConfigVersion, NodeId};
 
-use crate::cluster::context::Context;
+use crate::cluster::context::{ALIVE, Context};
 use crate::io::admin::{ChangeWait, Progress};
 use crate::mutant::Mutant;
 use crate::types::time::Mono;
@@ -143,7 +143,9 @@ impl Reports {
     pub(super) fn waits(&self, cx: &Context, config: &Config) -> Vec<ChangeWait> {
         let describe = |node: NodeId| {
             if !cx.is_alive(node) {
-                return Some(ChangeWait::Down(node));
+                // A new member has had no time to respond yet.
+                let silent_for = cx.now.mono.since(cx.absent_since(node)?);
+                return (silent_for >= ALIVE).then_some(ChangeWait::Down(node));
             }
             if cx.absent_since(node).is_some() {
                 return Some(ChangeWait::Stalled(node));

@@ -63,6 +63,19 @@ fn join_skips_a_dead_member_once_finalized() {
 }
 
 #[test]
+fn joiner_is_not_called_down_before_it_could_respond() {
+    let mut world = formed(12, 5);
+    let late = begin_join(&mut world);
+    world.crash(late);
+    world.run(SECOND);
+    for index in 0..5 {
+        assert_eq!(world.status(index).waits, []);
+    }
+    world.run(7 * SECOND);
+    assert_eq!(waits(&mut world), [ChangeWait::Down(id(&world, late))]);
+}
+
+#[test]
 fn change_is_amended_when_a_donor_dies() {
     let mut world = formed(2, 7);
     world.nodes[6].covers = false;

@@ -98,7 +98,8 @@ pub(crate) async fn run(mut args: ChangesArgs) -> anyhow::Result<ExitCode> {
             // Printing all keys again would not delete those that have vanished.
             FollowEvent::ScanStart => bail!(
                 "the change log no longer reaches back to the cursor (cursor-gap), so deletions may have been missed; \
-                 --resync prints a reset line and all keys again, and a larger `changes` setting allows longer pauses"
+                 --resync prints a reset line and all keys again. Either nodes were lost or left the ring before all logs \
+                 were read, or the pause was too long for the bucket's `changes` setting"
             ),
             FollowEvent::Checkpoint {
                 cursor,

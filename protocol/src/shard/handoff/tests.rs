@@ -315,9 +315,10 @@ fn failed_batch_backs_off_after_its_last_hint() {
 fn hint_is_kept_for_a_target_that_has_just_died() {
     let mut cx = node_two(3);
     crate::fixture::edit(&mut cx.topo, |topo| {
+        let version = torc_ring::Feature::AbsentMembers.version();
+        topo.view = Some(View::new(config(3).finalized(version)));
         topo.dead.insert(TARGET);
     });
-    assert!(cx.topo.supports(torc_ring::Feature::AbsentMembers));
     assert_eq!(recipients(cx.topo, TARGET, &key(0)), [TARGET]);
 }
 

@@ -110,6 +110,12 @@ impl World {
         ) {
             self.count("fault: other members");
             self.wake_region(region);
+            // A joiner that has not started is a node that is down, which orderly worlds do not have.
+            if self.plan.orderly {
+                for spare in spares {
+                    self.start(spare);
+                }
+            }
             self.cluster_input(node, ClusterInput::Propose(Arc::new(joint)));
         }
     }

@@ -328,7 +328,7 @@ impl World {
         self.decided(config);
     }
 
-    pub(super) fn start(&mut self, node: usize) {
+    pub(crate) fn start(&mut self, node: usize) {
         let this = &self.nodes[node];
         if this.is_up() || this.dormant || self.is_absent(node, Absence::Stopped) {
             return;

@@ -368,7 +368,7 @@ impl Disk {
 
 /// Deliberate bug 27 in the store's merge: of two equal versions, the first one wins.
 fn keeps_wrongly(mutant: Option<Mutant>, old: &Record, new: &Record) -> bool {
-    mutant == Some(Mutant::TieByArrival) && old.version() == new.version()
+    mutant == Some(Mutant::TieByArrival) && old.version() == new.version() && !new.is_stub()
 }
 
 /// Deliberate bug 38 in the store's merge: within a millisecond, the last write wins.

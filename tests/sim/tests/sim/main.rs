@@ -48,7 +48,7 @@ fn seeds(first: u64, short: u64, long: u64) -> Range<u64> {
 
 /// Returns the number of threads for one test. The short forms use one, because other tests run at the same time.
 fn threads() -> usize {
-    if !is_long() {
+    if !is_long() && setting("UPDATE_MUTANT_SEEDS").is_none() {
         return 1;
     }
     std::thread::available_parallelism().map_or(2, std::num::NonZero::get)

@@ -201,6 +201,12 @@ fn losers_to_read(topo: &Topology, view: &View, owners: Owners<'_>) -> Vec<NodeI
     let is_skipped = |loser: NodeId| {
         topo.is_abandoned(&view.config, loser)
             || (topo.has(Mutant::SwitchSkipsLoser) && topo.dead.contains(&loser))
+            // Reading the losers would hide these bugs.
+            || if topo.is_remote(loser) {
+                topo.has(Mutant::TransferOnlyLocal) || topo.has(Mutant::LeavingRegionUnread)
+            } else {
+                topo.has(Mutant::TransferIgnoresRegion)
+            }
     };
     let losers = current.iter().copied().filter(|it| !target.contains(it));
     losers

@@ -158,8 +158,12 @@ impl Replica {
         }
         // A slow replica also gets hints for writes that it is still committing. The next delivery finds them stored.
         // Different sibling sets can merge into the same one. Refusing those would starve hints that need several replicas.
+        // So would refusing those that need an fsync, because every delivery commits them again.
         let is_same_write = |open: &Commit| is_same(open) && open.stored == commit.stored;
-        if commit.purpose == WritePurpose::Hint && self.commits.values().any(is_same_write) {
+        if commit.purpose == WritePurpose::Hint
+            && !fsync
+            && self.commits.values().any(is_same_write)
+        {
             let name = purpose_name(commit.purpose);
             return refuse(cx, &commit.from, name, Refusal::Overloaded);
         }

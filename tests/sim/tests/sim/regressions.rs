@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 34] = [
+const SEEDS: [(u64, u64, &str); 35] = [
+    (
+        2_000_008_200_195,
+        1_000,
+        "each replica took another one of many equal counted hints",
+    ),
     (
         2_000_007_100_298,
         1_000,

@@ -19,7 +19,12 @@ pub(super) struct Replay {
 impl World {
     /// Repeats a recent update, or sends another one under its idempotency key. Returns whether it did.
     pub(super) fn replay_turn(&mut self, client: usize, node: usize) -> bool {
-        if !self.plan.archives_receipts() || !self.rng.chance(250) || self.may_time_have_jumped() {
+        if !self.plan.archives_receipts() || !self.rng.chance(250) {
+            return false;
+        }
+        if self.may_time_have_jumped() {
+            // The guarantee has ended for these updates, which are replayed for longer than a jump is remembered.
+            self.clients.registers.keyed.clear();
             return false;
         }
         let (keyed, now) = (&mut self.clients.registers.keyed, self.now);

@@ -33,7 +33,7 @@ LAYERS = {
         " recovery holders drive admin probe change self"
     ),
     "protocol/src/shard": (
-        "settings topology effects foreground budget clock local"
+        "settings topology tracer effects foreground budget clock local"
         " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self lag peer"
     ),
     "cli/src": "support commands main self",

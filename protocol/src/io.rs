@@ -18,4 +18,5 @@ pub mod shard;
 pub mod snapshot;
 pub mod store;
 pub mod stream;
+pub mod trace;
 pub mod transaction;

@@ -8,10 +8,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
-use crate::io::client::ClientOp;
+use crate::io::client::{ClientOp, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
 use crate::io::shard::{Input, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
+use crate::io::trace::TraceEvent;
 use crate::mutant::Mutant;
 use crate::shard::clock::ClockGuard;
 use crate::shard::coordinator::{Coordinator, Latencies, Proposer};
@@ -88,6 +89,7 @@ mod settings;
 mod snapshots;
 mod sweeper;
 pub(crate) mod topology;
+mod tracer;
 mod unconfirmed;
 
 pub use self::settings::ShardSettings;
@@ -345,6 +347,24 @@ impl Shard {
         self.fx.next_output()
     }
 
+    /// Traces a request. Call it just before the request's [`Input::Client`].
+    pub fn trace(&mut self, id: RequestId, request: &ClientRequest) {
+        self.fx.tracer.begin(&self.topo, id, request);
+    }
+
+    /// Returns the next event of a traced request. While a trace has not ended, call it after each input until it
+    /// returns `None`.
+    pub fn next_trace_event(&mut self) -> Option<(RequestId, TraceEvent)> {
+        let is_running = |op| self.coordinator.bucket_of(op).is_some();
+        self.fx.tracer.next_event(is_running)
+    }
+
+    /// Returns the request that a step belongs to, if it is traced.
+    #[must_use]
+    pub fn traced_request(&self, step: StepId) -> Option<RequestId> {
+        self.fx.tracer.request_of(step.op)
+    }
+
     /// Returns when [`Input::Tick`] is due, unless another input arrives first.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Mono> {
@@ -448,7 +468,11 @@ impl Shard {
             Timer::Op(id, Owner::Coordinator) if self.snapshots.awaits(id) => {
                 self.snapshots.on_timer(op!(self), id);
             }
-            Timer::Op(id, Owner::Coordinator) => self.coordinator.on_timer(op!(self), id),
+            Timer::Op(id, Owner::Coordinator) => {
+                self.fx.tracer.is_in_timer = true;
+                self.coordinator.on_timer(op!(self), id);
+                self.fx.tracer.is_in_timer = false;
+            }
             Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
             Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
             Timer::Op(id, Owner::Proposer) => self.proposer.on_timer(op!(self), id),
@@ -528,6 +552,7 @@ impl Shard {
         self.holder.expire(local!(self));
         self.snapshots.housekeeping(self.now.mono);
         self.coordinator.housekeeping();
+        self.fx.tracer.housekeeping(self.now.mono);
         self.proposer.housekeeping(op!(self));
         self.route_notices();
         self.unconfirmed.housekeeping(cx!(self), &self.hints);

@@ -397,6 +397,12 @@ impl Coordinator {
                 cx.fx.notify(Notice::Missed(partition, target, started));
             }
             for target in put.missed() {
+                let hint = (
+                    target,
+                    cx.topo.partition(&put.key),
+                    put.record.version().hlc.micros(),
+                );
+                cx.fx.tracer.on_hint(id, cx.topo.node(), hint);
                 cx.fx.notify(Notice::MissedWrite(
                     target,
                     put.key.clone(),

@@ -13,6 +13,7 @@ use crate::io::shard::{Event, Output};
 use crate::io::store::{Batch, CommitId, Query, ReadId, Sync, Write};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::Topology;
+use crate::shard::tracer::Tracer;
 use crate::types::hlc::{Hlc, HlcClock, Pace};
 use crate::types::record::Record;
 use crate::types::time::{Mono, Now};
@@ -171,6 +172,8 @@ pub(crate) struct Effects {
     /// Every commit passes these two.
     pub(crate) gate: Gate,
     pub(crate) tracker: Tracker,
+    /// Observes the messages of traced requests.
+    pub(crate) tracer: Tracer,
     node: NodeId,
     shard: u8,
     out: VecDeque<Output>,
@@ -193,6 +196,7 @@ impl Effects {
             ),
             gate: Gate::default(),
             tracker: Tracker::new(settings.count),
+            tracer: Tracer::default(),
             node: settings.node,
             shard: settings.index,
             out: VecDeque::new(),
@@ -211,6 +215,9 @@ impl Effects {
 
     /// Sends to a peer, or to this node itself without encoding anything.
     pub(crate) fn send(&mut self, to: NodeId, body: PeerBody) {
+        if self.tracer.is_active() {
+            self.tracer.on_send(self.node, to, &body);
+        }
         let message = PeerMessage {
             hlc: self.clock.last(),
             body,

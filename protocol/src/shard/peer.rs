@@ -96,6 +96,9 @@ impl Shard {
     }
 
     fn on_reply(&mut self, from: NodeId, reply: Reply) {
+        if self.fx.tracer.is_active() {
+            self.fx.tracer.on_response(from, &reply);
+        }
         self.latency.heard(from);
         self.latency.writes.on_reply(from, &reply, self.now.mono);
         if let ReplyKind::Refused(Refusal::RingVersion { config }) = reply.kind

@@ -35,6 +35,7 @@ mod shard;
 mod siblings;
 mod snapshots;
 mod stubs;
+mod traces;
 mod transactions;
 mod transfer;
 mod verify;

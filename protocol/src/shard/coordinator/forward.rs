@@ -171,10 +171,10 @@ impl Forward {
 
     fn mint_on(&mut self, cx: &mut OpCx<'_>, node: NodeId) {
         assert!(self.minter.is_none(), "a write has one minter at a time");
-        let request = &mut self.header.request;
         if !self.probes.is_empty() && !cx.topo.has(Mutant::MintSharesProbeId) {
-            request.op = cx.fx.new_op();
+            self.header.renew_id(cx);
         }
+        let request = &mut self.header.request;
         request.ring = cx.topo.ring_version();
         self.probes.reset(PerReplica::new());
         self.minter = Some(node);
@@ -239,7 +239,7 @@ impl Forward {
                 self.minter = None;
                 self.refusals.push((from, refusal));
                 if refusal != Refusal::TooManySiblings {
-                    self.header.request.op = cx.fx.new_op();
+                    self.header.renew_id(cx);
                     return self.advance(cx);
                 }
             }
@@ -310,7 +310,8 @@ impl Forward {
         };
         let (request, ring) = (&mut self.header.request, cx.topo.ring_version());
         let acked = (request.ring == ring).then_some(minter);
-        (request.op, request.ring) = (cx.fx.new_op(), ring);
+        request.ring = ring;
+        self.header.renew_id(cx);
         let plan = cx.put_plan(bucket, &self.key, self.choice);
         let mut put = Put::new(cx, self.header, self.key, record, &plan, self.choice);
         put.replicate(cx, plan, acked, floor);

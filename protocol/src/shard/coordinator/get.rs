@@ -343,6 +343,11 @@ impl Get {
             Verdict::Pending if !self.is_content(cx) => return (Step::Wait, None),
             Verdict::Pending | Verdict::Met => {}
         }
+        if let Some(request) = self.header.caller.request
+            && cx.fx.tracer.is_active()
+        {
+            cx.fx.tracer.on_quorum(request, tally.required());
+        }
         let judged = self.judged(cx);
         let mut digests = judged
             .iter()

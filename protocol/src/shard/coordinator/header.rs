@@ -60,6 +60,14 @@ impl OpHeader {
         self.caller.request.is_some()
     }
 
+    /// Continues under a new id, so that replies to earlier requests are ignored.
+    pub(crate) fn renew_id(&mut self, cx: &mut OpCx<'_>) {
+        self.request.op = cx.fx.new_op();
+        if let Some(request) = self.caller.request {
+            cx.fx.tracer.on_op(request, self.request.op);
+        }
+    }
+
     /// Sets the timer, replacing an earlier one.
     pub(crate) fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {
         cx.fx.set_timer(
@@ -82,6 +90,11 @@ impl OpHeader {
             return;
         };
         let outcome = outcome_of(&reply);
+        if cx.fx.tracer.is_active() {
+            cx.fx
+                .tracer
+                .on_reply(request, cx.now.mono, required, outcome);
+        }
         let micros = cx.now.mono.since(self.caller.started);
         cx.fx.event(Event::Coordinated {
             op: self.caller.op,

@@ -53,6 +53,7 @@ impl Coordinator {
             Err(error) => return cx.refuse(id, &request, started, error),
         };
         let op_id = cx.fx.new_op();
+        cx.fx.tracer.on_op(id, op_id);
         let mut header = cx.client_header(op_id, id, &request, started);
         header.caller.is_remote = cx
             .topo

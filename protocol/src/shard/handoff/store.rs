@@ -46,6 +46,9 @@ impl Hints {
             counted: stand_in.is_some(),
         };
         if let Some(reason) = self.refusal(cx, target, &hint) {
+            cx.fx
+                .tracer
+                .on_hint_result((target, partition, written), Some(reason));
             match stand_in {
                 Some(asker) if reason == "full" => asker.refuse(cx, Refusal::DiskFull),
                 Some(asker) => asker.refuse(cx, Refusal::Overloaded),
@@ -126,6 +129,16 @@ impl Hints {
             let due = if is_shed { sweep::AT_ONCE } else { new.written };
             slot.sweep_due = slot.sweep_due.min(due);
         }
+        let dropped = result.err().map(|error| {
+            if error == StoreError::Full {
+                "full"
+            } else {
+                "storage"
+            }
+        });
+        cx.fx
+            .tracer
+            .on_hint_result((target, new.partition, new.written), dropped);
         if let Err(error) = result {
             return self.on_store_failed(cx, &new, error);
         }

@@ -213,8 +213,23 @@ impl Cluster {
             bucket,
             op,
         };
+        // Every transcript also shows that tracing changes nothing.
+        self.node(id).shard.trace(request, &body);
         self.input(id, Input::Client(request, body));
         request
+    }
+
+    /// Returns the new trace events of a request, and discards those of others.
+    pub fn trace(
+        &mut self,
+        id: NodeId,
+        request: RequestId,
+    ) -> Vec<torc_protocol::io::trace::TraceEvent> {
+        let shard = &mut self.node(id).shard;
+        let events = std::iter::from_fn(|| shard.next_trace_event());
+        events
+            .filter_map(|(of, event)| (of == request).then_some(event))
+            .collect()
     }
 
     /// Writes a value and asserts that it is acknowledged.

@@ -14,7 +14,7 @@ from pathlib import Path
 LAYERS = {
     "node/src": (
         "log_rate_limiter fair_pool memory_budget owned_task scheduling tcp "
-        "regions zones absence transfer_space logs config pki status metrics monitor transport error"
+        "regions zones absence transfer_space logs config pki status metrics monitor trace transport error"
         " runtime side service http resp node self"
     ),
     "node/src/http": "context openapi render extract audit handlers routes server self",
@@ -25,7 +25,7 @@ LAYERS = {
         "path syntax range query headers resource conditions body json legacy secrets operation self"
     ),
     "node/src/http/routes": "route document self",
-    "node/src/http/server": "tls socket request_id cors access router listeners self",
+    "node/src/http/server": "tls socket request_id cors access trace router listeners self",
     "protocol/src": "mutant types conflict paxos wire io scan shard cluster self fixture",
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
@@ -39,7 +39,7 @@ LAYERS = {
     "cli/src": "support commands main self",
     "cli/src/support": (
         "collection errors escape output progress records args confirm contexts connect runtime signals"
-        " cursor_file retry daemon text_reader tokens writes transfer ring_change local self"
+        " cursor_file retry daemon text_reader tokens trace writes transfer ring_change local self"
     ),
     "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",
     "cli/src/commands/bench": "args nodes buckets report watch run compare sweep self",

@@ -15,6 +15,7 @@ use crate::error::{Cause, Error, Outcome};
 use crate::nodes::Node;
 use crate::options::{Query, millis};
 use crate::problem::Problem;
+use crate::trace::TraceHandler;
 use crate::transport::{Call, Response, SendError, Transport};
 
 /// The header that tells the node how much time it has.
@@ -52,6 +53,8 @@ pub(crate) struct Operation {
     /// Whether the caller handles `300 Multiple Choices`.
     pub(crate) takes_siblings: bool,
     pub(crate) idempotency: Idempotency,
+    /// Set if the request is traced. Its response then waits for slow replicas, so it is not hedged.
+    pub(crate) on_trace: Option<TraceHandler>,
 }
 
 /// The origin of a write's idempotency key.
@@ -87,6 +90,7 @@ impl Operation {
         self.query.push("wait", millis(wait));
         self.long_poll = wait;
         self.hedge_after = None;
+        self.on_trace = None;
         Ok(())
     }
 
@@ -130,7 +134,10 @@ impl Operation {
         tried += 1;
         loop {
             let hedge = self.hedge_after.filter(|_| {
-                running.len() == 1 && tried < self.attempts_max && candidates.len() > 1
+                running.len() == 1
+                    && tried < self.attempts_max
+                    && candidates.len() > 1
+                    && self.on_trace.is_none()
             });
             let (node, result) = tokio::select! {
                 Some(attempt) = running.next() => attempt,
@@ -171,7 +178,14 @@ impl Operation {
 
     async fn attempt(&self, transport: &Transport, node: Arc<Node>, began: Instant) -> Attempt {
         let left = self.deadline.saturating_sub(began.elapsed());
-        let query = self.query.write_with(self.parameters.as_deref());
+        let mut query = self.query.write_with(self.parameters.as_deref());
+        if self.on_trace.is_some() {
+            query += if query.is_empty() {
+                "?trace=true"
+            } else {
+                "&trace=true"
+            };
+        }
         let mut call = Call {
             method: self.call.method.clone(),
             target: [self.call.target.as_str(), &query].concat(),
@@ -184,6 +198,9 @@ impl Operation {
         let result = transport
             .send(&node, call, left + self.long_poll + GRACE)
             .await;
+        if let (Some(handler), Ok(response)) = (&self.on_trace, &result) {
+            handler.on_response(response);
+        }
         (node, result)
     }
 

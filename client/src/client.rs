@@ -40,6 +40,8 @@ pub struct Client {
     /// Query parameters that it adds to every request for keys.
     parameters: Option<Arc<Query>>,
     combines_reads: bool,
+    /// Only in a [`Client::traced`] client.
+    pub(crate) on_trace: Option<crate::trace::TraceHandler>,
 }
 
 #[derive(Clone)]
@@ -150,6 +152,7 @@ impl Client {
             value_condition: None,
             parameters: None,
             combines_reads: true,
+            on_trace: None,
         })
     }
 
@@ -162,6 +165,7 @@ impl Client {
             last_node: Some(Arc::default()),
             value_condition: None,
             parameters: self.parameters.clone(),
+            on_trace: self.on_trace.clone(),
             combines_reads: false,
         }
     }
@@ -370,6 +374,7 @@ impl Client {
             operation.retry = Retry::EvenIfUnknown;
         }
         operation.query = options.query();
+        operation.on_trace.clone_from(&self.on_trace);
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);
         Ok(operation)
     }
@@ -387,6 +392,7 @@ impl Client {
         };
         let mut operation = self.operation(call, Retry::Always);
         operation.query = options.query();
+        operation.on_trace.clone_from(&self.on_trace);
         operation.deadline = options.deadline.unwrap_or(self.inner.config.deadline);
         operation
     }
@@ -407,6 +413,7 @@ impl Client {
             attempts_max: self.inner.config.attempts_max.max(1),
             takes_siblings: false,
             idempotency: Idempotency::None,
+            on_trace: None,
         }
     }
 

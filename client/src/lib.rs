@@ -58,6 +58,7 @@ mod snapshots;
 mod status;
 mod text;
 mod tokens;
+mod trace;
 mod transaction;
 mod transport;
 mod value_condition;

@@ -25,6 +25,7 @@ mod service;
 pub mod side;
 mod status;
 mod tcp;
+mod trace;
 mod transfer_space;
 pub mod transport;
 mod zones;

@@ -16,6 +16,7 @@ use crate::support::args::DataArgs;
 use crate::support::connect;
 use crate::support::errors::REFUSED;
 use crate::support::output::{self, Output};
+use crate::support::trace::Traces;
 use crate::support::writes::unquoted;
 
 /// Characters of each value that the error message shows.
@@ -34,6 +35,9 @@ pub(crate) struct GetArgs {
     /// Write the value to this file instead of standard output
     #[arg(long, short, value_name = "FILE", conflicts_with = "output")]
     file: Option<PathBuf>,
+    /// Show which replicas were asked and what each responded, on standard error or as `traces` in JSON
+    #[arg(long, conflicts_with = "snapshot")]
+    trace: bool,
     /// Output format; json adds the version and the context
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -42,7 +46,9 @@ pub(crate) struct GetArgs {
 }
 
 pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
-    let client = connect::data_at(&args.data, args.snapshot.as_deref())?;
+    let untraced = connect::data_at(&args.data, args.snapshot.as_deref())?;
+    let mut client = untraced.clone();
+    let traces = Traces::of(&mut client, args.trace);
     let options = ReadOptions {
         r: args.r,
         deadline: args.data.deadline,
@@ -52,7 +58,7 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
         Err(error) if error.has_siblings() => {
             let mut siblings = client.get_siblings(bucket, key, &options).await?;
             if siblings.values.len() > 1 {
-                return show_siblings(&args, &siblings);
+                return show_siblings(&args, &siblings, traces);
             }
             (
                 torc_client::Read {
@@ -65,7 +71,7 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
         result => result?,
     };
     let value = match read.value {
-        Some(value) => crate::support::collection::whole(&client, (bucket, key), value).await?,
+        Some(value) => crate::support::collection::whole(&untraced, (bucket, key), value).await?,
         None => None,
     };
     let Some(value) = value else {
@@ -102,17 +108,17 @@ pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
             if let Some(revision) = revision {
                 shown["revision"] = revision.into();
             }
-            output::json(&shown)?;
+            traces.print_json(shown)?;
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Prints all values as JSON. Raw output can hold only one value, so it fails instead.
-fn show_siblings(args: &GetArgs, siblings: &Siblings) -> anyhow::Result<ExitCode> {
+fn show_siblings(args: &GetArgs, siblings: &Siblings, traces: Traces) -> anyhow::Result<ExitCode> {
     if args.output == Output::Json && args.file.is_none() {
         let values: Vec<_> = siblings.values.iter().map(to_json).collect();
-        output::json(&json!({
+        traces.print_json(json!({
             "key": Text::of(args.key.as_bytes()).text,
             "context": siblings.context,
             "siblings": values,

@@ -15,7 +15,8 @@ use torc_client::{Text, WriteOptions};
 
 use crate::support::args::{DataArgs, time_to_live};
 use crate::support::connect;
-use crate::support::output::{self, Output};
+use crate::support::output::Output;
+use crate::support::trace::Traces;
 use crate::support::writes::{
     AtomicArgs, WriteArgs, committed_json, unquoted, warn_superseded, write_options,
 };
@@ -45,6 +46,9 @@ pub(crate) struct PutArgs {
     write: WriteArgs,
     #[command(flatten)]
     atomic: AtomicArgs,
+    /// Show which replicas were asked and what each responded, on standard error or as `traces` in JSON
+    #[arg(long)]
+    trace: bool,
     /// Output format; json prints the version and the context, text prints nothing
     #[arg(long, value_enum, default_value_t)]
     output: Output,
@@ -58,7 +62,8 @@ pub(crate) async fn run(args: PutArgs) -> anyhow::Result<ExitCode> {
         (None, Some(value)) if value != OsStr::new("-") => Bytes::copy_from_slice(value.as_bytes()),
         _ => read_stdin()?,
     };
-    let client = connect::data(&args.data)?;
+    let mut client = connect::data(&args.data)?;
+    let traces = Traces::of(&mut client, args.trace);
     let options = WriteOptions {
         ttl: args.ttl,
         content_type: args.content_type,
@@ -74,7 +79,7 @@ pub(crate) async fn run(args: PutArgs) -> anyhow::Result<ExitCode> {
             client.put(bucket, key, value, &options).await?
         };
         if args.output == Output::Json {
-            output::json(&committed_json(&args.key, &committed))?;
+            traces.print_json(committed_json(&args.key, &committed))?;
         }
         return Ok(ExitCode::SUCCESS);
     }
@@ -83,7 +88,7 @@ pub(crate) async fn run(args: PutArgs) -> anyhow::Result<ExitCode> {
         .await?;
     warn_superseded(&written, &args.key);
     if args.output == Output::Json {
-        output::json(&json!({
+        traces.print_json(json!({
             "key": Text::of(args.key.as_bytes()).text,
             "etag": unquoted(written.etag.as_deref()),
             "context": written.context,

@@ -19,6 +19,7 @@ pub(crate) mod runtime;
 pub(crate) mod signals;
 pub(crate) mod text_reader;
 pub(crate) mod tokens;
+pub(crate) mod trace;
 pub(crate) mod transfer;
 pub(crate) mod writes;
 

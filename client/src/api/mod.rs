@@ -21,6 +21,7 @@ mod scans;
 mod snapshots;
 mod storage;
 mod sync;
+mod trace;
 
 pub use self::auth::*;
 pub use self::backups::*;
@@ -39,3 +40,4 @@ pub use self::scans::*;
 pub use self::snapshots::*;
 pub use self::storage::*;
 pub use self::sync::*;
+pub use self::trace::*;

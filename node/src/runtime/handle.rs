@@ -22,6 +22,7 @@ use super::values::Values;
 use crate::config::Settings;
 use crate::metrics::Metrics;
 use crate::monitor::Activity;
+use crate::trace::TracedOp;
 use crate::transport::Transport;
 
 /// Timeout for admin requests. The cluster state machine responds sooner, unless the node is stopping.
@@ -42,6 +43,7 @@ pub struct Submission {
     pub received: Mono,
     pub(super) signals: Option<Arc<Signals>>,
     pub(super) token: Option<blake3::Hash>,
+    pub(super) trace: Option<TracedOp>,
 }
 
 /// The mailboxes of a node's tasks, and the status that they publish. Cheap to clone.
@@ -316,6 +318,7 @@ impl RuntimeHandle {
         };
         let left = Duration::from_micros(request.deadline.since(self.mono()));
         let submission = Submission {
+            trace: TracedOp::begin(&request.op),
             request,
             reply,
             received,
@@ -364,6 +367,7 @@ impl RuntimeHandle {
                 received,
                 signals: None,
                 token: None,
+                trace: None,
             });
             answer
         };

@@ -19,6 +19,7 @@ use torc_protocol::cluster_admin::{Obstacles, Progress};
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::program::Evaluation;
 use torc_protocol::io::refusals::Refusals;
+use torc_protocol::io::trace::TraceEvent;
 use torc_protocol::record::Record;
 use torc_protocol::shard::Shard;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
@@ -36,6 +37,7 @@ use crate::runtime::activity::ReplyContext;
 use crate::runtime::peer_queue::{PeerBatch, PeerSender};
 use crate::runtime::{RuntimeHandle, Submission};
 use crate::scheduling::yield_to_others;
+use crate::trace::TracedOp;
 use crate::transport::{Transport, payload_len};
 
 /// Maximum inputs per queue in one turn.
@@ -132,6 +134,7 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         shard,
         tools,
         waiting: HashMap::new(),
+        traces: HashMap::new(),
         context: ReplyContext::default(),
         write_refused: false,
         next_request: 0,
@@ -248,6 +251,8 @@ struct Task {
     shard: Shard,
     tools: ShardDependencies,
     waiting: HashMap<RequestId, Waiting>,
+    /// The traces that have not ended. One can outlast its reply.
+    traces: HashMap<RequestId, TracedOp>,
     context: ReplyContext,
     /// This shard has set `State::write_refused`.
     write_refused: bool,
@@ -384,6 +389,10 @@ impl Task {
                     .stopwatch(&submission.request, submission.received),
             },
         );
+        if let Some(trace) = submission.trace {
+            self.shard.trace(id, &submission.request);
+            self.traces.insert(id, trace);
+        }
         self.handle(now, Input::Client(id, submission.request));
     }
 
@@ -395,6 +404,20 @@ impl Task {
             self.shard.handle(now, input);
         } else {
             self.shard.handle_over_budget(now, input);
+        }
+        if !self.traces.is_empty() {
+            self.record_traces();
+        }
+    }
+
+    #[cold]
+    fn record_traces(&mut self) {
+        while let Some((id, event)) = self.shard.next_trace_event() {
+            if event == TraceEvent::Ended {
+                self.traces.remove(&id);
+            } else if let Some(trace) = self.traces.get(&id) {
+                trace.record(event);
+            }
         }
     }
 
@@ -447,7 +470,14 @@ impl Task {
                 }
             }
             Output::Step(id, request) => {
-                let (step, mail) = ((self.tools.run_step)(*request), self.tools.mail.clone());
+                let (mut step, mail) = ((self.tools.run_step)(*request), self.tools.mail.clone());
+                if let Some(trace) = self
+                    .shard
+                    .traced_request(id)
+                    .and_then(|it| self.traces.get(&it))
+                {
+                    step = Box::pin(trace.recording().scope(step));
+                }
                 tokio::spawn(async move {
                     // A shard exits only when the node stops.
                     let _ = mail.send(Mail::Control(Input::StepDone(id, step.await)));
@@ -456,6 +486,9 @@ impl Task {
             Output::Evaluate(mut evaluation) if evaluation.work() <= INLINE_WORK_MAX => {
                 evaluation.run();
                 self.shard.handle(now, Input::Evaluated(evaluation));
+                if !self.traces.is_empty() {
+                    self.record_traces();
+                }
             }
             Output::Evaluate(evaluation) => {
                 let (running, mail) = ((self.tools.evaluate)(evaluation), self.tools.mail.clone());

@@ -37,10 +37,13 @@ pub(crate) struct KeyQuery {
     pub(crate) if_missing: bool,
     pub(crate) cursor: Option<Cursor>,
     pub(crate) limit: Option<usize>,
+    pub(crate) trace: bool,
 }
 
 /// Parameters of `GET` and `HEAD`.
-pub(crate) const READ: &[&str] = &["r", "deadline", "wait", "snapshot", "cursor", "limit"];
+pub(crate) const READ: &[&str] = &[
+    "r", "deadline", "wait", "snapshot", "cursor", "limit", "trace",
+];
 /// Parameters of a batch.
 pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
 /// Parameters of `PUT`.
@@ -52,6 +55,7 @@ pub(crate) const PUT: &[&str] = &[
     "durability",
     "keep_ttl",
     "if_value",
+    "trace",
 ];
 /// Parameters of `POST` with `incr`.
 pub(crate) const INCR: &[&str] = &[
@@ -65,6 +69,7 @@ pub(crate) const INCR: &[&str] = &[
     "if_value",
     "min",
     "max",
+    "trace",
 ];
 /// Parameters of `POST` with `expire`.
 pub(crate) const EXPIRE: &[&str] = &[
@@ -74,9 +79,10 @@ pub(crate) const EXPIRE: &[&str] = &[
     "deadline",
     "durability",
     "if_value",
+    "trace",
 ];
 /// Parameters of `DELETE`.
-pub(crate) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability", "if_value"];
+pub(crate) const DELETE: &[&str] = &["w", "sloppy", "deadline", "durability", "if_value", "trace"];
 
 impl KeyQuery {
     /// Reads the parameters, of which those in `known` are allowed.
@@ -106,6 +112,7 @@ impl KeyQuery {
                 "deadline" => parsed.deadline = Some(deadline(value)?),
                 "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
                 "if_missing" => parsed.if_missing = boolean(name, value)?,
+                "trace" => parsed.trace = boolean(name, value)?,
                 "cursor" => {
                     parsed.cursor = Some(Cursor::parse(value).ok_or_else(Problem::bad_cursor)?);
                 }
@@ -123,6 +130,10 @@ impl KeyQuery {
         check_bounds(parsed.incr)?;
         if parsed.snapshot.is_some() && parsed.wait.is_some() {
             return Err(Problem::not_with_snapshot("`wait`"));
+        }
+        if parsed.trace && (parsed.snapshot.is_some() || parsed.wait.is_some()) {
+            let expected = "false, because a read with `wait` or `snapshot` cannot be traced";
+            return Err(Problem::bad_parameter("trace", "true", expected));
         }
         Ok(parsed)
     }

@@ -35,6 +35,7 @@ use crate::http::render::siblings;
 use crate::service::keys::{
     Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
 };
+use crate::trace;
 
 /// The default `limit` of a collection's items.
 const ITEMS_DEFAULT: usize = 1_000;
@@ -123,7 +124,7 @@ impl KeyRequest {
 /// `ETag`, `Last-Modified`, `X-Torc-Context` and, if the value expires, `X-Torc-Expires` in milliseconds since 1970. A
 /// collection is returned as a JSON page of its items.
 #[utoipa::path(get, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::ReadQuorum, params::Wait, params::Items, params::Snapshot, params::ReadHeaders, params::Deadline),
+    params(params::ReadQuorum, params::Wait, params::Items, params::Snapshot, params::ReadHeaders, params::Deadline, params::Trace),
     responses(
         (status = 200, description = "The value", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
         (status = 206, description = "The requested range", content((Binary = "application/octet-stream"), (Binary = "*/*"))),
@@ -150,6 +151,9 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
             ReadFrom::Replicas(query.quorum),
         );
         let mut found = keys.get(request, bucket, key, from).await?;
+        if found.is_cached {
+            trace::mark("cache", "served by Redis");
+        }
         let items = target.items(call, &mut found).await?;
         return render(call, &target, (found, items), tags.as_ref(), None);
     };
@@ -171,7 +175,7 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
 
 /// Delete a key
 #[utoipa::path(delete, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline),
+    params(params::Write, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline, params::Trace),
     responses(
         (status = 204, description = "Deleted, whether or not it existed"),
         (status = 202, description = "Queued; `Location` is the URL of its status", body = api::QueuedWrite),
@@ -321,7 +325,7 @@ fn content_type(record: &Record) -> HeaderValue {
 ///
 /// The response has `ETag`, `X-Torc-Context`, and `X-Torc-Superseded: true` if a newer version already existed.
 #[utoipa::path(put, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline),
+    params(params::Write, params::Ttl, params::WriteHeaders, params::Conditions, params::IfValue, params::Deadline, params::Trace),
     request_body(content = Binary, content_type = "application/octet-stream", description = "Any `Content-Type` is accepted and stored"),
     responses(
         (status = 204, description = "Stored"),
@@ -376,7 +380,7 @@ pub(crate) async fn put(call: &Call<'_>, body: Incoming) -> Reply {
 /// In a `linearizable` bucket. With `incr`, an absent key counts as 0, and the counter keeps its expiry unless `ttl` is
 /// given without `keep_ttl`. With `expire`, the value stays and gets a new `ETag` and revision.
 #[utoipa::path(post, path = "/kv/{bucket}/{key}", tag = "keys",
-    params(params::Update, params::Ttl, params::Conditions, params::IfValue, params::Deadline),
+    params(params::Update, params::Ttl, params::Conditions, params::IfValue, params::Deadline, params::Trace),
     responses(
         (status = 200, description = "The counter's new value", body = String, content_type = "text/plain"),
         (status = 204, description = "The expiry was changed"),
@@ -450,7 +454,10 @@ async fn write(
             response.headers_mut().insert(CONTENT_TYPE, text);
             Ok(warned(target.stamped(response, &digest), warning))
         }
-        Ok(Written::Queued { digest, id }) => Ok(target.stamped(accepted(&id), &digest)),
+        Ok(Written::Queued { digest, id }) => {
+            trace::mark("queue", "confirmed by RabbitMQ");
+            Ok(target.stamped(accepted(&id), &digest))
+        }
         Err(KeyError::NotApplied(outcome @ Outcome::ConditionFailed(Some(digest)))) => Ok(target
             .stamped(
                 Problem::not_applied(outcome)

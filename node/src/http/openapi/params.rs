@@ -233,3 +233,10 @@ pub(crate) struct Batch {
     /// In an `lww` bucket: a put fails with 412 if its key has a value, and loses to any concurrent write.
     if_missing: Option<bool>,
 }
+
+#[derive(IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct Trace {
+    /// Add the response header `X-Torc-Trace`: JSON that shows which replicas were asked, and what each responded.
+    trace: Option<bool>,
+}

@@ -7,3 +7,4 @@ mod request_id;
 mod router;
 mod socket;
 mod tls;
+mod trace;

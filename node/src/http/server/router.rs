@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use torc_ring::config::DEFAULT_BUCKET;
 
 use super::request_id::RequestIds;
-use super::{access, cors};
+use super::{access, cors, trace};
 use crate::config::parse_duration;
 use crate::http::audit;
 use crate::http::context::{Call, Guard, KnownHeaders, Side};
@@ -36,6 +36,7 @@ const LOG_TARGET: &str = "torc_node::http::router";
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const REGION: HeaderName = HeaderName::from_static("x-torc-region");
+const TRACE: HeaderName = HeaderName::from_static("x-torc-trace");
 /// Requests slower than this are logged.
 const SLOW: Duration = Duration::from_secs(1);
 /// Rate limit for per-request warnings.
@@ -98,17 +99,22 @@ pub(super) async fn serve(
         guard.charge_to(&bucket);
     }
     let heads = KnownHeaders::scan(&parts.headers);
-    let trace = router.ids.of(&heads);
     let call = Call {
         side,
         guard: &guard,
         parts: &parts,
+        trace: router.ids.of(&heads),
         heads,
         audit_subject: OnceLock::new(),
-        trace: trace.clone(),
     };
     let has_body = !body.is_end_stream();
-    let mut done = dispatch(&router, &call, resource, body).await;
+    let recording = resource
+        .filter(|_| touches_keys)
+        .and_then(|_| trace::begin(&call, started));
+    let mut done = match recording.clone() {
+        None => dispatch(&router, &call, resource, body).await,
+        Some(it) => Box::pin(it.scope(dispatch(&router, &call, resource, body))).await,
+    };
     if has_body && !guard.body_read.load(Ordering::Relaxed) {
         // Let hyper drain the dropped body or give up on the connection. The response only gets `Connection: close` if
         // that happens first; otherwise a proxy may send another client's request on this connection.
@@ -127,17 +133,7 @@ pub(super) async fn serve(
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
             refused.into_compatible_response().map(Body::full)
         }
-        Err(mut refused) => {
-            if (side == Side::Data || touches_keys) && !parts.method.is_safe() {
-                if touches_keys && may_be_retry(&call) {
-                    refused.ensure_keyed_outcome();
-                } else {
-                    refused.ensure_outcome();
-                }
-            }
-            tracing::debug!(target: LOG_TARGET, request_id = %Text(&trace), kind = refused.kind, detail = %refused.detail, "request refused");
-            refused.into_response().map(Body::full)
-        }
+        Err(refused) => problem_response(&call, refused, touches_keys),
     };
     if touches_keys {
         let has_content = response.status() != StatusCode::NO_CONTENT;
@@ -147,7 +143,7 @@ pub(super) async fn serve(
     if parts.method == Method::HEAD {
         response = without_body(response);
     }
-    if let Ok(id) = HeaderValue::from_maybe_shared(trace.clone()) {
+    if let Ok(id) = HeaderValue::from_maybe_shared(call.trace.clone()) {
         response.headers_mut().insert(REQUEST_ID, id);
     }
     if let Some(region) = router.region() {
@@ -166,7 +162,25 @@ pub(super) async fn serve(
         metrics.on_other_request(counts, method, code, took);
     }
     log(&router, &call, status, took, watching);
+    if let Some(recording) = recording
+        && let Some(value) = Box::pin(trace::finish(&call, &recording, status)).await
+    {
+        response.headers_mut().insert(TRACE, value);
+    }
     response.map(|body| body.guarded(guard))
+}
+
+/// Renders a refusal. That of a write states its outcome.
+fn problem_response(call: &Call<'_>, mut refused: Refused, touches_keys: bool) -> Response<Body> {
+    if (call.side == Side::Data || touches_keys) && !call.parts.method.is_safe() {
+        if touches_keys && may_be_retry(call) {
+            refused.ensure_keyed_outcome();
+        } else {
+            refused.ensure_outcome();
+        }
+    }
+    tracing::debug!(target: LOG_TARGET, request_id = %Text(&call.trace), kind = refused.kind, detail = %refused.detail, "request refused");
+    refused.into_response().map(Body::full)
 }
 
 /// Returns the bucket that a key request names. The legacy API uses the default one.

@@ -114,6 +114,8 @@ pub struct Settings {
     pub cache: Option<Cache>,
     /// The write queue, if there is one.
     pub queue: Option<Queue>,
+    /// The export of traces, if it is enabled.
+    pub otlp: Option<Otlp>,
 }
 
 impl Settings {
@@ -233,4 +235,17 @@ pub struct Storage {
     pub write_buffer_grows: bool,
     /// Free space below which writes are refused, in bytes.
     pub reserve: u64,
+}
+
+/// The export of traces to an OpenTelemetry collector.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Otlp {
+    /// The collector's OTLP/HTTP URL.
+    pub endpoint: String,
+    /// CA certificates to trust instead of the system's.
+    pub ca: Option<PathBuf>,
+    /// The share of requests without a `traceparent` that are exported, in millionths.
+    pub sample_millionths: u32,
+    /// Maximum number of traces per second.
+    pub rate: u64,
 }

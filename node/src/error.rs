@@ -30,6 +30,9 @@ pub enum NodeError {
     /// The admin token file is unusable.
     #[error("--admin-token-file: {0}")]
     AdminToken(String),
+    /// The export of traces cannot start.
+    #[error("cannot export traces with these `otlp` settings: {0}")]
+    Otlp(String),
     /// The peer transport failed.
     #[error(transparent)]
     Transport(#[from] TransportError),

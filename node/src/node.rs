@@ -129,6 +129,7 @@ pub async fn run(
         RuntimeHandle::with_tasks(Arc::clone(&settings), metrics, node, mailboxes, Some(parts));
     let (side, _stop_side) = side::start_with(&settings, &runtime, &store, &committer).await?;
     let handle = Handle::with_runtime(runtime, Some(side));
+    handle.start_trace_exporter().map_err(NodeError::Otlp)?;
 
     let bounds = own_bounds(&store)?;
     let now = handle.now();

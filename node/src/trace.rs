@@ -3,6 +3,8 @@
 //! A front end runs a request inside [`Recording::scope`]. The operations that the request's task sends to shards then
 //! report their events to that recording, which renders them as a timeline.
 
+mod collector;
+pub(crate) mod otlp;
 mod timeline;
 
 use std::sync::Arc;

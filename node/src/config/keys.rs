@@ -209,6 +209,16 @@ keys! {
     /// Origins whose web pages may use the API; `*` allows all. Default: none.
     CORS_ORIGINS: OptionalKey<Vec<String>> = ("cors.origins", kind::ORIGINS, "[\"https://app.example\"]");
 
+    /// URL of an OpenTelemetry collector that receives traces over OTLP/HTTP. `/v1/traces` is added if it is missing.
+    /// Default: none, which disables the export.
+    OTLP_ENDPOINT: OptionalKey<String> = ("otlp.endpoint", kind::HTTP_URL, "\"http://127.0.0.1:4318\"");
+    /// Share of requests to export, from 0 to 1. A request with a `traceparent` follows its caller's decision instead.
+    OTLP_SAMPLE: Key<u32> = ("otlp.sample", kind::MILLIONTHS, "0.01");
+    /// Maximum traces per second that this node exports, whatever its callers ask for.
+    OTLP_RATE: Key<u64> = ("otlp.rate", Number(1..=10_000), "500");
+    /// CA certificates to trust for an https:// endpoint, instead of the system's.
+    OTLP_CA: OptionalKey<PathBuf> = ("otlp.ca", kind::PATH, "\"collector-ca.pem\"");
+
     /// Address of a single Redis server to use as the read cache, with a database of its own. For Sentinel, set
     /// `cache.sentinels` instead. If neither is set, the cache is disabled.
     CACHE_REDIS: OptionalKey<String> = ("cache.redis", kind::HOST_PORT, "\"127.0.0.1:6379\"");

@@ -18,6 +18,7 @@ const LIST_MAX: usize = 100;
 pub(super) enum Raw {
     Text(String),
     Integer(i64),
+    Fraction(f64),
     Flag(bool),
     List(Vec<String>),
     Other(&'static str),
@@ -136,6 +137,26 @@ pub(super) const FLAG: Plain<bool> = Plain {
         Raw::Flag(flag) => Some(*flag),
         _ => raw.text()?.parse().ok(),
     },
+};
+
+/// A fraction, read as millionths.
+pub(super) const MILLIONTHS: Plain<u32> = Plain {
+    expected: "a number from 0 to 1, such as 0.01",
+    parse: |raw| {
+        let fraction = match raw {
+            Raw::Fraction(fraction) => *fraction,
+            Raw::Integer(integer) => *integer as f64,
+            _ => raw.text()?.parse().ok()?,
+        };
+        (0.0..=1.0)
+            .contains(&fraction)
+            .then(|| (fraction * 1e6).round() as u32)
+    },
+};
+
+pub(super) const HTTP_URL: Plain<String> = Plain {
+    expected: "an http:// or https:// URL without a user or a query, such as \"http://127.0.0.1:4318\"",
+    parse: |raw| raw.text_if(is_http_url),
 };
 
 /// An integer.
@@ -275,4 +296,15 @@ fn is_origin(text: &str) -> bool {
         || text
             .split_once("://")
             .is_some_and(|(scheme, host)| is_name(scheme) && is_name(host))
+}
+
+fn is_http_url(text: &str) -> bool {
+    let Some(("http" | "https", rest)) = text.split_once("://") else {
+        return false;
+    };
+    let authority = rest.split('/').next().unwrap_or_default();
+    (is_host_port(authority) || is_host_port(&format!("{authority}:80")))
+        && rest
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b"/.-_~%:[]".contains(&b))
 }

@@ -272,9 +272,23 @@ impl Layers {
             },
             cache: self.cache()?,
             queue: self.queue()?,
+            otlp: self.otlp()?,
         };
         self.check(&settings)?;
         Ok(settings)
+    }
+
+    fn otlp(&self) -> Result<Option<super::Otlp>, SettingsError> {
+        let ca = self.optional(&keys::OTLP_CA)?;
+        let (sample_millionths, rate) =
+            (self.get(&keys::OTLP_SAMPLE)?, self.get(&keys::OTLP_RATE)?);
+        let endpoint = self.optional(&keys::OTLP_ENDPOINT)?;
+        Ok(endpoint.map(|endpoint| super::Otlp {
+            endpoint,
+            ca,
+            sample_millionths,
+            rate,
+        }))
     }
 
     /// Checks constraints between keys.
@@ -411,7 +425,7 @@ fn raw(value: &Spanned<DeValue<'_>>) -> Raw {
             .collect::<Option<Vec<_>>>()
             .map_or(Raw::Other("a list with non-string items"), Raw::List),
         DeValue::Table(_) => Raw::Other("a section"),
-        DeValue::Float(_) => Raw::Other("a fractional number"),
+        DeValue::Float(number) => Raw::Fraction(number.as_str().parse().unwrap_or(f64::NAN)),
         DeValue::Datetime(_) => Raw::Other("a date"),
     }
 }
@@ -437,6 +451,7 @@ fn parse<T, const HAS_DEFAULT: bool>(
         given: match raw {
             Raw::Text(text) => format!("\"{}\"", shown(text)),
             Raw::Integer(integer) => integer.to_string(),
+            Raw::Fraction(number) => format!("{number:?}"),
             Raw::Flag(flag) => flag.to_string(),
             Raw::List(list) => shown(&format!("{list:?}")),
             Raw::Other(what) => (*what).to_owned(),

@@ -257,7 +257,17 @@ fn bad_value_error_has_key_origin_and_range() {
             "line 1: weight = 0 is not an integer from 1 to 10000",
         ),
         ("weight = \"many\"", "weight = \"many\" is not an integer"),
-        ("weight = 1.5", "weight = a fractional number is not"),
+        ("weight = 1.5", "weight = 1.5 is not an integer"),
+        ("otlp.sample = 1.5", "1.5 is not a number from 0 to 1"),
+        ("otlp.sample = nan", "is not a number from 0 to 1"),
+        (
+            "otlp.endpoint = \"collector:4318\"",
+            "is not an http:// or https:// URL",
+        ),
+        (
+            "otlp.endpoint = \"http://collector:99999\"",
+            "is not an http:// or https:// URL",
+        ),
         ("weight = -1", "weight = -1 is not"),
         ("name = \"a b\"", "name = \"a b\" is not a name"),
         ("name = 3", "name = 3 is not a name"),

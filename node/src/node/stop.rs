@@ -86,6 +86,9 @@ impl Stopping {
         if let Ok(Err(error)) = closed {
             warn!(%error, "failed to close the store cleanly; it will recover at the next start");
         }
+        if let Some(exporter) = self.handle.trace_exporter() {
+            exporter.stop().await;
+        }
         info!("stopped");
     }
 }

@@ -29,7 +29,7 @@ pub(crate) mod upgrade;
 pub(crate) mod views;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
@@ -50,6 +50,7 @@ use crate::metrics::Metrics;
 use crate::runtime::{Parts, RuntimeHandle, Submission};
 use crate::side::Side;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
+use crate::trace::otlp::Exporter;
 
 /// A node's services: its runtime together with its side services. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -61,6 +62,7 @@ struct Services {
     config_changes: ChangeQueue,
     keys: Keys,
     plans: Plans,
+    trace_exporter: OnceLock<Exporter>,
 }
 
 /// Defines methods that call the runtime's methods of the same name.
@@ -92,11 +94,25 @@ impl Handle {
             config_changes: ChangeQueue::default(),
             keys: Keys::new(runtime, side),
             plans: Plans::default(),
+            trace_exporter: OnceLock::new(),
         }))
     }
 
     pub(crate) fn keys(&self) -> &Keys {
         &self.0.keys
+    }
+
+    /// Starts the export of traces, if the settings enable it.
+    pub(crate) fn start_trace_exporter(&self) -> Result<(), String> {
+        if let Some(otlp) = &self.settings().otlp {
+            let exporter = Exporter::start(self.settings(), otlp).map_err(|it| it.to_string())?;
+            self.0.trace_exporter.get_or_init(|| exporter);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn trace_exporter(&self) -> Option<&Exporter> {
+        self.0.trace_exporter.get()
     }
 
     /// Returns a handle of the runtime alone.

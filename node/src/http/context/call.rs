@@ -17,6 +17,7 @@ use crate::memory_budget::Share;
 use crate::service::auth::{Caller, Denial};
 use crate::service::keys::{Access, KeyError, OpenBucket, Request, Slot};
 use crate::service::{Handle, Keys, Requester};
+use crate::trace::otlp::RequestSpan;
 
 /// A longer deadline has no effect: a config change times out sooner.
 const CONFIG_DEADLINE_MAX: Duration = Duration::from_secs(60);
@@ -44,6 +45,8 @@ pub(crate) struct Guard {
     pub(crate) has_keyed_line: AtomicBool,
     /// An admin request's JSON body.
     pub(crate) document: OnceLock<Document>,
+    /// Set if the request's trace is exported.
+    pub(crate) span: OnceLock<Box<RequestSpan>>,
 }
 
 impl Guard {
@@ -58,6 +61,7 @@ impl Guard {
             body_read: AtomicBool::new(false),
             has_keyed_line: AtomicBool::new(false),
             document: OnceLock::new(),
+            span: OnceLock::new(),
         }
     }
 

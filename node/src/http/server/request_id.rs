@@ -72,6 +72,13 @@ fn trace_id(value: &[u8]) -> Option<&[u8]> {
     (lengths && plain && ends && set && version != b"ff").then_some(trace)
 }
 
+/// Returns whether the caller records its trace; `None` if the `traceparent` is invalid.
+pub(super) fn is_sampled(traceparent: &[u8]) -> Option<bool> {
+    trace_id(traceparent)?;
+    let flags = traceparent.split(|&b| b == b'-').nth(3)?;
+    Some(char::from(*flags.last()?).to_digit(16)? & 1 == 1)
+}
+
 #[cfg(test)]
 mod tests {
     use http::HeaderMap;

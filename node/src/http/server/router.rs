@@ -110,7 +110,7 @@ pub(super) async fn serve(
     let has_body = !body.is_end_stream();
     let recording = resource
         .filter(|_| touches_keys)
-        .and_then(|_| trace::begin(&call, started));
+        .and_then(|found| trace::begin(&call, found, started));
     let mut done = match recording.clone() {
         None => dispatch(&router, &call, resource, body).await,
         Some(it) => Box::pin(it.scope(dispatch(&router, &call, resource, body))).await,

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use http::{HeaderValue, StatusCode};
 use torc_client::api::Trace;
 
-use super::access;
+use super::{access, request_id};
 use crate::config::parse_duration;
 use crate::http::context::Call;
 use crate::http::extract::{headers, query};
+use crate::http::routes::route::Resource;
 use crate::trace::{Recording, WAIT_MAX};
 
 /// Maximum size of `X-Torc-Trace`. By default, Nginx allows 4 KiB for all headers of a response.
@@ -24,8 +25,49 @@ fn is_requested(call: &Call<'_>) -> bool {
 }
 
 /// Starts the trace of a key request, if it has one.
-pub(super) fn begin(call: &Call<'_>, started: Instant) -> Option<Arc<Recording>> {
-    is_requested(call).then(|| Recording::new(started))
+pub(super) fn begin(
+    call: &Call<'_>,
+    resource: &Resource,
+    started: Instant,
+) -> Option<Arc<Recording>> {
+    let is_requested = is_requested(call);
+    begin_export(call, resource, started, is_requested)
+        .or_else(|| is_requested.then(|| Recording::new(started)))
+}
+
+/// Starts the request's span if it is sampled.
+fn begin_export(
+    call: &Call<'_>,
+    resource: &Resource,
+    started: Instant,
+    is_requested: bool,
+) -> Option<Arc<Recording>> {
+    let exporter = call.handle().trace_exporter()?;
+    let (method, headers) = (&call.parts.method, &call.parts.headers);
+    let route = resource.route(method)?;
+    // A client without a token must not use up the rate.
+    call.guard.caller.authenticate().ok()?;
+    let of_caller = || request_id::is_sampled(call.heads.traceparent?.as_bytes());
+    if !exporter.sample(is_requested.then_some(true).or_else(of_caller)) {
+        return None;
+    }
+    let (recording, view) = (Recording::new(started), call.view().ok()?);
+    let path = call.parts.uri.path().strip_prefix("/kv/");
+    let bucket = path
+        .and_then(|it| it.split('/').next())
+        .filter(|it| view.config.bucket(it).is_some());
+    let span = exporter.begin(
+        (method, &route.template),
+        headers,
+        Arc::clone(&recording),
+        view,
+    );
+    span.set("torc.request_id", &String::from_utf8_lossy(&call.trace));
+    if let Some(bucket) = bucket {
+        span.set("torc.bucket", bucket);
+    }
+    call.guard.span.get_or_init(|| Box::new(span));
+    Some(recording)
 }
 
 /// Records the response. Returns `X-Torc-Trace` if the client asked for it, after a wait for slow replicas.
@@ -35,6 +77,9 @@ pub(super) async fn finish(
     status: StatusCode,
 ) -> Option<HeaderValue> {
     recording.mark("reply", &status.to_string(), status.is_server_error());
+    if let Some(span) = call.guard.span.get() {
+        span.on_response(status);
+    }
     if !is_requested(call) || matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
         return None;
     }

@@ -307,7 +307,7 @@ pub(crate) async fn put_bucket(
         .extend(crate::regions::consensus_warning(&bucket));
     details
         .warnings
-        .extend(quorums::excess_warning(&bucket, bucket.w).map(str::to_owned));
+        .extend(quorums::excess_warning(&bucket, "w", bucket.w));
     let moved = config
         .bucket(&name)
         .and_then(|before| quorums::compare(before, &bucket));

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http::request::Parts;
 use torc_client::api::Finding;
 use torc_protocol::shard_io::View;
+use torc_ring::Quorum;
 use torc_ring::auth::Role;
 
 use super::conn::Conn;
@@ -101,6 +102,8 @@ pub(crate) struct Call<'a> {
     pub(crate) heads: KnownHeaders<'a>,
     /// The subject of an admin action, if its path does not name it.
     pub(crate) audit_subject: OnceLock<String>,
+    /// Set if fewer replicas count than the request names.
+    pub(crate) quorum_warning: OnceLock<String>,
     /// Request id for logs.
     pub(crate) trace: Bytes,
 }
@@ -120,6 +123,20 @@ impl Call<'_> {
             Access::Read
         } else {
             Access::Write
+        }
+    }
+
+    /// Makes the response warn if fewer replicas count than this quorum names. The first warning is kept.
+    pub(crate) fn warn_of_quorum(
+        &self,
+        bucket: &OpenBucket,
+        access: Access,
+        quorum: Option<Quorum>,
+    ) {
+        if self.quorum_warning.get().is_none()
+            && let Some(text) = bucket.quorum_warning(access, quorum)
+        {
+            self.quorum_warning.get_or_init(|| text);
         }
     }
 

@@ -50,11 +50,12 @@ pub(crate) enum Operation {
 }
 
 impl Operation {
-    pub(crate) fn warning(&self) -> Option<String> {
-        let Self::Write(write) = self else {
-            return None;
-        };
-        write.warning()
+    /// Returns the line's `r` or `w`.
+    pub(crate) fn quorum(&self) -> Option<Quorum> {
+        match self {
+            Self::Read { quorum, .. } => *quorum,
+            Self::Write(write) => write.w(),
+        }
     }
 
     /// Returns the value of a put; otherwise nothing.

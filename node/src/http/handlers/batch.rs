@@ -32,7 +32,6 @@ use crate::http::extract::{body, headers};
 use crate::http::openapi::{Binary, params};
 use crate::http::render::body::Body;
 use crate::http::render::lines::{failed, tagged, value_line, with_key, with_texts};
-use crate::http::render::listing::warned;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::siblings;
 use crate::memory_budget::{self, Share};
@@ -112,6 +111,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             .map_err(Refused::from)
             .inspect_err(|problem| audit::denial(call, problem))
             .map_err(|problem| with_outcome(problem, operation.has_idempotency_key()))?;
+        call.warn_of_quorum(&bucket, operation.access(), operation.quorum());
         match operation {
             Operation::Write(_) if query.snapshot.is_some() => {
                 Err(Problem::not_with_snapshot("a write"))
@@ -152,7 +152,6 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
         },
         _memory: (text.clone(), share),
     };
-    let warning = planned.iter().flatten().find_map(Operation::warning);
     let chunks = common::chunks(run(Arc::new(worker), planned));
     let mut response = Response::new(Body::results(chunks));
     response
@@ -161,7 +160,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     response
         .headers_mut()
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
-    Ok(warned(response, warning))
+    Ok(response)
 }
 
 /// The operation of a line, or the reason to refuse it.

@@ -28,7 +28,6 @@ use crate::http::render::body::Body;
 use crate::http::render::header_values::{
     self, HeaderBuffer, RESPOND_ASYNC, SUPERSEDED, etag_header,
 };
-use crate::http::render::listing::warned;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, no_content, reserve};
 use crate::http::render::siblings;
@@ -63,6 +62,7 @@ impl KeyRequest {
         let mut timeout = headers::timeout(call, query.deadline)?;
         let bucket = call.keys().await_bucket(&path.bucket, &mut timeout).await?;
         bucket.check_quorum(call.access(), query.quorum)?;
+        call.warn_of_quorum(&bucket, call.access(), query.quorum);
         Ok(Self {
             bucket: bucket.at(query.snapshot),
             // A plain copy would need a second allocation at its first clone.
@@ -438,7 +438,6 @@ async fn write(
     }
     let write = bucket.prepare(target.key.clone(), change, options)?;
     let request = call.request(target.timeout);
-    let warning = write.warning();
     match call.keys().write(request, bucket, write).await {
         Ok(Written::Stored { digest, superseded }) => {
             let mut response = target.stamped(no_content(), &digest);
@@ -446,13 +445,13 @@ async fn write(
                 let yes = HeaderValue::from_static("true");
                 response.headers_mut().insert(SUPERSEDED, yes);
             }
-            Ok(warned(response, warning))
+            Ok(response)
         }
         Ok(Written::Counted { digest, value }) => {
             let mut response = Response::new(Body::full(value.to_string()));
             let text = HeaderValue::from_static("text/plain");
             response.headers_mut().insert(CONTENT_TYPE, text);
-            Ok(warned(target.stamped(response, &digest), warning))
+            Ok(target.stamped(response, &digest))
         }
         Ok(Written::Queued { digest, id }) => {
             trace::mark("queue", "confirmed by RabbitMQ");

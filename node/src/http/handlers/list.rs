@@ -135,10 +135,7 @@ pub(crate) async fn delete(call: &Call<'_>) -> Reply {
             .next
             .map(|position| cursor_text(bucket, false, &position)),
     });
-    let excess = bucket
-        .write_quorum_warning(listing.options.quorum)
-        .map(str::to_owned);
-    Ok(warned(response, listing.warning(call).or(excess)))
+    Ok(warned(response, listing.warning(call)))
 }
 
 /// The query parameters.
@@ -271,6 +268,7 @@ impl Listing {
         let (mut timeout, has_deadline) = headers::step_timeout(call, options.deadline)?;
         let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
         bucket.check_quorum(call.access(), options.quorum)?;
+        call.warn_of_quorum(&bucket, call.access(), options.quorum);
         Ok(Self {
             bucket: bucket.at(options.snapshot),
             options,

@@ -129,6 +129,7 @@ fn parse(
     for (index, op) in ops.into_iter().enumerate() {
         let authorized = || -> Result<_, Refused> {
             let (kind, operation) = parser.parse(&text.slice_ref(op))?;
+            call.warn_of_quorum(bucket, operation.access(), operation.quorum());
             let operation = match operation {
                 Operation::Read { key, condition, .. } if kind == Op::Check => {
                     TxnOperation::Check(key, condition)

@@ -17,7 +17,7 @@ use crate::service::views;
 /// Adds a warning to a response, as `X-Torc-Warning`.
 pub(crate) fn warned<B>(mut response: Response<B>, warning: Option<String>) -> Response<B> {
     if let Some(Ok(text)) = warning.map(HeaderValue::try_from) {
-        response.headers_mut().insert("x-torc-warning", text);
+        response.headers_mut().append("x-torc-warning", text);
     }
     response
 }

@@ -24,6 +24,7 @@ use crate::http::extract::secrets::Secrets;
 use crate::http::extract::{body, headers, legacy};
 use crate::http::render::body::Body;
 use crate::http::render::browser;
+use crate::http::render::listing::warned;
 use crate::http::render::problem::{Problem, Refused, TARGET_MAX};
 use crate::http::render::response::Reply;
 use crate::http::routes::ROUTES;
@@ -106,6 +107,7 @@ pub(super) async fn serve(
         trace: router.ids.of(&heads),
         heads,
         audit_subject: OnceLock::new(),
+        quorum_warning: OnceLock::new(),
     };
     let has_body = !body.is_end_stream();
     let recording = resource
@@ -138,6 +140,9 @@ pub(super) async fn serve(
     if touches_keys {
         let has_content = response.status() != StatusCode::NO_CONTENT;
         browser::sandbox(response.headers_mut(), has_content);
+    }
+    if let Some(text) = call.quorum_warning.get() {
+        response = warned(response, Some(text.clone()));
     }
     cors::share(&call, response.headers_mut());
     if parts.method == Method::HEAD {

@@ -188,10 +188,20 @@ impl OpenBucket {
         }
     }
 
-    /// Returns a warning if writes will wait for fewer replicas than the given `w`, or else the bucket's, says.
-    pub(crate) fn write_quorum_warning(&self, w: Option<Quorum>) -> Option<&'static str> {
-        let w = Some(w.unwrap_or(self.w)).filter(|w| *w != Quorum::Quorum)?;
-        quorums::excess_warning(self.view.bucket(self.id)?, w)
+    /// Returns a warning if a request waits for fewer replicas than the given quorum, or else the bucket's, names.
+    pub(crate) fn quorum_warning(&self, access: Access, given: Option<Quorum>) -> Option<String> {
+        let (name, quorum) = match access {
+            Access::Read => ("r", given.unwrap_or(self.r)),
+            Access::Write => ("w", given.unwrap_or(self.w)),
+        };
+        // The default is meant to adapt to a small cluster, and a majority read keeps its guarantee there.
+        let is_majority = matches!(quorum, Quorum::Quorum | Quorum::LOCAL);
+        if is_majority && (given.is_none() || access == Access::Read) {
+            return None;
+        }
+        let bucket = self.view.bucket(self.id)?;
+        quorums::shortage_warning(&self.view.ring, bucket, name, quorum)
+            .or_else(|| quorums::excess_warning(bucket, name, quorum))
     }
 
     /// Refuses an `r` or `w` below a majority, in any conflict mode.

@@ -93,7 +93,7 @@ pub(crate) struct Write {
     pub(super) plan: Plan,
     /// Whether a quota applies to it.
     pub(super) adds_data: bool,
-    warning: Option<&'static str>,
+    w: Option<Quorum>,
 }
 
 #[derive(Debug)]
@@ -131,9 +131,9 @@ impl Write {
         &self.key
     }
 
-    /// Returns a warning if it will wait for fewer replicas than its `w` says.
-    pub(crate) fn warning(&self) -> Option<String> {
-        self.warning.map(str::to_owned)
+    /// Returns the quorum that the client asked for.
+    pub(crate) fn w(&self) -> Option<Quorum> {
+        self.w
     }
 
     /// Returns the value of a put; otherwise nothing.
@@ -216,13 +216,13 @@ impl OpenBucket {
             return self.prepare_update(key, update_of(value), options);
         }
         self.check_options(&options)?;
-        let adds_data = value.is_some();
+        let (adds_data, w) = (value.is_some(), options.w);
         let plan = Plan::Blind(value, options);
         Ok(Write {
             key,
             plan,
             adds_data,
-            warning: None,
+            w,
         })
     }
 
@@ -244,7 +244,7 @@ impl OpenBucket {
             key,
             plan,
             adds_data,
-            warning: self.write_quorum_warning(options.w),
+            w: options.w,
         })
     }
 }

@@ -144,6 +144,13 @@ fn keys_pass_nginx_unchanged() {
             Request::get("/kv/default/a%2Fb?r=one").header("X-Request-Id", "from-the-client");
         let response = proxy.ask(&request);
         assert_eq!(response.header("x-request-id"), Some("from-the-client"));
+        let (id, zeros) = ("0af7651916cd43dd8448eb211c80319c", "0".repeat(32));
+        for (id, is_valid) in [(id, true), (&zeros, false)] {
+            let parent = format!("00-{id}-b7ad6b7169203331-01");
+            let response =
+                proxy.ask(&Request::get("/kv/default/a%2Fb").header("traceparent", &parent));
+            assert_eq!(response.header("x-request-id") == Some(id), is_valid);
+        }
         let missing = proxy.ask(&Request::get("/kv/default/nothing-here"));
         assert_eq!(missing.status, 404);
         missing.check_problem().expect("the node's own document");

@@ -347,7 +347,7 @@ impl Keys {
         &self,
         name: &str,
         timeout: &mut Duration,
-        has_setting: fn(&OpenBucket) -> bool,
+        has_setting: impl Fn(&OpenBucket) -> bool,
     ) -> Result<OpenBucket, KeyError> {
         const POLL_INTERVAL: Duration = Duration::from_millis(5);
         loop {

@@ -1,7 +1,6 @@
 //! The resource that a request names: the bucket in its path, or the cluster's config.
 
 use std::borrow::Cow;
-use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +12,6 @@ use super::query::{KeyQuery, no_parameters};
 use crate::http::context::Call;
 use crate::http::render::problem::{Problem, Refused};
 use crate::service::keys::OpenBucket;
-use crate::status::NotReady;
 
 /// Returns the bucket's name from the path `/kv/{bucket}{suffix}`.
 pub(crate) fn bucket_before<'a>(call: &'a Call<'_>, suffix: &str) -> Result<Cow<'a, str>, Refused> {
@@ -44,18 +42,32 @@ pub(crate) fn plain_view(call: &Call<'_>) -> Result<Arc<View>, Refused> {
     Ok(call.view()?)
 }
 
-/// Looks the bucket up, and checks that it is not a successor of the one that `bucket_id` names.
+/// Looks the bucket up, and checks that it is the one that `bucket_id` names.
 pub(crate) async fn open_bucket(
     call: &Call<'_>,
     name: &str,
     query: &KeyQuery,
     timeout: &mut Duration,
 ) -> Result<OpenBucket, Refused> {
-    let bucket = call.keys().await_bucket(name, timeout).await?;
-    match query.bucket_id.map(|id| id.cmp(&bucket.id().0)) {
-        Some(Ordering::Less) => Err(Problem::no_bucket(name)),
-        // Ids rise, so this node has yet to learn of the bucket.
-        Some(Ordering::Greater) => Err(Problem::not_ready(&NotReady::NoConfig)),
-        _ => Ok(bucket.at(query.snapshot)),
+    // Ids rise, so a higher one may belong to a config that this node is about to apply.
+    let is_known = |it: &OpenBucket| query.bucket_id.is_none_or(|id| id <= it.id().0);
+    let bucket = call
+        .keys()
+        .await_bucket_with(name, timeout, is_known)
+        .await?;
+    let Some(id) = query.bucket_id.filter(|id| *id != bucket.id().0) else {
+        return Ok(bucket.at(query.snapshot));
+    };
+    if !is_known(&bucket)
+        && let Err(reason) = call.handle().ready()
+    {
+        return Err(Problem::not_ready(&reason));
     }
+    let mut problem = Problem::no_bucket(name);
+    problem.detail = format!(
+        "bucket `{name}` with id {id} does not exist; the bucket of that name has id {}",
+        bucket.id().0
+    )
+    .into();
+    Err(problem)
 }

@@ -228,7 +228,7 @@ pub(crate) struct Slots {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Batch {
-    /// Respond 404 if the bucket with this id was deleted, even if another has its name.
+    /// Respond 404 unless the bucket has this id, for example because it was deleted and created again.
     bucket_id: Option<u32>,
     /// In an `lww` bucket: a put fails with 412 if its key has a value, and loses to any concurrent write.
     if_missing: Option<bool>,

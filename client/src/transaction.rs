@@ -94,7 +94,7 @@ impl Head {
     }
 
     fn writes(&self) -> bool {
-        !matches!(self.op.as_str(), "get" | "check")
+        !matches!(self.op.to_ascii_lowercase().as_str(), "get" | "check")
     }
 
     fn key(&self) -> Option<Bytes> {

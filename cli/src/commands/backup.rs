@@ -94,7 +94,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     encryption: EncryptionArgs,
     /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     r: Option<Quorum>,
     /// How long an unreadable bucket is retried before it is left out [default: 60s]
     #[arg(long, value_name = "TIME", value_parser = time)]

@@ -71,10 +71,10 @@ pub(crate) struct BucketSettings {
     replicas: Option<Replicas>,
     /// Replicas that a read waits for: one, quorum, all, local, each, or a number [default for a new bucket:
     /// quorum; in several regions local, unless linearizable]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     r: Option<Quorum>,
     /// Replicas that a write waits for [default for a new bucket: as for -r]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     w: Option<Quorum>,
     /// How concurrent writes are resolved: lww, siblings or linearizable
     #[arg(long, value_name = "MODE")]
@@ -296,7 +296,9 @@ fn update_of(settings: BucketSettings) -> anyhow::Result<BucketUpdate> {
             .conflict
             .map(|mode| parse_variant("--conflict", mode))
             .transpose()?,
-        ttl: settings.ttl.map(|ttl| (ttl != "none").then_some(ttl)),
+        ttl: settings
+            .ttl
+            .map(|ttl| (!ttl.eq_ignore_ascii_case("none")).then_some(ttl)),
         read_repair: settings
             .read_repair
             .map(|mode| parse_variant("--read-repair", mode))
@@ -315,7 +317,11 @@ fn update_of(settings: BucketSettings) -> anyhow::Result<BucketUpdate> {
 }
 
 /// Parses the name of an enum variant.
-fn parse_variant<T: serde::de::DeserializeOwned>(flag: &str, text: String) -> anyhow::Result<T> {
+fn parse_variant<T: serde::de::DeserializeOwned>(
+    flag: &str,
+    mut text: String,
+) -> anyhow::Result<T> {
+    text.make_ascii_lowercase();
     serde_json::from_value(text.into()).map_err(|error| anyhow::anyhow!("{flag}: {error}"))
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct ExportArgs {
     #[arg(long, value_name = "SIZE", value_parser = rate)]
     rate: Option<u64>,
     /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     r: Option<Quorum>,
     /// Read as of this snapshot, from `torc snapshot create` [default: a new one]
     #[arg(long, value_name = "ID", conflicts_with = "r")]

@@ -27,7 +27,7 @@ pub(crate) struct GetArgs {
     /// Key (arbitrary bytes)
     key: OsString,
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     pub(crate) r: Option<Quorum>,
     /// Read as of this snapshot, from `torc snapshot create`
     #[arg(long, value_name = "ID", conflicts_with = "r")]

@@ -42,7 +42,7 @@ pub(crate) struct ListArgs {
     #[arg(long, short = 'n', value_name = "COUNT")]
     limit: Option<usize>,
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     r: Option<Quorum>,
     /// Read as of this snapshot, from `torc snapshot create`
     #[arg(long, value_name = "ID", conflicts_with = "r")]

@@ -37,7 +37,7 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_enum, default_value_t)]
     etag: EtagKind,
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     r: Option<Quorum>,
     /// Output format; json prints one event per line
     #[arg(long, value_enum, default_value_t)]

@@ -58,3 +58,9 @@ pub(crate) fn time(text: &str) -> Result<Duration, &'static str> {
         .filter(|time| !time.is_zero())
         .ok_or("expected a positive duration with a unit, such as 250ms, 30s, 10m, 12h or 7d")
 }
+
+/// Parses a quorum in any letter case.
+pub(crate) fn quorum(text: &str) -> Result<torc_client::Quorum, String> {
+    let parsed = text.to_ascii_lowercase().parse::<torc_client::Quorum>();
+    parsed.map_err(|error| error.to_string())
+}

@@ -16,7 +16,7 @@ use crate::support::output;
 #[derive(Debug, Args)]
 pub(crate) struct WriteArgs {
     /// Replicas to wait for: one, quorum, all, local, each, or a number [default: the bucket's]
-    #[arg(short, value_name = "REPLICAS")]
+    #[arg(short, value_name = "REPLICAS", value_parser = crate::support::args::quorum)]
     pub(crate) w: Option<Quorum>,
     /// Use a sloppy quorum: the next nodes on the ring substitute for replicas that are down
     #[arg(long)]

@@ -134,18 +134,20 @@ pub struct BucketRequest {
     /// Replicas that a write waits for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub w: Option<QuorumSetting>,
-    /// How concurrent writes are resolved.
+    /// How concurrent writes are resolved: `lww`, `siblings` or `linearizable`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, pattern = "^(lww|siblings|linearizable)$")]
+    #[serde(default, deserialize_with = "in_any_case")]
+    #[schema(value_type = Option<String>)]
     pub conflict: Option<ConflictMode>,
     /// Default time to live, such as `7d`; `null` removes it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[serde(default, deserialize_with = "nullable")]
+    #[serde(default, deserialize_with = "text_or_seconds")]
     #[schema(value_type = Option<String>)]
     pub ttl: Option<Option<String>>,
-    /// The read repair mode.
+    /// The read repair mode: `blocking`, `async` or `off`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>, pattern = "^(blocking|async|off)$")]
+    #[serde(default, deserialize_with = "in_any_case")]
+    #[schema(value_type = Option<String>)]
     pub read_repair: Option<ReadRepair>,
     /// Whether other nodes substitute for replicas that are down (sloppy quorum).
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -222,6 +224,35 @@ pub(super) fn nullable<'de, D: serde::Deserializer<'de>>(
     Option::deserialize(from).map(Some)
 }
 
+fn in_any_case<'de, D: serde::Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Option<T>, D::Error> {
+    use serde::de::IntoDeserializer as _;
+
+    let word = Option::<String>::deserialize(from)?;
+    word.map(|it| T::deserialize(it.to_ascii_lowercase().into_deserializer()))
+        .transpose()
+}
+
+#[allow(clippy::option_option, reason = "`null` differs from an omitted field")]
+fn text_or_seconds<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> Result<Option<Option<String>>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "`ttl` must be a duration such as \"7d\", or a number of seconds"
+    )]
+    enum Input {
+        Text(String),
+        Seconds(f64),
+    }
+    Ok(Some(Option::deserialize(from)?.map(|input| match input {
+        Input::Text(text) => text,
+        Input::Seconds(seconds) => seconds.to_string(),
+    })))
+}
+
 fn object_or_text<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Option<Replicas>, D::Error> {
     #[derive(Deserialize)]
     #[serde(
@@ -255,7 +286,7 @@ impl TryFrom<QuorumSetting> for Quorum {
     fn try_from(setting: QuorumSetting) -> Result<Self, ConfigError> {
         match setting {
             QuorumSetting::Number(number) => number.to_string().parse(),
-            QuorumSetting::Word(word) => word.parse(),
+            QuorumSetting::Word(word) => word.to_ascii_lowercase().parse(),
         }
     }
 }

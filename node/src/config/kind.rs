@@ -135,7 +135,7 @@ pub(super) const FLAG: Plain<bool> = Plain {
     expected: "true or false",
     parse: |raw| match raw {
         Raw::Flag(flag) => Some(*flag),
-        _ => raw.text()?.parse().ok(),
+        _ => raw.text()?.to_ascii_lowercase().parse().ok(),
     },
 };
 
@@ -220,7 +220,7 @@ pub(super) struct AutoOrPower(pub(super) u64);
 impl Kind<usize> for AutoOrPower {
     fn parse(&self, raw: &Raw) -> Option<usize> {
         let count = match raw.text() {
-            Some("auto") => shards_auto().min(self.0),
+            Some(text) if text.eq_ignore_ascii_case("auto") => shards_auto().min(self.0),
             _ => raw.integer()?,
         };
         (count.is_power_of_two() && count <= self.0).then_some(count as usize)
@@ -231,12 +231,13 @@ impl Kind<usize> for AutoOrPower {
     }
 }
 
-/// One of these words.
+/// One of these words, in any letter case.
 pub(super) struct Word(pub(super) &'static [&'static str]);
 
 impl Kind<String> for Word {
     fn parse(&self, raw: &Raw) -> Option<String> {
-        raw.text_if(|text| self.0.contains(&text))
+        let word = raw.text()?.to_ascii_lowercase();
+        self.0.contains(&word.as_str()).then_some(word)
     }
 
     fn expected(&self) -> String {

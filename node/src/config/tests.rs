@@ -28,6 +28,15 @@ fn documented_defaults_equal_empty_config() {
 }
 
 #[test]
+fn words_may_have_any_letter_case() {
+    let mixed = "durability = \"OS\"\nshards = \"Auto\"\ntop = \"FALSE\"";
+    assert_eq!(
+        parse_config(mixed).expect("valid"),
+        parse_config(&mixed.to_lowercase()).expect("valid")
+    );
+}
+
+#[test]
 fn risky_settings_are_named() {
     let risks = |text: &str| parse_config(text).expect("valid").risks().join("\n");
     assert_eq!(risks(""), "");

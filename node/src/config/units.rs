@@ -34,11 +34,14 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     scaled(text, &TIMES).map(Duration::from_millis)
 }
 
-/// Parses a TTL of at least 1 ms: seconds (`60`), or numbers with units (`1h30m`).
+/// Parses a TTL of at least 1 ms: seconds (`60`, `1.5`), or numbers with units (`1h30m`).
 #[must_use]
 pub fn parse_ttl(text: &str) -> Option<Duration> {
     let ttl = match text.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) if text.bytes().all(|b| b.is_ascii_digit() || b == b'.') => {
+            Duration::try_from_secs_f64(text.parse().ok()?).ok()?
+        }
         // humantime would read `10M` as months.
         Err(_) => humantime::parse_duration(&text.to_ascii_lowercase()).ok()?,
     };

@@ -120,7 +120,7 @@ impl<'a> ParsedUpdate<'a> {
 
 /// Parses the setting `changes`; 0 turns it off.
 fn change_log_bytes(size: Option<&str>) -> Result<u64, Failure> {
-    let Some(size) = size.filter(|size| *size != "off") else {
+    let Some(size) = size.filter(|size| !size.eq_ignore_ascii_case("off")) else {
         return Ok(0);
     };
     parse_size(size)

@@ -35,7 +35,7 @@ const STEP_BYTES: usize = 16 << 20;
 
 /// Parses the setting `quota`; `None` removes it.
 pub(super) fn parse(size: Option<&str>) -> Result<Option<u64>, Failure> {
-    let Some(size) = size.filter(|size| *size != "off") else {
+    let Some(size) = size.filter(|size| !size.eq_ignore_ascii_case("off")) else {
         return Ok(None);
     };
     let invalid = || {

@@ -121,7 +121,7 @@ impl KeyQuery {
                     let invalid = |_| Problem::bad_parameter(name, value, "a bucket's id");
                     parsed.bucket_id = Some(value.parse().map_err(invalid)?);
                 }
-                "durability" if value == "fsync" => parsed.fsync = true,
+                "durability" if value.eq_ignore_ascii_case("fsync") => parsed.fsync = true,
                 "durability" => return Err(Problem::bad_parameter("durability", value, "fsync")),
                 _ => parsed.wait = Some(wait(value)?),
             }

@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use std::fmt;
 
 use serde::Deserialize;
-use serde::de::{Deserializer as _, IgnoredAny, SeqAccess, Visitor};
+use serde::de::{Deserializer, IgnoredAny, IntoDeserializer as _, SeqAccess, Visitor};
 use serde_json::Value as Json;
 use serde_json::value::RawValue;
 use torc_client::api::QuorumSetting;
@@ -23,6 +23,7 @@ const MESSAGE_LEN_MAX: usize = 400;
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Line<'a> {
+    #[serde(deserialize_with = "in_any_case")]
     pub(crate) op: Op,
     #[serde(borrow)]
     pub(crate) key: Cow<'a, str>,
@@ -90,6 +91,14 @@ pub(crate) enum Op {
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Encoding {
     Base64,
+}
+
+fn in_any_case<'de, D: Deserializer<'de>>(from: D) -> Result<Op, D::Error> {
+    let Text(mut word) = Text::deserialize(from)?;
+    if word.bytes().any(|b| b.is_ascii_uppercase()) {
+        word.to_mut().make_ascii_lowercase();
+    }
+    Op::deserialize(word.into_deserializer())
 }
 
 /// Parses one operation.

@@ -120,7 +120,7 @@ fn parse(request: api::ChangesRequest) -> Result<(Option<String>, ChangesQuery),
 fn parse_wait(wait: Json) -> Result<Duration, Refused> {
     let text = match wait {
         Json::String(text) => text,
-        Json::Number(seconds) if seconds.is_u64() => format!("{seconds}s"),
+        Json::Number(seconds) => format!("{}s", seconds.to_string().trim_end_matches(".0")),
         other => other.to_string(),
     };
     match text.as_str() {

@@ -63,7 +63,7 @@ pub(crate) struct Write {
     /// Whether other nodes may substitute for replicas that are down (sloppy quorum).
     sloppy: Option<bool>,
     /// `fsync`: each replica syncs its WAL before it acknowledges.
-    #[param(pattern = "^fsync$")]
+    #[param(pattern = "^[Ff][Ss][Yy][Nn][Cc]$")]
     durability: Option<String>,
 }
 

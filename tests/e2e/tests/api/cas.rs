@@ -326,3 +326,34 @@ fn write_quorum_above_a_majority_gets_a_warning() {
         }
     }
 }
+
+#[test]
+fn operations_and_settings_take_any_letter_case_and_fractional_seconds() {
+    let cluster = start(1);
+    let node = &cluster.nodes[0];
+    let settings = r#"{"conflict":"LWW","read_repair":"Async","w":"ONE","ttl":3600.0}"#;
+    let create = Request::put("/buckets/c", settings).header("content-type", "application/json");
+    assert_eq!(node.ask_admin(&create).expect("a response").status, 201);
+    let batch = |query: &str| {
+        post(&format!("/kv/b/_batch{query}"))
+            .header("content-type", "application/x-ndjson")
+            .body(r#"{"op":"PUT","key":"k","value":"v","ttl":3600.0}"#)
+    };
+    assert_eq!(expect(node, &batch(""), 200).json()["status"], 204);
+    assert!(
+        expect(node, &Request::get("/kv/b/k"), 200)
+            .header("x-torc-expires")
+            .is_some()
+    );
+    expect(
+        node,
+        &Request::put("/kv/b/k?ttl=1.5&durability=FSYNC", "v"),
+        204,
+    );
+    expect(node, &Request::put("/kv/b/k?ttl=0.0", "v"), 400);
+    let unknown = expect(node, &batch("?bucket_id=99"), 404).text();
+    assert!(
+        unknown.contains("bucket `b` with id 99 does not exist"),
+        "{unknown}"
+    );
+}

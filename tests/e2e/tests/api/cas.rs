@@ -298,8 +298,9 @@ fn a_command_and_its_children_stop_when_the_lease_is_lost() {
 }
 
 #[test]
-fn write_quorum_above_a_majority_gets_a_warning() {
+fn a_quorum_that_counts_fewer_replicas_than_it_names_gets_a_warning() {
     let cluster = start(1);
+    cluster.nodes[0].assert_command("bucket create single -n 1", 0, "");
     cluster.nodes[0].assert_command(
         "bucket create c --conflict linearizable -w all",
         0,
@@ -307,9 +308,10 @@ fn write_quorum_above_a_majority_gets_a_warning() {
     );
     for (bucket, w, warns) in [
         ("b", "all", true),
-        ("b", "quorum", false),
-        ("b", "each", false),
-        ("default", "all", false),
+        ("b", "quorum", true),
+        ("default", "3", true),
+        ("default", "one", false),
+        ("single", "all", false),
     ] {
         let put = Request::put(&format!("/kv/{bucket}/k?w={w}"), "v");
         let batch = post(&format!("/kv/{bucket}/_batch"))
@@ -324,6 +326,20 @@ fn write_quorum_above_a_majority_gets_a_warning() {
                 "{request:?}"
             );
         }
+    }
+    for (request, status, warns) in [
+        (Request::get("/kv/default/k?r=2"), 404, true),
+        (Request::put("/kv/default/k", "v"), 204, false),
+        (Request::get("/kv/default?r=all"), 200, true),
+        (Request::get("/kv/default?r=quorum"), 200, false),
+        (post("/kv/default/_get?r=3").body("k"), 200, true),
+    ] {
+        let response = expect(&cluster.nodes[0], &request, status);
+        assert_eq!(
+            response.header("x-torc-warning").is_some(),
+            warns,
+            "{request:?}"
+        );
     }
 }
 

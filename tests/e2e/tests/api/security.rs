@@ -52,6 +52,11 @@ fn commands_escape_the_text_of_other_clients() {
 }
 
 #[test]
+fn traces_show_repairs_and_hints_and_reach_a_collector() {
+    pytest("traces.py", "TestTraces", None);
+}
+
+#[test]
 fn the_python_wheel_works_against_a_secured_cluster() {
     if !lacks(&["curl"]) {
         pytest("python_client.py", "TestClient", None);

@@ -53,7 +53,7 @@ struct Item<'a> {
 /// array with one element for each key. The values follow it. Read a key singly if its element is `null`.
 #[utoipa::path(post, path = "/kv/{bucket}/_get", tag = "keys",
     params(params::ReadQuorum, params::Deadline),
-    request_body(content((String = "text/plain"))),
+    request_body(content((Binary = "application/octet-stream"), (String = "text/plain"))),
     responses(
         (status = 200, description = "A line of JSON, then the values", content((Binary = "application/octet-stream"))),
         (status = 404, description = "No such bucket"),

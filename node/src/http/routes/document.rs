@@ -123,6 +123,15 @@ fn path_parameter(name: &str) -> Value {
 
 /// Turns the `allOf` that `#[serde(flatten)]` produces into one object, so that generated clients get one class.
 fn flatten(schema: &Value, schemas: &Map<String, Value>) -> Value {
+    if let Some(variants) = schema["oneOf"].as_array() {
+        // Generators would name the one variant's inner objects twice.
+        if let [only] = &variants[..] {
+            return flatten(only, schemas);
+        }
+        let mut union = schema.clone();
+        union["oneOf"] = variants.iter().map(|it| flatten(it, schemas)).collect();
+        return union;
+    }
     let Some(parts) = schema["allOf"].as_array() else {
         return schema.clone();
     };

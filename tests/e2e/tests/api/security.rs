@@ -57,6 +57,11 @@ fn traces_show_repairs_and_hints_and_reach_a_collector() {
 }
 
 #[test]
+fn a_generated_client_calls_every_route() {
+    pytest("generated_client.py", "test_every_route", None);
+}
+
+#[test]
 fn the_python_wheel_works_against_a_secured_cluster() {
     if !lacks(&["curl"]) {
         pytest("python_client.py", "TestClient", None);

@@ -60,6 +60,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => cluster::cluster(call).await;
         Both, Monitor => cluster::status(call).await;
         Admin, Monitor => cluster::owners(call);
+        Admin, Monitor => cluster::partitions(call).await;
         Admin, Administer => cluster::verify(call).await;
         Admin, Monitor => cluster::agreement(call);
         Admin, Administer => cluster::repair(call);

@@ -14,6 +14,7 @@ pub(crate) mod keys;
 mod logins;
 pub(crate) mod monitor;
 mod outbox;
+pub(crate) mod partitions;
 pub(crate) mod plan_space;
 pub(crate) mod plans;
 mod quorums;

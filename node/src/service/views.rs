@@ -180,7 +180,7 @@ pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
     }
 }
 
-fn member(member: &Member, view: &View, state: &State) -> RingMember {
+pub(super) fn member(member: &Member, view: &View, state: &State) -> RingMember {
     let config = &view.config;
     let in_target = config
         .target

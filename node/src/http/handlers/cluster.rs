@@ -4,6 +4,7 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use serde_json::json;
 use torc_client::{Agreement, RingReport, StatusReport, VerifyView, api};
+use torc_ring::PartitionId;
 use torc_ring::config::{DEFAULT_BUCKET, is_bucket_name};
 
 use crate::http::context::Call;
@@ -14,6 +15,7 @@ use crate::http::render::body::Body;
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, json_status, json_with_regions, omit};
 use crate::service::keys::check_key;
+use crate::service::partitions::{PartitionTable, table};
 use crate::service::{monitor, views};
 
 /// Show the ring
@@ -43,6 +45,67 @@ pub(crate) fn owners(call: &Call<'_>) -> Reply {
     };
     let state = call.handle().state();
     Ok(json_response(&views::owners(&view, &state, bucket, &key)))
+}
+
+/// List the replicas of every partition
+#[utoipa::path(get, path = "/ring/partitions", tag = "cluster",
+    params(
+        ("bucket" = Option<String>, Query, pattern = "^[a-z0-9_-]{1,64}$", description = "Defaults to `default`."),
+        ("key" = Option<String>, Query, min_length = 1, max_length = 1024, description = "Selects this key's partition."),
+        ("partition" = Option<u16>, Query, description = "Selects this partition, instead of a key's."),
+    ),
+    responses(
+        (status = 200, description = "The replicas, and the selected partition's fallback replicas", body = PartitionTable),
+        (status = 404, description = "No such bucket"),
+    ),
+)]
+pub(crate) async fn partitions(call: &Call<'_>) -> Reply {
+    let (mut name, mut key, mut number) = (DEFAULT_BUCKET.to_owned(), None, None);
+    query::for_each_bytes(
+        call.parts.uri.query().unwrap_or(""),
+        &["bucket", "key", "partition"],
+        |parameter, value| {
+            match parameter {
+                "bucket" => name = String::from_utf8_lossy(value).into_owned(),
+                "key" => key = Some(Bytes::copy_from_slice(value)),
+                _ => number = Some(String::from_utf8_lossy(value).into_owned()),
+            }
+            Ok(())
+        },
+    )?;
+    if !is_bucket_name(&name) {
+        return Err(Problem::bad_bucket_name());
+    }
+    headers::require_accepts_json(call)?;
+    let view = call.view()?;
+    let Some(bucket) = view.config.bucket(&name).cloned() else {
+        return Err(Problem::no_bucket(&name));
+    };
+    let selected = match (key, number) {
+        (None, None) => None,
+        (Some(key), None) => {
+            check_key(&key)?;
+            let token = view.ring.token(bucket.id, &key);
+            Some((view.ring.partition(token), Some(token)))
+        }
+        (None, Some(number)) => {
+            let expected = "a whole number below the number of partitions";
+            let index = number.parse::<u16>().ok();
+            let index = index.filter(|&it| u32::from(it) < view.ring.partitions());
+            let index =
+                index.ok_or_else(|| Problem::bad_parameter("partition", &number, expected))?;
+            Some((PartitionId(index), None))
+        }
+        (Some(_), Some(number)) => {
+            let expected = "either `key` or `partition`";
+            return Err(Problem::bad_parameter("partition", &number, expected));
+        }
+    };
+    let state = call.handle().state();
+    // A ring can have 65,536 partitions.
+    let render = move || json_response(&table(&view, &state, &bucket, selected));
+    let response = tokio::task::spawn_blocking(render).await;
+    response.map_err(|_| Problem::internal())
 }
 
 /// Compare the replicas of a key

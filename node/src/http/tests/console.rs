@@ -162,6 +162,7 @@ async fn responses_have_required_openapi_fields() {
         (Side::Admin, "/ring/verify?key=k", "", "Verified"),
         (Side::Admin, "/ring/verify?key=k", "/owners/0", "Copy"),
         (Side::Admin, "/buckets/default", "", "Bucket"),
+        (Side::Admin, "/ring/partitions", "", "PartitionTable"),
         (Side::Admin, "/repair", "", "Agreement"),
         (Side::Admin, "/metrics/history", "", "MetricsHistory"),
         (Side::Admin, "/top", "", "Top"),

@@ -1,8 +1,10 @@
 // Requests to the node that serves the page.
 
 const TIMEOUT_MS = 15000;
-/** The token's name in session storage; docs.js reads it too. */
-export const TOKEN = "torc-token";
+/** The path under which a proxy serves the node, such as `/torc`; empty without one. */
+export const BASE = new URL("..", import.meta.url).pathname.slice(0, -1);
+/** The token's name in session storage. Other paths of this origin may be other clusters. */
+export const TOKEN = `torc-token${BASE}`;
 
 /** An error for the user. `status` is 0 without a response, and `facts` has the problem's other members. */
 export class Refused extends Error {
@@ -20,7 +22,7 @@ export async function request(path, { signal, timeout = TIMEOUT_MS, ...options }
   if (token) headers.set("Authorization", `Bearer ${token}`);
   const signals = [AbortSignal.timeout(timeout), signal].filter(Boolean);
   try {
-    return await fetch(path, { cache: "no-store", ...options, headers, signal: AbortSignal.any(signals) });
+    return await fetch(location.origin + BASE + path, { cache: "no-store", ...options, headers, signal: AbortSignal.any(signals) });
   } catch (error) {
     const outcome = options.method ? " A change may still have taken effect." : "";
     if (error.name === "TimeoutError") throw new Refused("Request timed out", `No response within ${timeout / 1000} s.${outcome}`);

@@ -1,7 +1,7 @@
 // Reading and writing one key. `at` is `{ bucket, key }`, with the key as bytes; a reply has the shape of a batch result.
 
-import { Refused, query, readPage, refusal, request } from "./api.js";
-import { base64, decoded, readable } from "./format.js";
+import { BASE, Refused, query, readPage, refusal, request } from "./api.js";
+import { base64, decoded } from "./format.js";
 import { bucketNamed } from "./session.js";
 
 const COLLECTION = "application/vnd.torc.collection+json";
@@ -24,8 +24,11 @@ export async function listKeys(bucket, parameters) {
   return readPage(response);
 }
 
-/** Browsers resolve these keys as directories, even when escaped. A batch names them in its body. */
-const isDots = (key) => [".", ".."].includes(readable(key));
+/**
+ * Returns whether a URL would name another key, or none. Browsers resolve `.` and `..`, even when escaped. A proxy that
+ * strips a sub-path also resolves them between slashes, merges slashes, and refuses NUL. A batch names the key in its body.
+ */
+const needsBatch = (key) => (BASE ? /(^|\/)(\/|\.\.?(\/|$))|\0/ : /^\.\.?$/).test(Array.from(key, (byte) => String.fromCharCode(byte)).join(""));
 
 async function byBatch({ bucket, key }, line) {
   const response = await request(`${bucketPath(bucket)}/_batch`, {
@@ -44,7 +47,9 @@ async function byPath(path, options) {
   const response = await request(path, options);
   const header = (name) => response.headers.get(name) ?? undefined;
   const reply = {
-    status: response.status, etag: header("ETag"), context: header("X-Torc-Context"), location: header("Location"),
+    status: response.status, etag: header("ETag"), context: header("X-Torc-Context"),
+    // A proxy may have added its own address.
+    location: header("Location")?.replace(/^.*(?=\/writes\/)/, ""),
     revision: header("X-Torc-Revision"), content_type: header("Content-Type"), written: header("Last-Modified"),
     expires_ms: Number(header("X-Torc-Expires") ?? 0), superseded: header("X-Torc-Superseded") === "true",
   };
@@ -69,9 +74,9 @@ function collectionOf({ content_type: type, bytes }) {
  * `unless`, the reply may lack the value. Its `collection` is the page at `cursor`, if the key is a collection.
  */
 export async function read(at, { r, unless, cursor } = {}) {
-  if (cursor && isDots(at.key)) throw new Refused("The page cannot be read", "A browser cannot put this key into a URL. Use a Redis client.");
+  if (cursor && needsBatch(at.key)) throw new Refused("The page cannot be read", "A browser cannot put this key into a URL. Use a Redis client.");
   const headers = { Accept: "application/json", ...unless && { "If-None-Match": unless } };
-  const reply = await (isDots(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r || cursor ? `?${query({ r, cursor })}` : ""), { headers }));
+  const reply = await (needsBatch(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r || cursor ? `?${query({ r, cursor })}` : ""), { headers }));
   if (reply.status === 404 && !reply.error?.facts.type?.endsWith(":no-such-bucket")) return { exists: false, context: reply.context };
   if (reply.error) throw reply.error;
   return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0, collection: collectionOf(reply) };
@@ -96,7 +101,7 @@ export async function write(at, known, value, { ttl = "", expires, queued = fals
   const ifNoneMatch = isConditional && !ifMatch ? "*" : undefined;
   let reply;
   // Only a batch can set an absolute expiry.
-  if (isDots(at.key) || ttl === "never" || (expires && !queued)) {
+  if (needsBatch(at.key) || ttl === "never" || (expires && !queued)) {
     const expiry = ttl === "never" ? { expires_ms: 0 } : { ttl: ttl || undefined, expires_ms: expires };
     const line = value ? { op: "put", value: base64(value.bytes), content_type: value.type, ...expiry } : { op: "delete" };
     const context = bucketNamed(at.bucket)?.conflict === "siblings" ? known.context : undefined;

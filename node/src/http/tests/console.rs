@@ -196,6 +196,8 @@ async fn pages_load_nothing_from_other_hosts() {
                     !part.contains("//"),
                     "{page} refers to another host: {part}"
                 );
+                assert!(!part.starts_with('/'), "{part} fails under a sub-path");
+                let part = part.strip_prefix('.').unwrap_or(part);
                 let is_file = part.starts_with("/assets/") || part.starts_with("/docs/");
                 if is_file && seen.insert(part.to_owned()) {
                     let file = get(&facade, side, part).await;

@@ -70,6 +70,14 @@ impl Proxy {
         (Self::start_in(directory, "nginx.conf", nodes), console)
     }
 
+    /// Starts nginx with a second server that has these `location` blocks. Returns that server's address too.
+    pub fn with_locations(nodes: &[SocketAddr], locations: &str) -> (Self, SocketAddr) {
+        let (directory, address) = (temporary_directory(), ports::free());
+        let server = format!("server {{ listen {address}; {locations} }}");
+        fs::write(directory.path().join("torc-console.conf"), server).expect("write");
+        (Self::start_in(directory, "nginx.conf", nodes), address)
+    }
+
     fn start_in(directory: TempDir, config: &'static str, nodes: &[SocketAddr]) -> Self {
         let address = ports::free();
         let into = directory.path();

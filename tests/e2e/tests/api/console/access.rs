@@ -173,3 +173,46 @@ fn nginx_serves_the_whole_console_on_its_own_port() {
     let refused = http::send(console, &rebound, Duration::from_secs(20));
     assert_eq!(refused.expect("a response").status, 403);
 }
+
+#[test]
+fn console_and_api_reference_work_under_a_sub_path() {
+    if Browser::is_missing() || torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
+    let (cluster, mut browser) = start(1);
+    let (node, browser) = (&cluster.nodes[0], &mut browser);
+    let manual = include_str!("../../../../../docs/console.md");
+    let documented = manual.split("```").find_map(|it| it.strip_prefix("nginx"));
+    let plain = "location /db/one/ { proxy_pass http://127.0.0.1:9081/; }";
+    let locations = [plain, documented.expect("an example")].concat();
+    let locations = locations.replace("127.0.0.1:9081", &node.admin.to_string());
+    let (_proxy, address) = Proxy::with_locations(&[node.http], &locations);
+
+    let put = Request::put("/torc/kv/default/raw//%25%20k?w=1", "v");
+    let stored = http::send(address, &put, Duration::from_secs(20));
+    assert_eq!(stored.expect("a response").status, 204);
+    assert_eq!(node.get("/kv/default/raw//%25%20k").unwrap(), b"v");
+
+    let base = format!("http://{address}/db/one");
+    browser.open(&base);
+    browser.shows("#nodes", "node-1");
+    go_to(browser, "keys");
+    // Nginx turns the paths of all but the first into that of `a/b`.
+    for key in ["a b?%2F#é\"<+", "a//b", "/a/b", "a/./b", "a/c/../b"] {
+        browser.fill("#key", key);
+        browser.fill("#value", "v");
+        browser.activate("#put");
+        browser.shows("#result", &format!("Stored 1 byte as {key}"));
+        let escaped: Vec<_> = key.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let stored = node.get(&format!("/kv/default/{}", escaped.concat()));
+        assert_eq!(stored.expect(key), b"v");
+    }
+    assert_eq!(node.get("/kv/default/a/b"), None);
+
+    browser.reloading(|browser| browser.activate(".links a"));
+    super::documents::try_out_a_route(browser);
+    assert_clean(browser, address);
+    let mut requests = browser.requests().iter();
+    let outside = requests.find(|it| it.starts_with("http") && !it.starts_with(&base));
+    assert_eq!(outside, None);
+}

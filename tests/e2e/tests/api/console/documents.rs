@@ -31,17 +31,23 @@ fn api_reference_lists_routes_and_sends_requests() {
             0
         );
     }
-    // "Try it out" sends a request to this node and shows the response.
-    browser.eval("Array.from(document.querySelectorAll('.opblock-summary-path')).find((p) => p.dataset.path === '/ring').closest('.opblock').id = 'ring'");
-    browser.click("#ring .opblock-summary-control");
-    browser.click("#ring .try-out__btn");
-    browser.click("#ring .execute");
-    browser.until("a response", "document.querySelector('#ring .live-responses-table .response .response-col_status')?.innerText.startsWith('200') === true");
+    try_out_a_route(&mut browser);
     browser.picture("docs.png");
 
     assert_eq!(browser.complaints(), <&[String]>::default());
     let page = cluster.nodes[0].ask(&Request::get("/"));
     assert!(page.is_ok_and(|page| page.header("content-security-policy").is_some()));
+}
+
+/// Sends `GET /ring` from the open API reference, and waits for a 200.
+pub(super) fn try_out_a_route(browser: &mut Browser) {
+    let route = ".opblock:has([data-path='/ring'])";
+    browser.shows(route, "Show the ring");
+    for control in [".opblock-summary-control", ".try-out__btn", ".execute"] {
+        browser.click(&format!("{route} {control}"));
+    }
+    let status = format!("{route} .live-responses-table .response .response-col_status");
+    browser.shows(&status, "200");
 }
 
 /// Opens the console of a new one-node cluster.

@@ -7,6 +7,7 @@ import { deleteFolder } from "./folder.js";
 import { base64, date, decoded, keyText, named, plural, size, unbase64, utf8 } from "./format.js";
 import { isLinearizable, isSame, keyPath, read, reread, write } from "./kv.js";
 import { compareReplicas } from "./replicas.js";
+import { clearReport, offerQuorums, requestOptions } from "./request-options.js";
 import { bucketNamed, can, keyAddress, onAdmin, remember, session } from "./session.js";
 
 /** For how long a queued write is followed. */
@@ -139,7 +140,7 @@ function showItems(at, reply, cursors) {
 }
 
 async function turnPage(at, cursors) {
-  const reply = await read(at, { r: readQuorum(), cursor: cursors.at(-1) }).catch((error) => {
+  const reply = await read(at, { ...requestOptions("GET", at), cursor: cursors.at(-1) }).catch((error) => {
     if (!error.facts?.type?.endsWith(":collection-changed")) throw error;
     return {};
   });
@@ -160,7 +161,6 @@ function closeCollection() {
   if (seen.collection) seen = {};
 }
 
-const readQuorum = () => ($("one").checked ? "one" : undefined);
 const mayDiscard = () => !editor.isChanged() || confirmed("Discard your changes?", "Discard", hint("The editor has a value that is not stored."));
 
 /** The key that the editor's content belongs to, so that a cancelled read does not redirect the next Put. */
@@ -184,6 +184,7 @@ function clear() {
 
 /** Leaves nothing for the next person who signs in. */
 export function forgetKey() {
+  clearReport();
   seen = {};
   clear();
 }
@@ -191,7 +192,7 @@ export function forgetKey() {
 async function getKey() {
   const at = chosen();
   const isHeld = held.every(([id, value]) => !value || $(id).value === value);
-  const reply = await read(at, { r: readQuorum() }).catch((error) => {
+  const reply = await read(at, requestOptions("GET", at)).catch((error) => {
     if (isHeld) throw error;
     // Otherwise Put would store the previous key's value under this one.
     closeCollection();
@@ -244,7 +245,9 @@ async function change(at, known, value, ttl = value ? $("ttl").value.trim() : ""
   if (!isLinearizable(at.bucket) && !await isUnchanged(at, known, value)) return undefined;
   let reply;
   try {
-    reply = await write(at, known, value, { ttl, expires: expires || undefined, queued: $("queued").checked && !isLinearizable(at.bucket) });
+    reply = await write(at, known, value, {
+      ...requestOptions(value ? "PUT" : "DELETE", at), ttl, expires: expires || undefined, queued: $("queued").checked && !isLinearizable(at.bucket),
+    });
   } catch (error) {
     if (error.status !== 412) throw error;
     return showConflict(at, await read(at).catch(() => { throw error; }), `Nothing was ${value ? "stored" : "deleted"} (412).`, Boolean(value));
@@ -351,6 +354,7 @@ let nextKey = null;
 async function run(work) {
   if (isBusy) return;
   setBusy(true);
+  clearReport();
   resetWatch();
   try {
     await work();
@@ -394,6 +398,7 @@ export const askToDeleteFolder = (bucket, prefix) => run(() => removeFolder(buck
 
 /** Offers only what the token, the listener and the bucket allow. */
 export function showControls() {
+  offerQuorums($("bucket").value);
   for (const control of document.querySelectorAll("#page-keys .writes")) control.hidden = !can("write");
   $("unconditional").hidden = !can("write") || bucketNamed($("bucket").value)?.conflict !== "lww";
   $("compare").hidden = !onAdmin || !can("admin");
@@ -402,6 +407,7 @@ export function showControls() {
 
 /** Drops what is shown of the previous bucket, except an edit. */
 export function onBucketChange() {
+  clearReport();
   resetWatch();
   closeCollection();
   if (!editor.isChanged()) clear();
@@ -422,7 +428,7 @@ $("value").addEventListener("keydown", (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) { event.preventDefault(); run(putKey); }
 });
 $("value").addEventListener("input", holdKey);
-$("key-form-of").addEventListener("change", () => { closeCollection(); resetWatch(); });
+$("key-form-of").addEventListener("change", () => { closeCollection(); resetWatch(); clearReport(); });
 // What is shown belongs to the previous key.
-$("key").addEventListener("input", () => { closeCollection(); patch($("key-facts")); show(); resetWatch(); });
+$("key").addEventListener("input", () => { closeCollection(); patch($("key-facts")); show(); resetWatch(); clearReport(); });
 $("bucket").addEventListener("change", onBucketChange);

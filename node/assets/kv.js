@@ -36,15 +36,15 @@ async function byBatch({ bucket, key }, line) {
     body: JSON.stringify({ ...line, key: base64(key), encoding: "base64" }),
   });
   if (!response.ok) throw await refusal(response);
-  const reply = await response.json();
+  const reply = { ...await readPage(response), isBatch: true };
   reply.etag &&= `"${reply.etag}"`;
   reply.error &&= new Refused(reply.error.title, reply.error.detail, reply.status, reply.error);
   if (reply.status === 200) reply.bytes = decoded(reply, "value");
   return reply;
 }
 
-async function byPath(path, options) {
-  const response = await request(path, options);
+async function byPath(at, parameters, options) {
+  const response = await request([keyPath(at), String(query(parameters))].filter(Boolean).join("?"), options);
   const header = (name) => response.headers.get(name) ?? undefined;
   const reply = {
     status: response.status, etag: header("ETag"), context: header("X-Torc-Context"),
@@ -52,6 +52,7 @@ async function byPath(path, options) {
     location: header("Location")?.replace(/^.*(?=\/writes\/)/, ""),
     revision: header("X-Torc-Revision"), content_type: header("Content-Type"), written: header("Last-Modified"),
     expires_ms: Number(header("X-Torc-Expires") ?? 0), superseded: header("X-Torc-Superseded") === "true",
+    warning: header("X-Torc-Warning"), trace: header("X-Torc-Trace"),
   };
   if (response.status === 304) return reply;
   if (response.status === 300) return { ...reply, ...await response.json() };
@@ -72,11 +73,13 @@ function collectionOf({ content_type: type, bytes }) {
 /**
  * Reads a key. The reply's `exists` is false if the key is absent; other failures throw. If the key still has the ETag
  * `unless`, the reply may lack the value. Its `collection` is the page at `cursor`, if the key is a collection.
+ * `onReply` gets the reply even if it is an error; `trace` asks for its trace.
  */
-export async function read(at, { r, unless, cursor } = {}) {
+export async function read(at, { r, unless, cursor, trace, onReply } = {}) {
   if (cursor && needsBatch(at.key)) throw new Refused("The page cannot be read", "A browser cannot put this key into a URL. Use a Redis client.");
   const headers = { Accept: "application/json", ...unless && { "If-None-Match": unless } };
-  const reply = await (needsBatch(at.key) ? byBatch(at, { op: "get", r }) : byPath(keyPath(at) + (r || cursor ? `?${query({ r, cursor })}` : ""), { headers }));
+  const reply = await (needsBatch(at.key) ? byBatch(at, { op: "get", r }) : byPath(at, { r, cursor, trace }, { headers }));
+  onReply?.(reply);
   if (reply.status === 404 && !reply.error?.facts.type?.endsWith(":no-such-bucket")) return { exists: false, context: reply.context };
   if (reply.error) throw reply.error;
   return { ...reply, exists: true, expires_ms: reply.expires_ms ?? 0, collection: collectionOf(reply) };
@@ -94,8 +97,9 @@ export function reread(at, known) {
 /**
  * Stores `value`, or deletes the key if there is none. `known` is the key's state as last seen. In a linearizable bucket
  * the write succeeds only in that state, and a key that was never seen must be absent. `expires` keeps an expiry.
+ * `trace` and `onReply` are as for `read`.
  */
-export async function write(at, known, value, { ttl = "", expires, queued = false } = {}) {
+export async function write(at, known, value, { ttl = "", expires, queued = false, w, trace, onReply } = {}) {
   const isConditional = isLinearizable(at.bucket);
   const ifMatch = isConditional && known.exists ? known.etag : undefined;
   const ifNoneMatch = isConditional && !ifMatch ? "*" : undefined;
@@ -105,15 +109,16 @@ export async function write(at, known, value, { ttl = "", expires, queued = fals
     const expiry = ttl === "never" ? { expires_ms: 0 } : { ttl: ttl || undefined, expires_ms: expires };
     const line = value ? { op: "put", value: base64(value.bytes), content_type: value.type, ...expiry } : { op: "delete" };
     const context = bucketNamed(at.bucket)?.conflict === "siblings" ? known.context : undefined;
-    reply = await byBatch(at, { ...line, if_match: ifMatch, if_none_match: ifNoneMatch, context });
+    reply = await byBatch(at, { ...line, w, if_match: ifMatch, if_none_match: ifNoneMatch, context });
   } else {
     const lifetime = expires ? `${expires - Date.now()}ms` : ttl;
     const headers = Object.entries({
       "Content-Type": value?.type, "X-Torc-Context": known.context, "If-Match": ifMatch, "If-None-Match": ifNoneMatch, Prefer: queued && "respond-async",
     });
-    reply = await byPath(keyPath(at) + (lifetime && `?ttl=${encodeURIComponent(lifetime)}`),
+    reply = await byPath(at, { ttl: lifetime, w, trace },
       { method: value ? "PUT" : "DELETE", headers: headers.filter(([, text]) => text), body: value?.bytes });
   }
+  onReply?.(reply);
   if (reply.error) throw reply.error;
   return reply;
 }

@@ -8,6 +8,7 @@ mod documents;
 mod keys;
 mod operations;
 mod search;
+mod trace;
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -158,7 +158,7 @@ fn console_queues_a_write_and_a_delete(platform: &mut Platform) {
     browser.picture("2-stored-by-a-worker.png");
 
     let hits = platform.hits();
-    browser.click("#one");
+    browser.choose("#read-quorum", "one");
     browser.click("#get");
     browser.shows("#key-facts", "Expires");
     browser.shows("#value", "from the page");

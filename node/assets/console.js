@@ -90,13 +90,18 @@ function askForToken() {
   $("token").focus();
 }
 
+const markStale = () => $("main").classList.add("stale");
+
 async function update() {
   const secret = sessionStorage.getItem(TOKEN);
   let isReachable = false;
-  // A hung node must not keep its last verdict until the request times out.
-  const late = setTimeout(showHealth, LATE_MS, "not responding", "warn");
+  // A hung node must not keep its last verdict and figures until the request times out.
+  const late = setTimeout(() => {
+    markStale();
+    if (!isReachable) showHealth("not responding", "warn");
+  }, LATE_MS);
   try {
-    await identify().then(observe).finally(() => clearTimeout(late));
+    await identify().then(observe);
     isReachable = true;
     showSession();
     const caller = JSON.stringify([session.enforced, session.token]);
@@ -114,8 +119,10 @@ async function update() {
     }
     patch($("offline"), describe(error), error.status === 403 ? "" : " Retrying.");
     $("offline").hidden = false;
-    $("main").classList.add("stale");
+    markStale();
     if (!isReachable) showHealth(error.status && error.facts.type ? "not ready" : "unreachable", "bad");
+  } finally {
+    clearTimeout(late);
   }
 }
 
@@ -133,6 +140,7 @@ async function keepFresh() {
     const isWanted = isDue || (!document.hidden && $("sign-in").hidden);
     isDue = false;
     if (isWanted) await update();
+    else markStale();
     if (!isDue) await new Promise((done) => { wake = done; setTimeout(done, REFRESH_MS); });
   }
 }

@@ -3,8 +3,9 @@
 import { Refused, describe, getJson, sendJson } from "./api.js";
 import { $, button, dialog, hint, make, notice, offer, onSubmit, patch, span } from "./dom.js";
 import { duration, number, plural, replicasText, size } from "./format.js";
-import { movement, ownership } from "./ownership.js";
-import { bucketNamed, can, refreshSoon, session } from "./session.js";
+import { enterOwnership, refreshOwnership } from "./ownership.js";
+import { movement } from "./ring-tables.js";
+import { can, refreshSoon, session } from "./session.js";
 
 const ENDINGS = { switched: "completed", aborted: "was aborted", no_target_quorum: "failed: the new ring had no quorum" };
 
@@ -55,17 +56,6 @@ function targetMembers() {
   return all.map((member) => ({ ...member, region: regions.find((region) => region.members.includes(member.id))?.name }));
 }
 
-function showOwnership() {
-  const groups = session.cluster.ownership ?? [];
-  const select = $("ownership-bucket");
-  const isFirst = select.options.length === 0;
-  offer(select, session.cluster.buckets.map(({ name }) => name));
-  if (isFirst && bucketNamed("default")) select.value = "default";
-  $("ownership-choice").hidden = groups.length < 2;
-  const group = groups.find(({ buckets }) => buckets.includes(select.value));
-  patch($("ownership"), group ? ownership(group) : make("p", { className: "empty" }, "There is no bucket to show."));
-}
-
 export const planChanges = (changes) => sendJson("POST", "/ring/plan", { changes });
 
 /** Asks, and commits if the config is still that of the plan. Resolves to undefined if the user cancels. */
@@ -94,7 +84,7 @@ async function stage(changes) {
     refreshSoon();
   };
   const shown = await planChanges(changes).then(
-    (plan) => [warnings(plan), placements(plan), movement("plan", plan, plan.members ?? []), make("div", { className: "row" }, button("Commit…", () => commit(plan), "primary"), span("hint", transfer(plan)))],
+    (plan) => [warnings(plan), placements(plan), movement(plan, plan.members ?? []), make("div", { className: "row" }, button("Commit…", () => commit(plan), "primary"), span("hint", transfer(plan)))],
     (error) => notice("bad", describe(error)));
   if (staged === changes) patch($("plan"), shown);
 }
@@ -137,24 +127,31 @@ async function abort(shown) {
 }
 
 async function refresh() {
-  showOwnership();
-  const { plan, last, waiting: joiners, ring_version: ring } = await getJson("/ring/change");
+  const report = await getJson("/ring/change");
+  const { plan, last, waiting: joiners, ring_version: ring } = report;
   shownChange = JSON.stringify([ring, last]);
   const { change } = session.status;
   waiting = joiners.map(({ name }) => name);
   showForm();
   $("abort").hidden = !change || !can("admin");
-  patch($("progress"), change ? [progress(change), plan && movement("running", plan, targetMembers())]
+  patch($("progress"), change ? [progress(change), plan && movement(plan, targetMembers())]
     : make("p", {}, "No change is running.", last && ` The last one ${ENDINGS[last.end] ?? last.end}.`),
   waiting.length > 0 && notice("", `Waiting to join: ${waiting.join(", ")}.`));
+  await refreshOwnership(report);
+}
+
+function enter(parameters) {
+  patch($("progress"));
+  $("abort").hidden = true;
+  showForm();
+  enterOwnership(parameters);
 }
 
 onSubmit("change-form", addChange);
-$("ownership-bucket").addEventListener("change", showOwnership);
 $("change").addEventListener("change", () => { $("change-to").value = ""; showForm(); });
 $("abort").addEventListener("click", () => dialog({
   title: "Abort the running ring change?", action: "Abort", danger: true, body: hint("The cluster returns to the ring that it had before."),
   submit: abort.bind(null, shownChange),
 }).then(refreshSoon));
 
-export const ringPage = { title: "Ring", role: "metrics", admin: true, enter: showForm, refresh };
+export const ringPage = { title: "Ring", role: "metrics", admin: true, enter, refresh };

@@ -32,8 +32,8 @@ macro_rules! assets {
 pub(crate) const ASSETS: &[(&str, &str)] = assets! {
     "api.js" "browse.js" "buckets.js" "changes.js" "chart.js" "console.css" "console.js" "docs.js" "dom.js"
     "editor.js" "events.js" "folder.js" "format.js" "glob.js" "icon.svg" "key.js" "kv.js" "load-failure.js"
-    "metrics.js" "overview.js" "ownership.js" "replicas.js" "request-options.js" "ring.js"
-    "session.js" "tokens.js" "top.js" "trace.js"
+    "metrics.js" "overview.js" "ownership.js" "replicas.js" "request-options.js" "ring.js" "ring-drawing.js"
+    "ring-model.js" "ring-tables.js" "session.js" "tokens.js" "top.js" "trace.js"
 };
 
 /// The Swagger UI files that are served. Its package has more (source maps, pages with inline scripts).

@@ -7,6 +7,7 @@ mod conflicts;
 mod documents;
 mod keys;
 mod operations;
+mod ring;
 mod search;
 mod trace;
 
@@ -62,6 +63,13 @@ fn fill_dialog(browser: &mut Browser, fields: &[(&str, &str)]) {
     for (name, text) in fields {
         browser.fill(&format!("{DIALOG} [name={name}]"), text);
     }
+}
+
+/// Returns the text of each element that matches a selector.
+fn texts(browser: &mut Browser, selector: &str) -> Value {
+    browser.eval(&format!(
+        "Array.from(document.querySelectorAll({selector:?}), (e) => e.textContent)"
+    ))
 }
 
 /// Sends JSON to the admin listener.

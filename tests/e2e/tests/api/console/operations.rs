@@ -1,6 +1,6 @@
 //! Monitoring the cluster, and changing its ring and buckets.
 
-use serde_json::{Value, json};
+use serde_json::json;
 use torc_e2e::browser::{Browser, PATIENCE};
 use torc_e2e::cluster::{Cluster, Node};
 use torc_e2e::http::Request;
@@ -8,7 +8,7 @@ use torc_e2e::wait;
 
 use super::{
     DIALOG, admin_request, assert_clean, assert_fits, fill_dialog, go_to, open, start,
-    submit_dialog,
+    submit_dialog, texts,
 };
 
 const THIRD_NODE: &str = "#nodes tbody tr:nth-child(3)";
@@ -23,14 +23,6 @@ fn load_until(browser: &mut Browser, node: &Node, what: &str, expression: &str) 
         let seen = browser.eval(expression);
         (seen == true).then_some(()).ok_or(seen.to_string())
     });
-}
-
-/// Returns the label and percentage of each arc in one band of the wheel within `parent`.
-fn shares(browser: &mut Browser, parent: &str, band: &str) -> Value {
-    browser.eval(&format!(
-        "[...document.querySelectorAll('{parent} g:has(> .arc.{band})')].map((arc) => \
-         [arc.querySelector('text').textContent, arc.querySelector('title').textContent.split(' ').at(-2)]).sort()"
-    ))
 }
 
 #[test]
@@ -116,18 +108,14 @@ fn plans_are_explained(browser: &mut Browser, cluster: &Cluster) {
     let node = &cluster.nodes[0];
     go_to(browser, "ring");
     browser.shows("#ownership", "partitions with 3 replicas each");
-    assert_eq!(
-        shares(browser, "#ownership", "node"),
-        json!([["node-1", "33.3"], ["node-2", "33.3"], ["node-3", "33.3"]])
-    );
+    let shares = texts(browser, "#ring-nodes [data-label=Share]");
+    assert_eq!(shares, json!(["33.3 %", "33.3 %", "33.3 %"]));
     browser.choose("#change", "leave");
     browser.choose("#change-subject", "node-3");
     browser.activate("#change-form button");
     browser.shows("#plan .warning", "too few nodes");
-    let after = shares(browser, "#plan figure:nth-of-type(2)", "node");
-    assert_eq!(after, json!([["node-1", "50.0"], ["node-2", "50.0"]]));
-    let marked = "[...document.querySelectorAll('#plan .moved')].map((mark) => mark.parentNode.querySelector('text').textContent)";
-    assert_eq!(browser.eval(marked), json!(["node-3"]));
+    let after = texts(browser, "#plan [data-label=Share]");
+    assert_eq!(after, json!(["50.0 %", "50.0 %", "0.0 %"]));
     let warning = browser.text("#plan .warning");
     let printed = warning.replace("Warning", "WARNING");
     node.assert_command("ring plan leave:node-3", 0, &printed);
@@ -238,21 +226,17 @@ fn nodes_are_grouped_by_region() {
     browser.shows("#buckets", "ap=1,eu=1,us=1");
 
     go_to(browser, "ring");
-    browser.shows("#ownership", "Region eu");
-    assert_eq!(
-        shares(browser, "#ownership", "region"),
-        json!([["eu", "100.0"]])
-    );
-    browser.choose("#ownership-bucket", "wide");
-    let thirds = json!([["ap", "33.3"], ["eu", "33.3"], ["us", "33.3"]]);
-    assert_eq!(shares(browser, "#ownership", "region"), thirds);
+    browser.shows("#ownership", "Region eu 100.0 %");
+    super::ring::locate(browser, &cluster.nodes[0], "wide", "k");
+    let thirds = ["ap", "eu", "us"].map(|region| format!("Region {region} 33.3 %"));
+    assert_eq!(texts(browser, "#ring-nodes tbody th"), json!(thirds));
     browser.choose("#change", "replicas");
     browser.choose("#change-subject", "default");
     browser.fill("#change-to", "eu=1,us=1");
     browser.activate("#change-form button");
     browser.shows("#plan .owners", "Region us");
-    let after = shares(browser, "#plan figure:nth-of-type(2)", "region");
-    assert_eq!(after, json!([["eu", "50.0"], ["us", "50.0"]]));
+    let halves = ["eu", "us"].map(|region| format!("Region {region} 50.0 % afterwards"));
+    assert_eq!(texts(browser, "#plan tbody th"), json!(halves));
     assert_fits(browser, "ring-regions");
 
     go_to(browser, "overview");

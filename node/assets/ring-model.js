@@ -1,0 +1,81 @@
+// Combines `/ring/partitions` with the cluster's hints and the running change's progress.
+//
+// A partition is a list of slots, one for each replica. A slot has the `node` that holds it, and if it is moving, the
+// `next` one. When the number of replicas changes, a moving slot lacks one of the two.
+
+import { compare, plural } from "./format.js";
+
+const COLOURS = 8;
+
+export const zoneOf = ({ region, zone }) => JSON.stringify([region, zone]);
+export const byPlace = (a, b) => compare(a.region ?? "", b.region ?? "") || compare(a.zone, b.zone) || compare(a.name, b.name);
+
+/** Gives each node a short `label` and a `colour`. Returns what the colours stand for: `node`, `zone`, `region` or nothing. */
+function decorate(nodes) {
+  const numbers = nodes.map(({ name }) => /\d{1,3}$/.exec(name)?.[0]);
+  const areDistinct = new Set(numbers.filter(Boolean)).size === nodes.length;
+  const distinct = (keyOf) => [...new Set(nodes.map(keyOf))];
+  const choices = Object.entries({ node: ({ id }) => id, zone: zoneOf, region: ({ region }) => region });
+  const [meaning, keyOf] = choices.find(([, of]) => distinct(of).length > 1 && distinct(of).length <= COLOURS) ?? ["", choices[0][1]];
+  const keys = distinct(keyOf);
+  nodes.forEach((node, at) => Object.assign(node, { label: areDistinct ? numbers[at] : String(at + 1), colour: `s${keys.indexOf(keyOf(node)) % COLOURS}` }));
+  return meaning;
+}
+
+function slotsOf(current, target) {
+  const gaining = target.filter((node) => !current.includes(node));
+  const slots = current.map((node) => ({ node, moves: !target.includes(node) }));
+  // A successor is preferably in the same zone, or else in the same region.
+  for (const placeOf of [zoneOf, ({ region }) => region, () => ""]) {
+    for (const slot of slots.filter(({ moves, next }) => moves && !next)) {
+      const at = gaining.findIndex((node) => placeOf(node) === placeOf(slot.node));
+      if (at >= 0) [slot.next] = gaining.splice(at, 1);
+    }
+  }
+  return [...slots, ...gaining.map((next) => ({ next, moves: true }))];
+}
+
+/** Returns the completed share of a node's transfer, or undefined if that is unknown. */
+function copied(node, change) {
+  const progress = node.alive && !node.isSilent && change?.nodes.find(({ id }) => id === node.id)?.progress;
+  if (!progress) return undefined;
+  return progress.covered ? 1 : Math.min(0.99, progress.done / (progress.total || 1));
+}
+
+/** `sync` is that of `/cluster`, and `change` is `/ring/change`. */
+export function ringModel(table, sync, change) {
+  const listed = table.nodes.map((node) => ({
+    ...node, count: 0, gains: 0, loses: 0, isSilent: node.alive && Boolean(sync?.silent.includes(node.name)),
+    hints: sync?.nodes.find(({ id }) => id === node.id)?.hints_waiting,
+  }));
+  const resolve = (positions) => positions.map((at) => listed[at]);
+  const partitions = table.replicas.map((current, at) => slotsOf(resolve(current), resolve(table.next_replicas?.[at] ?? current)));
+  for (const { node, next, moves } of partitions.flat()) {
+    if (node) node.count += 1;
+    if (node && moves) node.loses += 1;
+    if (next) next.gains += 1;
+  }
+  for (const node of listed) {
+    node.copied = copied(node, change?.ring_version === table.ring_version ? change : null);
+    node.mayHaveMoreHints = !sync?.supported || listed.some((other) => other !== node && (!other.alive || other.isSilent));
+  }
+  const nodes = listed.toSorted(byPlace);
+  const selected = table.selected && {
+    ...table.selected, slots: partitions[table.selected.partition],
+    fallbacks: table.selected.fallbacks.map(({ node, replaces }) => ({ node: listed[node], replaces: listed[replaces] })),
+  };
+  return {
+    bucket: table.bucket, sloppy: table.sloppy, nodes, partitions, selected, colouredBy: decorate(nodes),
+    replicas: table.replicas[0].length, tracks: partitions[0].length,
+  };
+}
+
+export const isMoving = (slots) => slots.some(({ moves }) => moves);
+export const hasDeadReplica = (slots) => slots.some(({ node }) => node?.alive === false);
+export const lacksMajority = (slots) => 2 * slots.filter(({ node }) => node?.alive).length <= slots.filter(({ node }) => node).length;
+
+export const hintText = (node) => `${node.mayHaveMoreHints ? "≥ " : ""}${plural(node.hints, "hint")}`;
+export const copiedText = (node) => (node.copied === undefined ? "progress unknown" : `${Math.floor(100 * node.copied)} % copied`);
+
+/** Returns what is unusual about a node, as words. */
+export const conditions = (node) => [!node.alive && "down", node.isSilent && "not responding", node.state !== "member" && node.state].filter(Boolean);

@@ -31,7 +31,7 @@ CLUSTER = [
     ("Requests by route", "reqps", [(rate("torc_http_requests_total", "route, method"), "{{method}} {{route}}")]),
     ("Operations by outcome", "ops", [("job:torc_coordinator_ops:rate1m", "{{op}} {{outcome}}")]),
     ("Quorum failure ratio", "percentunit", [("job:torc_quorum_failures:ratio_rate5m", "{{job}}")]),
-    ("p99 latency by operation", "s", [("job_op:torc_coordinator_seconds:p99_rate5m", "{{op}}")]),
+    ("p99 latency by operation", "s", [("job_op:torc_latency_seconds:p99_rate5m", "{{op}}")]),
     ("Pending hints by target", "short", [("job_target:torc_hints_waiting:sum", "{{target}}")]),
     ("Ring share", "percentunit", [("torc_ring_share", "{{instance}}")]),
     ("Config version", "short", [("torc_config_version", "{{instance}}")]),
@@ -60,10 +60,10 @@ NODES = [
 
 LATENCY = [
     ("p50 latency by operation", "s", [("job_op:torc_coordinator_seconds:p50_rate5m", "{{op}}")]),
-    ("p99 latency by operation", "s", [("job_op:torc_coordinator_seconds:p99_rate5m", "{{op}}")]),
+    ("p99 latency by operation", "s", [("job_op:torc_latency_seconds:p99_rate5m", "{{op}}")]),
     ("Get p99 latency by node", "s", [(quantile(0.99, "torc_coordinator_seconds", "instance", '{op="get"}'), "{{instance}}")]),
     ("Put p99 latency by node", "s", [(quantile(0.99, "torc_coordinator_seconds", "instance", '{op="put"}'), "{{instance}}")]),
-    ("Delete and list p99 latency", "s", [(quantile(0.99, "torc_coordinator_seconds", "op", '{op=~"delete|list"}'), "{{op}}")]),
+    ("Delete, list, scan and transaction p99 latency", "s", [(quantile(0.99, "torc_coordinator_seconds", "op", '{op=~"delete|list|scan|transact"}'), "{{op}}")]),
     ("HTTP latency, all routes", "s", [(quantile(q, "torc_http_request_seconds"), name) for q, name in ((0.5, "p50"), (0.99, "p99"), (0.999, "p99.9"))]),
     ("Group commit (write and fsync)", "s", [(quantile(0.5, "torc_replica_commit_seconds", "instance"), "{{instance}} p50"), ("job:torc_replica_commit_seconds:p99_rate5m", "p99")]),
     ("Peer response time, p99", "s", [(quantile(0.99, "torc_peer_reply_seconds", "peer"), "{{peer}}")], "From a coordinator's request to the peer's response, including the peer's disk time."),

@@ -39,6 +39,14 @@ pub(crate) use self::totals::{Totals, latency_quantile};
 use self::export::metrics;
 use self::series::{BATCH_BOUNDS, ByLabel, ByPeer, ByReason, HttpCounts, PeerBytes, RequestTimes};
 
+/// Starts the request id of work that a node does for itself. A client's id cannot contain a space.
+const BACKGROUND: &str = "background ";
+
+/// Returns the request id for a background task. Its operations do not count as those of clients.
+pub(crate) fn background_id(task: &str) -> bytes::Bytes {
+    [BACKGROUND, task].concat().into()
+}
+
 /// A `route` label for [`Metrics::on_http`]. The server takes its labels from its route table, so new routes need
 /// no variant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -133,6 +141,16 @@ impl Shed {
     }
 }
 
+/// The `op` labels of `torc_resp_seconds`, in their order.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum CommandClass {
+    Read,
+    Write,
+    Script,
+    Exec,
+    Scan,
+}
+
 /// The direction of peer traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
@@ -160,6 +178,13 @@ metrics! {
     "Redis protocol commands; those on keys also count in torc_http_requests, under the route resp"
     resp_commands: Tally = Tally::new("command", &["get", "set"]);
 
+    "torc_resp_seconds", "Duration of Redis protocol commands on keys, excluding the waits of blocking commands"
+    resp_seconds: ByLabel<Histogram, 5> = ByLabel::with(
+        "op",
+        ["redis_read", "redis_write", "redis_script", "redis_exec", "redis_scan"],
+        Histogram::seconds,
+    );
+
     "torc_resp_connections", "Open Redis protocol connections"
     resp_connections: Gauge<f64, AtomicU64> = Gauge::default();
 
@@ -168,10 +193,13 @@ metrics! {
     coordinated: Tally =
         Tally::new("op", &["put", "delete", "prepare", "store", "get", "watch", "list", "update"]).by_consistency();
 
+    "torc_background_ops_total", "Operations that this node coordinated for its own tasks, such as cleaning up collections"
+    background: Tally = Tally::new("op", &[]);
+
     /// From a request's arrival at the shard to its reply. Watches wait by design and would skew the histogram.
     "torc_coordinator_seconds", "Duration of client operations coordinated by this node, including waiting for replicas"
-    coordinator_seconds: ByLabel<Histogram, 5> =
-        ByLabel::with("op", ["put", "delete", "get", "list", "update"], Histogram::seconds);
+    coordinator_seconds: ByLabel<Histogram, 9> =
+        ByLabel::with("op", ["put", "delete", "get", "list", "update", "transact", "scan", "list_live", "store"], Histogram::seconds);
 
     "torc_consensus_steps_total", "Reads, Paxos rounds and conflicts in linearizable buckets"
     consensus: ByLabel<Counter, 9> = ByLabel::new(
@@ -329,6 +357,10 @@ impl Metrics {
         self.resp_commands.add(command, 0, outcome);
     }
 
+    pub(crate) fn on_resp_duration(&self, class: CommandClass, took: Duration) {
+        self.resp_seconds.series[class as usize].observe(took.as_micros() as u64);
+    }
+
     pub(crate) fn on_resp_connections(&self, change: i64) {
         self.resp_connections.inc_by(change as f64);
     }
@@ -388,6 +420,11 @@ impl Metrics {
     /// Counts an event from the core.
     pub fn on_event(&self, event: &Event) {
         match event {
+            Event::Coordinated {
+                op, outcome, trace, ..
+            } if trace.starts_with(BACKGROUND.as_bytes()) => {
+                self.background.add(op, 0, outcome);
+            }
             Event::Coordinated {
                 op,
                 required,

@@ -376,7 +376,7 @@ groups:
           runbook: "docs/runbook.md#torcbackupmissing"
 
       - alert: TorcSlow
-        expr: job_op:torc_coordinator_seconds:p99_rate5m > 0.5
+        expr: job_op:torc_latency_seconds:p99_rate5m > 0.5
         for: 10m
         labels: {severity: ticket}
         annotations:

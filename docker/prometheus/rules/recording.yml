@@ -6,15 +6,21 @@ groups:
         expr: sum by (job, status) (rate(torc_http_requests_total[1m]))
       - record: job:torc_coordinator_ops:rate1m
         expr: sum by (job, op, outcome) (rate(torc_coordinator_ops_total[1m]))
-      # Requests of clients that found no quorum, as a share of those that could have found one.
+      # Requests of clients that found no quorum, as a share of those that could have found one. Workers retry a
+      # `store` through another node, so no client sees it fail.
       - record: job:torc_quorum_failures:ratio_rate5m
         expr: >-
-          (sum by (job) (rate(torc_coordinator_ops_total{outcome=~"quorum|unavailable"}[5m])) or sum by (job) (0 * rate(torc_coordinator_ops_total[5m])))
-          / (sum by (job) (rate(torc_coordinator_ops_total{outcome!="invalid"}[5m])) > 0)
+          (sum by (job) (rate(torc_coordinator_ops_total{op!="store", outcome=~"quorum|unavailable"}[5m])) or sum by (job) (0 * rate(torc_coordinator_ops_total[5m])))
+          / (sum by (job) (rate(torc_coordinator_ops_total{op!="store", outcome!="invalid"}[5m])) > 0)
       - record: job_op:torc_coordinator_seconds:p50_rate5m
         expr: histogram_quantile(0.5, sum by (job, op, le) (rate(torc_coordinator_seconds_bucket[5m])))
       - record: job_op:torc_coordinator_seconds:p99_rate5m
         expr: histogram_quantile(0.99, sum by (job, op, le) (rate(torc_coordinator_seconds_bucket[5m])))
+      # A Redis command can be slow although each of its operations is fast.
+      - record: job_op:torc_latency_seconds:p99_rate5m
+        expr: >-
+          job_op:torc_coordinator_seconds:p99_rate5m
+          or histogram_quantile(0.99, sum by (job, op, le) (rate(torc_resp_seconds_bucket[5m])))
       - record: job:torc_replica_commit_seconds:p99_rate5m
         expr: histogram_quantile(0.99, sum by (job, le) (rate(torc_replica_commit_seconds_bucket[5m])))
       # Members that somebody believes to be dead. What no node believes needs no alert.

@@ -601,3 +601,20 @@ tests:
               summary: "region us receives 12MB/s from other regions"
               description: "This is expected while a region fills or catches up. Otherwise look for large writes, and for reads with `quorum` or `each`."
               runbook: "docs/runbook.md#torcwantraffichigh"
+
+  - name: Redis commands are slow
+    interval: 1m
+    input_series:
+      - {series: 'torc_resp_seconds_bucket{job="torc", instance="node-1:9081", op="redis_write", le="0.4"}', values: '0+50x15'}
+      - {series: 'torc_resp_seconds_bucket{job="torc", instance="node-1:9081", op="redis_write", le="0.8"}', values: '0+100x15'}
+      - {series: 'torc_resp_seconds_bucket{job="torc", instance="node-1:9081", op="redis_write", le="+Inf"}', values: '0+100x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcSlow, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcSlow
+        exp_alerts:
+          - exp_labels: {job: torc, op: redis_write, severity: ticket}
+            exp_annotations:
+              summary: "p99 latency of redis_write is 792ms"
+              description: "The Latency dashboard shows whether the disk, the network or the node itself is slow."
+              runbook: "docs/runbook.md#torcslow"

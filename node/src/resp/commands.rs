@@ -9,6 +9,7 @@ use torc_redis::{Error, Keys, Names, Reply, quoted};
 use super::scripts::Call;
 use super::session::Session;
 use super::{client, info};
+use crate::metrics::CommandClass;
 use crate::service::keys::Access;
 
 #[derive(Clone, Copy, Debug)]
@@ -152,6 +153,18 @@ impl Command {
 
     pub(super) fn needs_token(&self) -> bool {
         !matches!(self.name, "auth" | "hello" | "quit" | "reset")
+    }
+
+    /// Returns the class in which its duration counts. Commands that go through a whole bucket are slow by design.
+    pub(super) fn class(&self) -> Option<CommandClass> {
+        match self.kind {
+            Kind::Key(Access::Read, _) | Kind::Watch => Some(CommandClass::Read),
+            Kind::Key(Access::Write, _) => Some(CommandClass::Write),
+            Kind::Eval(_) => Some(CommandClass::Script),
+            Kind::Exec => Some(CommandClass::Exec),
+            Kind::Keyspace(Keyspace::Scan) => Some(CommandClass::Scan),
+            _ => None,
+        }
     }
 
     /// Returns how it uses the bucket, unless it is queued.

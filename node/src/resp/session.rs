@@ -257,9 +257,12 @@ impl Session {
         let metrics = &self.shared.metrics;
         metrics.on_resp_command(name, error.map_or("ok", Error::outcome));
         if let (Some(access), Some(began)) = (command.and_then(Command::access), began) {
-            let (status, took) = (error.map_or(200, |it| it.status), Some(began.elapsed()));
+            let (status, took) = (error.map_or(200, |it| it.status), began.elapsed());
             self.keys()
-                .record_request(&self.shared.route, access, status, took);
+                .record_request(&self.shared.route, access, status, Some(took));
+            if let Some(class) = command.and_then(Command::class) {
+                metrics.on_resp_duration(class, took);
+            }
         }
         match error {
             Some(error) if error.is_denial => self.audit_denial(name, error),

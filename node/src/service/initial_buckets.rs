@@ -167,7 +167,10 @@ async fn change(
 /// Returns whether the bucket has neither a key nor a snapshot, or `None` if that cannot be read.
 async fn is_unused(handle: &Handle, name: &str) -> Option<bool> {
     let (keys, timeout) = (handle.keys(), handle.settings().deadline_max);
-    let (caller, trace) = (&Caller::internal(), &Bytes::new());
+    let (caller, trace) = (
+        &Caller::internal(),
+        &crate::metrics::background_id("buckets"),
+    );
     let request = Request {
         caller,
         trace,

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply, ClientRequest};
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::{BucketId, Config, ConfigVersion, RingVersion};
@@ -23,7 +22,7 @@ pub(super) async fn wait(
 ) -> Result<(), Failure> {
     let request = ClientRequest {
         deadline: handle.now().mono.plus(WAIT_MAX.as_micros() as u64),
-        trace: Bytes::new(),
+        trace: crate::metrics::background_id("quiesce"),
         bucket,
         op: ClientOp::Quiesce { ring },
     };

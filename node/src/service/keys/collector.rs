@@ -74,7 +74,7 @@ impl Keys {
 
     /// Makes one pass, and adds the time for keys that stay to `took`. A key that fails is left to the next pass.
     async fn sweep(&self, name: &str, took: &mut Duration) -> Result<(), KeyError> {
-        let (caller, trace) = (&Caller::internal(), &Bytes::from_static(b"pages"));
+        let (caller, trace) = (&Caller::internal(), &crate::metrics::background_id("pages"));
         let (bucket, timeout) = (self.bucket(name)?, self.settings().deadline);
         let request = Request {
             caller,

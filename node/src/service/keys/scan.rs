@@ -196,7 +196,7 @@ impl Keys {
                 op,
                 etag: EtagKind::Version,
                 snapshot: None,
-                trace: Bytes::new(),
+                trace: crate::metrics::background_id("index"),
             };
             let page = self.start_page(&query, PROBE_TIMEOUT);
             match self.assemble(&query, page).await {

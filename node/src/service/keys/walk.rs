@@ -67,7 +67,7 @@ impl Keys {
     pub(crate) async fn count_keys(&self, bucket: &OpenBucket) -> Result<KeyCount, KeyError> {
         let request = Request {
             caller: &Caller::internal(),
-            trace: &Bytes::from_static(b"count"),
+            trace: &crate::metrics::background_id("count"),
             timeout: self.settings().deadline,
         };
         let (mut walk, mut all) = (self.walk(request, bucket, b"")?, 0);

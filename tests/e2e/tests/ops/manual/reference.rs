@@ -16,6 +16,7 @@ const IDLE_LABELS: &[(&str, &[&str])] = &[
     ("torc_autoscale_added", &["kind"]),
     ("torc_autoscale_count", &["kind"]),
     ("torc_autoscale_load", &["kind"]),
+    ("torc_background_ops_total", &["op", "outcome"]),
     ("torc_clock_drift_seconds", &["peer"]),
     ("torc_floor_held", &["node", "reason"]),
     ("torc_floor_raises_failed_total", &["reason"]),

@@ -25,7 +25,7 @@ def quantile(q, metric, by="", select=""):
 
 
 CLUSTER = [
-    ("Members", "short", [("max(torc_nodes)", "members"), ("min(torc_nodes_live)", "alive (lowest count of any node)")]),
+    ("Members", "short", [("max(torc_nodes)", "members"), ("job:torc_nodes_dead:max", "down"), ("job:torc_quorum_lost:max", "1 if some keys have no quorum")]),
     ("Alerts", "short", [('sum by (alertname) (ALERTS{alertstate="firing"})', "{{alertname}}")]),
     ("Requests by status", "reqps", [(rate("torc_http_requests_total", "status"), "{{status}}")]),
     ("Requests by route", "reqps", [(rate("torc_http_requests_total", "route, method"), "{{method}} {{route}}")]),

@@ -41,7 +41,7 @@ use crate::runtime::shard_task::{
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
 use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit, peer_queue};
-use crate::service::{Handle, monitor, quotas, tokens};
+use crate::service::{Handle, checks, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
 
@@ -215,6 +215,7 @@ pub async fn run(
     let recorder = tokio::spawn(monitor::record(handle.runtime(), monitor_queries));
     let collector = tokio::spawn(keys.clone().collect_pages());
     let quotas = tokio::spawn(quotas::track(handle.clone()));
+    let checks = tokio::spawn(checks::run(handle.clone()));
     let memory_limit = tokio::spawn(memory_limit::enforce(handle.runtime()));
     follow_cuts(&transport, cuts);
     if let Some(hash) = admin_token {
@@ -250,6 +251,7 @@ pub async fn run(
         recorder,
         collector,
         quotas,
+        checks,
         memory_limit,
     ];
     tasks.iter().for_each(tokio::task::JoinHandle::abort);

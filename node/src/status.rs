@@ -174,6 +174,8 @@ pub struct State {
     pub peer_bucket_parts: BTreeMap<u32, BucketPart>,
     /// The names of the buckets that have reached their quota.
     pub full_buckets: Vec<String>,
+    /// Whether some keys lack their default quorum, as seen from here.
+    pub quorum_lost: bool,
 }
 
 /// A node counts as just returned for this long. Any write that it still withholds then is old enough to be reported as lag.

@@ -12,13 +12,22 @@ groups:
           description: "With n = 3, clients are not affected by one node that is down. Restart it; it rejoins from its data directory. If the disk is lost, replace the node."
           runbook: "docs/runbook.md#torcnodedown"
 
+      - alert: TorcClusterDown
+        expr: max by (job) (up{job="torc"}) == 0 or absent(up{job="torc"})
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "no node can be scraped"
+          description: "Either every node is down, or Prometheus cannot reach their admin listeners and no other alert works."
+          runbook: "docs/runbook.md#torcclusterdown"
+
       - alert: TorcQuorumInDanger
-        expr: job:torc_nodes_dead:max > 1
+        expr: job:torc_quorum_lost:max == 1
         for: 30s
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} members are down"
-          description: "With n = 3, some keys have lost two of their three replicas, so quorum requests for them fail."
+          summary: "some keys have too few live replicas for a quorum"
+          description: "Requests for them fail. `torc status` names the bucket and the members that are down."
           runbook: "docs/runbook.md#torcquorumindanger"
 
       - alert: TorcNodeNotReady
@@ -261,7 +270,8 @@ groups:
           runbook: "docs/runbook.md#torcintentsstuck"
 
       - alert: TorcMajorityLost
-        expr: torc_finding{kind="majority-lost"} == 1
+        # While another node sees a majority, this one is only cut off.
+        expr: torc_finding{kind="majority-lost"} == 1 unless on (job) 2 * torc_nodes_live > torc_nodes
         for: 1m
         labels: {severity: page}
         annotations:

@@ -23,9 +23,14 @@ groups:
           or histogram_quantile(0.99, sum by (job, op, le) (rate(torc_resp_seconds_bucket[5m])))
       - record: job:torc_replica_commit_seconds:p99_rate5m
         expr: histogram_quantile(0.99, sum by (job, le) (rate(torc_replica_commit_seconds_bucket[5m])))
-      # Members that somebody believes to be dead. What no node believes needs no alert.
+      # A cut-off node considers all others dead. So only the views of ready nodes count, or else the best one.
       - record: job:torc_nodes_dead:max
-        expr: max by (job) (torc_nodes - torc_nodes_live)
+        expr: max by (job) (torc_nodes - torc_nodes_live and torc_ready == 1) or min by (job) (torc_nodes - torc_nodes_live)
+      # The last term is a guess for nodes up to 0.4.0, which lack `torc_quorum_lost`.
+      - record: job:torc_quorum_lost:max
+        expr: >-
+          max by (job) (torc_quorum_lost and torc_ready == 1) or min by (job) (torc_quorum_lost)
+          or (job:torc_nodes_dead:max > bool 1)
       - record: job_target:torc_hints_waiting:sum
         expr: sum by (job, target) (torc_hints_waiting)
       - record: instance:torc_block_cache_hits:ratio_rate5m

@@ -53,8 +53,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: torc, severity: page}
             exp_annotations:
-              summary: "2 members are down"
-              description: "With n = 3, some keys have lost two of their three replicas, so quorum requests for them fail."
+              summary: "some keys have too few live replicas for a quorum"
+              description: "Requests for them fail. `torc status` names the bucket and the members that are down."
               runbook: "docs/runbook.md#torcquorumindanger"
   - name: a change of the ring waits for a node that is gone
     interval: 1m
@@ -618,3 +618,71 @@ tests:
               summary: "p99 latency of redis_write is 792ms"
               description: "The Latency dashboard shows whether the disk, the network or the node itself is slow."
               runbook: "docs/runbook.md#torcslow"
+
+  - name: every node is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="torc", instance="node-1:9081"}', values: '1 0x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcClusterDown, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcClusterDown
+        exp_alerts:
+          - exp_labels: {job: torc, severity: page}
+            exp_annotations:
+              summary: "no node can be scraped"
+              description: "Either every node is down, or Prometheus cannot reach their admin listeners and no other alert works."
+              runbook: "docs/runbook.md#torcclusterdown"
+
+  - name: every pod is gone
+    interval: 1m
+    input_series:
+      - {series: 'up{job="torc", instance="node-1:9081"}', values: '1 stale'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcClusterDown, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcClusterDown
+        exp_alerts:
+          - exp_labels: {job: torc, severity: page}
+            exp_annotations:
+              summary: "no node can be scraped"
+              description: "Either every node is down, or Prometheus cannot reach their admin listeners and no other alert works."
+              runbook: "docs/runbook.md#torcclusterdown"
+
+  - name: a zone is cut off
+    interval: 1m
+    input_series:
+      - {series: 'torc_nodes{job="torc", instance="node-1:9081"}', values: '6x15'}
+      - {series: 'torc_nodes_live{job="torc", instance="node-1:9081"}', values: '6 4x15'}
+      - {series: 'torc_ready{job="torc", instance="node-1:9081"}', values: '1 1x15'}
+      - {series: 'torc_quorum_lost{job="torc", instance="node-1:9081"}', values: '0 0x15'}
+      - {series: 'torc_nodes{job="torc", instance="node-2:9081"}', values: '6x15'}
+      - {series: 'torc_nodes_live{job="torc", instance="node-2:9081"}', values: '6 2x15'}
+      - {series: 'torc_ready{job="torc", instance="node-2:9081"}', values: '1 0x15'}
+      - {series: 'torc_quorum_lost{job="torc", instance="node-2:9081"}', values: '0 1x15'}
+      - {series: 'torc_finding{job="torc", instance="node-2:9081", kind="majority-lost"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: TorcQuorumInDanger, exp_alerts: []}
+      - {eval_time: 14m, alertname: TorcMajorityLost, exp_alerts: []}
+
+  - name: only one region lacks its quorum
+    interval: 1m
+    input_series:
+      - {series: 'torc_nodes{job="torc", instance="node-1:9081"}', values: '6x15'}
+      - {series: 'torc_nodes_live{job="torc", instance="node-1:9081"}', values: '6 4x15'}
+      - {series: 'torc_ready{job="torc", instance="node-1:9081"}', values: '1 1x15'}
+      - {series: 'torc_quorum_lost{job="torc", instance="node-1:9081"}', values: '0 0x15'}
+      - {series: 'torc_nodes{job="torc", instance="node-2:9081"}', values: '6x15'}
+      - {series: 'torc_nodes_live{job="torc", instance="node-2:9081"}', values: '6 4x15'}
+      - {series: 'torc_ready{job="torc", instance="node-2:9081"}', values: '1 1x15'}
+      - {series: 'torc_quorum_lost{job="torc", instance="node-2:9081"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcQuorumInDanger, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcQuorumInDanger
+        exp_alerts:
+          - exp_labels: {job: torc, severity: page}
+            exp_annotations:
+              summary: "some keys have too few live replicas for a quorum"
+              description: "Requests for them fail. `torc status` names the bucket and the members that are down."
+              runbook: "docs/runbook.md#torcquorumindanger"

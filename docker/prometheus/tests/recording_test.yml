@@ -52,6 +52,8 @@ tests:
       - {series: 'torc_nodes_live{job="torc", instance="a"}', values: '3x40'}
       - {series: 'torc_nodes{job="torc", instance="b"}', values: '3x40'}
       - {series: 'torc_nodes_live{job="torc", instance="b"}', values: '2x40'}
+      - {series: 'torc_ready{job="torc", instance="a"}', values: '1x40'}
+      - {series: 'torc_ready{job="torc", instance="b"}', values: '1x40'}
       - {series: 'torc_hints_waiting{job="torc", instance="a", target="node-3"}', values: '4x40'}
       - {series: 'torc_hints_waiting{job="torc", instance="b", target="node-3"}', values: '5x40'}
     promql_expr_test:

@@ -186,6 +186,11 @@ impl Scrape {
             self.state.alive(&config.current) as f64,
         )?;
         out.gauge(
+            "torc_quorum_lost",
+            "1 if this node sees too few live replicas for the default quorums of some keys",
+            f64::from(u8::from(self.state.quorum_lost)),
+        )?;
+        out.gauge(
             "torc_ring_changing",
             "1 while a ring change is running, whichever buckets it moves",
             f64::from(u8::from(config.target.is_some())),

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod auth;
 pub(crate) mod backups;
 mod bucket_update;
+pub(crate) mod checks;
 pub mod config_update;
 #[cfg(test)]
 pub(crate) mod fake;

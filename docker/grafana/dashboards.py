@@ -94,7 +94,7 @@ SIDE = [
     ("Cache: keys", "short", [("max(torc_cache_keys)", "keys")]),
     ("Cache: memory", "bytes", [("max(torc_cache_bytes)", "Redis")]),
     ("Cache and queue connections", "short", [("torc_cache_connected", "{{instance}} cache"), ("torc_queue_connected", "{{instance}} queue"), ("torc_worker_connected", "{{instance}} worker")]),
-    ("Queue: depth", "short", [("job:torc_queue_depth:max", "pending"), ('max(torc_queue_dead{job="torc"})', "dead letters")]),
+    ("Queue: depth and workers", "short", [("job:torc_queue_depth:max", "pending"), ('max(torc_queue_dead{job="torc"})', "dead letters"), ("max(torc_queue_workers)", "workers")]),
     ("Workers: messages processed", "ops", [(rate("torc_worker_messages_total", "result"), "{{result}}")]),
     ("Workers: messages in flight", "short", [("torc_worker_in_work", "{{instance}}")]),
     ("Workers: retries and redeliveries", "ops", [(rate("torc_worker_retries_total", "reason"), "{{reason}}"), ("sum(rate(torc_worker_redelivered_total[$__rate_interval]))", "redelivered")]),

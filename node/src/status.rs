@@ -14,6 +14,8 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "address-not-recorded",
     "admin-token-expired",
     "admin-token-expiring",
+    "bucket-lost",
+    "bucket-unreachable",
     "certificate-expired",
     "certificate-expiring",
     "certificate-invalid",
@@ -30,6 +32,12 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "overloaded",
     "peer-refused",
     Finding::PEER_UNREACHABLE,
+    "queue-blocked",
+    "queue-dead-letters",
+    "queue-full",
+    "queue-no-worker",
+    "queue-stalled",
+    "queue-unreachable",
     "quota-reached",
     "region-majority",
     "region-replicas",
@@ -176,6 +184,10 @@ pub struct State {
     pub full_buckets: Vec<String>,
     /// Whether some keys lack their default quorum, as seen from here.
     pub quorum_lost: bool,
+    /// The faults of the write queue.
+    pub queue_faults: Vec<QueueFault>,
+    /// The names of the buckets that are read-only and empty.
+    pub lost_buckets: Vec<String>,
 }
 
 /// A node counts as just returned for this long. Any write that it still withholds then is old enough to be reported as lag.
@@ -262,6 +274,32 @@ pub struct QueueState {
     pub depth: u64,
     /// Dead-lettered writes, as last observed.
     pub dead: u64,
+}
+
+/// A fault of the write queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+#[allow(missing_docs)] // the messages document the variants
+pub enum QueueFault {
+    #[error("no broker is reachable: asynchronous writes are refused")]
+    Unreachable,
+    #[error("the broker has a memory or disk alarm: asynchronous writes are refused")]
+    Blocked,
+    #[error("the queue has reached queue.length: asynchronous writes are refused")]
+    Full,
+    #[error("no worker is running: accepted writes are not applied")]
+    Stalled,
+    #[error("no worker is running, and the queue is empty")]
+    NoWorker,
+    #[error("accepted writes have failed")]
+    DeadLetters,
+}
+
+impl QueueFault {
+    /// Returns whether writes are being refused or held up. A cluster that uses only the change feed needs no worker.
+    pub(crate) fn affects_writes(self) -> bool {
+        !matches!(self, Self::NoWorker | Self::DeadLetters)
+    }
 }
 
 /// The reason that a node is not ready.

@@ -101,6 +101,15 @@ groups:
           description: "Requests with `local` continue in each region that runs. Check the network between the regions, and that region's nodes."
           runbook: "docs/runbook.md#torcregionunreachable"
 
+      - alert: TorcBucketLost
+        expr: max by (job) (torc_finding{kind="bucket-lost"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "a bucket is empty and read-only, as after the loss of its region"
+          description: "`torc status` names it. Restore it from a backup, make it writable, or delete it."
+          runbook: "docs/runbook.md#torcbucketlost"
+
       - alert: TorcRegionLag
         expr: max by (job, region) (torc_region_lag_seconds) > 300
         for: 5m

@@ -43,6 +43,15 @@ groups:
           description: "PUT and DELETE /kv, and writes with Prefer: respond-async, get 503. Check that a majority of the brokers is running. All other requests are served."
           runbook: "docs/runbook.md#torcqueueaway"
 
+      - alert: TorcQueueRefusing
+        expr: max by (job, kind) (torc_finding{kind=~"queue-blocked|queue-full"}) == 1
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: "the queue refuses asynchronous writes: {{ $labels.kind }}"
+          description: "A broker has a memory or disk alarm (queue-blocked), or the queue has reached queue.length (queue-full). All other requests are served."
+          runbook: "docs/runbook.md#torcqueuerefusing"
+
       - alert: TorcQueueGrowing
         expr: job:torc_queue_depth:max > 1000 and deriv(job:torc_queue_depth:max[10m]) > 0
         for: 10m
@@ -53,7 +62,10 @@ groups:
           runbook: "docs/runbook.md#torcqueuegrowing"
 
       - alert: TorcNoWorker
-        expr: job:torc_queue_depth:max > 0 unless on () sum(torc_worker_connected) > 0
+        # Nodes up to 0.4.0 do not count the workers. Then those must be scraped.
+        expr: >-
+          job:torc_queue_depth:max > 0 unless on (job) torc_queue_workers > 0
+          unless on () (sum(torc_worker_connected) > 0 unless on () torc_queue_workers)
         for: 2m
         labels: {severity: page}
         annotations:

@@ -686,3 +686,18 @@ tests:
               summary: "some keys have too few live replicas for a quorum"
               description: "Requests for them fail. `torc status` names the bucket and the members that are down."
               runbook: "docs/runbook.md#torcquorumindanger"
+
+  - name: a bucket has lost its region
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="bucket-lost"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcBucketLost, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcBucketLost
+        exp_alerts:
+          - exp_labels: {job: torc, severity: ticket}
+            exp_annotations:
+              summary: "a bucket is empty and read-only, as after the loss of its region"
+              description: "`torc status` names it. Restore it from a backup, make it writable, or delete it."
+              runbook: "docs/runbook.md#torcbucketlost"

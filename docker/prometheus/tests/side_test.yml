@@ -162,3 +162,27 @@ tests:
         eval_time: 10m
         exp_samples:
           - {labels: 'job:torc_antientropy_age_seconds:max{job="torc"}', value: 30}
+
+  - name: a broker has a memory alarm
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="queue-blocked"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcQueueRefusing, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcQueueRefusing
+        exp_alerts:
+          - exp_labels: {job: torc, kind: queue-blocked, severity: page}
+            exp_annotations:
+              summary: "the queue refuses asynchronous writes: queue-blocked"
+              description: "A broker has a memory or disk alarm (queue-blocked), or the queue has reached queue.length (queue-full). All other requests are served."
+              runbook: "docs/runbook.md#torcqueuerefusing"
+
+  - name: a worker runs but is not scraped
+    interval: 1m
+    input_series:
+      - {series: 'torc_queue_connected{job="torc", instance="node-1:9081"}', values: '1x15'}
+      - {series: 'torc_queue_depth{job="torc", instance="node-1:9081"}', values: '1x15'}
+      - {series: 'torc_queue_workers{job="torc", instance="node-1:9081"}', values: '1x15'}
+    alert_rule_test:
+      - {eval_time: 14m, alertname: TorcNoWorker, exp_alerts: []}

@@ -13,6 +13,7 @@ use crate::status::{CacheState, QueueState};
 pub(crate) struct SideGauges {
     pub(crate) cache: Option<CacheState>,
     pub(crate) queue: Option<QueueState>,
+    pub(crate) workers: u64,
     /// Unpublished changes in each lane.
     pub(crate) outbox: Option<(u64, u64)>,
 }
@@ -67,6 +68,8 @@ impl Scrape {
             out.gauge("torc_queue_depth", help, state.depth as f64)?;
             let help = "Writes in the dead-letter queue, as last observed";
             out.gauge("torc_queue_dead", help, state.dead as f64)?;
+            let help = "Workers that consume the queue, according to the broker";
+            out.gauge("torc_queue_workers", help, self.side.workers as f64)?;
         }
         let Some((first, later)) = self.side.outbox else {
             return Ok(());

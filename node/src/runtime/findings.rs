@@ -9,13 +9,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use torc_client::api::Finding;
 use torc_protocol::shard_io::ClockFault;
 use torc_protocol::transaction::{IntentStatus, StuckIntent};
-use torc_ring::{ClusterVersion, Config, Feature, NodeId};
+use torc_ring::{Bucket, ClusterVersion, Config, Feature, NodeId};
 
 use super::RuntimeHandle;
 use super::links::{LinkMonitor, PeerState};
 use super::published::STALLED_AFTER;
 use super::slow_disk::{self, SlowDisk};
-use crate::status::{INTENTS_STUCK, KEYS_HEADING, Load, Report, State};
+use crate::status::{INTENTS_STUCK, KEYS_HEADING, Load, QueueFault, Report, State};
 use crate::transport::gossip::GossipView;
 use crate::transport::{Reason, Transport};
 use crate::{logs, regions, zones};
@@ -32,8 +32,8 @@ const EXPIRY_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 const REFUSALS_MAX: usize = 8;
 /// Unreachable members that one node names, likewise.
 const UNREACHABLE_MAX: usize = 8;
-/// Overloaded or full buckets that one node names, likewise.
-const OVERLOADED_MAX: usize = 5;
+/// Buckets that one node names for each kind, likewise.
+const BUCKETS_MAX: usize = 5;
 /// Stuck intents that one node names, likewise.
 const INTENTS_MAX: usize = 3;
 /// Bytes of a key that a message shows.
@@ -204,6 +204,8 @@ fn local<'a>(
     }
     overload(&mut found, &handle.tenants().overloaded_buckets());
     quotas(&mut found, &state.full_buckets);
+    lost_buckets(&mut found, &state.lost_buckets);
+    queue(&mut found, &state.queue_faults);
     region_findings(&mut found, &state, config, handle.node());
     writes(&mut found, &state, config);
     intents(&mut found, &handle.intents(), config);
@@ -215,13 +217,45 @@ fn local<'a>(
 }
 
 fn quotas(found: &mut Findings<'_>, full_buckets: &[String]) {
-    for name in full_buckets.iter().take(OVERLOADED_MAX) {
+    for name in full_buckets.iter().take(BUCKETS_MAX) {
         found.notice("quota-reached", format!("Bucket {name} has reached its quota and refuses new data: delete keys, or run `torc bucket update {name} --quota SIZE`."));
     }
 }
 
+/// Only a note: the config does not record why a bucket is read-only, and a restore may wait for a healthy cluster.
+fn lost_buckets(found: &mut Findings<'_>, names: &[String]) {
+    for name in names.iter().take(BUCKETS_MAX) {
+        found.notice("bucket-lost", format!("Bucket `{name}` is empty and read-only. If it has lost its region, run `torc restore DEST -b {name} \
+            --replicas REGIONS`, or start it empty with `torc bucket update {name} --read-only false`."));
+    }
+    if let more @ 1.. = names.len().saturating_sub(BUCKETS_MAX) {
+        found.notice(
+            "bucket-lost",
+            format!(
+                "Further buckets that are empty and read-only: {more}. See `torc bucket list`."
+            ),
+        );
+    }
+}
+
+/// A fault that all nodes share names no node, so that `torc status` shows it once.
+fn queue(found: &mut Findings<'_>, faults: &[QueueFault]) {
+    let node = found.node;
+    for fault in faults {
+        let (kind, message) = match fault {
+            QueueFault::Unreachable => ("queue-unreachable", format!("{node} reaches no queue broker and refuses asynchronous writes: check the brokers and its `queue` settings.")),
+            QueueFault::Blocked => ("queue-blocked", "A queue broker has a memory or disk alarm, so asynchronous writes are refused: see `rabbitmq-diagnostics alarms`.".to_owned()),
+            QueueFault::Full => ("queue-full", "The write queue is full, so asynchronous writes are refused: start more workers, or raise `queue.length`.".to_owned()),
+            QueueFault::Stalled => ("queue-stalled", "The write queue has no worker, so accepted writes are not applied: start `torc worker`.".to_owned()),
+            QueueFault::NoWorker => ("queue-no-worker", "The write queue has no worker: start `torc worker` before sending asynchronous writes.".to_owned()),
+            QueueFault::DeadLetters => ("queue-dead-letters", "The write queue has dead letters, which are accepted writes that failed: see the workers' logs, fix the cause, and run `torc worker --redrive`.".to_owned()),
+        };
+        found.push(kind, fault.affects_writes(), message);
+    }
+}
+
 fn overload(found: &mut Findings<'_>, buckets: &[String]) {
-    let (named, rest) = buckets.split_at(buckets.len().min(OVERLOADED_MAX));
+    let (named, rest) = buckets.split_at(buckets.len().min(BUCKETS_MAX));
     let (node, names) = (found.node, named.join(", "));
     let buckets = match (named, rest.len()) {
         ([], _) => return,
@@ -270,6 +304,17 @@ fn region_findings(found: &mut Findings<'_>, state: &State, config: &Config, id:
     for region in unreachable.iter().take(UNREACHABLE_MAX) {
         found.problem(Finding::REGION_UNREACHABLE, format!("No member of region {region} is reachable from region {own}: check the network \
             and its nodes. It may still be serving its clients, and catches up by itself when it is back."));
+    }
+    let is_cut_off = |bucket: &&Bucket| {
+        !unreachable.is_empty()
+            && config
+                .placement(bucket)
+                .iter()
+                .all(|(it, _)| unreachable.contains(&it))
+    };
+    for Bucket { name, .. } in config.buckets.iter().filter(is_cut_off).take(BUCKETS_MAX) {
+        found.problem("bucket-unreachable", format!("Bucket `{name}` has replicas only in regions that are unreachable from region {own}: \
+            bring one back. Removing their nodes would lose all of its keys."));
     }
     if let Some(warning) = regions::shortage_warning(config)
         && config.all_members().count() > 1

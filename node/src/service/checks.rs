@@ -1,19 +1,28 @@
 //! Periodic checks that feed the node's status and metrics, so that a scrape only reads their results.
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use torc_client::{RingReport, StatusReport, Verdict};
 use torc_protocol::shard_io::View;
+use torc_ring::{BucketId, RingVersion};
 
 use super::{Handle, views};
 
 const INTERVAL: Duration = Duration::from_millis(500);
+const LISTING_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a listing is this many times its duration.
+const LISTING_PAUSE_FACTOR: u32 = 4;
 
 /// Runs until it is aborted.
 pub(crate) async fn run(handle: Handle) {
-    watch_quorums(&handle).await;
+    tokio::join!(
+        watch_quorums(&handle),
+        watch_queue(&handle),
+        find_lost_buckets(&handle)
+    );
 }
 
 /// Tracks whether `torc status` would say `unavailable`. That is costly, so it is computed only when the faults change.
@@ -57,4 +66,42 @@ async fn verdict(handle: &Handle, view: &View) -> Option<Verdict> {
         Some(StatusReport::judge(&ring, seen, None, None).status.verdict)
     };
     spawn_blocking(judge).await.ok()?
+}
+
+async fn watch_queue(handle: &Handle) {
+    let Some(queue) = &handle.side().queue else {
+        return;
+    };
+    loop {
+        sleep(INTERVAL).await;
+        let faults = queue.faults();
+        handle.update_state(|state| state.queue_faults = faults);
+    }
+}
+
+/// Finds the buckets that are read-only and empty, as the removal of their last region leaves them.
+async fn find_lost_buckets(handle: &Handle) {
+    // A result holds for one ring version: both a removal and a change of `read_only` raise it.
+    let mut known = BTreeMap::<BucketId, (RingVersion, bool)>::new();
+    loop {
+        sleep(LISTING_INTERVAL).await;
+        let Some(view) = handle.view() else { continue };
+        let (config, mut names) = (&view.config, Vec::new());
+        known.retain(|id, _| config.is_read_only(*id));
+        for bucket in &config.buckets {
+            let checked = known.get(&bucket.id).map(|(ring, _)| *ring);
+            if config.is_read_only(bucket.id) && checked != Some(config.ring_version) {
+                let began = Instant::now();
+                // A failure is retried in the next round.
+                if let Ok(is_empty) = handle.keys().is_bucket_empty(&bucket.name).await {
+                    known.insert(bucket.id, (config.ring_version, is_empty));
+                }
+                sleep(began.elapsed() * LISTING_PAUSE_FACTOR).await;
+            }
+            if let Some((_, true)) = known.get(&bucket.id) {
+                names.push(bucket.name.clone());
+            }
+        }
+        handle.update_state(|state| state.lost_buckets = names);
+    }
 }

@@ -165,6 +165,7 @@ fn gauges(side: &Side) -> SideGauges {
     SideGauges {
         cache: side.cache.as_ref().map(|cache| cache.state()),
         queue: side.queue.as_ref().map(|queue| queue.state()),
+        workers: side.queue.as_ref().map_or(0, |queue| queue.workers()),
         outbox: side.outbox.as_ref().map(|outbox| outbox.waiting()),
     }
 }

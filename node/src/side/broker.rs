@@ -10,12 +10,17 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use lapin::options::{ConfirmSelectOptions, ExchangeDeclareOptions, QueueDeclareOptions};
+use lapin::options::{
+    BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueDeclareOptions,
+};
 use lapin::protocol::{AMQPErrorKind, AMQPSoftError};
 use lapin::tcp::AMQPUriTcpExt as _;
 use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use lapin::uri::{AMQPAuthority, AMQPQueryString, AMQPScheme, AMQPUri, AMQPUserInfo};
-use lapin::{AsyncTcpStream, Channel, Connection, ConnectionProperties, ErrorKind, ExchangeKind};
+use lapin::{
+    AsyncTcpStream, BasicProperties, Channel, Connection, ConnectionProperties, ErrorKind,
+    ExchangeKind,
+};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
@@ -284,25 +289,45 @@ pub(super) fn is_refusal(error: &lapin::Error, reason: AMQPSoftError) -> bool {
     matches!(error.kind(), ErrorKind::ProtocolError(error) if *error.kind() == refusal)
 }
 
-/// Returns the depths of [`WRITES`], [`WAITING`] and [`DEAD`].
-pub(super) async fn depths(channel: &Channel) -> Result<[u64; 3], lapin::Error> {
-    Ok([
-        depth(channel, WRITES).await?,
-        depth(channel, WAITING).await?,
-        depth(channel, DEAD).await?,
-    ])
+/// The messages in [`WRITES`], [`WAITING`] and [`DEAD`], and the consumers of the first.
+pub(super) struct Counts {
+    pub(super) new: u64,
+    pub(super) waiting: u64,
+    pub(super) dead: u64,
+    pub(super) workers: u64,
+}
+
+pub(super) async fn counts(channel: &Channel) -> Result<Counts, lapin::Error> {
+    let writes = inspect(channel, WRITES).await?;
+    Ok(Counts {
+        new: writes.message_count().into(),
+        waiting: depth(channel, WAITING).await?,
+        dead: depth(channel, DEAD).await?,
+        workers: writes.consumer_count().into(),
+    })
 }
 
 /// How many messages wait in a queue.
 pub(super) async fn depth(channel: &Channel, queue: &'static str) -> Result<u64, lapin::Error> {
+    Ok(inspect(channel, queue).await?.message_count().into())
+}
+
+async fn inspect(channel: &Channel, queue: &'static str) -> Result<lapin::Queue, lapin::Error> {
     let options = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::durable()
     };
-    let declared = channel
+    channel
         .queue_declare(queue.into(), options, FieldTable::default())
-        .await?;
-    Ok(u64::from(declared.message_count()))
+        .await
+}
+
+/// Publishes an empty message that no queue receives. A broker announces its alarms only to connections that have
+/// published since it last unblocked them.
+pub(super) async fn subscribe_to_alarms(channel: &Channel) -> Result<(), lapin::Error> {
+    let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+    let sent = channel.basic_publish("".into(), "torc.probe".into(), options, &[], properties);
+    sent.await?.await.map(drop)
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@ use super::broker::{self, Brokers, Line, PERSISTENT, WAITING, WRITES};
 use super::envelope::{Envelope, time_after};
 use crate::config;
 use crate::memory_budget::MemoryBudget;
-use crate::status::Condition;
 pub use crate::status::QueueState;
+use crate::status::{Condition, QueueFault};
 
 /// Interval between polls of the queue depth. It also bounds how long a lost connection goes unnoticed.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +47,8 @@ pub struct Queue {
     depth: AtomicU64,
     waiting: AtomicU64,
     dead: AtomicU64,
+    /// `None` until a broker has reported it.
+    workers: Mutex<Option<u64>>,
 }
 
 #[derive(Clone)]
@@ -118,6 +120,7 @@ impl Queue {
             depth: AtomicU64::new(0),
             waiting: AtomicU64::new(0),
             dead: AtomicU64::new(0),
+            workers: Mutex::new(None),
         })
     }
 
@@ -134,11 +137,39 @@ impl Queue {
     /// Returns the status for health checks.
     #[must_use]
     pub fn condition(&self) -> Condition {
-        if self.link.read().is_some() {
+        let Some(fault) = self.faults().into_iter().find(|it| it.affects_writes()) else {
             return Condition::Ok;
+        };
+        let reason = fault.to_string();
+        match fault {
+            QueueFault::Unreachable => Condition::Down { reason },
+            _ => Condition::Degraded { reason },
         }
-        let reason = "no broker is reachable: asynchronous writes are refused".to_owned();
-        Condition::Down { reason }
+    }
+
+    /// Returns the number of workers, as last observed; 0 without a connection.
+    pub(crate) fn workers(&self) -> u64 {
+        let workers = *self.workers.lock();
+        workers.filter(|_| self.state().connected).unwrap_or(0)
+    }
+
+    /// Returns what is wrong with the queue, the worst first.
+    pub(crate) fn faults(&self) -> Vec<QueueFault> {
+        let is_blocked = match &*self.link.read() {
+            Some(link) => link.connection.status().blocked(),
+            None => return vec![QueueFault::Unreachable],
+        };
+        let state = self.state();
+        // A blocked connection cannot poll, so it would not notice a new worker.
+        let has_no_worker = !is_blocked && *self.workers.lock() == Some(0);
+        let all = [
+            is_blocked.then_some(QueueFault::Blocked),
+            (state.depth >= self.settings.length).then_some(QueueFault::Full),
+            (has_no_worker && state.depth > 0).then_some(QueueFault::Stalled),
+            (has_no_worker && state.depth == 0).then_some(QueueFault::NoWorker),
+            (state.dead > 0).then_some(QueueFault::DeadLetters),
+        ];
+        all.into_iter().flatten().collect()
     }
 
     /// Returns the age at which a queued write is no longer applied, in milliseconds.
@@ -367,13 +398,23 @@ impl Queue {
 
     /// Polls the queue depths until the connection is lost.
     async fn watch(&self, link: &Link) {
+        let mut is_subscribed = false;
         loop {
-            match timeout(TIMEOUT, broker::depths(&link.channel)).await {
-                Ok(Ok([depth, waiting, dead])) => {
-                    self.depth.store(depth, Ordering::Relaxed);
-                    self.waiting.store(waiting, Ordering::Relaxed);
-                    self.dead.store(dead, Ordering::Relaxed);
+            is_subscribed &= !link.connection.status().blocked();
+            let poll = async {
+                let counts = broker::counts(&link.channel).await?;
+                self.depth.store(counts.new, Ordering::Relaxed);
+                self.waiting.store(counts.waiting, Ordering::Relaxed);
+                self.dead.store(counts.dead, Ordering::Relaxed);
+                *self.workers.lock() = Some(counts.workers);
+                if !is_subscribed {
+                    broker::subscribe_to_alarms(&link.channel).await?;
                 }
+                Ok::<_, lapin::Error>(())
+            };
+            let polled = timeout(TIMEOUT, poll).await;
+            match polled {
+                Ok(Ok(())) => is_subscribed = true,
                 Ok(Err(error)) => self.give_up(link, &error.to_string()),
                 // A broker that is low on memory or disk space stops reading from publishers.
                 Err(_) if link.connection.status().blocked() => {}

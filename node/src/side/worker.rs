@@ -258,10 +258,12 @@ impl Worker {
 
     async fn poll(&self, channel: &Channel) -> Result<(), lapin::Error> {
         let silent = lapin::ErrorKind::MissingHeartbeatError;
-        let depths = timeout(TIMEOUT, broker::depths(channel)).await;
-        let [new, waiting, dead] = depths.unwrap_or(Err(silent.into()))?;
-        self.stats.depth.store(new + waiting, Ordering::Relaxed);
-        self.stats.dead.store(dead, Ordering::Relaxed);
+        let counts = timeout(TIMEOUT, broker::counts(channel)).await;
+        let counts = counts.unwrap_or(Err(silent.into()))?;
+        self.stats
+            .depth
+            .store(counts.new + counts.waiting, Ordering::Relaxed);
+        self.stats.dead.store(counts.dead, Ordering::Relaxed);
         Ok(())
     }
 }

@@ -78,6 +78,23 @@ impl Keys {
         Ok(KeyCount { all, expiring })
     }
 
+    /// Returns whether a bucket has no keys. The caller must authorize that.
+    pub(crate) async fn is_bucket_empty(&self, name: &str) -> Result<bool, BulkError> {
+        let request = Request {
+            caller: &Caller::internal(),
+            trace: &crate::metrics::background_id("status"),
+            timeout: self.settings().deadline,
+        };
+        let bucket = self.bucket(name)?;
+        let mut walk = self.walk(request, &bucket, b"")?;
+        while let Some(keys) = walk.next().await? {
+            if !keys.is_empty() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
     /// Deletes all keys of a bucket, one by one. Only for admins.
     pub(crate) async fn clear(
         &self,

@@ -402,6 +402,7 @@ fn bucket_that_lost_its_region_keeps_its_last_backup() {
             "{command}: {text}"
         );
     };
+    cluster.nodes[0].wait_command("status", "`frozen` has replicas only in regions");
     wait::slowly_until("the removal", READY_MAX, || {
         let (code, text) = cli(
             cluster,
@@ -409,6 +410,7 @@ fn bucket_that_lost_its_region_keeps_its_last_backup() {
         );
         (code == Some(0)).then_some(()).ok_or(text)
     });
+    cluster.nodes[0].wait_command("status", "`frozen` is empty and read-only");
     run("backup create dest", 1, "`frozen` has lost all of its keys");
     succeed(cluster, "bucket update reopened --read-only false");
     run(

@@ -42,6 +42,7 @@ fn write_over_the_delivery_limit_is_applied(rabbit: &Rabbit, cluster: &Cluster, 
     let write = enqueue(node, "/kv/default/unlucky");
     exhaust_deliveries(rabbit.addresses()[0]);
     node.wait_metric("torc_queue_dead", &[], |dead| dead > EARLIER as f64);
+    node.wait_command("status", "The write queue has dead letters");
     let mut worker = start_worker(cluster, config);
     wait_state(node, &write, "applied");
     settle_and_stop(node, &mut worker, EARLIER);

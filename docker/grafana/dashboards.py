@@ -13,6 +13,9 @@ from pathlib import Path
 RATE = "$__rate_interval"
 # All of them is `.+`, and every process has `process_*`: workers and Prometheus too.
 NODE = 'job="torc", instance=~"$node"'
+BUCKET = '{bucket=~"$bucket"}'
+# The query for the values of each variable.
+CHOICES = {"node": "label_values(torc_nodes, instance)", "bucket": "label_values(torc_bucket_keys, bucket)"}
 
 
 def rate(metric, by, select=""):
@@ -37,6 +40,15 @@ CLUSTER = [
     ("Config version", "short", [("torc_config_version", "{{instance}}")]),
     ("Partitions", "short", [("torc_partitions", "{{instance}} {{state}}")]),
     ("Free disk space", "bytes", [("torc_disk_free_bytes", "{{instance}}")]),
+    ("Nodes by version", "short", [("count by (version, commit) (torc_build_info)", "{{version}} ({{commit}})")]),
+    ("Cluster version", "short", [("max(torc_cluster_version)", "finalized")]),
+]
+
+BUCKETS = [
+    ("Requests, top 20", "reqps", [(f'topk(20, {rate("torc_bucket_requests_total", "bucket", BUCKET)})', "{{bucket}}")], "HTTP requests and Redis commands."),
+    ("Errors, top 20", "reqps", [(f'topk(20, {rate("torc_bucket_errors_total", "bucket, kind", BUCKET)})', "{{bucket}} {{kind}}")], "Server errors are 5xx and 429. Client errors are the other 4xx, except 404 and 412."),
+    ("Estimated keys, top 20", "short", [(f"topk(20, avg by (bucket) (torc_bucket_keys{BUCKET}))", "{{bucket}}")]),
+    ("Quota used, top 20", "percentunit", [(f"topk(20, max by (bucket) (torc_bucket_used_bytes{BUCKET} / torc_bucket_quota_bytes))", "{{bucket}}")]),
 ]
 
 NODES = [
@@ -108,6 +120,7 @@ SIDE = [
 DASHBOARDS = {
     "cluster": ("Cluster", CLUSTER),
     "node": ("Node", NODES),
+    "buckets": ("Buckets", BUCKETS),
     "latency": ("Latency by operation", LATENCY),
     "repair": ("Repair", REPAIR),
     "side": ("Side services", SIDE),
@@ -115,7 +128,9 @@ DASHBOARDS = {
 
 # Two panels beside each other on Grafana's grid of 24 columns.
 WIDTH, HEIGHT = 12, 8
-SOURCE = {"type": "prometheus", "uid": "prometheus"}
+SOURCE = {"type": "prometheus", "uid": "$datasource"}
+# Grafana preselects its default data source.
+SOURCE_CHOICE = {"name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus", "refresh": 1, "current": {"text": "default", "value": "default"}}
 
 
 def panel(number, spec):
@@ -133,20 +148,24 @@ def panel(number, spec):
     }
 
 
-def dashboard(name, title, panels):
-    choice = {
-        "name": "node",
-        "label": "Node",
+def choice(name: str) -> dict[str, object]:
+    return {
+        "name": name,
+        "label": name.capitalize(),
         "type": "query",
         "datasource": SOURCE,
-        "query": {"query": "label_values(torc_nodes, instance)", "refId": "node"},
+        "query": {"query": CHOICES[name], "refId": name},
         "refresh": 2,
         "includeAll": True,
         "multi": True,
         "allValue": ".+",
         "current": {"text": "All", "value": "$__all"},
     }
-    uses_node = any("$node" in expr for _, _, queries, *_ in panels for expr, _ in queries)
+
+
+def dashboard(name, title, panels):
+    expressions = " ".join(expr for _, _, queries, *_ in panels for expr, _ in queries)
+    choices = [choice(variable) for variable in CHOICES if f"${variable}" in expressions]
     return {
         "uid": f"torc-{name}",
         "title": f"torc: {title}",
@@ -157,8 +176,8 @@ def dashboard(name, title, panels):
         "refresh": "10s",
         "time": {"from": "now-30m", "to": "now"},
         "timezone": "",
-        "links": [{"type": "dashboards", "tags": ["torc"], "asDropdown": False, "includeVars": False, "keepTime": True, "title": "torc"}],
-        "templating": {"list": [choice] if uses_node else []},
+        "links": [{"type": "dashboards", "tags": ["torc"], "asDropdown": False, "includeVars": True, "keepTime": True, "title": "torc"}],
+        "templating": {"list": [SOURCE_CHOICE, *choices]},
         "annotations": {"list": []},
         "panels": [panel(number, spec) for number, spec in enumerate(panels)],
     }

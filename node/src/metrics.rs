@@ -5,6 +5,7 @@
 //! itself: it returns events, which [`Metrics::on_event`] counts. There are no per-key labels.
 
 mod backups;
+mod buckets;
 mod change_logs;
 mod export;
 mod process;
@@ -27,6 +28,7 @@ use torc_protocol::shard_io::Event;
 use torc_ring::{NodeId, ReadRepair};
 
 pub(crate) use self::backups::Point;
+pub(crate) use self::buckets::{BucketCounts, BucketMetrics};
 pub(crate) use self::process::{process_text, process_usage};
 pub use self::scrape::Scrape;
 pub(crate) use self::series::RouteCounts;

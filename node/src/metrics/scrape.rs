@@ -39,6 +39,9 @@ pub struct Scrape {
     pub(crate) points: BTreeMap<u32, super::Point>,
     pub(crate) change_logs: Vec<LogSize>,
     pub(crate) bucket_sizes: BTreeMap<torc_ring::BucketId, u64>,
+    pub(crate) buckets: Arc<super::BucketMetrics>,
+    /// As `torc --version` prints it: `RELEASE (COMMIT) KIND`.
+    pub(crate) binary: String,
     pub(crate) ready: bool,
     pub(crate) node: NodeId,
     /// Measured round trip of each peer that is connected.
@@ -68,6 +71,24 @@ impl Scrape {
     pub(super) fn name(&self, id: NodeId) -> String {
         let member = self.view.as_ref().and_then(|view| view.config.member(id));
         member.map_or_else(|| id.to_string(), |member| member.name.clone())
+    }
+
+    fn versions(&self, out: &mut Out<'_>) -> fmt::Result {
+        let mut words = self.binary.split(' ').map(|it| it.trim_matches(['(', ')']));
+        let labels = ["version", "commit"].map(|label| (label, words.next().unwrap_or_default()));
+        let help = "Always 1; the labels identify this node's binary";
+        out.family("torc_build_info", help, MetricType::Gauge)?
+            .encode_family(&labels)?
+            .encode_gauge(&1.0)?;
+        let Some(view) = &self.view else {
+            return Ok(());
+        };
+        let help = "The cluster version, which `torc upgrade finalize` raises";
+        out.gauge(
+            "torc_cluster_version",
+            help,
+            view.config.cluster_version.0.into(),
+        )
     }
 
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
@@ -409,6 +430,8 @@ impl Collector for Scrape {
         self.backups(&mut out)?;
         self.points(&mut out)?;
         self.change_logs(&mut out)?;
+        self.buckets(&mut out)?;
+        self.versions(&mut out)?;
         self.quotas(&mut out)?;
         self.membership(&mut out)?;
         self.regions(&mut out)?;

@@ -13,6 +13,7 @@ use super::backpressure::Backpressure;
 use crate::config::Settings;
 use crate::fair_pool::Account;
 use crate::memory_budget::{BATCH_BYTES_MAX, MemoryBudget};
+use crate::metrics::{BucketCounts, BucketMetrics};
 
 /// The number of distinct pages that are watched through one node. The reserve doubles it.
 pub(crate) const WATCHED_PAGES_MAX: usize = 1_024;
@@ -35,6 +36,8 @@ pub(crate) struct Tenant {
     pub(crate) id: u64,
     /// Empty for work that belongs to no bucket.
     bucket: Box<str>,
+    /// Shared by the tenants of its bucket.
+    pub(crate) counts: Arc<BucketCounts>,
     pub(crate) requests: Account,
     pub(crate) watches: Account,
     pub(crate) watched_pages: Account,
@@ -72,6 +75,7 @@ pub(crate) struct Tenants {
     pub(crate) common: Arc<Tenant>,
     /// Limits the long computations of all tenants.
     pub(crate) threads: Semaphore,
+    pub(crate) metrics: Arc<BucketMetrics>,
     shards: usize,
     /// The smallest and the largest size of the memory budget.
     memory_range: (usize, usize),
@@ -93,6 +97,7 @@ impl Tenants {
         let common = Tenant {
             id: 0,
             bucket: Box::default(),
+            counts: Arc::default(),
             requests: pool(limits.requests),
             watches: pool(limits.requests),
             watched_pages: pool(WATCHED_PAGES_MAX),
@@ -106,6 +111,7 @@ impl Tenants {
         Self {
             common: Arc::new(common),
             threads: Semaphore::new(2 * shards),
+            metrics: Arc::default(),
             shards,
             memory_range: (least, limits.bodies.max(least)),
             known: RwLock::new(Known {
@@ -152,6 +158,7 @@ impl Tenants {
         Tenant {
             id,
             bucket: bucket.into(),
+            counts: self.metrics.counts(bucket),
             requests: common.requests.sibling(),
             watches: common.watches.sibling(),
             watched_pages: common.watched_pages.sibling(),

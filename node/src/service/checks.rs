@@ -1,6 +1,7 @@
 //! Periodic checks that feed the node's status and metrics, so that a scrape only reads their results.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::task::spawn_blocking;
@@ -9,19 +10,24 @@ use torc_client::{RingReport, StatusReport, Verdict};
 use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, RingVersion};
 
-use super::{Handle, views};
+use super::{Handle, quotas, storage, views};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 const LISTING_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a listing is this many times its duration.
 const LISTING_PAUSE_FACTOR: u32 = 4;
+/// The pause after a sample of the buckets is this many times its duration, within the range below.
+const SAMPLE_PAUSE_FACTOR: u32 = 200;
+const SAMPLE_PAUSE_MIN: Duration = Duration::from_secs(5);
+const SAMPLE_PAUSE_MAX: Duration = Duration::from_secs(600);
 
 /// Runs until it is aborted.
 pub(crate) async fn run(handle: Handle) {
     tokio::join!(
         watch_quorums(&handle),
         watch_queue(&handle),
-        find_lost_buckets(&handle)
+        find_lost_buckets(&handle),
+        sample_keys(&handle)
     );
 }
 
@@ -103,5 +109,40 @@ async fn find_lost_buckets(handle: &Handle) {
             }
         }
         handle.update_state(|state| state.lost_buckets = names);
+    }
+}
+
+/// Keeps `torc_bucket_keys` current, with the estimates of `torc bucket list`.
+async fn sample_keys(handle: &Handle) {
+    let (metrics, mut pause) = (&handle.keys().runtime().tenants().metrics, SAMPLE_PAUSE_MIN);
+    loop {
+        sleep(pause).await;
+        let Some((view, store)) = handle.view().zip(storage::store(handle)) else {
+            continue;
+        };
+        metrics.prune(&view.config);
+        // Partitions that are still arriving would lower the estimates.
+        if view.config.target.is_some() {
+            continue;
+        }
+        let (sampled, node, now) = (Arc::clone(&view), handle.node(), handle.now().wall.0);
+        let sample = move || {
+            let began = Instant::now();
+            (storage::usage(&store, &sampled, node, now), began.elapsed())
+        };
+        let mut keys = BTreeMap::new();
+        if let Ok((usage, duration)) = spawn_blocking(sample).await {
+            // One stall must not leave the counts stale for long.
+            let longest = SAMPLE_PAUSE_MAX.min(2 * pause);
+            pause = (duration * SAMPLE_PAUSE_FACTOR).clamp(SAMPLE_PAUSE_MIN, longest);
+            if let Ok(mut usage) = usage {
+                quotas::correct_usage(handle, &view, &mut usage);
+                let buckets = usage.buckets.iter();
+                keys.extend(
+                    buckets.filter_map(|it| Some((view.config.bucket(&it.name)?.id, it.keys))),
+                );
+            }
+        }
+        metrics.set_keys(keys);
     }
 }

@@ -6,6 +6,7 @@ use super::Handle;
 use crate::metrics::{Scrape, SideGauges};
 use crate::side::Side;
 use crate::status::{CacheState, Condition, State};
+use crate::transport::Build;
 
 impl Handle {
     /// Returns the runtime's state with the condition of the side services.
@@ -145,6 +146,8 @@ impl Scrape {
                 .into_iter()
                 .map(|(id, it)| (id, it.bytes))
                 .collect(),
+            buckets: handle.keys().runtime().tenants().metrics.clone(),
+            binary: Build::own().binary,
             ready: handle.ready().is_ok(),
             node: handle.node(),
             rtt: peers

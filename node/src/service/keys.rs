@@ -303,6 +303,7 @@ impl Keys {
     ) {
         let metrics = self.runtime().metrics();
         metrics.on_request(route, &method.into(), status, took);
+        self.tenant().counts.add(status);
     }
 
     /// Writes a denial to the audit log, up to a rate.

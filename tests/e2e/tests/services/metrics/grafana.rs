@@ -77,7 +77,7 @@ fn check_panel(
     let mut names = BTreeSet::new();
     for item in list(&panel["targets"]).iter().chain([panel]) {
         let datasource = &item["datasource"];
-        assert_eq!(datasource["uid"], source["uid"], "{at}");
+        assert_eq!(datasource["uid"], "$datasource", "{at}");
         assert_eq!(datasource["type"], source["type"], "{at}");
     }
     for target in list(&panel["targets"]) {
@@ -100,7 +100,7 @@ fn check_panel(
 }
 
 #[test]
-fn dashboards_are_valid_and_use_the_provisioned_source() {
+fn dashboards_are_valid_and_let_the_user_choose_the_source() {
     let source = source();
     let (mut uids, mut titles) = (BTreeSet::new(), BTreeSet::new());
     for entry in fs::read_dir(docker().join("grafana/dashboards")).expect("the directory") {
@@ -122,7 +122,11 @@ fn dashboards_are_valid_and_use_the_provisioned_source() {
         assert!(!ids.is_empty(), "{title} has no panel");
         let mut variables = BTreeSet::new();
         for variable in list(&dashboard["templating"]["list"]) {
-            assert_eq!(variable["datasource"]["uid"], source["uid"], "{title}");
+            if variable["type"] == "datasource" {
+                assert_eq!(variable["query"], source["type"], "{title}");
+            } else {
+                assert_eq!(variable["datasource"]["uid"], "$datasource", "{title}");
+            }
             assert!(variables.insert(text(variable, "name")), "{title}");
         }
         // Every variable that a query uses is defined. Those that start with two underscores are built into Grafana.

@@ -1,6 +1,7 @@
 //! The rules and dashboards in `docker/`. promtool checks them, and every query runs against a real Prometheus that
 //! scrapes a degraded cluster. An empty result is an error, because it indicates a renamed metric or a missing label.
 
+mod buckets;
 mod grafana;
 mod queries;
 mod side;

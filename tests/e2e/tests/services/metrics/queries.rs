@@ -34,7 +34,8 @@ pub(crate) fn dashboard_queries() -> Vec<Query> {
                     origin: format!("{title} / {}", panel["title"].as_str().expect("a title")),
                     expression: expression
                         .replace("$__rate_interval", "30s")
-                        .replace("$node", ".+"),
+                        .replace("$node", ".+")
+                        .replace("$bucket", ".+"),
                 });
             }
         }
@@ -42,6 +43,8 @@ pub(crate) fn dashboard_queries() -> Vec<Query> {
         for variable in dashboard["templating"]["list"]
             .as_array()
             .expect("variables")
+            .iter()
+            .filter(|it| it["type"] == "query")
         {
             let query = variable["query"]["query"].as_str().expect("a query");
             let inner = query

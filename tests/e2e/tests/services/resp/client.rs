@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpStream};
 use torc_e2e::cluster::READY_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reply {
+pub(crate) enum Reply {
     /// A status, an error, a number or a null, with its type byte.
     Line(String),
     /// A string with its type byte. Bytes that are not printable ASCII are escaped.
@@ -16,7 +16,7 @@ pub(super) enum Reply {
 
 impl Reply {
     /// Returns a line as it is, a string without its type, and a list in brackets.
-    pub(super) fn text(&self) -> String {
+    pub(crate) fn text(&self) -> String {
         match self {
             Self::Line(text) | Self::Blob(_, text) => text.clone(),
             Self::List(_, items) => {
@@ -27,7 +27,7 @@ impl Reply {
     }
 
     #[track_caller]
-    pub(super) fn items(&self) -> &[Self] {
+    pub(crate) fn items(&self) -> &[Self] {
         match self {
             Self::List(_, items) => items,
             other => panic!("not a list: {other:?}"),
@@ -35,7 +35,7 @@ impl Reply {
     }
 }
 
-pub(super) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args.iter().map(AsRef::as_ref) {
         bytes.extend(format!("${}\r\n", arg.len()).bytes());
@@ -45,10 +45,10 @@ pub(super) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
-pub(super) struct Client(BufReader<TcpStream>);
+pub(crate) struct Client(BufReader<TcpStream>);
 
 impl Client {
-    pub(super) fn try_connect(address: SocketAddr) -> io::Result<Self> {
+    pub(crate) fn try_connect(address: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(READY_MAX))?;
@@ -57,20 +57,20 @@ impl Client {
     }
 
     #[track_caller]
-    pub(super) fn connect(address: SocketAddr) -> Self {
+    pub(crate) fn connect(address: SocketAddr) -> Self {
         Self::try_connect(address).expect("a connection")
     }
 
-    pub(super) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+    pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.get_mut().write_all(bytes)
     }
 
     /// Returns the socket, unless the start of the next reply has been read from it.
-    pub(super) fn drained_stream(&self) -> Option<&TcpStream> {
+    pub(crate) fn drained_stream(&self) -> Option<&TcpStream> {
         self.0.buffer().is_empty().then(|| self.0.get_ref())
     }
 
-    pub(super) fn receive(&mut self) -> io::Result<Reply> {
+    pub(crate) fn receive(&mut self) -> io::Result<Reply> {
         self.receive_with(|bytes| {
             if bytes.iter().all(u8::is_ascii_graphic) {
                 String::from_utf8_lossy(bytes).into_owned()
@@ -81,7 +81,7 @@ impl Client {
     }
 
     /// Receives a reply with empty strings. Converting large ones takes far longer than reading them.
-    pub(super) fn skim(&mut self) -> io::Result<Reply> {
+    pub(crate) fn skim(&mut self) -> io::Result<Reply> {
         self.receive_with(|_| String::new())
     }
 
@@ -109,26 +109,26 @@ impl Client {
     }
 
     /// Sends inline commands as one pipeline, and returns their replies.
-    pub(super) fn try_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<Vec<Reply>> {
+    pub(crate) fn try_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<Vec<Reply>> {
         let lines: Vec<_> = lines.iter().flat_map(|it| [it.as_ref(), "\r\n"]).collect();
         self.send(lines.concat().as_bytes())?;
         (0..lines.len() / 2).map(|_| self.receive()).collect()
     }
 
     #[track_caller]
-    pub(super) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Reply {
+    pub(crate) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Reply {
         self.send(&encode(args)).expect("send");
         self.receive().expect("a reply")
     }
 
     #[track_caller]
-    pub(super) fn inline(&mut self, line: &str) -> Reply {
+    pub(crate) fn inline(&mut self, line: &str) -> Reply {
         self.try_pipeline(&[line]).expect("a reply").remove(0)
     }
 
     /// Runs lines of the form `COMMAND => REPLY`. An expected reply that ends in `...` is a prefix.
     #[track_caller]
-    pub(super) fn expect(&mut self, script: &str) {
+    pub(crate) fn expect(&mut self, script: &str) {
         for line in script.lines().filter(|line| !line.trim().is_empty()) {
             let (command, expected) = line.split_once(" => ").expect("an arrow");
             let reply = self.inline(command).text();
@@ -140,7 +140,7 @@ impl Client {
 
     /// Reads until the server closes the connection, and returns what it sent.
     #[track_caller]
-    pub(super) fn rest(mut self) -> String {
+    pub(crate) fn rest(mut self) -> String {
         let mut bytes = Vec::new();
         if let Err(error) = self.0.read_to_end(&mut bytes) {
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
@@ -150,7 +150,7 @@ impl Client {
 
     /// Returns one page of a `SCAN`, and the next cursor.
     #[track_caller]
-    pub(super) fn scan(&mut self, cursor: &str, options: &[&str]) -> (Vec<String>, String) {
+    pub(crate) fn scan(&mut self, cursor: &str, options: &[&str]) -> (Vec<String>, String) {
         let reply = self.call(&[&["SCAN", cursor], options].concat());
         let keys = reply.items()[1].items().iter().map(Reply::text).collect();
         (keys, reply.items()[0].text())
@@ -158,7 +158,7 @@ impl Client {
 
     /// Returns the keys of a full `SCAN`, sorted.
     #[track_caller]
-    pub(super) fn scan_all(&mut self, options: &[&str]) -> Vec<String> {
+    pub(crate) fn scan_all(&mut self, options: &[&str]) -> Vec<String> {
         let (mut all, mut cursor) = self.scan("0", options);
         while cursor != "0" {
             let (keys, next) = self.scan(&cursor, options);

@@ -3,7 +3,7 @@
 mod access;
 mod buckets;
 mod busy;
-mod client;
+pub(crate) mod client;
 mod clients;
 mod collections;
 mod differential;

@@ -1,12 +1,13 @@
 //! Prometheus with the configuration and rules of `docker/prometheus`, at shorter intervals.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{Service, docker, program};
@@ -14,6 +15,7 @@ use crate::cluster::REQUEST_MAX;
 use crate::http::{self, Request};
 use crate::{ports, wait};
 
+const NODES_FILE: &str = "nodes.json";
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The scrape targets that replace the Compose services.
@@ -39,15 +41,22 @@ pub struct Prometheus {
 impl Prometheus {
     /// Starts it and waits until it is ready.
     pub fn start(scraped: &Scraped) -> Self {
+        Self::with_speedup(scraped, 1)
+    }
+
+    /// Like [`Self::start`], with all durations of the rules divided by `factor`.
+    pub fn with_speedup(scraped: &Scraped, factor: u64) -> Self {
         let directory = TempDir::with_prefix("torc-e2e-prometheus-").expect("a directory");
         let into = directory.path();
         let from = docker().join("prometheus");
         let text = fs::read_to_string(from.join("prometheus.yml")).expect("read");
-        fs::write(into.join("prometheus.yml"), configuration(text, scraped)).expect("write");
+        fs::write(into.join("prometheus.yml"), configuration(&text, scraped)).expect("write");
+        write_nodes(into, &scraped.nodes);
         fs::create_dir(into.join("rules")).expect("a directory");
         for path in files("rules") {
             let name = path.file_name().unwrap_or_default();
-            fs::copy(&path, into.join("rules").join(name)).expect("copy");
+            let rules = scale_durations(&fs::read_to_string(&path).expect("read"), factor);
+            fs::write(into.join("rules").join(name), rules).expect("write");
         }
         let address = ports::free();
         let started = Self {
@@ -57,6 +66,11 @@ impl Prometheus {
         };
         started.wait();
         started
+    }
+
+    /// Replaces the scraped nodes, within a few seconds.
+    pub fn set_nodes(&self, nodes: &[SocketAddr]) {
+        write_nodes(self.directory.path(), nodes);
     }
 
     /// SIGKILL.
@@ -116,6 +130,16 @@ impl Prometheus {
         }
     }
 
+    /// Returns the values of a label in the result of a query.
+    pub fn labels(&self, expression: &str, label: &str) -> BTreeSet<String> {
+        let path = format!("/api/v1/query?query={}", percent_encode(expression));
+        let data = wait::until(expression, START_TIMEOUT, || self.get_data(&path));
+        let series = data["result"].as_array().into_iter().flatten();
+        series
+            .filter_map(|it| Some(it["metric"][label].as_str()?.to_owned()))
+            .collect()
+    }
+
     /// All rules, as the API shows them.
     pub fn rules(&self) -> Vec<Value> {
         let data = self.get_data("/api/v1/rules").expect("the rules");
@@ -139,29 +163,58 @@ pub fn files(directory: &str) -> Vec<PathBuf> {
     all
 }
 
-fn configuration(mut text: String, scraped: &Scraped) -> String {
-    let targets = |all: &[SocketAddr]| {
-        let all: Vec<_> = all.iter().map(|one| format!("\"{one}\"")).collect();
-        format!("[{}]", all.join(", "))
-    };
-    for (from, to) in [
-        (
-            "[node-1:9081, node-2:9081, node-3:9081]",
-            targets(&scraped.nodes),
-        ),
-        ("[worker-1:9181, worker-2:9181]", targets(&scraped.workers)),
-        ("[autoscaler:9182]", targets(&scraped.autoscaler)),
-        ("scrape_interval: 5s", "scrape_interval: 1s".to_owned()),
-        ("scrape_timeout: 4s", "scrape_timeout: 1s".to_owned()),
-        (
-            "evaluation_interval: 5s",
-            "evaluation_interval: 1s".to_owned(),
-        ),
+/// Returns the shipped configuration with only these targets.
+fn configuration(text: &str, scraped: &Scraped) -> String {
+    let (head, jobs) = text.split_once("scrape_configs:").expect("scrape_configs");
+    let mut head = head.to_owned();
+    for (name, value) in [
+        ("scrape_interval", "5s"),
+        ("scrape_timeout", "4s"),
+        ("evaluation_interval", "5s"),
     ] {
-        assert!(text.contains(from), "prometheus.yml has no {from:?}");
-        text = text.replace(from, &to);
+        let from = format!("{name}: {value}");
+        assert!(head.contains(&from), "prometheus.yml has no {from:?}");
+        head = head.replace(&from, &format!("{name}: 1s"));
     }
-    text
+    let configs = [
+        json!({"job_name": "torc", "file_sd_configs": [{"files": [NODES_FILE], "refresh_interval": "5s"}]}),
+        json!({"job_name": "torc-workers", "static_configs": [{"targets": scraped.workers}]}),
+        json!({"job_name": "torc-autoscaler", "static_configs": [{"targets": scraped.autoscaler}]}),
+    ];
+    for name in configs.iter().filter_map(|it| it["job_name"].as_str()) {
+        assert!(
+            jobs.contains(&format!("job_name: {name}\n")),
+            "prometheus.yml has no job {name}"
+        );
+    }
+    format!("{head}scrape_configs: {}\n", json!(configs))
+}
+
+fn write_nodes(directory: &Path, nodes: &[SocketAddr]) {
+    let new = directory.join("nodes.new");
+    fs::write(&new, json!([{"targets": nodes}]).to_string()).expect("write");
+    fs::rename(new, directory.join(NODES_FILE)).expect("rename");
+}
+
+/// Divides every `for`, range and offset in a rule file by `factor`.
+fn scale_durations(rules: &str, factor: u64) -> String {
+    let scale = |text: &str| {
+        let (number, rest) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
+        let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
+        let (_, seconds) = units
+            .into_iter()
+            .find(|(unit, _)| rest.starts_with(*unit))?;
+        let millis = number.parse::<u64>().ok()? * seconds * 1_000 / factor;
+        Some(format!("{millis}ms{}", &rest[1..]))
+    };
+    ["for: ", "[", "offset "]
+        .into_iter()
+        .fold(rules.to_owned(), |text, marker| {
+            let parts = text
+                .split(marker)
+                .map(|it| scale(it).unwrap_or_else(|| it.to_owned()));
+            parts.collect::<Vec<_>>().join(marker)
+        })
 }
 
 fn launch(address: SocketAddr, directory: &Path) -> Service {

@@ -111,6 +111,18 @@ impl Rabbit {
         }
     }
 
+    /// Runs `rabbitmqctl WORDS` against a broker.
+    pub fn control(&self, at: usize, words: &str) {
+        let mut command = script("rabbitmqctl");
+        self.environment(&mut command, at);
+        command.env("RABBITMQ_CTL_ERL_ARGS", "+S 1:1 +sbwt none");
+        command
+            .args(["-n", &self.brokers[at].name])
+            .args(words.split(' '));
+        let output = command.output().expect("rabbitmqctl runs");
+        assert!(output.status.success(), "rabbitmqctl {words}: {output:?}");
+    }
+
     fn launch(&mut self, at: usize) {
         let config = self.config(at);
         let mut command = script("rabbitmq-server");

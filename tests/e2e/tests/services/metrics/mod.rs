@@ -1,10 +1,12 @@
 //! The rules and dashboards in `docker/`. promtool checks them, and every query runs against a real Prometheus that
 //! scrapes a degraded cluster. An empty result is an error, because it indicates a renamed metric or a missing label.
 
+mod alerts;
 mod buckets;
 mod grafana;
 mod queries;
 mod side;
+mod site;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -259,36 +261,6 @@ fn every_query_returns_data_from_a_live_cluster() {
         assert_eq!(rule["health"], "ok", "{rule}");
     }
     eprintln!("{} queries returned data", queries.len());
-}
-
-#[test]
-fn down_node_raises_its_alert() {
-    if torc_e2e::lacks(&["prometheus"]) {
-        return;
-    }
-    let mut cluster = Cluster::start(1, Options::default());
-    let prometheus = Prometheus::start(&Scraped {
-        nodes: vec![cluster.nodes[0].admin],
-        ..Scraped::default()
-    });
-    wait::slowly_until("the node to be scraped", FOUND_MAX, || {
-        prometheus.finds("up{job=\"torc\"} == 1")
-    });
-    let state = |name: &str| {
-        prometheus
-            .rules()
-            .into_iter()
-            .find(|rule| rule["name"] == name)
-            .map(|rule| rule["state"].as_str().unwrap_or_default().to_owned())
-    };
-    assert_eq!(state("TorcNodeDown").as_deref(), Some("inactive"));
-    cluster.nodes[0].kill();
-    wait::slowly_until("the alert to activate", FOUND_MAX, || {
-        match state("TorcNodeDown").as_deref() {
-            Some("pending" | "firing") => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
-    });
 }
 
 #[test]

@@ -73,6 +73,17 @@ groups:
           description: "These writes were accepted but are not stored yet. Start a worker to apply them."
           runbook: "docs/runbook.md#torcnoworker"
 
+      - alert: TorcWorkerStuck
+        expr: >-
+          sum by (job, instance) (rate(torc_worker_retries_total[2m])) > 0
+          unless sum by (job, instance) (rate(torc_worker_messages_total[2m])) > 0
+        for: 3m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} keeps retrying queued writes and stores none"
+          description: "Its log gives the reason, such as a wrong node address or token, or a read-only bucket."
+          runbook: "docs/runbook.md#torcworkerstuck"
+
       - alert: TorcWritesGivenUp
         expr: max by (job) (torc_queue_dead{job="torc"}) > 0
         labels: {severity: ticket}

@@ -186,3 +186,19 @@ tests:
       - {series: 'torc_queue_workers{job="torc", instance="node-1:9081"}', values: '1x15'}
     alert_rule_test:
       - {eval_time: 14m, alertname: TorcNoWorker, exp_alerts: []}
+
+  - name: a worker reaches no node
+    interval: 1m
+    input_series:
+      - {series: 'torc_worker_retries_total{job="torc-workers", instance="worker-1:9181"}', values: '0+9x15'}
+      - {series: 'torc_worker_messages_total{job="torc-workers", instance="worker-1:9181"}', values: '5x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcWorkerStuck, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcWorkerStuck
+        exp_alerts:
+          - exp_labels: {job: torc-workers, instance: "worker-1:9181", severity: ticket}
+            exp_annotations:
+              summary: "worker-1:9181 keeps retrying queued writes and stores none"
+              description: "Its log gives the reason, such as a wrong node address or token, or a read-only bucket."
+              runbook: "docs/runbook.md#torcworkerstuck"

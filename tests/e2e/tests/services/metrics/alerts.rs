@@ -38,7 +38,7 @@ const EVENTS: &[Event] = &[
     ("A bucket reaches its quota", fill_quota, |it| {
         run(it, "bucket delete small --yes")
     }),
-    ("The queue has no worker", stop_worker, Site::restart_worker),
+    ("The queue has no worker", stop_worker, restart_worker),
     ("The broker has a memory alarm", memory_alarm, |it| {
         it.rabbit.control(0, "set_vm_memory_high_watermark 0.4")
     }),
@@ -48,6 +48,11 @@ const EVENTS: &[Event] = &[
 const LONG_EVENTS: &[Event] = &[
     ("One node dies", |it| kill(it, &[2]), restart),
     ("The broker stops", stop_broker, |it| it.rabbit.restart(0)),
+    (
+        "The worker reaches no node",
+        |it| it.restart_worker(&[torc_e2e::ports::free()]),
+        restart_worker,
+    ),
     ("The network is slow", slow_network, heal),
     ("Most nodes die", |it| kill(it, &[1, 2, 4, 5]), restart),
     ("Every node dies", |it| it.cluster.kill_all(), restart),
@@ -155,6 +160,10 @@ fn assert_degraded(site: &Site, reason: &str) {
 fn stop_worker(site: &mut Site) {
     site.worker.service.stop();
     assert_degraded(site, "no worker, so accepted writes are not applied");
+}
+
+fn restart_worker(site: &mut Site) {
+    site.restart_worker(&site.cluster.addresses());
 }
 
 fn memory_alarm(site: &mut Site) {

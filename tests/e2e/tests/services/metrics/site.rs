@@ -114,9 +114,10 @@ impl Site {
         }
     }
 
-    pub(super) fn restart_worker(&mut self) {
-        let (directory, nodes) = (self.cluster.folder(), self.cluster.addresses());
-        self.worker = Worker::launch(self.worker.http, directory, &self.config, &nodes, &[]);
+    pub(super) fn restart_worker(&mut self, nodes: &[SocketAddr]) {
+        self.worker.service.kill();
+        let directory = self.cluster.folder();
+        self.worker = Worker::launch(self.worker.http, directory, &self.config, nodes, &[]);
     }
 }
 

@@ -87,7 +87,5 @@ impl HttpClient for Collector {
 }
 
 fn root_cause(error: &dyn Error) -> String {
-    error
-        .source()
-        .map_or_else(|| error.to_string(), |it| root_cause(it))
+    error.source().map_or_else(|| error.to_string(), root_cause)
 }

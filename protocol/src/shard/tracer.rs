@@ -233,7 +233,7 @@ impl Tracer {
         match outcome {
             "ok" if required > 0 => self.on_quorum(id, required),
             "quorum" | "unavailable" | "disk_full" => {
-                self.events.push_back((id, TraceEvent::NoQuorum))
+                self.events.push_back((id, TraceEvent::NoQuorum));
             }
             _ => {}
         }

@@ -15,7 +15,7 @@ fn timeline(cluster: &mut Cluster, request: RequestId) -> Vec<String> {
     for event in cluster.trace(A, request) {
         match event {
             TraceEvent::Located { dead, .. } => {
-                lines.extend(dead.iter().map(|it| format!("{} is down", it.0)))
+                lines.extend(dead.iter().map(|it| format!("{} is down", it.0)));
             }
             TraceEvent::Called(call) => {
                 let target = call

@@ -135,7 +135,7 @@ pub(super) async fn serve(
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
             refused.into_compatible_response().map(Body::full)
         }
-        Err(refused) => problem_response(&call, refused, touches_keys),
+        Err(refused) => problem_response(&call, *refused, touches_keys),
     };
     if touches_keys {
         let has_content = response.status() != StatusCode::NO_CONTENT;
@@ -176,7 +176,7 @@ pub(super) async fn serve(
 }
 
 /// Renders a refusal. That of a write states its outcome.
-fn problem_response(call: &Call<'_>, mut refused: Refused, touches_keys: bool) -> Response<Body> {
+fn problem_response(call: &Call<'_>, mut refused: Problem, touches_keys: bool) -> Response<Body> {
     if (call.side == Side::Data || touches_keys) && !call.parts.method.is_safe() {
         if touches_keys && may_be_retry(call) {
             refused.ensure_keyed_outcome();

@@ -41,7 +41,9 @@ pub enum Reason {
     )]
     OwnId,
     /// The address is this node's own.
-    #[error("the address is the node's own; pass the address of another node to --join")]
+    #[error(
+        "the address is the node's own; pass the address of another node to --join, unless this node replaces a member at this address"
+    )]
     SelfDial,
     /// Another process with this node id is connected.
     #[error(

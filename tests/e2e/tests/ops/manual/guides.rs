@@ -12,6 +12,7 @@ use super::coverage::pages;
 const CLIENT_GUIDES: &[&str] = &[
     "README.md",
     "docs/http-api.md",
+    "docs/tracing.md",
     "docs/scans.md",
     "docs/siblings.md",
     "docs/conflict-modes.md",

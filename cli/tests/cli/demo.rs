@@ -318,6 +318,7 @@ fn a_region_outage_under_load_loses_nothing() {
     assert_eq!(verdict["kept"], true, "{verdict}");
     assert!(verdict["checks"].as_u64() > Some(100), "{verdict}");
     assert_eq!(verdict["steps"][1]["what"], "us is cut off", "{verdict}");
+    assert_adds_up(&verdict);
 }
 
 #[test]
@@ -362,11 +363,22 @@ fn join_kill_and_leave_under_load_lose_nothing() {
     assert!(verdict["checks"].as_u64() > Some(100), "{text}");
     let steps = verdict["steps"].as_array().expect("steps");
     assert_eq!(steps.len(), 6, "{text}");
-    // The actions between steps take time too, and their requests count towards the following step.
-    let step_total: u64 = steps
-        .iter()
-        .filter_map(|one| one["requests"].as_u64())
-        .sum();
-    let all = verdict["requests"].as_u64().expect("requests");
-    assert!(step_total <= all && step_total * 100 > all * 99, "{text}");
+    assert_adds_up(&verdict);
+}
+
+fn assert_adds_up(verdict: &Value) {
+    let count = |value: &Value| value.as_u64().expect("a count");
+    let sum = |names: &[&str]| names.iter().map(|it| count(&verdict[*it])).sum::<u64>();
+    let requests = sum(&[
+        "reads",
+        "acknowledged_writes",
+        "failed",
+        "failed_in_killed_node",
+    ]);
+    assert_eq!(verdict["requests"], requests, "{verdict}");
+    let steps = verdict["steps"].as_array().expect("steps").iter();
+    let in_steps: u64 = steps.map(|step| count(&step["requests"])).sum();
+    assert_eq!(in_steps, requests, "{verdict}");
+    let writes = sum(&["verified_writes", "overwritten_writes", "lost_writes"]);
+    assert_eq!(verdict["acknowledged_writes"], writes, "{verdict}");
 }

@@ -38,12 +38,20 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 struct Verdict {
     /// Whether every guarantee held.
     kept: bool,
+    /// The sum of `reads`, `acknowledged_writes`, `failed` and `failed_in_killed_node`.
     requests: u64,
+    /// Successful reads.
+    reads: u64,
     /// Failed requests, excluding those in flight on the killed node.
     failed: u64,
     /// Failed requests that were in flight on the killed node.
     failed_in_killed_node: u64,
+    /// The sum of `verified_writes`, `overwritten_writes` and `lost_writes`.
     acknowledged_writes: u64,
+    /// Writes that were read back.
+    verified_writes: u64,
+    /// Writes that a later one replaced before any read.
+    overwritten_writes: u64,
     /// Reads that were checked against acknowledged writes.
     checks: u64,
     lost_writes: u64,
@@ -417,15 +425,23 @@ impl ProgressDisplay {
     }
 }
 
-fn build_verdict(counts: &Counts, steps: Vec<Step>, took: Duration) -> Verdict {
+fn build_verdict(counts: &Counts, mut steps: Vec<Step>, took: Duration) -> Verdict {
     let read = |counter: &std::sync::atomic::AtomicU64| counter.load(Ordering::Relaxed);
     let (failed, lost) = (read(&counts.failed), read(&counts.lost));
+    // Requests that were in flight when the last step ended belong to it.
+    let in_steps: u64 = steps.iter().map(|step| step.requests).sum();
+    if let Some(last) = steps.last_mut() {
+        last.requests += read(&counts.done) - in_steps;
+    }
     Verdict {
         kept: failed == 0 && lost == 0,
         requests: read(&counts.done),
+        reads: read(&counts.reads),
         failed,
         failed_in_killed_node: read(&counts.killed),
         acknowledged_writes: read(&counts.acknowledged),
+        verified_writes: read(&counts.verified),
+        overwritten_writes: read(&counts.overwritten),
         checks: read(&counts.checked),
         lost_writes: lost,
         seconds: took.as_secs_f64(),
@@ -453,23 +469,25 @@ fn text(verdict: &Verdict) -> String {
     let mut text = output::table(&["STEP", "TIME", "REQUESTS", "P99"], rows);
     let killed = match verdict.failed_in_killed_node {
         0 => String::new(),
-        count => format!(" ({count} more in flight on the killed node)"),
+        count => format!(" + {count} in flight on the killed node"),
     };
     // Writing into a String cannot fail.
     let _ = write!(
         text,
-        "\n\n{}: {} requests, {} failed{killed}; {} acknowledged writes, \
-         {} verified, {} lost",
+        "\n\n{}\n  {} requests = {} reads + {writes} acknowledged writes + {} failed{killed}\n  \
+         {writes} acknowledged writes = {} verified + {} overwritten before a read + {} lost",
         if verdict.kept {
             "all guarantees held"
         } else {
             "GUARANTEE VIOLATED"
         },
         verdict.requests,
+        verdict.reads,
         verdict.failed,
-        verdict.acknowledged_writes,
-        verdict.checks,
-        verdict.lost_writes
+        verdict.verified_writes,
+        verdict.overwritten_writes,
+        verdict.lost_writes,
+        writes = verdict.acknowledged_writes
     );
     for failure in &verdict.failures {
         text.push_str("\n  ");
@@ -493,10 +511,13 @@ mod tests {
     fn lost_write_fails_the_verdict() {
         let counts = Counts::default();
         counts.done.store(10, Ordering::Relaxed);
+        counts.reads.store(8, Ordering::Relaxed);
         counts.killed.store(2, Ordering::Relaxed);
         let verdict = build_verdict(&counts, Vec::new(), Duration::from_secs(1));
         assert!(verdict.kept);
-        assert!(text(&verdict).contains("all guarantees held: 10 requests, 0 failed (2 more"));
+        assert!(text(&verdict).contains(
+            "all guarantees held\n  10 requests = 8 reads + 0 acknowledged writes + 0 failed + 2 in"
+        ));
         counts.lost.store(1, Ordering::Relaxed);
         let verdict = build_verdict(&counts, Vec::new(), Duration::from_secs(1));
         assert!(!verdict.kept);

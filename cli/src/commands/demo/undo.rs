@@ -58,11 +58,12 @@ pub(super) async fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
     cluster.home.close()?;
     let verdict = result?;
     let text = format!(
-        "{}: {} of {} orders are wrong; of {} other writes, {} failed and {} were lost",
+        "{}: {} of {} orders are wrong; {} other writes = {} verified + {} failed + {} lost",
         if verdict.kept { "UNDONE" } else { "FAILED" },
         verdict.wrong_orders,
         args.keys,
         verdict.acknowledged_writes + verdict.failed_writes,
+        verdict.acknowledged_writes - verdict.lost_writes,
         verdict.failed_writes,
         verdict.lost_writes
     );

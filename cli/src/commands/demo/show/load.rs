@@ -2,6 +2,8 @@
 //!
 //! Each key belongs to one worker, which writes increasing numbers to it and reads it in between. The last acknowledged
 //! number is therefore always known, and reading a lower one means that a write was lost.
+//!
+//! Invariant: in the end, every acknowledged write is counted exactly once, as verified, overwritten or lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +33,13 @@ pub(crate) struct Counts {
     /// Requests that failed because their node had just been killed.
     pub(crate) killed: AtomicU64,
     pub(crate) acknowledged: AtomicU64,
+    /// Successful reads of the workers.
+    pub(crate) reads: AtomicU64,
+    /// Acknowledged writes that were read back, and that no read missed.
+    pub(crate) verified: AtomicU64,
+    /// Acknowledged writes that a later write replaced before any read.
+    pub(crate) overwritten: AtomicU64,
+    /// Acknowledged writes that a read missed.
     pub(crate) lost: AtomicU64,
     pub(crate) checked: AtomicU64,
     latencies: Mutex<Vec<u32>>,
@@ -71,7 +80,7 @@ type Killed = Arc<Mutex<Option<(String, Instant)>>>;
 #[derive(Debug)]
 pub(crate) struct Load {
     pub(crate) counts: Arc<Counts>,
-    workers: JoinSet<BTreeMap<String, u64>>,
+    workers: JoinSet<BTreeMap<String, LastWrite>>,
     stop: Arc<AtomicBool>,
     killed: Killed,
     /// One client per region.
@@ -131,23 +140,26 @@ impl Load {
     /// `catch_up` are counted in [`Counts::lost`].
     pub(crate) async fn finish(mut self, catch_up: Duration) -> anyhow::Result<Arc<Counts>> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut expected = BTreeMap::new();
+        let mut expected = BTreeMap::<String, LastWrite>::new();
         while let Some(known) = self.workers.join_next().await {
             expected.extend(known?);
         }
         let (end, options) = (Instant::now() + catch_up, ReadOptions::default());
         for client in &self.clients {
-            for (key, &number) in &expected {
+            for (key, write) in &mut expected {
                 let found = loop {
                     let read = client.get("default", key.as_bytes(), &options).await?;
                     let found = read.value.and_then(|value| number_of(&value.bytes));
-                    if found >= Some(number) || Instant::now() >= end {
+                    if found >= Some(write.number) || Instant::now() >= end {
                         break found;
                     }
                     tokio::time::sleep(CATCH_UP_PAUSE).await;
                 };
-                check(&self.counts, key, number, found);
+                write.check(&self.counts, key, found);
             }
+        }
+        for write in expected.into_values() {
+            write.retire(&self.counts);
         }
         Ok(self.counts)
     }
@@ -160,12 +172,12 @@ struct Worker {
     killed: Killed,
     keys: Vec<u32>,
     value_bytes: usize,
-    /// The last acknowledged number of each key.
-    known: BTreeMap<String, u64>,
+    /// The last acknowledged write of each key.
+    known: BTreeMap<String, LastWrite>,
 }
 
 impl Worker {
-    async fn run(mut self) -> BTreeMap<String, u64> {
+    async fn run(mut self) -> BTreeMap<String, LastWrite> {
         let mut number = 0_u64;
         while !self.stop.load(Ordering::Relaxed) && !self.keys.is_empty() {
             let key = self.keys[rand::random_range(0..self.keys.len())];
@@ -199,18 +211,21 @@ impl Worker {
             .put("default", key.as_bytes(), value, &options)
             .await?;
         self.counts.acknowledged.fetch_add(1, Ordering::Relaxed);
-        self.known.insert(key.to_owned(), number);
+        if let Some(previous) = self.known.insert(key.to_owned(), LastWrite::new(number)) {
+            previous.retire(&self.counts);
+        }
         Ok(())
     }
 
-    async fn read(&self, key: &str) -> Result<(), Error> {
+    async fn read(&mut self, key: &str) -> Result<(), Error> {
         let read = self
             .client
             .get("default", key.as_bytes(), &ReadOptions::default())
             .await?;
-        if let Some(&expected) = self.known.get(key) {
+        self.counts.reads.fetch_add(1, Ordering::Relaxed);
+        if let Some(write) = self.known.get_mut(key) {
             let found = read.value.and_then(|value| number_of(&value.bytes));
-            check(&self.counts, key, expected, found);
+            write.check(&self.counts, key, found);
         }
         Ok(())
     }
@@ -232,12 +247,52 @@ impl Worker {
     }
 }
 
-/// Counts a lost write if the number found is missing or below the acknowledged one.
-fn check(counts: &Counts, key: &str, expected: u64, found: Option<u64>) {
-    counts.checked.fetch_add(1, Ordering::Relaxed);
-    if found.is_none_or(|found| found < expected) {
-        counts.lost.fetch_add(1, Ordering::Relaxed);
-        counts.record_failure(|| format!("lost: {key} should be {expected} but is {found:?}"));
+/// The last acknowledged write of a key.
+#[derive(Debug)]
+struct LastWrite {
+    number: u64,
+    state: WriteState,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+enum WriteState {
+    Unread,
+    Verified,
+    Lost,
+}
+
+impl LastWrite {
+    fn new(number: u64) -> Self {
+        Self {
+            number,
+            state: WriteState::Unread,
+        }
+    }
+
+    /// Checks the number that a read found. The write is lost if that is missing or lower.
+    fn check(&mut self, counts: &Counts, key: &str, found: Option<u64>) {
+        counts.checked.fetch_add(1, Ordering::Relaxed);
+        if self.state == WriteState::Lost {
+            return;
+        }
+        let expected = self.number;
+        if found < Some(expected) {
+            self.state = WriteState::Lost;
+            counts.lost.fetch_add(1, Ordering::Relaxed);
+            counts.record_failure(|| format!("lost: {key} should be {expected} but is {found:?}"));
+        } else if found == Some(expected) {
+            self.state = WriteState::Verified;
+        }
+    }
+
+    /// Counts a write that will not be read again. A lost one was counted when it was detected.
+    fn retire(self, counts: &Counts) {
+        let counter = match self.state {
+            WriteState::Unread => &counts.overwritten,
+            WriteState::Verified => &counts.verified,
+            WriteState::Lost => return,
+        };
+        counter.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -250,14 +305,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stale_read_counts_as_lost_write() {
+    fn each_write_is_counted_once_however_often_it_is_read() {
         let counts = Counts::default();
-        check(&counts, "a", 3, Some(3));
-        check(&counts, "a", 3, Some(4));
-        assert_eq!(counts.lost.load(Ordering::Relaxed), 0);
-        check(&counts, "a", 3, Some(2));
-        check(&counts, "b", 3, None);
-        assert_eq!(counts.lost.load(Ordering::Relaxed), 2);
+        for reads in [
+            &[Some(3), Some(3)][..],
+            &[],
+            &[Some(4)],
+            &[Some(3), Some(2), Some(2)],
+            &[None, Some(3)],
+        ] {
+            let mut write = LastWrite::new(3);
+            for found in reads {
+                write.check(&counts, "a", *found);
+            }
+            write.retire(&counts);
+        }
+        let totals = [&counts.verified, &counts.overwritten, &counts.lost];
+        assert_eq!(totals.map(|it| it.load(Ordering::Relaxed)), [1, 2, 2]);
         assert_eq!(counts.failure_messages().len(), 2);
         assert_eq!(number_of(b"00000000000000000017 ...."), Some(17));
         assert_eq!(number_of(b"short"), None);

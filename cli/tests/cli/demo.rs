@@ -363,6 +363,10 @@ fn join_kill_and_leave_under_load_lose_nothing() {
     assert!(verdict["checks"].as_u64() > Some(100), "{text}");
     let steps = verdict["steps"].as_array().expect("steps");
     assert_eq!(steps.len(), 6, "{text}");
+    assert!(
+        stderr.contains("http://127.0.0.1:23681/#page=ring"),
+        "{stderr}"
+    );
     assert_adds_up(&verdict);
 }
 

@@ -33,6 +33,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout of one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Extra time before the join, in which a user at a terminal can open the console.
+const TIME_TO_OPEN_CONSOLE: Duration = Duration::from_secs(10);
+
 /// The result of the scenario. Its JSON is a stable interface.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 struct Verdict {
@@ -101,15 +104,16 @@ async fn run_on_cluster(
 
 async fn play(cluster: &mut Cluster, args: &ScenarioArgs) -> anyhow::Result<Verdict> {
     let began = Instant::now();
+    let pause = Duration::from_secs(args.pause);
+    let before_join = announce_ring_page(cluster, args.output, pause)?;
     let load = Load::start(&[cluster.data_addresses()], args.keys, args.value_bytes)?;
     let mut scenario = Scenario {
         load,
         display: ProgressDisplay::new(args.output),
         steps: Vec::new(),
     };
-    let pause = Duration::from_secs(args.pause);
     scenario
-        .step("all nodes running", cluster, Until::Time(pause))
+        .step("all nodes running", cluster, Until::Time(before_join))
         .await?;
 
     execute(cluster, &ControlRequest::Add { region: None }).await?;
@@ -142,7 +146,7 @@ async fn play(cluster: &mut Cluster, args: &ScenarioArgs) -> anyhow::Result<Verd
         )
         .await?;
 
-    // Never the first node, which the display polls.
+    // Never the first node, which the display and the console poll.
     let leaver = cluster.nodes.len() - usize::from(cluster.nodes.len() > 3);
     let name = cluster.nodes[leaver - 1].name();
     let admin = admin(cluster, 1)?;
@@ -159,6 +163,27 @@ async fn play(cluster: &mut Cluster, args: &ScenarioArgs) -> anyhow::Result<Verd
     let steps = scenario.steps;
     let counts = scenario.load.finish(Duration::ZERO).await?;
     Ok(build_verdict(&counts, steps, began.elapsed()))
+}
+
+/// Prints the address of the Ring page on the first node, which stays up throughout. Returns the time until the join.
+fn announce_ring_page(
+    cluster: &Cluster,
+    format: Output,
+    mut pause: Duration,
+) -> anyhow::Result<Duration> {
+    if format == Output::Text && io::stdout().is_terminal() {
+        pause += TIME_TO_OPEN_CONSOLE;
+    }
+    let text = format!(
+        "Watch the partitions move at http://{}/#page=ring (a node joins in {} s)",
+        address(cluster.nodes[0].ports.admin),
+        pause.as_secs()
+    );
+    match format {
+        Output::Text => output::line(text)?,
+        Output::Json => output::note(text),
+    }
+    Ok(pause)
 }
 
 fn act(action: Action, node: u16) -> ControlRequest {

@@ -25,7 +25,9 @@ use crate::pace::{Pace, Schedule, Ticker};
 use crate::record::{GapTracker, Record};
 use crate::target::{Connection, Connector, Failure, StoreRequest, StoreResponse, Target};
 use crate::usage::Usage;
-use crate::workload::{GeneratedOp, Generator, Kind, OPENING_BALANCE, Records, Workload, account};
+use crate::workload::{
+    GeneratedOp, Generator, KEY_PREFIX, Kind, OPENING_BALANCE, Records, Workload, account,
+};
 
 /// The maximum number of connections in a run.
 pub const CONNECTIONS_MAX: usize = 4_096;
@@ -630,7 +632,7 @@ async fn perform(
                 .await
         }
         Kind::Incr => connection
-            .increment(&format!("counter{}", op.record))
+            .increment(&format!("{KEY_PREFIX}counter{}", op.record))
             .await
             .map(|()| false),
         Kind::Transfer => {

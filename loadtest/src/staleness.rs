@@ -23,6 +23,7 @@ use crate::drive::{CONNECTIONS_MAX, Progress};
 use crate::error::Error;
 use crate::pace::Ticker;
 use crate::target::{Connection, Connector, StoreRequest, StoreResponse, Target};
+use crate::workload::KEY_PREFIX;
 
 /// The delays from the acknowledgement to the read, in microseconds. Replicas differ mostly just after a write, so
 /// short delays are sampled more densely. [`LONG_DELAYS_US`] extends the range to half a second.
@@ -262,7 +263,7 @@ impl Prober<'_> {
             let mut lanes: FuturesUnordered<_> = lanes
                 .map(|lane| async move {
                     let lane = Lane {
-                        key: format!("staleness-{}-{lane}", self.plan.seed),
+                        key: format!("{KEY_PREFIX}staleness-{}-{lane}", self.plan.seed),
                         // With several coordinators, the reader uses a different one than the writer.
                         writer: connector.connection(lane),
                         reader: connector.connection(lane + 1),

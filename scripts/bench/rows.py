@@ -15,7 +15,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -41,6 +41,13 @@ IDLE_CONSUMERS = 1000
 # The length of a long poll in both clients.
 CONSUMER_WAIT_SECONDS = 10
 CATCH_UP_SECONDS_MAX = 20
+
+
+@cache
+def key_flags(generator: str) -> list[str]:
+    """Selects YCSB's key names, which batches.py writes too. Older generators have no others."""
+    usage = subprocess.run([generator, "bench", "run", "--help"], capture_output=True, timeout=60, check=False).stdout
+    return ["--plain-keys"] if b"--plain-keys" in usage else []
 
 
 @dataclass(frozen=True)
@@ -127,7 +134,7 @@ class Bench:
         }
         command = [self.generator, "bench", "run", *(f"--{name}={value}" for name, value in options.items())]
         log.unlink(missing_ok=True)
-        process = spawn([*command, *load.flags, *flags], log, directory, **self.cluster.client_environment)
+        process = spawn([*command, *key_flags(self.generator), *load.flags, *flags], log, directory, **self.cluster.client_environment)
         report: Result = {}
         try:
             yield report

@@ -25,11 +25,14 @@ pub use self::scan::ScanMethod;
 pub use self::server::ServerInfo;
 use crate::address::Address;
 use crate::error::Error;
+use crate::workload::Workload;
 
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The key that a probe reads. It need not exist.
 const PROBE_KEY: &str = "user0";
+/// The number of records that [`Target::has_records`] looks for. A workload may have deleted some.
+const PROBED_RECORDS: usize = 8;
 
 /// Kinds of targets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -220,6 +223,22 @@ impl Target {
             Some((at, status)) => self.explain_refusal(at, status).await,
             None => self.unreachable(&last),
         })
+    }
+
+    /// Returns whether any of the workload's first records can be read.
+    ///
+    /// # Errors
+    /// When an address is invalid.
+    pub async fn has_records(&self, workload: &Workload) -> Result<bool, Error> {
+        let mut connection = Connector::new(self)?.connection(0);
+        for record in (0..workload.records).cycle().take(PROBED_RECORDS) {
+            let key = workload.key(record);
+            let read = connection.perform(StoreRequest::Get { key: &key }).await;
+            if matches!(read, Ok(StoreResponse::Value(_))) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Repeats the refused read for the node's explanation, which a [`Failure`] does not keep.

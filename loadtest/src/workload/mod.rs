@@ -22,6 +22,9 @@ use zipf::{Scrambled, Zipfian};
 
 use crate::error::Error;
 
+/// The prefix of the benchmark's keys. It sorts after letters and digits, so listings show real keys first and the
+/// benchmark's scans do not run into them. It has no `/`, which would put all keys of a colocated bucket in one partition.
+pub const KEY_PREFIX: &str = "~torc-bench:";
 /// The maximum number of records in a scan. The length is uniform from 1 to this, as in YCSB's workload E.
 pub const SCAN_MAX: u64 = 100;
 /// The balance with which an account of [`Kind::Transfer`] starts.
@@ -133,7 +136,8 @@ impl Mix {
     }
 
     /// Returns whether every operation is of this kind.
-    pub(crate) fn has_only(&self, kind: Kind) -> bool {
+    #[must_use]
+    pub fn has_only(&self, kind: Kind) -> bool {
         KINDS
             .into_iter()
             .all(|other| self.has(other) == (other == kind))
@@ -227,6 +231,8 @@ pub struct Workload {
     /// Number of consecutive records that share a prefix (`user123/0`, `user123/1`, ...). At least 1, which gives
     /// YCSB's keys.
     pub keys_per_prefix: u64,
+    /// Whether records have YCSB's names, without [`KEY_PREFIX`]. Accounts and counters always have the prefix.
+    pub plain_keys: bool,
     /// The size of values.
     pub value_size: ValueSize,
 }
@@ -243,10 +249,9 @@ impl Workload {
 
     /// Returns the prefix that a record shares with its neighbours.
     pub(crate) fn prefix(&self, record: u64) -> String {
-        match self.keys_per_prefix {
-            1 => key(record),
-            count => key(record / count) + "/",
-        }
+        let start = if self.plain_keys { "" } else { KEY_PREFIX };
+        let end = if self.keys_per_prefix == 1 { "" } else { "/" };
+        [start, &key(record / self.keys_per_prefix), end].concat()
     }
 
     /// Returns `cas`, `incr` or `transfer` over uniformly chosen keys, or one of YCSB's workloads.
@@ -266,6 +271,7 @@ impl Workload {
             choice: Choice::Uniform,
             records,
             keys_per_prefix: 1,
+            plain_keys: false,
             value_size,
         })
     }
@@ -297,6 +303,7 @@ impl Workload {
             choice,
             records,
             keys_per_prefix: 1,
+            plain_keys: false,
             value_size,
         })
     }
@@ -308,9 +315,44 @@ pub fn key(record: u64) -> String {
     format!("user{}", zipf::hash(record))
 }
 
+/// Recognizes the keys of records with [`Workload::plain_keys`], which lie among other keys.
+#[derive(Debug)]
+pub struct PlainKeys {
+    sorted_hashes: Vec<u64>,
+}
+
+impl PlainKeys {
+    /// The prefix of all such keys.
+    pub const PREFIX: &str = "user";
+
+    /// Covers the first `records` records, in eight bytes of memory each.
+    #[must_use]
+    pub fn new(records: u64) -> Self {
+        let mut sorted_hashes: Vec<u64> = (0..records).map(zipf::hash).collect();
+        sorted_hashes.sort_unstable();
+        Self { sorted_hashes }
+    }
+
+    /// Returns whether a workload generates exactly this key, with any number of keys per prefix.
+    #[must_use]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        let number = |text: &str| text.parse::<u64>().ok().filter(|it| it.to_string() == text);
+        let Some(rest) = str::from_utf8(key)
+            .ok()
+            .and_then(|it| it.strip_prefix(Self::PREFIX))
+        else {
+            return false;
+        };
+        let (hash, index) = rest.split_once('/').unwrap_or((rest, "0"));
+        number(index)
+            .and(number(hash))
+            .is_some_and(|hash| self.sorted_hashes.binary_search(&hash).is_ok())
+    }
+}
+
 /// Returns the key of an account.
 pub(crate) fn account(number: u64) -> String {
-    format!("account{number}")
+    format!("{KEY_PREFIX}account{number}")
 }
 
 /// Counts the records that all workers have inserted.

@@ -15,7 +15,7 @@ use torc_loadtest::drive::{Plan, Progress, load, run};
 use torc_loadtest::pace::Pace;
 use torc_loadtest::report::RunResult;
 use torc_loadtest::target::{Asking, Target};
-use torc_loadtest::workload::{Choice, Workload};
+use torc_loadtest::workload::{Choice, KEY_PREFIX, Workload};
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -160,6 +160,7 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         choice: Choice::Uniform,
         records: 300,
         keys_per_prefix: 7,
+        plain_keys: false,
         value_size: "100B-3KiB".parse().expect("a size"),
     });
     let plan = Plan {
@@ -220,7 +221,7 @@ fn a_redis_cluster_is_driven() {
 
 /// Returns the numbers in a range of keys, read through the HTTP gateway.
 fn numbers(address: SocketAddr, range: [&str; 2]) -> Vec<u64> {
-    let [key, range_end] = range.map(|key| STANDARD.encode(key));
+    let [key, range_end] = range.map(|key| STANDARD.encode(format!("{KEY_PREFIX}{key}")));
     let body = serde_json::json!({"key": key, "range_end": range_end}).to_string();
     let mut stream = TcpStream::connect(address).expect("a connection");
     let length = body.len();

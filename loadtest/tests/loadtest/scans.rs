@@ -123,6 +123,7 @@ fn measure(node: &Node, target: &mut Target, mix: &str, records: u64) -> RunResu
             choice: Choice::Uniform,
             records,
             keys_per_prefix: 10,
+            plain_keys: false,
             value_size: "1B".parse().expect("a size"),
         })
     };

@@ -11,7 +11,7 @@ use torc_loadtest::pace::{Arrivals, Pace};
 use torc_loadtest::target::TargetSpec;
 use torc_loadtest::workload::{Choice, Mix, ValueSize, Workload};
 
-use crate::support::args::{DATA_DEFAULT, time};
+use crate::support::args::{DATA_DEFAULT, DataArgs, time};
 use crate::support::local::cluster::DURABILITIES;
 use crate::support::output::Output;
 
@@ -38,6 +38,22 @@ pub(crate) enum BenchCommand {
     Sweep(Box<SweepArgs>),
     /// Run one workload against several targets, side by side
     Compare(Box<CompareArgs>),
+    /// Delete the keys that benchmarks left in a bucket, and no others
+    Clean(CleanArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(mut_arg("deadline", |arg| arg.help("Timeout of each request [default: 10s]")))]
+pub(crate) struct CleanArgs {
+    #[command(flatten)]
+    pub(crate) data: DataArgs,
+    /// Also delete the records of a run with --plain-keys, or of torc 0.4 or older. Only the exact names that such
+    /// a run generates are deleted
+    #[arg(long)]
+    pub(crate) plain_keys: bool,
+    /// Number of records that this run loaded and inserted, or more
+    #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, requires = "plain_keys", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
+    pub(crate) records: u64,
 }
 
 /// Which operations, on which records.
@@ -69,7 +85,10 @@ pub(crate) struct WorkloadArgs {
     /// Value size: 1KiB, 100B-10KiB, zipf:100B-10KiB, or weighted 1KiB*9,64KiB*1
     #[arg(long, value_name = "SIZE", default_value = "1KiB")]
     pub(crate) value_size: ValueSize,
-    /// Skip the load phase and assume that the records exist
+    /// Name the records as YCSB does, without the prefix ~torc-bench: that keeps them apart and out of the read cache
+    #[arg(long)]
+    pub(crate) plain_keys: bool,
+    /// Skip the load phase and use the records of an earlier run
     #[arg(long)]
     pub(crate) no_load: bool,
 }
@@ -143,7 +162,7 @@ pub(crate) struct NodesArgs {
 /// How torc is asked.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct RequestArgs {
-    /// Bucket; the keys stay in it [default: default; with --demo, a temporary bucket]
+    /// Bucket; the keys stay in it until `torc bench clean` [default: default; with --demo, a temporary bucket]
     #[arg(long, short, value_name = "NAME")]
     pub(crate) bucket: Option<String>,
     /// Replicas to wait for in reads: one, quorum, all, local, each, or a number; with etcd, one selects serializable reads
@@ -210,7 +229,7 @@ pub(crate) struct SweepArgs {
     /// Write quorums; values above n are skipped
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,2,3", value_parser = clap::value_parser!(u16).range(1..=255))]
     pub(crate) w: Vec<u16>,
-    /// Bucket to use for its own replication factor; the keys stay in it [default: default; with --demo, none]
+    /// Bucket to use for its own replication factor; the keys stay in it until `torc bench clean` [default: default; with --demo, none]
     #[arg(long, short, value_name = "NAME")]
     pub(crate) bucket: Option<String>,
     #[command(flatten)]
@@ -305,10 +324,12 @@ pub(crate) fn workload(args: &WorkloadArgs) -> anyhow::Result<Workload> {
             choice: Choice::Uniform,
             records: args.records,
             keys_per_prefix: 1,
+            plain_keys: false,
             value_size: size,
         },
     };
     workload.keys_per_prefix = args.keys_per_prefix;
+    workload.plain_keys = args.plain_keys;
     if let Some(choice) = args.distribution {
         workload.choice = choice;
     }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use torc_loadtest::report::{Environment, Page, RUN_COLUMNS, RunResult, notes, run_rows};
 
 use super::args::{CompareArgs, plan, workload};
+use super::keys;
 use super::report::report;
 use super::run::{load, measure, probe, target};
 use crate::support::args::DATA_DEFAULT;
@@ -42,15 +43,17 @@ pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     // Check that all targets respond before loading any.
+    let mut workloads = Vec::new();
     for target in &mut targets {
         target.server.durability.clone_from(&args.durability);
-        probe(target, &workload, &args.drive).await?;
+        workloads.push(probe(target, &workload, args.workload.no_load, &args.drive).await?);
     }
     let mut signals = StopSignals::new()?;
     let mut compared = Compared {
         targets: Vec::new(),
     };
-    for target in &targets {
+    for (target, workload) in targets.iter().zip(workloads) {
+        keys::note_remaining(target, &workload);
         let loaded = if args.workload.no_load {
             None
         } else {

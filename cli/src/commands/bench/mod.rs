@@ -3,6 +3,7 @@
 pub(crate) mod args;
 mod buckets;
 mod compare;
+mod keys;
 mod nodes;
 mod report;
 mod run;
@@ -17,7 +18,7 @@ use self::args::{BenchArgs, BenchCommand};
 use crate::support::{VERSION, is_light_build};
 
 pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
-    if is_light_build(VERSION) {
+    if is_light_build(VERSION) && !matches!(args.command, BenchCommand::Clean(_)) {
         eprintln!(
             "warning: this is the light build of torc, which generates load several times slower than the optimized \
              one. To measure torc, run the benchmark from `make build` or `make install`."
@@ -27,6 +28,7 @@ pub(crate) async fn run(args: BenchArgs) -> anyhow::Result<ExitCode> {
     match args.command {
         BenchCommand::Run(args) => run::run(&args, &environment).await,
         BenchCommand::Sweep(args) => sweep::run(&args, &environment).await,
+        BenchCommand::Clean(args) => keys::clean(&args).await,
         BenchCommand::Compare(args) => compare::run(&args, &environment).await,
     }
 }

@@ -12,6 +12,7 @@ use torc_loadtest::workload::{Kind, Workload};
 
 use super::args::{DriveArgs, RequestArgs, RunArgs, plan, workload};
 use super::buckets::{Buckets, DEFAULT_BUCKET};
+use super::keys;
 use super::nodes::{Nodes, wait_ready};
 use super::report::report;
 use super::watch::{End, watch};
@@ -127,7 +128,12 @@ async fn with_nodes(
     } else {
         target.server.durability.clone_from(&args.nodes.durability);
     }
-    probe(&mut target, workload, &args.drive).await?;
+    let workload = &probe(&mut target, workload, args.workload.no_load, &args.drive).await?;
+    let is_temporary =
+        matches!(nodes, Nodes::Temporary(..)) || temporary_mode(args, workload, nodes).is_some();
+    if !is_temporary {
+        keys::note_remaining(&target, workload);
+    }
     let loaded = if args.workload.no_load {
         None
     } else {
@@ -170,13 +176,20 @@ pub(crate) fn target(
     })
 }
 
-/// Checks that the target responds, and finds out how it can perform the workload's scans.
+/// Checks that the target responds, and finds out how it can perform the workload's scans. Returns the workload to
+/// run on it.
 pub(crate) async fn probe(
     target: &mut Target,
-    workload: &Workload,
+    workload: &Arc<Workload>,
+    no_load: bool,
     drive: &DriveArgs,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Arc<Workload>> {
     target.probe(drive.allow_remote).await?;
+    let workload = if no_load {
+        keys::find_loaded(target, workload).await?
+    } else {
+        Arc::clone(workload)
+    };
     target.probe_server().await;
     if target.server.version.as_deref().is_some_and(is_light_build) {
         static WARNING: Once = Once::new();
@@ -190,7 +203,7 @@ pub(crate) async fn probe(
     if workload.mix.has_scans() {
         target.probe_scans().await?;
     }
-    Ok(())
+    Ok(workload)
 }
 
 /// Runs the load phase.

@@ -162,7 +162,13 @@ impl Sweep<'_> {
             };
             let (reads, writes) = (quorums(&self.args.r), quorums(&self.args.w));
             let mut all = self.target(&bucket.name, None)?;
-            probe(&mut all, &self.workload, &self.args.drive).await?;
+            self.workload = probe(
+                &mut all,
+                &self.workload,
+                self.args.workload.no_load,
+                &self.args.drive,
+            )
+            .await?;
             result.server.version.clone_from(&all.server.version);
             self.probe_addresses = self.find_probe_addresses(&all).await;
             if !self.args.workload.no_load {

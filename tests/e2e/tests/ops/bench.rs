@@ -223,7 +223,7 @@ fn demo_run_cleans_up_with_a_node_down() {
     );
     assert!(number(&result, "/phases/load/operations") >= 50.0);
     assert_eq!(
-        get("/kv/default?prefix=user")["keys"],
+        get("/kv/default?prefix=~torc-bench:")["keys"],
         serde_json::json!([])
     );
     wait::until("the temporary bucket to be deleted", DONE_MAX, || {
@@ -311,6 +311,64 @@ fn staleness_probes_use_all_nodes_given_one_address() {
     let staleness = &result["combinations"][0]["staleness"];
     assert_eq!(staleness["addresses"], 3, "{result}");
     assert!(number(staleness, "/probes") > 0.0, "{result}");
+}
+
+fn small_cluster(nodes: usize, settings: &str) -> Cluster {
+    let options = Options {
+        config: Some(format!(
+            "partition_bits = 4\ndeadline = \"20s\"\n{settings}"
+        )),
+        ..Options::default()
+    };
+    Cluster::start(nodes, options)
+}
+
+/// Runs `torc bench` on the first node of a cluster.
+fn bench_on(cluster: &Cluster, arguments: &str) -> Output {
+    let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
+    let arguments = format!(
+        "{arguments} --deadline 30s --node {}",
+        cluster.nodes[0].http
+    );
+    bench(
+        home.path(),
+        &arguments.split_whitespace().collect::<Vec<_>>(),
+    )
+}
+
+#[test]
+fn keys_are_reused_and_cleaned_without_touching_others() {
+    let cluster = small_cluster(1, "");
+    let node = &cluster.nodes[0];
+    // The first record's plain name is user6284781860667377211.
+    let real = [
+        "account0",
+        "user06284781860667377211",
+        "user1",
+        "user6284781860667377211/name",
+        "~torc",
+    ];
+    for key in real {
+        node.put(&format!("/kv/default/{key}"), "real");
+    }
+    let run = "run --workload c --records 20 -c 2 --warm-up 0s --operations 20 --output json";
+    for naming in ["", "--plain-keys"] {
+        let loaded = bench_on(&cluster, &format!("{run} {naming}"));
+        assert!(String::from_utf8_lossy(&loaded.stderr).contains("torc bench clean"));
+        let reused = json(&bench_on(&cluster, &format!("{run} --no-load")));
+        assert_eq!(
+            ["operations", "errors", "missing"].map(|it| &reused[it]),
+            [20, 0, 0]
+        );
+        let cleaned = bench_on(&cluster, &format!("clean {naming}"));
+        assert!(cleaned.stdout.starts_with(b"deleted 20 "), "{cleaned:?}");
+        let listing = node
+            .ask(&Request::get("/kv/default"))
+            .expect("a listing")
+            .json();
+        let keys = listing["keys"].as_array().expect("keys").iter();
+        assert_eq!(keys.map(|it| &it["key"]).collect::<Vec<_>>(), real);
+    }
 }
 
 #[test]

@@ -22,7 +22,7 @@ use serde::Serialize;
 use torc_client::{Credentials, Outcome, Problem, Quorum};
 
 pub use self::scan::ScanMethod;
-pub use self::server::ServerInfo;
+pub use self::server::{CacheUse, ServerInfo};
 use crate::address::Address;
 use crate::error::Error;
 use crate::workload::Workload;

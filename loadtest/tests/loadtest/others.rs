@@ -153,7 +153,6 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         assert!(begin.elapsed() < START_TIMEOUT, "{spec}: {error}");
         thread::sleep(Duration::from_millis(50));
     }
-    runtime.block_on(target.probe_server());
     let workload = Arc::new(Workload {
         name: "some of everything".to_owned(),
         mix: mix.parse().expect("a mix"),
@@ -163,6 +162,7 @@ fn drive_mix(spec: &str, mix: &str) -> RunResult {
         plain_keys: false,
         value_size: "100B-3KiB".parse().expect("a size"),
     });
+    runtime.block_on(target.probe_server(&workload));
     let plan = Plan {
         connections: 4,
         workers: 1,

@@ -190,7 +190,7 @@ pub(crate) async fn probe(
     } else {
         Arc::clone(workload)
     };
-    target.probe_server().await;
+    target.probe_server(&workload).await;
     if target.server.version.as_deref().is_some_and(is_light_build) {
         static WARNING: Once = Once::new();
         WARNING.call_once(|| {

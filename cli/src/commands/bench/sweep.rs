@@ -142,6 +142,7 @@ impl Sweep<'_> {
             addresses: self.nodes.addresses(),
             server: ServerInfo {
                 version: None,
+                cache: None,
                 durability: self.nodes.durability(&self.args.nodes),
             },
             workload: WorkloadView::of(&self.workload),

@@ -7,9 +7,10 @@ use torc_client::api::{Health, HealthStatus, Probe};
 use crate::http::context::Call;
 use crate::http::extract::legacy;
 use crate::http::render::body::Body;
-use crate::http::render::header_values::BINARY;
+use crate::http::render::header_values::{BINARY, UNCACHED_PREFIX};
 use crate::http::render::problem::Problem;
 use crate::http::render::response::{Reply, json_response, json_status};
+use crate::service::keys::Keys;
 use crate::service::upgrade;
 
 /// Liveness probe
@@ -59,6 +60,10 @@ pub(crate) fn components(call: &Call<'_>) -> Response<Body> {
     };
     if let Ok(binary) = upgrade::own_binary().try_into() {
         response.headers_mut().insert(BINARY, binary);
+    }
+    if health.components.cache.status != HealthStatus::Absent {
+        let prefix = http::HeaderValue::from_static(Keys::UNCACHED_PREFIX);
+        response.headers_mut().insert(UNCACHED_PREFIX, prefix);
     }
     response
 }

@@ -9,6 +9,7 @@ use torc_protocol::context::etag;
 use torc_protocol::version::Digest;
 
 pub(crate) const BINARY: HeaderName = HeaderName::from_static("x-torc-binary");
+pub(crate) const UNCACHED_PREFIX: HeaderName = HeaderName::from_static("x-torc-uncached-prefix");
 pub(crate) const SUPERSEDED: HeaderName = HeaderName::from_static("x-torc-superseded");
 /// The preference for a queued write, in `Prefer` and `Preference-Applied`.
 pub(crate) const RESPOND_ASYNC: &str = "respond-async";

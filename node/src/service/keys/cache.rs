@@ -11,6 +11,10 @@ use crate::runtime::shard_task::StepRunner;
 use crate::side::cache::{Cache, Written};
 
 impl Keys {
+    /// Reads and writes of keys with this prefix bypass the cache, so that `torc bench` measures the replicas and evicts
+    /// no real keys. A request option could not do that, since a write of a cacheable key must update the cache.
+    pub(crate) const UNCACHED_PREFIX: &str = "~torc-bench:";
+
     /// Executes a request, and returns whether the cache served it. With `prefers_cache`, a read may use the cache
     /// regardless of its bucket's settings.
     pub(in crate::service) async fn submit_with(
@@ -54,7 +58,7 @@ impl Keys {
         prefers_cache: bool,
     ) -> (ClientReply, bool) {
         let runtime = self.runtime();
-        let Some(view) = runtime.view() else {
+        let Some(view) = runtime.view().filter(|_| !is_uncached(&request.op)) else {
             return (self.dispatch(request).await, false);
         };
         let (bucket, begun) = (request.bucket, runtime.now().wall.0);
@@ -96,6 +100,15 @@ impl Keys {
             cache.fill((&view, bucket), &key, record, (begun, below_default));
         }
         (reply, false)
+    }
+}
+
+fn is_uncached(op: &ClientOp) -> bool {
+    match op {
+        ClientOp::Get { key, .. } | ClientOp::Put { key, .. } | ClientOp::Store { key, .. } => {
+            key.starts_with(Keys::UNCACHED_PREFIX.as_bytes())
+        }
+        _ => false,
     }
 }
 

@@ -23,6 +23,9 @@ pub struct ServerInfo {
     /// The role of torc's read cache, if the nodes have one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheUse>,
+    /// The simulated network between the nodes, if there is one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub network: Option<String>,
 }
 
 /// Whether the benchmark's requests reach the nodes' Redis cache.
@@ -40,6 +43,9 @@ impl fmt::Display for ServerInfo {
         let [version, durability] =
             [&self.version, &self.durability].map(|text| text.as_deref().unwrap_or("unknown"));
         write!(f, "version {version}, durability {durability}")?;
+        if let Some(network) = &self.network {
+            write!(f, ", simulated network {network}")?;
+        }
         f.write_str(match self.cache {
             None => "",
             Some(CacheUse::Bypassed) => ", Redis cache bypassed",

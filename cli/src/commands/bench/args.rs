@@ -11,6 +11,7 @@ use torc_loadtest::pace::{Arrivals, Pace};
 use torc_loadtest::target::TargetSpec;
 use torc_loadtest::workload::{Choice, Mix, ValueSize, Workload};
 
+use super::network::Network;
 use crate::support::args::{DATA_DEFAULT, DataArgs, time};
 use crate::support::local::cluster::DURABILITIES;
 use crate::support::output::Output;
@@ -146,6 +147,12 @@ pub(crate) struct NodesArgs {
     /// Start a temporary cluster with this many nodes, and remove it afterwards
     #[arg(long, value_name = "NODES", conflicts_with = "demo", value_parser = clap::value_parser!(u16).range(1..=16))]
     pub(crate) start: Option<u16>,
+    /// Simulate this network between the nodes of --start; clients stay next to their node [default: loopback]
+    #[arg(long, value_enum, requires = "start", conflicts_with = "demo")]
+    pub(crate) network: Option<Network>,
+    /// First data port of the nodes of --start, as in `torc demo`
+    #[arg(long, value_name = "PORT", default_value_t = 28_081, value_parser = clap::value_parser!(u16).range(2000..=60000))]
+    pub(crate) base_port: u16,
     /// Durability of the nodes of --start: fsync, interval or os [default: fsync]. For nodes that are already
     /// running, it only labels the report
     #[arg(long, value_name = "WHEN")]

@@ -4,6 +4,7 @@ pub(crate) mod args;
 mod buckets;
 mod compare;
 mod keys;
+mod network;
 mod nodes;
 mod report;
 mod run;

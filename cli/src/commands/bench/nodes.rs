@@ -3,9 +3,12 @@
 use std::time::Duration;
 
 use anyhow::bail;
+use torc_loadtest::target::ServerInfo;
 
 use super::args::NodesArgs;
+use super::network::Network;
 use crate::support::connect;
+use crate::support::errors::Usage;
 use crate::support::local::cluster::Cluster;
 use crate::support::local::control::{self, Action, ControlReply, ControlRequest, NodeView};
 use crate::support::local::node::{ENDED, LEFT};
@@ -13,8 +16,6 @@ use crate::support::signals::StopSignals;
 
 const UNEXPECTED_REPLY: &str =
     "unexpected response from the demo; check that it runs this version of torc";
-/// First data port of a temporary cluster, outside a demo's range.
-const BASE_PORT: u16 = 28_081;
 /// Timeout of one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a restarted node to become ready.
@@ -33,13 +34,20 @@ pub(crate) enum Nodes {
 }
 
 impl Nodes {
-    /// Finds or starts the nodes.
+    /// Finds or starts the nodes. A simulated network has no delays until [`Self::set_network`].
     pub(crate) async fn open(args: &NodesArgs, signals: &mut StopSignals) -> anyhow::Result<Self> {
         if args.start.is_some() || args.demo.is_some() {
             connect::use_no_credentials();
         }
         if let Some(nodes) = args.start {
-            let mut cluster = Cluster::plan(nodes, BASE_PORT, durability_to_start(args), None)?;
+            if nodes < 2 && args.network.is_some() {
+                bail!(Usage("--network needs at least two nodes".to_owned()));
+            }
+            let mut cluster =
+                Cluster::plan(nodes, args.base_port, durability_to_start(args), None)?;
+            if args.network.is_some() {
+                cluster.plan_relays()?;
+            }
             cluster.start(&[], signals).await?;
             return Ok(Self::Temporary(Box::new(cluster)));
         }
@@ -50,14 +58,29 @@ impl Nodes {
         Ok(Self::External(args.node.clone()))
     }
 
-    /// Returns the durability of the nodes, if it is known.
-    pub(crate) fn durability(&self, args: &NodesArgs) -> Option<String> {
+    /// Sets the delays of a temporary cluster's simulated network. Round trips to the last node take `slow_by` longer.
+    pub(crate) fn set_network(&self, network: Option<Network>, slow_by: Duration) {
+        let Self::Temporary(cluster) = self else {
+            return;
+        };
+        let count = cluster.nodes.len();
+        let mut delays = network.map_or_else(|| vec![Duration::ZERO; count], |it| it.delays(count));
+        delays[count - 1] += slow_by;
+        cluster.set_delays(&delays);
+    }
+
+    /// Returns the facts that the nodes do not report themselves.
+    pub(crate) fn server_info(&self, args: &NodesArgs) -> ServerInfo {
         let detected = match self {
             Self::Temporary(..) => Some(durability_to_start(args).to_owned()),
             Self::Demo(_, views) => views.iter().find_map(|view| durability_of(view.pid?)),
             Self::External(_) => None,
         };
-        detected.or_else(|| args.durability.clone())
+        ServerInfo {
+            durability: detected.or_else(|| args.durability.clone()),
+            network: args.network.map(|it| it.describe(self.addresses().len())),
+            ..ServerInfo::default()
+        }
     }
 
     /// Returns the data addresses.

@@ -124,7 +124,8 @@ async fn with_nodes(
     }
     let mut target = target(&args.target, ask, &args.drive, || nodes.addresses())?;
     if args.target.addresses.is_empty() {
-        target.server.durability = nodes.durability(&args.nodes);
+        target.server = nodes.server_info(&args.nodes);
+        nodes.set_network(args.nodes.network, Duration::ZERO);
     } else {
         target.server.durability.clone_from(&args.nodes.durability);
     }

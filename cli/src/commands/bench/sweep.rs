@@ -13,7 +13,7 @@ use torc_loadtest::report::{
     SWEEP_COLUMNS, SweepResult, WorkloadView, modes_table,
 };
 use torc_loadtest::staleness::{self, Staleness, StalenessPlan};
-use torc_loadtest::target::{ServerInfo, Target, TargetKind, TargetSpec};
+use torc_loadtest::target::{Target, TargetKind, TargetSpec};
 use torc_loadtest::workload::{Choice, Workload};
 
 use super::args::{CONFLICT_MODES, RequestArgs, SweepArgs, plan, workload};
@@ -140,11 +140,7 @@ impl Sweep<'_> {
     async fn all_combinations(&mut self, buckets: &[RingBucket]) -> anyhow::Result<SweepResult> {
         let mut result = SweepResult {
             addresses: self.nodes.addresses(),
-            server: ServerInfo {
-                version: None,
-                cache: None,
-                durability: self.nodes.durability(&self.args.nodes),
-            },
+            server: self.nodes.server_info(&self.args.nodes),
             workload: WorkloadView::of(&self.workload),
             connections: self.plan.connections,
             pace: self.plan.pace,
@@ -175,6 +171,8 @@ impl Sweep<'_> {
             if !self.args.workload.no_load {
                 load(&self.plan, &all, &self.workload, &mut self.signals).await?;
             }
+            self.nodes
+                .set_network(self.args.nodes.network, Duration::ZERO);
             for r in &reads {
                 for w in &writes {
                     let target = Target {

@@ -50,7 +50,7 @@ pub(crate) struct Cluster {
     /// Declared after `nodes`, so that they are killed before their directory is removed.
     pub(crate) home: Home,
     pub(crate) durability: String,
-    /// The network between its regions, if it has any.
+    /// The network between its regions or nodes, if it is simulated.
     pub(crate) wan: Option<Wan>,
 }
 
@@ -139,6 +139,31 @@ impl Cluster {
             ));
         }
         Ok(())
+    }
+
+    /// Connects the nodes of a new cluster without regions through relays, for [`Self::set_delays`]. Call this before
+    /// [`Self::start`].
+    pub(crate) fn plan_relays(&mut self) -> anyhow::Result<()> {
+        let wan = Wan::new(LinkSettings {
+            rtt: Duration::ZERO,
+            loss: 0.0,
+            bits_per_second: None,
+        });
+        for node in &mut self.nodes {
+            let (port, socket) = ports::next(node.ports.peer, UdpSocket::bind)?;
+            wan.attach(&node.name(), address(node.ports.peer), socket)?;
+            node.relay = Some(port);
+        }
+        self.wan = Some(wan);
+        Ok(())
+    }
+
+    /// Sets each node's delay, if there are relays. A round trip between two nodes takes the sum of their delays.
+    pub(crate) fn set_delays(&self, delays: &[Duration]) {
+        let Some(wan) = &self.wan else { return };
+        for (node, delay) in self.nodes.iter().zip(delays) {
+            wan.set_delay(address(node.ports.peer), *delay / 2);
+        }
     }
 
     /// Gives each node a listener for Redis clients, with these `--resp-buckets`. Call it before [`Self::start`].

@@ -95,6 +95,8 @@ pub(crate) struct Node {
     pub(crate) ports: Ports,
     pub(crate) resp: Option<Resp>,
     pub(crate) site: Option<Site>,
+    /// The port of its relay, in a cluster with delays but no regions.
+    pub(crate) relay: Option<u16>,
     pub(crate) log: PathBuf,
     data: PathBuf,
     pki: PathBuf,
@@ -122,6 +124,7 @@ impl Node {
             ports,
             resp: None,
             site: None,
+            relay: None,
             log: home.join(format!("{name}.log")),
             data: home.join(&name),
             pki: home.join("pki"),
@@ -171,7 +174,7 @@ impl Node {
     /// Returns the address at which other nodes reach it.
     pub(crate) fn advertised(&self) -> String {
         let relay = self.site.as_ref().map(|site| site.relay);
-        address(relay.unwrap_or(self.ports.peer)).to_string()
+        address(relay.or(self.relay).unwrap_or(self.ports.peer)).to_string()
     }
 
     pub(crate) fn state(&self) -> &'static str {
@@ -219,6 +222,8 @@ impl Node {
             command.args(["--region", region, "--advertise-peer", &self.advertised()]);
             // Moving a partition takes several round trips, even if it is empty.
             command.args(["--set", "partition_bits=6"]);
+        } else if self.relay.is_some() {
+            command.args(["--advertise-peer", &self.advertised()]);
         }
         command.arg("--pki").arg(&self.pki);
         command.args(["--durability", &self.durability]);

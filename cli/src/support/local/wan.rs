@@ -2,7 +2,8 @@
 //!
 //! Every node advertises its relay's address. A datagram from node A to B's relay goes on to B from A's relay, so the
 //! reply takes the same path. Within a region it passes at once. Each direction between two regions is one link with
-//! delay, random loss, limited bandwidth and a tail-drop buffer of one round trip.
+//! delay, random loss, limited bandwidth and a tail-drop buffer of one round trip. A node can also have a delay of its
+//! own, which its datagrams to and from other regions take in addition.
 
 use std::collections::HashMap;
 use std::io;
@@ -46,6 +47,8 @@ struct Routes {
     settings: LinkSettings,
     /// By the address that the node listens on.
     hosts: HashMap<SocketAddr, Arc<Host>>,
+    /// The one-way delays of single nodes, by the same address.
+    delays: HashMap<SocketAddr, Duration>,
     /// By source and destination region.
     links: HashMap<[Arc<str>; 2], Link>,
 }
@@ -75,12 +78,18 @@ impl Wan {
         Self(Arc::new(Mutex::new(Routes {
             settings,
             hosts: HashMap::new(),
+            delays: HashMap::new(),
             links: HashMap::new(),
         })))
     }
 
     pub(crate) fn settings(&self) -> LinkSettings {
         self.0.lock().settings
+    }
+
+    /// Sets a node's one-way delay. A link keeps its order, so the node should be alone in its region.
+    pub(crate) fn set_delay(&self, address: SocketAddr, delay: Duration) {
+        self.0.lock().delays.insert(address, delay);
     }
 
     /// Connects the node that listens on `address`, and advertises the address of `relay`.
@@ -135,11 +144,13 @@ impl Host {
 
 impl Routes {
     fn carry(&mut self, datagram: Datagram, to: Arc<str>) {
+        let ends = [datagram.from.address, datagram.to];
+        let delay: Duration = ends.iter().filter_map(|end| self.delays.get(end)).sum();
         let link = self.links.entry([datagram.from.region.clone(), to]);
         let link = link.or_insert_with(Link::start);
         let arrival = link.schedule(self.settings, Instant::now(), datagram.bytes.len());
         if let Some(arrival) = arrival.filter(|_| !rand::random_bool(self.settings.loss)) {
-            let _ = link.in_transit.try_send((arrival, datagram));
+            let _ = link.in_transit.try_send((arrival + delay, datagram));
         }
     }
 }

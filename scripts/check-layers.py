@@ -42,7 +42,7 @@ LAYERS = {
         " cursor_file retry daemon text_reader tokens trace writes transfer ring_change local self"
     ),
     "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",
-    "cli/src/commands/bench": "network args nodes buckets keys report watch run compare sweep self",
+    "cli/src/commands/bench": "network args nodes buckets keys report watch run compare quorums sweep self",
     "cli/src/commands/demo": "args load text remote show undo self",
     "cli/src/commands/lock": "descendants guard self",
     "cli/src/commands/ring": "show recover self",

@@ -149,6 +149,15 @@ pub struct Measured {
     pub(crate) stopped: bool,
 }
 
+impl Measured {
+    /// Adds another turn of the same load. Only the totals stay meaningful, not the time series.
+    pub(crate) fn add_turn(&mut self, turn: &Self) {
+        self.record.merge(&turn.record);
+        self.lasted += turn.lasted;
+        self.usage = self.usage.and(turn.usage);
+    }
+}
+
 /// The state that all workers of a run share.
 struct Shared<'a> {
     plan: &'a Plan,
@@ -257,6 +266,35 @@ pub fn run(
 ) -> Result<Measured, Error> {
     plan.check()?;
     run_workers(&Shared::new(Phase::Run, plan, target, workload, progress))
+}
+
+/// Like [`run`], on all targets at the same time.
+///
+/// # Errors
+/// When a load cannot run.
+pub fn run_together(
+    plan: &Plan,
+    targets: &[Target],
+    workload: &Arc<Workload>,
+    progress: &Progress,
+) -> Result<Vec<Measured>, Error> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = targets
+            .iter()
+            .map(|target| {
+                thread::Builder::new()
+                    .spawn_scoped(scope, move || run(plan, target, workload, progress))
+            })
+            .collect();
+        threads
+            .into_iter()
+            .map(|it| {
+                it.map_err(Error::Worker)?
+                    .join()
+                    .map_err(|_| Error::Fault)?
+            })
+            .collect()
+    })
 }
 
 fn run_workers(shared: &Shared<'_>) -> Result<Measured, Error> {

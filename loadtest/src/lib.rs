@@ -4,6 +4,8 @@
 //! - [`drive`]: closed loop (as fast as the target responds) and open loop (at a set rate; latency is measured from the
 //!   time at which an operation was due, so that queueing is visible).
 //! - [`target`]: torc over HTTP and by its own client, Redis, etcd.
+//! - [`sample`]: latency and success of several settings, interleaved request by request.
+//! - [`spread`]: the variation between turns, and which differences exceed it.
 //! - [`staleness`]: how often a read misses the last acknowledged write, by the time since.
 //! - [`report`]: results as values, JSON, rows of a table, and an HTML page with plots.
 //!
@@ -16,6 +18,8 @@ pub mod error;
 pub mod pace;
 mod record;
 pub mod report;
+pub mod sample;
+pub mod spread;
 pub mod staleness;
 pub mod target;
 pub mod usage;

@@ -30,6 +30,8 @@ pub(crate) struct Tally {
     pub(crate) missing: u64,
     /// Operations that succeeded after the planned end.
     pub(crate) late: u64,
+    /// Operations of the warm-up that succeeded within the measurement. They count only towards throughput.
+    pub(crate) early: u64,
     pub(crate) errors: BTreeMap<Failure, u64>,
 }
 
@@ -79,6 +81,7 @@ impl Record {
             latency: histogram(DIGITS),
             missing: 0,
             late: 0,
+            early: 0,
             errors: BTreeMap::new(),
         };
         Self {
@@ -95,7 +98,7 @@ impl Record {
         }
     }
 
-    /// Records a success (`Ok(missing)`) or a failure. Operations that were due during the warm-up are ignored.
+    /// Records a success (`Ok(missing)`) or a failure. Operations that were due during the warm-up have no latency.
     pub(crate) fn add(
         &mut self,
         kind: Kind,
@@ -104,6 +107,8 @@ impl Record {
         result: Result<bool, Failure>,
     ) {
         if intended < self.begin {
+            let is_within = (self.begin..self.begin + self.length).contains(&ended);
+            self.kinds[kind as usize].early += u64::from(result.is_ok() && is_within);
             return;
         }
         let nanos = saturated(ended.saturating_duration_since(intended));
@@ -161,6 +166,7 @@ impl Record {
             add(&mut mine.latency, &theirs.latency);
             mine.missing += theirs.missing;
             mine.late += theirs.late;
+            mine.early += theirs.early;
             for (failure, count) in &theirs.errors {
                 *mine.errors.entry(*failure).or_default() += count;
             }
@@ -245,6 +251,17 @@ mod tests {
         assert_eq!(longest(&[70, 80]), 70);
         assert_eq!(longest(&[10, 20]), 80);
         assert_eq!(longest(&[]), 100);
+    }
+
+    #[test]
+    fn warm_up_responses_within_the_measurement_are_counted() {
+        let (sent, second) = (Instant::now(), Duration::from_secs(1));
+        let mut record = Record::new(sent + second, 2 * second);
+        for seconds in [0, 2, 4] {
+            record.add(Kind::Get, sent, sent + seconds * second, Ok(false));
+        }
+        let tally = &record.kinds[Kind::Get as usize];
+        assert_eq!((tally.latency.len(), tally.early), (0, 1));
     }
 
     #[test]

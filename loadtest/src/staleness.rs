@@ -13,7 +13,7 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
@@ -268,7 +268,8 @@ impl Prober<'_> {
                         writer: connector.connection(lane),
                         reader: connector.connection(lane + 1),
                         ticker: Ticker::new().map_err(Error::Worker)?,
-                        written: 0,
+                        // Above the numbers of earlier measurements, whose values would otherwise pass as fresh.
+                        written: UNIX_EPOCH.elapsed().map_or(0, |it| it.as_micros() as u64),
                         acknowledged: VecDeque::with_capacity(ACK_HISTORY_MAX),
                     };
                     self.probe(lane, samples).await

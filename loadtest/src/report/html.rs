@@ -10,13 +10,7 @@ use crate::pace::Pace;
 use crate::target::TargetKind;
 use torc_client::Quorum;
 
-const STYLE: &str = "body{font:15px/1.5 system-ui,sans-serif;max-width:1200px;margin:2em auto;padding:0 1em;color:#1b1b1b}\
-h1{font-size:1.6em}h2{font-size:1.25em;margin-top:2em}table{border-collapse:collapse;font-variant-numeric:tabular-nums}\
-th,td{padding:.25em .6em;border-bottom:1px solid #ddd;text-align:right;white-space:nowrap}\
-th:first-child,td:first-child{text-align:left}th{font-size:.85em;white-space:normal;vertical-align:bottom}\
-svg{max-width:100%;height:auto;margin:.5em 0}\
-.note{color:#555;font-size:.9em}.scroll{overflow-x:auto}\
-@media print{table{font-size:7pt}th,td{padding:.25em .4em}.scroll{overflow:visible}}";
+const STYLE: &str = include_str!("style.css");
 
 /// An HTML page under construction.
 #[derive(Debug)]
@@ -74,6 +68,11 @@ impl Page {
         self.body.push_str("</table></div>\n");
     }
 
+    /// Adds markup, whose text the caller has escaped.
+    pub(super) fn figure(&mut self, markup: &str) {
+        let _ = writeln!(self.body, "<div class=\"scroll\">{markup}</div>");
+    }
+
     pub(crate) fn plot(&mut self, frame: Frame<'_>, lines: Vec<Line>) {
         if let Some(svg) = draw(frame, lines) {
             self.body.push_str(&svg);
@@ -119,10 +118,12 @@ impl Page {
                 .map(|(at, result)| line(at, result, value))
                 .collect()
         };
+        let marks: Vec<_> = results.iter().flat_map(outage_marks).collect();
         let frame = |title, y| Frame {
             title,
             x: "seconds",
             y,
+            marks: &marks,
             ..Frame::default()
         };
         page.plot(
@@ -155,6 +156,12 @@ impl Page {
         );
         page.finish()
     }
+}
+
+fn outage_marks(result: &RunResult) -> Vec<(f64, &'static str)> {
+    let killed = result.killed_after_seconds.map(|at| (at, "killed"));
+    let returned = result.returned_after_seconds.map(|at| (at, "restarted"));
+    killed.into_iter().chain(returned).collect()
 }
 
 /// Returns the series of a run as a line, without the points for which `value` returns `None`.

@@ -6,7 +6,10 @@ use super::result::PhaseResult;
 use super::table::{RUN_COLUMNS, cells};
 
 /// Describes the workload on which the modes are compared.
-pub const MODES_WORKLOAD: &str = "Conflict modes at quorum: half reads, half read-modify-writes (compare-and-set in linearizable), uniform keys.";
+pub const MODES_WORKLOAD: &str = "Conflict modes at quorum: half reads, half read-modify-writes (compare-and-set in linearizable), uniform over at most 5,000 keys.";
+
+/// The maximum number of records in that workload. Each mode has to load its own.
+pub const MODES_RECORDS_MAX: u64 = 5_000;
 
 /// The measurement of one conflict mode.
 #[derive(Clone, Debug, Serialize)]

@@ -2,6 +2,7 @@
 
 use kuva::backend::svg::SvgBackend;
 use kuva::plot::LinePlot;
+use kuva::render::annotations::ReferenceLine;
 use kuva::render::layout::Layout;
 use kuva::render::plots::Plot;
 use kuva::render::render::render_multiple;
@@ -30,6 +31,8 @@ pub(crate) struct Frame<'a> {
     pub(crate) y: &'a str,
     pub(crate) log_x: bool,
     pub(crate) log_y: bool,
+    /// Events, as labelled positions on the x axis.
+    pub(crate) marks: &'a [(f64, &'a str)],
 }
 
 /// Returns the plot as an SVG element, or `None` if there is nothing to draw.
@@ -70,6 +73,13 @@ pub(crate) fn draw(frame: Frame<'_>, lines: Vec<Line>) -> Option<String> {
         .with_y_label(frame.y)
         .with_width(820.0)
         .with_height(360.0);
+    for &(x, label) in frame.marks {
+        layout = layout.with_x_axis_min(0.0).with_reference_line(
+            ReferenceLine::vertical(x)
+                .with_color("#1b1b1b")
+                .with_label(label),
+        );
+    }
     if frame.log_x {
         layout = layout.with_log_x();
     }

@@ -77,7 +77,7 @@ pub struct Totals {
 
 impl Totals {
     fn of<'a>(tallies: impl Iterator<Item = (Kind, &'a Tally)>, lasted: Duration) -> Self {
-        let (seconds, mut late) = (lasted.as_secs_f64(), 0);
+        let (seconds, mut early, mut late) = (lasted.as_secs_f64(), 0, 0);
         let mut totals = Self {
             seconds,
             ..Self::default()
@@ -88,6 +88,7 @@ impl Totals {
             let added = latency.add(&tally.latency);
             debug_assert!(added.is_ok(), "{added:?}");
             totals.missing += tally.missing;
+            early += tally.early;
             late += tally.late;
             for (reason, count) in &tally.errors {
                 totals.errors += count;
@@ -104,7 +105,7 @@ impl Totals {
         totals.operations = answered + totals.errors;
         totals.latency_us = Latency::of(&latency);
         if seconds > 0.0 {
-            totals.throughput = (answered - late) as f64 / seconds;
+            totals.throughput = (answered + early - late) as f64 / seconds;
         }
         totals
     }
@@ -246,6 +247,12 @@ pub struct RunResult {
     pub instrument: Instrument,
     /// The time series of the measured phase.
     pub series: Vec<Point>,
+    /// When a node was killed, in seconds from the start of the measurement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub killed_after_seconds: Option<f64>,
+    /// When it was restarted, if that was during the measurement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub returned_after_seconds: Option<f64>,
     /// Whether the run was stopped early.
     pub stopped: bool,
 }
@@ -287,12 +294,14 @@ impl RunResult {
             longest_gap_ms: run.longest_gap.as_micros() as f64 / 1_000.0,
             instrument: instrument(run, matches!(plan.pace, Pace::Open { .. })),
             series: series(run),
+            killed_after_seconds: None,
+            returned_after_seconds: None,
             stopped: run.stopped,
         }
     }
 }
 
-fn instrument(run: &Measured, is_open: bool) -> Instrument {
+pub(super) fn instrument(run: &Measured, is_open: bool) -> Instrument {
     let tallies = run.record.kinds.iter();
     let operations: u64 = tallies
         .map(|tally| tally.latency.len() + tally.errors.values().sum::<u64>())
@@ -371,6 +380,8 @@ pub(crate) mod tests {
             longest_gap_ms: 0.0,
             instrument: Instrument::default(),
             series: Vec::new(),
+            killed_after_seconds: None,
+            returned_after_seconds: None,
             stopped: false,
         }
     }

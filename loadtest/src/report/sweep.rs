@@ -2,15 +2,53 @@
 
 use serde::Serialize;
 
-use super::html::{Page, describe_pace};
-use super::modes::{MODES_WORKLOAD, ModeResult, modes_table};
-use super::plot::{Frame, Line};
-use super::result::{PhaseResult, RunResult, Totals, WorkloadView};
+use super::modes::ModeResult;
+use super::result::{PhaseResult, RunResult, Totals, WorkloadView, instrument};
 use super::table::{latency_cells, missing, number, scan_note};
-use super::{Availability, Environment, Instrument, Point};
+use super::trade_off::Ranking;
+use super::{Availability, Instrument, Point};
+use crate::drive::Measured;
 use crate::pace::Pace;
+use crate::record::Slot;
+use crate::sample::Sampled;
+use crate::spread::Spread;
 use crate::staleness::Staleness;
 use crate::target::{ScanMethod, ServerInfo};
+
+/// The finished turns of one combination under the workload.
+#[derive(Debug, Default)]
+pub struct Turns {
+    total: Option<Measured>,
+    throughputs: Vec<f64>,
+}
+
+impl Turns {
+    /// Adds a turn.
+    pub fn add(&mut self, turn: Measured) {
+        self.throughputs
+            .push(PhaseResult::of(&turn).totals.throughput);
+        match &mut self.total {
+            Some(total) => total.add_turn(&turn),
+            None => self.total = Some(turn),
+        }
+    }
+
+    /// Returns a combination with only these measurements; `None` without turns.
+    #[must_use]
+    pub fn finish(self, [n, r, w]: [u16; 3], pace: Pace) -> Option<Combination> {
+        let total = self.total?;
+        Some(Combination {
+            n,
+            r,
+            w,
+            overlaps: r + w > n,
+            run: PhaseResult::of(&total),
+            throughput_spread: Spread::of(self.throughputs)?,
+            instrument: instrument(&total, pace != Pace::Closed),
+            ..Combination::default()
+        })
+    }
+}
 
 /// Availability while one node is killed and restarted.
 #[derive(Clone, Debug, Serialize)]
@@ -28,10 +66,12 @@ pub struct Outage {
     pub availability: Availability,
     /// The time series.
     pub series: Vec<Point>,
+    #[serde(skip)]
+    pub(super) slots: Vec<Slot>,
 }
 
 /// One combination of n, r and w.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize)]
 pub struct Combination {
     /// Replicas of each key.
     pub n: u16,
@@ -41,12 +81,24 @@ pub struct Combination {
     pub w: u16,
     /// Whether every read quorum overlaps every write quorum: r + w > n.
     pub overlaps: bool,
+    /// Whether the Redis cache may have served its reads.
+    pub cached: bool,
     /// How scans were performed, if the workload has any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scans: Option<ScanMethod>,
-    /// Throughput and latency of the workload.
+    /// Throughput and latency of the workload, over all turns.
     #[serde(flatten)]
     pub run: PhaseResult,
+    /// The throughput of the turns.
+    pub throughput_spread: Spread,
+    /// Single reads and writes without other load.
+    pub light_load: Option<Sampled>,
+    /// The same with one slow node, through the other nodes.
+    pub slow_node: Option<Sampled>,
+    /// Reads and writes through the remaining nodes, once they know that one node is dead.
+    pub one_node_down: Option<Sampled>,
+    /// The same with two dead nodes.
+    pub two_nodes_down: Option<Sampled>,
     /// The load generator's resource usage.
     pub instrument: Instrument,
     /// Measured staleness, if it was measured.
@@ -56,18 +108,38 @@ pub struct Combination {
 }
 
 impl Combination {
-    /// Returns false if r + w > n and a stale read was measured, which violates the quorum guarantee.
+    /// Returns false if r + w > n and a stale read was measured, which violates the quorum guarantee. The
+    /// cache gives no such guarantee.
     #[must_use]
     pub fn keeps_its_promise(&self) -> bool {
         !self.overlaps
+            || self.cached
             || self
                 .staleness
                 .as_ref()
                 .is_none_or(|staleness| staleness.misses == 0)
     }
 
-    fn name(&self) -> String {
-        format!("n={} r={} w={}", self.n, self.r, self.w)
+    pub(super) fn name(&self) -> String {
+        format!("n={} {}", self.n, self.setting())
+    }
+
+    /// Returns its name among the combinations of its n.
+    pub(super) fn setting(&self) -> String {
+        format!("r={} w={}{}", self.r, self.w, self.cache_label())
+    }
+
+    fn cache_label(&self) -> &'static str {
+        if self.cached { " (cache)" } else { "" }
+    }
+
+    pub(super) fn latency(&self) -> Option<&Spread> {
+        self.light_load.as_ref()?.write_and_read_us.as_ref()
+    }
+
+    /// Returns the staleness, unless no probe succeeded.
+    pub(super) fn probed(&self) -> Option<&Staleness> {
+        self.staleness.as_ref().filter(|it| it.probes > 0)
     }
 }
 
@@ -88,6 +160,10 @@ pub struct SweepResult {
     pub probed_keys: usize,
     /// All combinations.
     pub combinations: Vec<Combination>,
+    /// The order of the combinations, for each n and figure.
+    pub rankings: Vec<Ranking>,
+    /// The time that the slow node added to each round trip, if that case was planned.
+    pub slow_node_ms: Option<f64>,
     /// The conflict modes, where buckets could be created for them.
     pub modes: Vec<ModeResult>,
     /// Whether the sweep was stopped early.
@@ -95,12 +171,13 @@ pub struct SweepResult {
 }
 
 /// The column headers of [`SweepResult::rows`].
-pub const SWEEP_COLUMNS: [&str; 15] = [
+pub const SWEEP_COLUMNS: [&str; 16] = [
     "n",
     "r",
     "w",
     "r+w>n",
     "OPS/s",
+    "SPREAD",
     "p50 ms",
     "p90 ms",
     "p99 ms",
@@ -120,6 +197,19 @@ impl SweepResult {
         self.combinations.iter().map(row).collect()
     }
 
+    /// Returns what a reader must know before trusting the figures.
+    #[must_use]
+    pub fn warnings(&self) -> Vec<&'static str> {
+        let stopped = "The sweep was interrupted; only finished measurements are shown.";
+        let cached = "Settings marked (cache) measure the Redis cache, not the replicas. To bypass it, upgrade the nodes \
+                      and load without --plain-keys.";
+        let is_cached = self.combinations.iter().any(|it| it.cached);
+        [self.stopped.then_some(stopped), is_cached.then_some(cached)]
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
     /// Returns a summary in sentences.
     #[must_use]
     pub fn verdict(&self) -> Vec<String> {
@@ -128,8 +218,8 @@ impl SweepResult {
             let some = self
                 .combinations
                 .iter()
-                .filter(move |combination| combination.overlaps == overlaps);
-            some.filter_map(|combination| Some((combination, combination.staleness.as_ref()?)))
+                .filter(move |combination| combination.overlaps == overlaps && !combination.cached);
+            some.filter_map(|combination| Some((combination, combination.probed()?)))
         };
         let (probes, misses) = probed(true).fold((0, 0), |(probes, misses), (_, staleness)| {
             (probes + staleness.probes, misses + staleness.misses)
@@ -160,205 +250,20 @@ impl SweepResult {
             .collect();
         scan_notes.dedup();
         lines.extend(scan_notes);
+        for one in self
+            .combinations
+            .iter()
+            .filter(|it| it.run.totals.errors > 0)
+        {
+            let Totals {
+                errors, operations, ..
+            } = one.run.totals;
+            lines.push(format!(
+                "{}: {errors} of {operations} operations of the workload failed.",
+                one.name()
+            ));
+        }
         lines
-    }
-
-    /// Returns the report as a self-explanatory HTML page.
-    #[must_use]
-    pub fn page(&self, environment: &Environment) -> String {
-        let mut page = Page::new("torc bench: performance and consistency by n, r and w");
-        page.paragraph(
-            "Each key is stored on n nodes. A write is acknowledged once w replicas have stored it. A read waits for r \
-             replicas and returns the newest of their values. If r + w > n, every read sees every acknowledged write. \
-             Lower values of r and w are faster and tolerate more failures, but may briefly return stale data. This report \
-             measures that trade-off.",
-        );
-        page.note(&environment.to_string());
-        page.note(&format!("torc: {}.", self.server));
-        for line in self.verdict() {
-            page.paragraph(&line);
-        }
-        page.section("All combinations");
-        page.table(&SWEEP_COLUMNS, self.rows());
-        page.note(&format!(
-            "{} ({}), {} records of {}; {} connections, {}. Latency covers all operations. Success rate and recovery time \
-             were measured while one node was killed and restarted. Recovered means that errors had stopped and throughput \
-             was back to 90 %. If fewer than r or w replicas remain, operations fail until the node is back.",
-            self.workload.name,
-            self.workload.mix,
-            number(self.workload.records as f64),
-            self.workload.value_size,
-            self.connections,
-            describe_pace(self.pace)
-        ));
-        if !self.modes.is_empty() {
-            let (columns, rows) = modes_table(&self.modes);
-            page.section("Conflict modes");
-            page.table(&columns, rows);
-            page.note(MODES_WORKLOAD);
-        }
-        self.staleness_section(&mut page);
-        self.latency_section(&mut page);
-        self.outage_section(&mut page);
-        page.finish()
-    }
-
-    fn staleness_section(&self, page: &mut Page) {
-        let combinations = self.combinations.iter();
-        let mut measured = combinations.filter_map(|one| one.staleness.as_ref());
-        let Some(first) = measured.next() else {
-            return;
-        };
-        page.section("Staleness");
-        page.paragraph(&format!(
-            "The probability that a read misses the last acknowledged write, by the time since the acknowledgement \
-             (Bailis et al., Probabilistically bounded staleness, 2012). Each write was read once{}.",
-            if first.addresses > 1 {
-                ", through a different address than the write"
-            } else {
-                ""
-            }
-        ));
-        let curve = |(series, combination): (usize, &Combination)| {
-            let staleness = combination
-                .staleness
-                .as_ref()
-                .filter(|staleness| staleness.misses > 0)?;
-            // A bin with few probes is too noisy.
-            let bins = staleness.curve.iter().filter(|bin| bin.probes >= 20);
-            Some(Line {
-                series,
-                name: combination.name(),
-                points: bins
-                    .map(|bin| ((bin.mean_us / 1_000.0).max(0.01), bin.probability * 100.0))
-                    .collect(),
-            })
-        };
-        let numbered = self.combinations.iter().enumerate();
-        let lines: Vec<Line> = numbered.filter_map(curve).collect();
-        if lines.is_empty() {
-            page.paragraph("No stale reads were observed.");
-        }
-        let frame = Frame {
-            title: "Reads that missed the last acknowledged write",
-            x: "milliseconds since the acknowledgement",
-            y: "% of reads",
-            log_x: true,
-            log_y: false,
-        };
-        page.plot(frame, lines);
-        let columns = [
-            "COMBINATION",
-            "PROBES",
-            "STALE",
-            "% OF READS",
-            "UPPER BOUND % (95 % CONFIDENCE)",
-            "MAX STALENESS ms",
-            "MAX VERSIONS BEHIND",
-        ];
-        let rows = self.combinations.iter().filter_map(|combination| {
-            let staleness = combination.staleness.as_ref()?;
-            Some(vec![
-                combination.name(),
-                number(staleness.probes as f64),
-                number(staleness.misses as f64),
-                format!("{:.4}", staleness.probability * 100.0),
-                format!("{:.4}", staleness.probability_at_most * 100.0),
-                format!("{:.2}", staleness.oldest_value_ms),
-                staleness.versions_behind_max.to_string(),
-            ])
-        });
-        page.table(&columns, rows);
-    }
-
-    fn latency_section(&self, page: &mut Page) {
-        page.section("Latency by operation");
-        let columns = [
-            "COMBINATION",
-            "OPERATION",
-            "COUNT",
-            "ERRORS",
-            "p50 ms",
-            "p90 ms",
-            "p99 ms",
-            "p99.9 ms",
-            "MAX ms",
-        ];
-        let rows = self.combinations.iter().flat_map(|combination| {
-            combination.run.kinds.iter().map(|(kind, totals)| {
-                let mut row = vec![combination.name(), (*kind).to_owned()];
-                row.extend([totals.operations, totals.errors].map(|count| number(count as f64)));
-                row.extend(latency_cells(totals));
-                row
-            })
-        });
-        page.table(&columns, rows);
-    }
-
-    fn outage_section(&self, page: &mut Page) {
-        let outages = || {
-            self.combinations
-                .iter()
-                .filter_map(|combination| Some((combination, combination.outage.as_ref()?)))
-        };
-        let Some((_, first)) = outages().next() else {
-            return;
-        };
-        page.section("One node killed");
-        page.paragraph(&format!(
-            "A node was killed (SIGKILL) {:.0} s into the measurement and restarted {:.0} s later, under {}.",
-            first.killed_after_seconds,
-            first.returned_after_seconds - first.killed_after_seconds,
-            match self.pace {
-                Pace::Closed => {
-                    "a constant load of half the combination's measured throughput"
-                }
-                Pace::Open { .. } => "the same load",
-            }
-        ));
-        let numbered = self.combinations.iter().enumerate();
-        let lines = numbered.filter_map(|(series, combination)| {
-            let points = combination.outage.as_ref()?.series.iter();
-            Some(Line {
-                series,
-                name: combination.name(),
-                points: points
-                    .map(|point| (point.second as f64, point.throughput))
-                    .collect(),
-            })
-        });
-        let frame = Frame {
-            title: "Throughput while a node is killed and restarted",
-            x: "seconds",
-            y: "successful operations per second",
-            ..Frame::default()
-        };
-        page.plot(frame, lines.collect());
-        let columns = [
-            "COMBINATION",
-            "SUCCESS RATE",
-            "UPTIME",
-            "LONGEST STALL s",
-            "RECOVERED AFTER s",
-            "ERRORS",
-        ];
-        let rows = outages().map(|(combination, outage)| {
-            let mut row = vec![combination.name()];
-            row.extend(outage.availability.cells());
-            let reasons: Vec<String> = outage
-                .totals
-                .failures
-                .iter()
-                .map(|(reason, count)| format!("{count} x {reason}"))
-                .collect();
-            row.push(if reasons.is_empty() {
-                "-".to_owned()
-            } else {
-                reasons.join(", ")
-            });
-            row
-        });
-        page.table(&columns, rows);
     }
 }
 
@@ -368,8 +273,11 @@ fn row(combination: &Combination) -> Vec<String> {
     let mut row = [combination.n, combination.r, combination.w]
         .map(|number| number.to_string())
         .to_vec();
+    row[1].push_str(combination.cache_label());
     row.push(if combination.overlaps { "yes" } else { "no" }.to_owned());
-    row.push(number(totals.throughput));
+    let spread = &combination.throughput_spread;
+    row.push(number(spread.median));
+    row.push(format!("{}-{}", number(spread.min), number(spread.max)));
     row.extend(latency_cells(totals));
     match &combination.staleness {
         Some(staleness) => row.extend([
@@ -392,7 +300,7 @@ fn row(combination: &Combination) -> Vec<String> {
 impl Outage {
     /// Summarizes a run in which a node was killed and restarted at these times, in seconds.
     #[must_use]
-    pub fn of(result: RunResult, (killed, returned): (f64, f64)) -> Self {
+    pub fn of(result: RunResult, measured: &Measured, (killed, returned): (f64, f64)) -> Self {
         Self {
             killed_after_seconds: killed,
             returned_after_seconds: returned,
@@ -400,6 +308,7 @@ impl Outage {
             totals: result.totals,
             availability: result.availability,
             series: result.series,
+            slots: measured.record.slots.clone(),
         }
     }
 }
@@ -408,6 +317,7 @@ impl Outage {
 mod tests {
     use super::*;
     use crate::pace::Arrivals;
+    use crate::report::Environment;
     use crate::report::result::tests::run_of_reads;
 
     fn combination(r: u16, w: u16, misses: u64) -> Combination {
@@ -425,7 +335,7 @@ mod tests {
                 probability: misses as f64 / 1_000.0,
                 ..Staleness::default()
             }),
-            outage: None,
+            ..Combination::default()
         }
     }
 
@@ -440,6 +350,8 @@ mod tests {
             pace: Pace::Closed,
             probed_keys: 1,
             combinations,
+            rankings: Vec::new(),
+            slow_node_ms: None,
             modes: Vec::new(),
             stopped: false,
         }

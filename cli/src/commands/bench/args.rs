@@ -23,7 +23,8 @@ const WORKERS_DEFAULT_MAX: usize = 8;
 #[derive(Debug, Args)]
 #[command(
     after_help = "Every run is limited in duration and operation count. Targets must be on this machine unless \
-    you pass --allow-remote.\n\nTry: torc bench run --start 3 --workload b --html report.html"
+    you pass --allow-remote.\n\nTry: torc bench run --start 3 --workload b --html report.html\n     \
+    torc bench sweep --start 3 --network wan --html quorums.html"
 )]
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
@@ -34,8 +35,8 @@ pub(crate) struct BenchArgs {
 pub(crate) enum BenchCommand {
     /// Run one workload against one target
     Run(Box<RunArgs>),
-    /// Measure every combination of n, r and w: throughput, latency, staleness, and availability while a node
-    /// is killed and restarted
+    /// Measure every combination of n, r and w: throughput, latency, stale reads, and availability with one and two
+    /// nodes down
     Sweep(Box<SweepArgs>),
     /// Run one workload against several targets, side by side
     Compare(Box<CompareArgs>),
@@ -225,6 +226,7 @@ pub(crate) struct RunArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(mut_arg("duration", |arg| arg.default_value("4s").help("Duration of the workload for each combination, divided among the turns")))]
 pub(crate) struct SweepArgs {
     /// Replication factors. Each uses --bucket if its n matches, otherwise the bucket bench-nN, which is created
     /// temporarily with --start and --demo
@@ -245,20 +247,26 @@ pub(crate) struct SweepArgs {
     pub(crate) drive: DriveArgs,
     #[command(flatten)]
     pub(crate) nodes: NodesArgs,
+    /// Number of turns in which the combinations alternate; a ranking needs at least 3
+    #[arg(long, value_name = "COUNT", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) turns: u32,
+    /// With --network: the time that one slow node adds to its round trips, at most 200ms; 0 skips that case
+    #[arg(long, value_name = "TIME", value_parser = slow_node_delay, default_value = "50ms", requires = "network", conflicts_with = "demo")]
+    pub(crate) slow_node: Duration,
     /// Number of staleness probes, each a write that is read once through another node; 0 skips them
-    #[arg(long, value_name = "COUNT", default_value_t = 20_000)]
-    pub(crate) probes: u64,
+    /// [default: as many as fit into 2s, at most 20000]
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) probes: Option<u64>,
     /// Number of keys probed concurrently
     #[arg(long, value_name = "COUNT", default_value_t = 32)]
     pub(crate) probed_keys: usize,
     /// Do not compare the conflict modes
     #[arg(long)]
     pub(crate) no_modes: bool,
-    /// Do not kill a node
+    /// Do not kill any node
     #[arg(long)]
     pub(crate) no_outage: bool,
-    /// Kill a node this long into the outage measurement, which runs at --rate or at half the measured
-    /// throughput
+    /// Kill a node this long into the outage measurement, in which all combinations share --rate or a light load
     #[arg(long, value_name = "TIME", value_parser = time, default_value = "4s")]
     pub(crate) kill_after: Duration,
     /// How long the node stays down
@@ -269,6 +277,13 @@ pub(crate) struct SweepArgs {
     pub(crate) after_return: Duration,
     #[command(flatten)]
     pub(crate) report: ReportArgs,
+}
+
+impl SweepArgs {
+    /// Returns the slow node's delay, if that case is measured.
+    pub(super) fn slow_node_case(&self) -> Option<Duration> {
+        (self.nodes.network.is_some() && !self.slow_node.is_zero()).then_some(self.slow_node)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -296,6 +311,12 @@ fn time_or_zero(text: &str) -> Result<Duration, &'static str> {
         return Ok(Duration::ZERO);
     }
     time(text)
+}
+
+fn slow_node_delay(text: &str) -> Result<Duration, &'static str> {
+    Some(time_or_zero(text)?)
+        .filter(|time| *time <= Duration::from_millis(200))
+        .ok_or("expected at most 200ms; a slower node might be taken for dead")
 }
 
 pub(crate) fn plan(args: &DriveArgs) -> Plan {

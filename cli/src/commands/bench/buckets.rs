@@ -113,6 +113,11 @@ impl Buckets {
         Ok(buckets)
     }
 
+    /// Returns whether [`Self::close`] deletes this bucket.
+    pub(crate) fn is_temporary(&self, bucket: &RingBucket) -> bool {
+        self.created_names.contains(&bucket.name)
+    }
+
     /// Deletes the buckets that were created.
     ///
     /// # Errors

@@ -11,6 +11,7 @@ use super::args::{CompareArgs, plan, workload};
 use super::keys;
 use super::report::report;
 use super::run::{load, measure, probe, target};
+use super::watch::ignore_interruption;
 use crate::support::args::DATA_DEFAULT;
 use crate::support::errors::Usage;
 use crate::support::output;
@@ -23,6 +24,8 @@ const TARGETS_MAX: usize = 16;
 #[derive(Debug, Serialize)]
 struct Compared {
     targets: Vec<RunResult>,
+    /// Whether it ended before every target was measured in full.
+    stopped: bool,
 }
 
 pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow::Result<ExitCode> {
@@ -51,19 +54,28 @@ pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow
     let mut signals = StopSignals::new()?;
     let mut compared = Compared {
         targets: Vec::new(),
+        stopped: false,
     };
+    let mut outcome = Ok(());
     for (target, workload) in targets.iter().zip(workloads) {
         keys::note_remaining(target, &workload);
         let loaded = if args.workload.no_load {
             None
         } else {
-            Some(load(&plan, target, &workload, &mut signals).await?)
+            match load(&plan, target, &workload, &mut signals).await {
+                Ok(loaded) => Some(loaded),
+                Err(error) if compared.targets.is_empty() => return Err(error),
+                Err(error) => {
+                    (compared.stopped, outcome) = (true, Err(error));
+                    break;
+                }
+            }
         };
         let measured = measure(target.kind.name(), &plan, target, &workload, &mut signals).await?;
         let result = RunResult::of((target, &workload, &plan), loaded.as_ref(), &measured);
-        let stopped = result.stopped;
+        compared.stopped = result.stopped;
         compared.targets.push(result);
-        if stopped {
+        if compared.stopped {
             break;
         }
     }
@@ -71,6 +83,10 @@ pub(crate) async fn run(args: &CompareArgs, environment: &Environment) -> anyhow
     let page = || Page::of_runs(&title, environment, &compared.targets);
     let print = || print(&compared.targets);
     report(&args.report, environment, &compared, page, print)?;
+    if compared.stopped {
+        output::note("the comparison was interrupted");
+    }
+    ignore_interruption(outcome)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -6,6 +6,7 @@ mod compare;
 mod keys;
 mod network;
 mod nodes;
+mod quorums;
 mod report;
 mod run;
 mod sweep;

@@ -9,6 +9,7 @@ use super::args::NodesArgs;
 use super::network::Network;
 use crate::support::connect;
 use crate::support::errors::Usage;
+use crate::support::local::buckets::ring;
 use crate::support::local::cluster::Cluster;
 use crate::support::local::control::{self, Action, ControlReply, ControlRequest, NodeView};
 use crate::support::local::node::{ENDED, LEFT};
@@ -18,7 +19,7 @@ const UNEXPECTED_REPLY: &str =
     "unexpected response from the demo; check that it runs this version of torc";
 /// Timeout of one request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for a restarted node to become ready.
+/// Timeout for a restarted node to become ready, and for the nodes to notice a kill or a restart.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -109,14 +110,14 @@ impl Nodes {
         }
     }
 
-    /// Returns the number of the last node, if there are several and this process can kill them.
-    pub(crate) fn killable(&self) -> Option<u16> {
-        let (count, last) = match self {
-            Self::Temporary(cluster) => (cluster.nodes.len(), cluster.nodes.len()),
-            Self::Demo(_, views) => (views.len(), views.last()?.node),
-            Self::External(_) => return None,
+    /// Returns the numbers of the nodes that this process can kill, the last one first. The first node always stays.
+    pub(crate) fn killable(&self) -> Vec<u16> {
+        let numbers: Vec<usize> = match self {
+            Self::Temporary(cluster) => cluster.nodes.iter().map(|node| node.number).collect(),
+            Self::Demo(_, views) => views.iter().map(|view| view.node).collect(),
+            Self::External(_) => Vec::new(),
         };
-        u16::try_from(last).ok().filter(|_| count > 1)
+        numbers.iter().skip(1).rev().map(|it| *it as u16).collect()
     }
 
     /// Kills or restarts a node, and returns its admin address.
@@ -169,6 +170,33 @@ async fn views(pid: Option<u32>) -> anyhow::Result<Vec<NodeView>> {
         }
         _ => bail!(UNEXPECTED_REPLY),
     }
+}
+
+/// Returns whether each of these nodes responds, and considers exactly `dead` members dead.
+pub(crate) async fn agree_on_dead(addresses: &[String], dead: usize) -> bool {
+    for address in addresses {
+        let ring = ring(vec![address.clone()]).await;
+        if !ring.is_ok_and(|ring| ring.members.iter().filter(|it| !it.alive).count() == dead) {
+            return false;
+        }
+    }
+    true
+}
+
+/// Waits for [`agree_on_dead`].
+pub(crate) async fn wait_dead(addresses: &[String], dead: usize) -> anyhow::Result<()> {
+    let wait = async {
+        while !agree_on_dead(addresses, dead).await {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    if tokio::time::timeout(READY_TIMEOUT, wait).await.is_err() {
+        bail!(
+            "the nodes did not agree within {} s that {dead} of them are down",
+            READY_TIMEOUT.as_secs()
+        );
+    }
+    Ok(())
 }
 
 /// Waits until a node reports that it is ready.

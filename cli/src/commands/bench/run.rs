@@ -15,7 +15,7 @@ use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::keys;
 use super::nodes::{Nodes, wait_ready};
 use super::report::report;
-use super::watch::{End, watch};
+use super::watch::{End, watch, watch_to_end};
 use crate::support::errors::{REFUSED, Unreachable, Usage, refusal_code};
 use crate::support::local::control::Action;
 use crate::support::signals::StopSignals;
@@ -53,7 +53,7 @@ pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Re
 }
 
 /// Fails if there were operations and all of them failed. The most common failure decides the exit code.
-fn require_a_success(totals: &Totals) -> anyhow::Result<()> {
+pub(super) fn require_a_success(totals: &Totals) -> anyhow::Result<()> {
     let most_common = totals.failures.iter().max_by_key(|(_, count)| **count);
     let Some((&failure, count)) = most_common.filter(|_| totals.errors == totals.operations) else {
         return Ok(());
@@ -116,7 +116,9 @@ async fn with_nodes(
     nodes: &mut Nodes,
     signals: &mut StopSignals,
 ) -> anyhow::Result<RunResult> {
-    let victim = args.kill_after.and_then(|_| nodes.killable());
+    let victim = args
+        .kill_after
+        .and_then(|_| nodes.killable().first().copied());
     if args.kill_after.is_some() && victim.is_none() {
         bail!(Usage(
             "--kill-after needs --start or --demo with at least two nodes".to_owned()
@@ -147,11 +149,14 @@ async fn with_nodes(
         None => measure.await?,
         Some(node) => with_outage(nodes, node, after, args.return_after, measure).await?,
     };
-    Ok(RunResult::of(
-        (&target, workload, plan),
-        loaded.as_ref(),
-        &measured,
-    ))
+    let mut result = RunResult::of((&target, workload, plan), loaded.as_ref(), &measured);
+    let lasted = result.totals.seconds;
+    let if_reached = |time: Duration| Some(time.as_secs_f64()).filter(|it| *it < lasted);
+    result.killed_after_seconds = args.kill_after.and_then(if_reached);
+    result.returned_after_seconds = args
+        .kill_after
+        .and_then(|kill| if_reached(kill + args.return_after?));
+    Ok(result)
 }
 
 /// Builds the target. It uses the nodes' addresses unless `spec` has its own.
@@ -216,16 +221,8 @@ pub(crate) async fn load(
 ) -> anyhow::Result<Measured> {
     let end = End::Operations(workload.records);
     let (plan, target, workload) = (plan.clone(), target.clone(), Arc::clone(workload));
-    let work = move |progress: &drive::Progress| {
-        let loaded = drive::load(&plan, &target, &workload, progress);
-        (loaded, progress.is_stopped())
-    };
-    let (loaded, stopped) = watch("load", end, signals, work).await?;
-    let loaded = loaded?;
-    if stopped {
-        bail!("interrupted during the load phase");
-    }
-    Ok(loaded)
+    let work = move |progress: &drive::Progress| drive::load(&plan, &target, &workload, progress);
+    watch_to_end("load", end, signals, work).await
 }
 
 /// Runs the measured phase.

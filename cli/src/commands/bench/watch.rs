@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
+use torc_loadtest::Error as LoadError;
 use torc_loadtest::drive::Progress;
 
 use crate::support::output;
@@ -60,6 +61,36 @@ pub(crate) async fn watch<T: Send + 'static>(
                 bar.set_message(format!("{} operations", progress.done()));
             }
         }
+    }
+}
+
+/// A signal stopped a phase whose partial result is of no use.
+#[derive(Debug, thiserror::Error)]
+#[error("interrupted during the {0} phase")]
+pub(crate) struct Interrupted(String);
+
+/// Like [`watch`], but fails with [`Interrupted`] on a signal.
+pub(crate) async fn watch_to_end<T: Send + 'static>(
+    name: &str,
+    end: End,
+    signals: &mut StopSignals,
+    work: impl FnOnce(&Progress) -> Result<T, LoadError> + Send + 'static,
+) -> anyhow::Result<T> {
+    let work = move |progress: &Progress| (work(progress), progress.is_stopped());
+    match watch(name, end, signals, work).await? {
+        // A stopped load gives up its retries, and so may report unwritten records.
+        (Ok(_) | Err(LoadError::LoadFailed { .. }), true) => {
+            Err(Interrupted(name.to_owned()).into())
+        }
+        (result, _) => Ok(result?),
+    }
+}
+
+/// Treats an interruption as success, for a command that has reported its finished measurements.
+pub(crate) fn ignore_interruption(result: anyhow::Result<()>) -> anyhow::Result<()> {
+    match result {
+        Err(error) if error.is::<Interrupted>() => Ok(()),
+        other => other,
     }
 }
 

@@ -6,11 +6,14 @@ use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 use tempfile::TempDir;
 use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::http::{Client, Request};
 use torc_e2e::process::{spawn, torc};
+use torc_e2e::services::redis::Redis;
 use torc_e2e::wait;
 use torc_e2e::workload::is_long;
 
@@ -19,6 +22,11 @@ const DONE_MAX: Duration = Duration::from_secs(240);
 
 /// Runs `torc bench` to completion. All files that it creates are under `home`.
 fn bench(home: &Path, arguments: &[&str]) -> Output {
+    bench_with(home, arguments, |_| {})
+}
+
+/// Like [`bench`], and calls `meanwhile` once the process runs.
+fn bench_with(home: &Path, arguments: &[&str], meanwhile: impl FnOnce(&Child)) -> Output {
     let temporary = home.join("tmp");
     fs::create_dir_all(&temporary).expect("a directory for temporary files");
     let file = |name: &str| fs::File::create(home.join(name)).expect("a file for the output");
@@ -32,6 +40,7 @@ fn bench(home: &Path, arguments: &[&str]) -> Output {
         .stdout(file("stdout"))
         .stderr(file("stderr"));
     let mut child = spawn(command);
+    meanwhile(&child);
     let read = |name: &str| fs::read(home.join(name)).unwrap_or_default();
     let waited = wait::try_until("torc bench to exit", DONE_MAX, || match child.try_wait() {
         Ok(Some(status)) => Ok(status),
@@ -106,6 +115,7 @@ fn a_run_with_a_killed_node_ends_in_a_report() {
     assert_eq!(written, result);
     let page = fs::read_to_string(home.path().join("report.html")).expect("a page");
     assert!(page.contains("<svg") && page.contains("Availability") && !page.contains("<script"));
+    assert!(page.contains(">killed<") && page.contains(">restarted<"));
     assert_eq!(result["server"]["durability"], "fsync");
     assert!(page.contains("durability fsync") && number(&result, "/machine/cores") >= 1.0);
     for field in ["date", "version"] {
@@ -242,7 +252,7 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
     };
     let arguments = format!(
         "sweep --start 3 --n 2,3 --r 1,2 --w 2 --records 100 --connections 8 --warm-up 100ms --duration 1s {size} \
-         --output json --html sweep.html"
+         --turns 3 --network zones --slow-node 20ms --output json --html sweep.html"
     );
     let output = bench(
         home.path(),
@@ -283,7 +293,35 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
             "{combination}"
         );
     }
+    assert_eq!(result["rankings"][0]["by"], "latency");
+    for (combination, reads_with_one_left) in combinations[2..].iter().zip([true, false]) {
+        let turns = combination["throughput_spread"]["turns"].as_array();
+        assert_eq!(turns.map(Vec::len), Some(3));
+        // A lower bound holds on any machine: w=2 takes a round trip.
+        assert!(number(combination, "/light_load/writes/p50_us/min") >= 1_000.0);
+        let works = |case: &str| {
+            ["reads", "writes"].map(|kind| {
+                let requests = &combination[case][kind];
+                number(requests, "/errors") < number(requests, "/operations")
+            })
+        };
+        assert_eq!(works("slow_node"), [true, true], "{combination}");
+        assert_eq!(works("one_node_down"), [true, true], "{combination}");
+        assert_eq!(
+            works("two_nodes_down"),
+            [reads_with_one_left, false],
+            "{combination}"
+        );
+    }
     let page = fs::read_to_string(home.path().join("sweep.html")).expect("a page");
+    let order = [
+        "Latency against stale reads",
+        "TWO NODES DOWN",
+        ">node killed<",
+        ">node restarted<",
+        "Under the workload",
+    ];
+    assert!(order.map(|it| page.find(it).expect(it)).is_sorted());
     assert!(page.contains("n=3 r=2 w=2") && page.contains("One node killed"));
     let modes = result["modes"].as_array().expect("modes");
     let linearizable = modes
@@ -368,6 +406,65 @@ fn keys_are_reused_and_cleaned_without_touching_others() {
             .json();
         let keys = listing["keys"].as_array().expect("keys").iter();
         assert_eq!(keys.map(|it| &it["key"]).collect::<Vec<_>>(), real);
+    }
+}
+
+#[test]
+fn the_cache_is_bypassed_or_labelled() {
+    if torc_e2e::lacks(&["redis-server"]) {
+        return;
+    }
+    let directory = TempDir::with_prefix("torc-redis-").expect("a directory");
+    let redis = Redis::start(directory.path(), None);
+    let cluster = small_cluster(
+        3,
+        &format!("[cache]\nredis = \"{}\"\nbudget = \"1s\"\n", redis.address),
+    );
+    for node in &cluster.nodes {
+        node.wait_metric("torc_cache_connected", &[], |connected| connected > 0.0);
+    }
+    let sweep = "sweep --r 1 --w 1 --records 20 -c 2 --warm-up 0s --duration 200ms --turns 1 --rate 100 --probes 20 --output json";
+    for (naming, role, is_cached) in [("", "bypassed", false), ("--plain-keys", "used", true)] {
+        let result = json(&bench_on(&cluster, &format!("{sweep} {naming}")));
+        assert_eq!(result["server"]["cache"], role);
+        assert_eq!(result["combinations"][0]["cached"], is_cached);
+        let stats = cluster.nodes[0]
+            .ask(&Request::get("/cache/stats"))
+            .expect("statistics")
+            .json();
+        let counts = ["/hits", "/misses", "/keys_count"].map(|it| number(&stats, it));
+        assert_eq!(counts.iter().any(|it| *it > 0.0), is_cached, "{stats}");
+    }
+}
+
+#[test]
+fn an_interrupted_load_keeps_the_finished_rows() {
+    let cluster = small_cluster(1, "");
+    let target = format!("--target torc={}", cluster.nodes[0].http);
+    for (command, rows) in [
+        (
+            "sweep --start 1 --n 1 --turns 1 --probes 0".to_owned(),
+            "combinations",
+        ),
+        (format!("compare {target} {target} {target}"), "targets"),
+    ] {
+        let home = TempDir::with_prefix("torc-e2e-bench-").expect("a directory");
+        let arguments = format!(
+            "{command} --records 500 -c 1 --rate 50 --warm-up 0s --duration 500ms --deadline 30s --output json"
+        );
+        let arguments: Vec<_> = arguments.split_whitespace().collect();
+        let output = bench_with(home.path(), &arguments, |child| {
+            wait::until("the second load phase", DONE_MAX, || {
+                let printed = fs::read_to_string(home.path().join("stderr")).unwrap_or_default();
+                let loads = printed.lines().filter(|it| *it == "load").count();
+                (loads > 1).then_some(()).ok_or(printed)
+            });
+            let pid = Pid::from_raw(child.id().try_into().expect("a process id"));
+            kill(pid, Signal::SIGINT).expect("a signal");
+        });
+        let result = json(&output);
+        assert_eq!(result["stopped"], true, "{result}");
+        assert!(number(&result[rows][0], "/operations") > 0.0, "{result}");
     }
 }
 

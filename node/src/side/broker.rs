@@ -322,12 +322,25 @@ async fn inspect(channel: &Channel, queue: &'static str) -> Result<lapin::Queue,
         .await
 }
 
-/// Publishes an empty message that no queue receives. A broker announces its alarms only to connections that have
-/// published since it last unblocked them.
-pub(super) async fn subscribe_to_alarms(channel: &Channel) -> Result<(), lapin::Error> {
-    let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
-    let sent = channel.basic_publish("".into(), "torc.probe".into(), options, &[], properties);
-    sent.await?.await.map(drop)
+/// Reveals a broker's alarms, which it announces only to connections that publish during them.
+#[derive(Default)]
+pub(super) struct AlarmProbe(Option<Channel>);
+
+impl AlarmProbe {
+    /// Publishes an empty message and rolls it back, so that it is neither delivered nor counted as unroutable.
+    pub(super) async fn send(&mut self, connection: &Connection) -> Result<(), lapin::Error> {
+        let channel = if let Some(channel) = &self.0 {
+            channel.clone()
+        } else {
+            let channel = connection.create_channel().await?;
+            channel.tx_select().await?;
+            self.0.insert(channel).clone()
+        };
+        let (options, properties) = (BasicPublishOptions::default(), BasicProperties::default());
+        let sent = channel.basic_publish("".into(), "torc.probe".into(), options, &[], properties);
+        sent.await?;
+        channel.tx_rollback().await
+    }
 }
 
 #[cfg(test)]

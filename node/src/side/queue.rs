@@ -398,23 +398,18 @@ impl Queue {
 
     /// Polls the queue depths until the connection is lost.
     async fn watch(&self, link: &Link) {
-        let mut is_subscribed = false;
+        let mut probe = broker::AlarmProbe::default();
         loop {
-            is_subscribed &= !link.connection.status().blocked();
             let poll = async {
                 let counts = broker::counts(&link.channel).await?;
                 self.depth.store(counts.new, Ordering::Relaxed);
                 self.waiting.store(counts.waiting, Ordering::Relaxed);
                 self.dead.store(counts.dead, Ordering::Relaxed);
                 *self.workers.lock() = Some(counts.workers);
-                if !is_subscribed {
-                    broker::subscribe_to_alarms(&link.channel).await?;
-                }
-                Ok::<_, lapin::Error>(())
+                probe.send(&link.connection).await
             };
-            let polled = timeout(TIMEOUT, poll).await;
-            match polled {
-                Ok(Ok(())) => is_subscribed = true,
+            match timeout(TIMEOUT, poll).await {
+                Ok(Ok(())) => {}
                 Ok(Err(error)) => self.give_up(link, &error.to_string()),
                 // A broker that is low on memory or disk space stops reading from publishers.
                 Err(_) if link.connection.status().blocked() => {}

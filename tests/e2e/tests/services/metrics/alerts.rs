@@ -36,11 +36,11 @@ const EVENTS: &[Event] = &[
         |it| fs::remove_file(&it.disk_switch).expect("remove"),
     ),
     ("A bucket reaches its quota", fill_quota, |it| {
-        run(it, "bucket delete small --yes")
+        run(it, "bucket delete small --yes");
     }),
     ("The queue has no worker", stop_worker, restart_worker),
     ("The broker has a memory alarm", memory_alarm, |it| {
-        it.rabbit.control(0, "set_vm_memory_high_watermark 0.4")
+        it.rabbit.control(0, "set_vm_memory_high_watermark 0.4");
     }),
     ("A node joins", join, |_| {}),
 ];

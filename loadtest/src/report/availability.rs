@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use crate::record::{SLOT, Slot};
 
-/// A slot counts as recovered when it has this fraction of the successes per slot before the failures.
+/// Slots count as recovered when they have this fraction of the successes per slot before the failures.
 const RECOVERED_FRACTION: f64 = 0.9;
 /// The typical number of successes per slot from which an empty slot counts as an outage.
 const BUSY_SUCCESSES_MIN: u32 = 5;
@@ -127,26 +127,22 @@ fn seconds(slots: usize) -> f64 {
 fn recovery(slots: &[Slot], trouble: usize) -> Option<usize> {
     let mut before: Vec<u32> = slots[..trouble].iter().map(|slot| slot.answered).collect();
     before.sort_unstable();
-    // Without earlier slots, a slot counts as recovered if it has a success and no failure.
-    let usual = before.get(before.len() / 2).copied().unwrap_or(0);
-    let is_recovered = |slot: &Slot| {
-        slot.failed == 0
-            && slot.answered > 0
-            && f64::from(slot.answered) >= f64::from(usual) * RECOVERED_FRACTION
+    let median = before.get(before.len() / 2).copied().unwrap_or(0);
+    let mean = |slots: &[Slot]| {
+        slots.iter().map(|it| f64::from(it.answered)).sum::<f64>() / slots.len().max(1) as f64
     };
-    let mut streak = 0;
-    for (at, slot) in slots.iter().enumerate().skip(trouble) {
-        streak = if is_recovered(slot) { streak + 1 } else { 0 };
-        if streak == RECOVERED_SLOTS_MIN {
-            let failures_follow = slots[at..].iter().any(|slot| slot.failed > 0);
-            if failures_follow {
-                streak = 0;
-                continue;
-            }
-            return Some(at + 1 - RECOVERED_SLOTS_MIN - trouble);
-        }
-    }
-    None
+    let enough = f64::from(median).min(mean(&slots[..trouble])) * RECOVERED_FRACTION;
+    // At a low rate, single slots vary by more than 10 % even without a fault, so a streak is judged by its mean.
+    let is_recovered = |streak: &[Slot]| {
+        let has_stall = median >= BUSY_SUCCESSES_MIN && streak.iter().any(|it| it.answered == 0);
+        f64::from(streak[0].answered) >= enough.max(1.0) && mean(streak) >= enough && !has_stall
+    };
+    let last_failure = slots.iter().rposition(|slot| slot.failed > 0);
+    let start = last_failure.map_or(trouble, |at| at + 1);
+    let offset = slots[start..]
+        .windows(RECOVERED_SLOTS_MIN)
+        .position(is_recovered)?;
+    Some(start + offset - trouble)
 }
 
 #[cfg(test)]
@@ -244,6 +240,16 @@ mod tests {
             availability.first_trouble_seconds.is_some(),
             "{availability:?}"
         );
+    }
+
+    #[test]
+    fn an_uneven_light_load_recovers() {
+        let uneven = [3, 2, 4, 3, 3].map(|answered| Slot {
+            answered,
+            failed: 0,
+        });
+        let all = [&uneven[..], &slots("x"), &uneven].concat();
+        assert_eq!(recovery(&all, 5), Some(1));
     }
 
     #[test]

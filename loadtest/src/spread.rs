@@ -10,7 +10,7 @@ pub(crate) const TURNS_MIN: usize = 3;
 /// The minimum ratio of two medians that counts as a difference.
 const MARGIN: f64 = 1.05;
 /// Explains [`Spread::is_tied_with`] in reports.
-pub(crate) const TIE_RULE: &str = "≈ is a tie: the difference is under 5 %, or within the spread (it did not hold in every turn).";
+pub(crate) const TIE_RULE: &str = "≈ is a tie between neighbours: their difference is under 5 %, or within the spread (it did not hold in every turn).";
 
 /// One figure over all turns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]

@@ -14,6 +14,8 @@ const NAMED_MAX = 8;
 const NAME_LENGTH = 14;
 /** Only the largest transfers get an arrow. */
 const ARROWS_MAX = 40;
+/** More arcs would be thinner than a pixel. Partitions then share one, which shows the first that has a key. */
+const ARCS_MAX = 2048;
 const TURN = 2 * Math.PI;
 
 const coordinates = (radius, turns) => [radius * Math.sin(TURN * turns), -radius * Math.cos(TURN * turns)];
@@ -30,7 +32,12 @@ function arc(radius, from, to) {
 
 /** Returns the arcs of the partitions, grouped by `keyOf(slots)`. Those without a key are left out. */
 function arcsBy(partitions, radius, keyOf) {
-  const [keys, arcs] = [partitions.map(keyOf), new Map()];
+  const step = Math.ceil(partitions.length / ARCS_MAX);
+  const keyAt = (_, at) => {
+    const slots = partitions.slice(at * step, (at + 1) * step).find(keyOf);
+    return slots && keyOf(slots);
+  };
+  const [keys, arcs] = [Array.from({ length: partitions.length / step }, keyAt), new Map()];
   let from = 0;
   keys.forEach((key, at) => {
     if (key === keys[at + 1]) return;
@@ -55,8 +62,9 @@ function tracks({ partitions, tracks: count, nodes }, focus) {
 }
 
 function rims({ partitions }) {
-  return [...arcsBy(partitions, OUTER + 6, (slots) => isMoving(slots) && "moving"),
-    ...arcsBy(partitions, INNER - 4, (slots) => lacksMajority(slots) && "no-majority")].map(([className, d]) => path(className, d));
+  const moving = (slots) => isMoving(slots) && `moving ${slots.find(({ next }) => next)?.next.colour ?? ""}`;
+  return [...arcsBy(partitions, OUTER + 8, moving), ...arcsBy(partitions, INNER - 4, (slots) => lacksMajority(slots) && "no-majority")]
+    .map(([className, d]) => path(className, d));
 }
 
 function scale({ partitions: { length } }) {
@@ -67,7 +75,7 @@ function scale({ partitions: { length } }) {
 
 function nodeLayout(nodes) {
   const isNamed = nodes.length <= NAMED_MAX;
-  const orbit = isNamed ? 124 : 170;
+  const orbit = isNamed ? 118 : 170;
   const size = Math.min(isNamed ? 19 : 14, 0.38 * TURN * orbit / nodes.length);
   return { isNamed, orbit, size, turnsOf: (node) => (nodes.indexOf(node) + 0.5) / nodes.length };
 }
@@ -80,9 +88,9 @@ function arrows({ partitions }, { orbit, size, turnsOf }) {
   }
   return [...flows.values()].sort((a, b) => b.count - a.count).slice(0, ARROWS_MAX).map(({ node, next, count }) => {
     const [from, to] = [node, next].map((end) => coordinates(orbit, turnsOf(end)));
-    // The sideways part keeps an arrow between opposite nodes clear of the centre.
-    const isOpposite = Math.hypot(from[0] + to[0], from[1] + to[1]) < orbit / 10;
-    const bend = isOpposite ? [-0.75 * from[1], 0.75 * from[0]] : from.map((value, axis) => 0.4 * (value + to[axis]));
+    // Bending towards the shorter way around keeps the arrow clear of the centre.
+    const apart = (turnsOf(next) - turnsOf(node) + 1.5) % 1 - 0.5;
+    const bend = coordinates(0.7 * orbit, turnsOf(node) + apart / 2);
     const gap = (size + 8) / Math.hypot(bend[0] - to[0], bend[1] - to[1]);
     const tip = to.map((value, axis) => value + (bend[axis] - value) * gap);
     return svg("path", { class: `flow ${node.colour} ${next.copied < 1 ? "copying" : ""}`, d: `M${pair(from)}Q${pair(bend)} ${pair(tip)}`, "marker-end": "url(#arrow)" },
@@ -92,11 +100,9 @@ function arrows({ partitions }, { orbit, size, turnsOf }) {
 
 function selection({ selected, partitions: { length } }, { orbit, turnsOf }) {
   const { partition, token, slots, fallbacks } = selected;
-  const [middle, half] = [(partition + 0.5) / length, Math.max(0.5 / length, 0.003)];
-  const turns = token ? parseInt(token, 16) / 2 ** 64 : middle;
+  const turns = token ? parseInt(token, 16) / 2 ** 64 : (partition + 0.5) / length;
   const spoke = (className, node) => path(`spoke ${className}`, `M0 0L${point(orbit, turnsOf(node))}`);
   return [
-    path("beam", `${arc(INNER, middle - half, middle + half)}L0 0Z`),
     path("pin", `M0 ${-INNER + 4}V${-OUTER - 2}l-7 -14h14l-7 14`, { transform: `rotate(${(360 * turns).toFixed(3)})` }),
     ...fallbacks.map(({ node }) => spoke("fallback", node)),
     ...slots.filter(({ node }) => node).map(({ node }) => spoke("replica", node)),
@@ -104,12 +110,20 @@ function selection({ selected, partitions: { length } }, { orbit, turnsOf }) {
   ];
 }
 
+/** Writes from a node towards the centre, so that the captions of neighbours do not overlap. */
+function radialCaption(content, turns, offset) {
+  const side = turns < 0.5 ? -1 : 1;
+  return svg("text", { class: `caption ${side < 0 ? "before" : "after"}`, transform: `rotate(${360 * turns + 90 * side})`, x: side * offset, y: -7 }, content);
+}
+
 function nodeMark(node, { isNamed, orbit, size, turnsOf }, focus) {
   const notes = [conditions(node).join(", "), node.hints > 0 && hintText(node), node.gains > 0 && copiedText(node)].filter(Boolean);
   const name = node.name.length > NAME_LENGTH ? `…${node.name.slice(1 - NAME_LENGTH)}` : node.name;
   const [x, y] = coordinates(orbit, turnsOf(node));
-  const captions = isNamed ? [name, ...notes].map((line, at) => text(at ? "caption soft" : "caption", `0 ${size + 13 + 13 * at}`, line))
-    : [node.hints > 0 ? text("caption", point(-size - 32, turnsOf(node)), hintText(node)) : ""];
+  // Captions face outwards, away from the arrows.
+  const top = y < -1 ? -size - 14 - 13 * notes.length : size + 14;
+  const captions = isNamed ? [name, ...notes].map((line, at) => text(at ? "caption soft" : "caption", `0 ${top + 13 * at}`, line))
+    : [node.hints > 0 ? radialCaption(hintText(node), turnsOf(node), size + 5) : ""];
   const sign = !node.alive ? "✕" : node.isSilent ? "?" : { joining: "+", leaving: "−" }[node.state];
   return svg("g", { class: `member ${node.alive ? node.colour : "dead"} ${node === focus ? "focus" : ""}`, transform: `translate(${pair([x, y])})`, "data-node": node.id },
     svg("title", {}, [node.name, plural(node.count, "replica"), ...notes].join(", ")),

@@ -5,7 +5,8 @@
 
 import { compare, plural } from "./format.js";
 
-const COLOURS = 8;
+/** Red is left out: it means a failure. */
+const COLOURS = ["s0", "s1", "s2", "s3", "s5", "s6", "s7"];
 
 export const zoneOf = ({ region, zone }) => JSON.stringify([region, zone]);
 export const byPlace = (a, b) => compare(a.region ?? "", b.region ?? "") || compare(a.zone, b.zone) || compare(a.name, b.name);
@@ -16,9 +17,9 @@ function decorate(nodes) {
   const areDistinct = new Set(numbers.filter(Boolean)).size === nodes.length;
   const distinct = (keyOf) => [...new Set(nodes.map(keyOf))];
   const choices = Object.entries({ node: ({ id }) => id, zone: zoneOf, region: ({ region }) => region });
-  const [meaning, keyOf] = choices.find(([, of]) => distinct(of).length > 1 && distinct(of).length <= COLOURS) ?? ["", choices[0][1]];
+  const [meaning, keyOf] = choices.find(([, of]) => distinct(of).length > 1 && distinct(of).length <= COLOURS.length) ?? ["", choices[0][1]];
   const keys = distinct(keyOf);
-  nodes.forEach((node, at) => Object.assign(node, { label: areDistinct ? numbers[at] : String(at + 1), colour: `s${keys.indexOf(keyOf(node)) % COLOURS}` }));
+  nodes.forEach((node, at) => Object.assign(node, { label: areDistinct ? numbers[at] : String(at + 1), colour: COLOURS[keys.indexOf(keyOf(node)) % COLOURS.length] }));
   return meaning;
 }
 
@@ -38,8 +39,8 @@ function slotsOf(current, target) {
 /** Returns the completed share of a node's transfer, or undefined if that is unknown. */
 function copied(node, change) {
   const progress = node.alive && !node.isSilent && change?.nodes.find(({ id }) => id === node.id)?.progress;
-  if (!progress) return undefined;
-  return progress.covered ? 1 : Math.min(0.99, progress.done / (progress.total || 1));
+  if (progress?.covered) return 1;
+  return progress?.total ? Math.min(0.99, progress.done / progress.total) : undefined;
 }
 
 /** `sync` is that of `/cluster`, and `change` is `/ring/change`. */
@@ -59,23 +60,30 @@ export function ringModel(table, sync, change) {
     node.copied = copied(node, change?.ring_version === table.ring_version ? change : null);
     node.mayHaveMoreHints = !sync?.supported || listed.some((other) => other !== node && (!other.alive || other.isSilent));
   }
-  const nodes = listed.toSorted(byPlace);
+  // In the order of names, a new node usually comes last, and the others keep their colours.
+  const colouredBy = decorate(listed.toSorted((a, b) => compare(a.name, b.name)));
   const selected = table.selected && {
     ...table.selected, slots: partitions[table.selected.partition],
     fallbacks: table.selected.fallbacks.map(({ node, replaces }) => ({ node: listed[node], replaces: listed[replaces] })),
   };
   return {
-    bucket: table.bucket, sloppy: table.sloppy, nodes, partitions, selected, colouredBy: decorate(nodes),
+    bucket: table.bucket, sloppy: table.sloppy, nodes: listed.toSorted(byPlace), partitions, selected, colouredBy,
     replicas: table.replicas[0].length, tracks: partitions[0].length,
   };
 }
 
 export const isMoving = (slots) => slots.some(({ moves }) => moves);
 export const hasDeadReplica = (slots) => slots.some(({ node }) => node?.alive === false);
-export const lacksMajority = (slots) => 2 * slots.filter(({ node }) => node?.alive).length <= slots.filter(({ node }) => node).length;
+export const hasMajority = (nodes) => 2 * nodes.filter(({ alive }) => alive).length > nodes.length;
+
+/** A moving partition needs a majority of its old and of its new replicas. */
+export function lacksMajority(slots) {
+  const rings = [slots.map(({ node }) => node), slots.map(({ node, next, moves }) => (moves ? next : node))];
+  return rings.some((nodes) => !hasMajority(nodes.filter(Boolean)));
+}
 
 export const hintText = (node) => `${node.mayHaveMoreHints ? "≥ " : ""}${plural(node.hints, "hint")}`;
-export const copiedText = (node) => (node.copied === undefined ? "progress unknown" : `${Math.floor(100 * node.copied)} % copied`);
+export const copiedText = (node) => (node.copied === undefined ? "no report" : `${Math.floor(100 * node.copied)} % copied`);
 
 /** Returns what is unusual about a node, as words. */
 export const conditions = (node) => [!node.alive && "down", node.isSilent && "not responding", node.state !== "member" && node.state].filter(Boolean);

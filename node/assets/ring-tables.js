@@ -2,7 +2,7 @@
 
 import { code, hint, make, meter, notice, span, state, table } from "./dom.js";
 import { number, percent, plural } from "./format.js";
-import { byPlace, conditions, copiedText, hasDeadReplica, isMoving, lacksMajority, zoneOf } from "./ring-model.js";
+import { byPlace, conditions, copiedText, hasDeadReplica, hasMajority, isMoving, lacksMajority, zoneOf } from "./ring-model.js";
 import { bucketNamed, session } from "./session.js";
 
 const BUCKETS_NAMED = 5;
@@ -12,7 +12,7 @@ const sum = (nodes, field) => nodes.reduce((total, node) => total + node[field],
 const groups = (nodes, keyOf) => [...new Set(nodes.map(keyOf))].map((key) => nodes.filter((node) => keyOf(node) === key));
 const hasZones = (nodes) => nodes.some(({ zone }) => zone && zone !== "default");
 const bold = (text) => make("b", {}, text);
-const chip = (node) => make("span", { className: `chip ${node.alive ? node.colour : "dead"}`, title: node.name }, span("", node.label, !node.alive && "✕"));
+const chip = (node) => make("span", { className: `chip ${node.alive ? node.colour : "dead"}`, title: [node.name, ...conditions(node)].join(", ") }, span("", node.label));
 const named = (node) => [chip(node), " ", span("name", node.name)];
 const condition = (node) => state(!node.alive ? "bad" : conditions(node).length ? "warn" : "good", conditions(node).join(", ") || "up");
 
@@ -31,7 +31,7 @@ export function nodeTable({ nodes }, focus) {
   const row = (node) => {
     const toggle = make("button", { type: "button", className: "plain", title: "Highlight its partitions", ariaPressed: String(node === focus) }, named(node));
     toggle.dataset.node = node.id;
-    const hints = node.hints === undefined ? "unknown" : `${node.mayHaveMoreHints ? "≥ " : ""}${number(node.hints)}`;
+    const hints = !node.mayHaveMoreHints ? number(node.hints) : node.hints ? `≥ ${number(node.hints)}` : span("hint", "none known");
     return [toggle, [condition(node), node.gains > 0 && make("small", {}, copiedText(node))], number(node.weight),
       [number(node.count), node.gains + node.loses > 0 && ` → ${number(node.count + node.gains - node.loses)}`], share([node]), hints];
   };
@@ -46,7 +46,7 @@ export function ringNotices({ nodes, partitions }) {
   const silent = nodes.filter((node) => node.isSilent);
   const names = (list) => list.map(({ name }) => name).join(", ");
   return [
-    lacksMajority(members.map((node) => ({ node })))
+    !hasMajority(members)
       && notice("bad", `${session.cluster.seen_from.name} reaches no majority of the members. It may be the one that is cut off, and its ring may be outdated.`),
     down.length > 0 && notice(count(lacksMajority) ? "bad" : "warn", bold(`Down: ${names(down)}. `), `${some(hasDeadReplica)} lack a replica`,
       count(lacksMajority) ? `, and ${number(count(lacksMajority))} have no majority.` : "; all still have a majority.",
@@ -61,7 +61,7 @@ export function legend({ nodes, partitions, replicas, selected, colouredBy }, fo
   const entry = (mark, text) => span("", span(`mark ${mark}`), text);
   return [
     make("div", { className: "legend" }, selected && entry("replica", "replica"), selected?.fallbacks.length > 0 && entry("fallback", "fallback replica"),
-      nodes.some((node) => !node.alive) && entry("dead", "replica on a dead node"), partitions.some(isMoving) && entry("moving", "outer rim: moving"),
+      nodes.some((node) => !node.alive) && entry("dead", "replica on a dead node"), partitions.some(isMoving) && span("", "outer rim: moving partitions"),
       partitions.some(lacksMajority) && entry("no-majority", "inner rim: no majority")),
     hint(`${plural(partitions.length, "partition")} with ${plural(replicas, "replica")} each, one per track. `, colouredBy && `Colours are ${colouredBy}s. `,
       focus ? bold(`Highlighted: ${focus.name}.`) : "Click a partition or a node."),
@@ -85,10 +85,10 @@ export function closeUp({ partitions, selected, tracks }) {
 
 function fallbackRule({ bucket, sloppy, selected }, w) {
   if (bucketNamed(bucket)?.conflict === "linearizable") return "A linearizable bucket needs a majority of the replicas, and uses no fallbacks.";
-  const strict = "the node that receives a write keeps the hint for a dead replica, which does not count towards w.";
+  const strict = "the node that receives a write keeps a hint for a dead replica. That hint does not count towards w.";
   if (selected.fallbacks.length === 0) return `No other node can be a fallback, so ${strict}`;
   const rule = `a fallback stores a dead replica's writes as hints, and counts towards w${w === "local" ? " in the region that receives the write" : ""}.`;
-  return sloppy ? `This bucket is sloppy: ${rule}` : ["Only with ", code("sloppy=true"), `, ${rule} Otherwise ${strict}`];
+  return sloppy ? `This bucket is sloppy: ${rule}` : ["With ", code("sloppy=true"), `, ${rule} Otherwise ${strict}`];
 }
 
 export function selectionDetails(model, key) {
@@ -102,7 +102,7 @@ export function selectionDetails(model, key) {
   const prefix = colocate > 0 && key.split("/").length > colocate && `${key.split("/", colocate).join("/")}/`;
   const { r, w } = session.cluster.quorums?.find((quorums) => quorums.bucket === bucket) ?? {};
   const row = (kind, role, node, note) => make("li", { className: kind }, span("hint", role), span("", named(node), " ",
-    span("hint", [node.region, hasZones(nodes) && node.zone].filter(Boolean).join(" / "))), span("", condition(node), note && ` · ${note}`));
+    span("hint", [node.region, hasZones(nodes) && `zone ${node.zone}`].filter(Boolean).join(", "))), span("", condition(node), note && ` · ${note}`));
   return [
     make("p", {}, token ? [span("key", key), " hashes to ", code(token), ", in ", bold(`partition ${partition}`), "."] : bold(`Partition ${partition}`),
       prefix && [" All keys that begin with ", span("key", prefix), " are colocated there."]),

@@ -28,7 +28,7 @@ function bar(step, total, moments) {
 }
 
 function row(step, total, moments) {
-  const isNotable = isPending(step) || step.result === "stale" || ["repair", "hint"].includes(step.action);
+  const isNotable = isPending(step) || ["stale", "differs"].includes(step.result) || ["repair", "hint"].includes(step.action);
   const period = isPending(step) ? `from ${time(step.start_us)}`
     : [...new Set([step.start_us, endOf(step)].map(time))].join(" – ");
   return make("li", { className: step.failed ? "bad" : isNotable ? "warn" : step.node ? "s0" : "" },

@@ -2,7 +2,7 @@
 
 use torc_e2e::browser::Browser;
 
-use super::{assert_clean, assert_fits, open, start};
+use super::{assert_clean, assert_fits, go_to, open, start};
 
 #[test]
 fn timeline_shows_quorums_hints_and_failures() {
@@ -23,7 +23,9 @@ fn timeline_shows_quorums_hints_and_failures() {
     }
 
     cluster.nodes[2].kill();
-    browser.shows("#health", "degraded");
+    go_to(browser, "overview");
+    browser.shows("#nodes", "down");
+    go_to(browser, "keys");
     browser.activate("#get");
     browser.shows("#trace", "GET k with r=all: 503");
     browser.shows(".timeline .bad", "node-3");

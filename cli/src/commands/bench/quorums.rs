@@ -199,10 +199,9 @@ impl Quorums<'_> {
             None => (PROBES_DEFAULT, PROBING_DEFAULT, End::Time(PROBING_DEFAULT)),
         };
         // A node always sees its own writes, so the probes need several nodes.
-        let all = self.settings[0]
-            .target
-            .through_all(self.args.drive.allow_remote);
-        let addresses = match all.await {
+        let mut entry = self.settings[0].target.clone();
+        entry.asking.r = None;
+        let addresses = match entry.through_all(self.args.drive.allow_remote).await {
             Ok(all) => all.addresses,
             Err(error) => {
                 output::note(format!(

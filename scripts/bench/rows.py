@@ -133,8 +133,9 @@ class Bench:
             "json": output,
         }
         command = [self.generator, "bench", "run", *(f"--{name}={value}" for name, value in options.items())]
+        command += key_flags(self.generator)
         log.unlink(missing_ok=True)
-        process = spawn([*command, *key_flags(self.generator), *load.flags, *flags], log, directory, **self.cluster.client_environment)
+        process = spawn([*command, *load.flags, *flags], log, directory, **self.cluster.client_environment)
         report: Result = {}
         try:
             yield report

@@ -120,6 +120,11 @@ impl Combination {
                 .is_none_or(|staleness| staleness.misses == 0)
     }
 
+    /// Returns false if over 1 % of its operations failed. Failures are fast, so they would improve its rank.
+    pub(super) fn is_ranked(&self) -> bool {
+        self.run.totals.errors * 100 <= self.run.totals.operations
+    }
+
     pub(super) fn name(&self) -> String {
         format!("n={} {}", self.n, self.setting())
     }
@@ -259,8 +264,13 @@ impl SweepResult {
                 errors, operations, ..
             } = one.run.totals;
             lines.push(format!(
-                "{}: {errors} of {operations} operations of the workload failed.",
-                one.name()
+                "{}: {errors} of {operations} operations of the workload failed.{}",
+                one.name(),
+                if one.is_ranked() {
+                    ""
+                } else {
+                    " It is not ranked."
+                }
             ));
         }
         lines

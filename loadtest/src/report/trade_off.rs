@@ -42,6 +42,7 @@ impl Ranking {
     fn of(group: &[Combination], by: Figure) -> Option<Self> {
         let mut spreads: Vec<(String, &Spread)> = group
             .iter()
+            .filter(|one| one.is_ranked())
             .filter_map(|one| {
                 let spread = match by {
                     Figure::Latency => one.latency()?,
@@ -114,7 +115,7 @@ impl SweepResult {
     pub fn ranking_lines(&self) -> Vec<String> {
         if self.rankings.is_empty() {
             return vec![format!(
-                "No ranking: telling a difference from noise takes two settings with {TURNS_MIN} turns each."
+                "No ranking: telling a difference from noise takes two working settings with {TURNS_MIN} turns each."
             )];
         }
         let lines = self.rankings.iter().map(ToString::to_string);
@@ -342,6 +343,11 @@ mod tests {
                 .to_string(),
             "Throughput with n=3, best first: [r=1 w=1] ≈ [r=2 w=1] > [r=3 w=1]"
         );
+        let mut failing = group.clone();
+        let totals = &mut failing[2].run.totals;
+        (totals.operations, totals.errors) = (100, 2);
+        let ranking = Ranking::of(&failing, Figure::Throughput).expect("a ranking");
+        assert!(ranking.to_string().ends_with(": [r=2 w=1] > [r=3 w=1]"));
         let once = [combination(1, &[9.0]), combination(2, &[1.0])];
         assert!(Ranking::of(&once, Figure::Throughput).is_none());
     }

@@ -239,7 +239,7 @@ pub struct Workload {
 
 impl Workload {
     /// Returns the key of a record.
-    pub(crate) fn key(&self, record: u64) -> String {
+    pub fn key(&self, record: u64) -> String {
         let prefix = self.prefix(record);
         match self.keys_per_prefix {
             1 => prefix,

@@ -1,11 +1,11 @@
 //! `torc bench sweep`: every combination of n, r and w, and then the conflict modes.
 
 use std::process::ExitCode;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::bail;
-use torc_client::{Quorum, RingBucket};
+use torc_client::{Client, Quorum, ReadOptions, RingBucket};
 use torc_loadtest::drive::{self, Plan, Progress};
 use torc_loadtest::report::{
     Combination, Environment, MODES_RECORDS_MAX, MODES_WORKLOAD, ModeResult, PhaseResult,
@@ -23,8 +23,8 @@ use super::report::report;
 use super::run::{load, probe, require_a_success, target};
 use super::watch::{End, ignore_interruption, watch_to_end};
 use crate::support::errors::{Usage, success_if};
-use crate::support::output;
 use crate::support::signals::StopSignals;
+use crate::support::{connect, output};
 
 /// The state of a running sweep.
 struct Sweep<'a> {
@@ -104,6 +104,36 @@ fn distinct(given: &[u16], max: u16) -> Vec<u16> {
         .collect()
 }
 
+/// Returns why the nodes refuse a quorum of `count`, or wait for fewer replicas. The same rules apply to reads and writes.
+async fn objection(
+    target: &Target,
+    workload: &Workload,
+    count: u16,
+) -> anyhow::Result<Option<String>> {
+    let nodes: Vec<String> = target.addresses.iter().map(|it| it.text.clone()).collect();
+    let client =
+        Client::with_credentials(connect::in_turn(&nodes, None), target.credentials.clone())?;
+    let warning = Arc::new(OnceLock::new());
+    let first = Arc::clone(&warning);
+    client.on_warning(move |text| drop(first.set(text.to_owned())));
+    let options = ReadOptions {
+        r: Some(Quorum::Count(count as u8)),
+        deadline: None,
+    };
+    Ok(
+        match client
+            .get(&target.asking.bucket, workload.key(0).as_bytes(), &options)
+            .await
+        {
+            Err(torc_client::Error::Refused { problem, .. }) if problem.status == 400 => {
+                Some(problem.to_string())
+            }
+            // The sweep measures other failures.
+            _ => warning.get().cloned(),
+        },
+    )
+}
+
 fn print(result: &SweepResult) -> anyhow::Result<()> {
     if let Some((columns, rows)) = result.trade_off_table() {
         let table = output::table(&columns, rows);
@@ -163,6 +193,20 @@ impl Sweep<'_> {
             &args.drive,
         )
         .await?;
+        let (mut reads, mut writes) = (distinct(&args.r, n), distinct(&args.w, n));
+        for count in distinct(&[&reads[..], &writes].concat(), n) {
+            if let Some(reason) = objection(&target, &workload, count).await? {
+                output::note(format!("r={count} and w={count}: skipped: {reason}"));
+                reads.retain(|it| *it != count);
+                writes.retain(|it| *it != count);
+            }
+        }
+        if reads.is_empty() || writes.is_empty() {
+            bail!(
+                "bucket `{}` honours no combination of --r and --w",
+                bucket.name
+            );
+        }
         let server = &mut self.result.server;
         server.version.clone_from(&target.server.version);
         server.cache = server.cache.max(target.server.cache);
@@ -174,8 +218,8 @@ impl Sweep<'_> {
         }
         self.nodes.set_network(args.nodes.network, Duration::ZERO);
         let mut settings = Vec::new();
-        for r in distinct(&args.r, n) {
-            for w in distinct(&args.w, n) {
+        for r in reads {
+            for &w in &writes {
                 let mut target = target.clone();
                 target.asking.r = Some(Quorum::Count(r as u8));
                 target.asking.w = Some(Quorum::Count(w as u8));

@@ -375,6 +375,22 @@ fn bench_on(cluster: &Cluster, arguments: &str) -> Output {
 }
 
 #[test]
+fn quorums_that_the_bucket_does_not_honour_are_not_measured() {
+    let cluster = small_cluster(3, "");
+    cluster.create_linearizable_bucket("atomic");
+    for arguments in ["-b atomic --r 2 --w 3", "-b atomic --r 1 --w 2"] {
+        let output = bench_on(&cluster, &format!("sweep --records 20 {arguments}"));
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            !output.status.success()
+                && errors.contains("skipped: ")
+                && errors.contains("honours no combination"),
+            "{errors}"
+        );
+    }
+}
+
+#[test]
 fn keys_are_reused_and_cleaned_without_touching_others() {
     let cluster = small_cluster(1, "");
     let node = &cluster.nodes[0];

@@ -25,7 +25,7 @@ pub use self::scan::ScanMethod;
 pub use self::server::{CacheUse, ServerInfo};
 use crate::address::Address;
 use crate::error::Error;
-use crate::workload::Workload;
+use crate::workload::{KEY_PREFIX, Workload};
 
 /// The timeout of a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -321,9 +321,23 @@ impl Target {
 
 /// Checks that a connection's first address responds.
 async fn probe_connection(mut connection: Connection) -> Result<(), Failure> {
-    let probe = connection.perform(StoreRequest::Get { key: PROBE_KEY });
+    let prefixed = format!("{KEY_PREFIX}{PROBE_KEY}");
+    let probe = async {
+        match connection
+            .perform(StoreRequest::Get { key: PROBE_KEY })
+            .await
+            .map(drop)
+        {
+            // The token may be limited to the benchmark's prefix.
+            Err(Failure::Status(403) | Failure::Rejected(403)) => connection
+                .perform(StoreRequest::Get { key: &prefixed })
+                .await
+                .map(drop),
+            result => result,
+        }
+    };
     match tokio::time::timeout(PROBE_TIMEOUT, probe).await {
-        Ok(result) => result.map(|_| ()),
+        Ok(result) => result,
         Err(_) => Err(Failure::Timeout),
     }
 }

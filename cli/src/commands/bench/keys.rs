@@ -99,7 +99,7 @@ async fn delete(
         let deletes: Vec<BatchOp> = selected.map(|it| BatchOp::Delete { key: it.key }).collect();
         if !deletes.is_empty() {
             for reply in client.batch(bucket, &deletes).await? {
-                let detail = reply.more.get("detail").and_then(|it| it.as_str());
+                let detail = reply.more.get("error").and_then(|it| it["detail"].as_str());
                 ensure!(
                     reply.status < 300,
                     "HTTP {}: {}",

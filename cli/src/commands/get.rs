@@ -48,7 +48,7 @@ pub(crate) struct GetArgs {
 pub(crate) async fn run(args: GetArgs) -> anyhow::Result<ExitCode> {
     let untraced = connect::data_at(&args.data, args.snapshot.as_deref())?;
     let mut client = untraced.clone();
-    let traces = Traces::of(&mut client, args.trace);
+    let traces = Traces::of(&mut client, args.trace, args.output);
     let options = ReadOptions {
         r: args.r,
         deadline: args.data.deadline,

@@ -63,7 +63,7 @@ pub(crate) async fn run(args: PutArgs) -> anyhow::Result<ExitCode> {
         _ => read_stdin()?,
     };
     let mut client = connect::data(&args.data)?;
-    let traces = Traces::of(&mut client, args.trace);
+    let traces = Traces::of(&mut client, args.trace, args.output);
     let options = WriteOptions {
         ttl: args.ttl,
         content_type: args.content_type,

@@ -6,27 +6,31 @@ use std::sync::mpsc;
 use torc_client::Client;
 use torc_client::api::{Trace, TraceStep};
 
+use crate::support::output::Output;
 use crate::support::{escape, output};
 
 /// The width of the timeline, in characters.
 const WIDTH: u64 = 20;
 
 /// The traces that were not shown yet. Dropping it prints them, so a failed command shows them too.
-pub(crate) struct Traces(mpsc::Receiver<Trace>);
+pub(crate) struct Traces {
+    receiver: mpsc::Receiver<Trace>,
+    format: Output,
+}
 
 impl Traces {
     /// Makes `client` trace its requests, if `is_enabled`.
-    pub(crate) fn of(client: &mut Client, is_enabled: bool) -> Self {
+    pub(crate) fn of(client: &mut Client, is_enabled: bool, format: Output) -> Self {
         let (sender, receiver) = mpsc::channel();
         if is_enabled {
             *client = client.traced(move |trace| drop(sender.send(trace)));
         }
-        Self(receiver)
+        Self { receiver, format }
     }
 
     /// Prints a command's JSON output, with any traces in it.
     pub(crate) fn print_json(self, mut object: serde_json::Value) -> anyhow::Result<()> {
-        let traces: Vec<Trace> = self.0.try_iter().collect();
+        let traces: Vec<Trace> = self.receiver.try_iter().collect();
         if !traces.is_empty() {
             object["traces"] = serde_json::to_value(traces)?;
         }
@@ -36,8 +40,16 @@ impl Traces {
 
 impl Drop for Traces {
     fn drop(&mut self) {
-        for trace in self.0.try_iter() {
-            output::note(format!("\n{}", render(&trace)));
+        let traces: Vec<Trace> = self.receiver.try_iter().collect();
+        if self.format == Output::Json && !traces.is_empty() {
+            // The command has failed, and reports its own error.
+            let _ = output::json(&serde_json::json!({ "traces": traces }));
+            return;
+        }
+        for (number, trace) in (1..).zip(&traces) {
+            let label =
+                (traces.len() > 1).then(|| format!("request {number} of {}: ", traces.len()));
+            output::note(format!("\n{}{}", label.unwrap_or_default(), render(trace)));
         }
     }
 }

@@ -4,7 +4,7 @@
 //! waits for the collector: another thread sends from a bounded queue. Spans hold no keys, values or tokens.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
 use http::{HeaderMap, Method, StatusCode};
@@ -162,6 +162,7 @@ impl Exporter {
             span,
             tracer: self.tracer.clone(),
             started: SystemTime::now() - recording.elapsed(),
+            status: OnceLock::new(),
             recording,
             view,
         }
@@ -186,6 +187,7 @@ pub(crate) struct RequestSpan {
     span: Span,
     tracer: SdkTracer,
     started: SystemTime,
+    status: OnceLock<StatusCode>,
     recording: Arc<Recording>,
     view: Arc<View>,
 }
@@ -196,6 +198,7 @@ impl RequestSpan {
     }
 
     pub(crate) fn on_response(&self, status: StatusCode) {
+        self.status.get_or_init(|| status);
         self.span
             .set_attribute("http.response.status_code", i64::from(status.as_u16()));
         if status.is_server_error() {
@@ -209,6 +212,10 @@ impl Drop for RequestSpan {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
+        if self.status.get().is_none() {
+            self.span
+                .set_status(Status::error("the client left before the response"));
+        }
         let ids = self.span.context().span().span_context().clone();
         let parent = Context::new().with_remote_span_context(ids);
         let (tracer, started) = (self.tracer.clone(), self.started);
@@ -249,7 +256,7 @@ fn export_steps(tracer: &SdkTracer, parent: &Context, started: SystemTime, trace
             .with_start_time(at(step.start_us))
             .with_attributes(texts.chain(step.hedge.then(|| KeyValue::new("torc.hedge", true))))
             .start_with_context(tracer, parent);
-        if step.failed {
+        if step.failed || step.end_us.is_none() {
             span.set_status(Status::error(step.result));
         }
         span.end_with_timestamp(step.end_us.map_or_else(SystemTime::now, at));

@@ -94,7 +94,13 @@ impl Timeline {
             trace.steps.push(match entry {
                 Entry::Mark(step) => (**step).clone(),
                 Entry::Dead(node) => {
-                    let mut step = moment(*start, "skip", "down", true);
+                    let mut calls = self.ops.iter().flat_map(|op| &op.calls);
+                    let action = if calls.any(|(call, _)| call.node == *node) {
+                        "suspect"
+                    } else {
+                        "skip"
+                    };
+                    let mut step = moment(*start, action, "down", true);
                     step.node = Some(name(*node));
                     step
                 }

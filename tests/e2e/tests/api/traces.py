@@ -179,7 +179,8 @@ class TestTraces:
         assert [(it["node"], it["for"], it["result"]) for it in steps(trace, "hint")] == [(other, stale, "stored")]
         text = cluster.site.run(f"{command} --sloppy -w all 2>&1")
         assert f"hint for {stale}" in text and "2 of 3 replicas and 1 fallback" in text
-        assert steps(cluster.trace(other, "GET", "default/k?r=all", 503), "quorum")[0]["failed"]
+        failed = json.loads(cluster.site.run(f"! {command} -w all --output json"))
+        assert steps(failed["traces"][0], "quorum")[0]["failed"]
 
         # Without the holder of its hints and without anti-entropy, only a read can repair the replica.
         cluster.stop(other)

@@ -233,12 +233,11 @@ impl Node {
             StartMode::Join(peers) => drop(command.args(["--join", peers])),
             StartMode::Restart => {}
         }
-        // The user's settings are meant for other nodes; only the log filter is inherited.
+        // The user's settings are meant for other nodes; only the log filter and the export of traces are inherited.
         for (name, _) in std::env::vars_os() {
-            if name
-                .to_str()
-                .is_some_and(|name| name.starts_with("TORC_") && name != "TORC_LOG")
-            {
+            if name.to_str().is_some_and(|name| {
+                name.starts_with("TORC_") && name != "TORC_LOG" && !name.starts_with("TORC_OTLP_")
+            }) {
                 command.env_remove(name);
             }
         }

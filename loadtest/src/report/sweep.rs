@@ -239,7 +239,7 @@ impl SweepResult {
         let worst = probed(false).max_by(|(_, a), (_, b)| a.probability.total_cmp(&b.probability));
         if let Some((combination, staleness)) = worst {
             lines.push(format!(
-                "Highest stale read rate: {} with {:.4} % of reads; maximum staleness {:.2} ms.",
+                "Highest stale read rate: {} with {:.4} % of reads; maximum staleness at least {:.2} ms.",
                 combination.name(),
                 staleness.probability * 100.0,
                 staleness.oldest_value_ms

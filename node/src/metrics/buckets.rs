@@ -20,9 +20,15 @@ pub(crate) struct BucketCounts {
     requests: Counter,
     client_errors: Counter,
     server_errors: Counter,
+    abandoned: Counter,
 }
 
 impl BucketCounts {
+    pub(crate) fn add_abandoned(&self) {
+        self.requests.add(1);
+        self.abandoned.add(1);
+    }
+
     pub(crate) fn add(&self, status: u16) {
         self.requests.add(1);
         match status {
@@ -72,10 +78,11 @@ impl Scrape {
                 counts.requests.value(),
             )?;
         }
-        let help = "Failed requests to the bucket: `server` is 5xx or 429, and `client` any other 4xx but 404 and 412";
+        let help = "Failed requests to the bucket: `server` is 5xx or 429, `client` any other 4xx but 404 and 412, and `abandoned` an HTTP client that left first";
         let mut errors = out.family("torc_bucket_errors", help, MetricType::Counter)?;
         for (name, counts) in used() {
             for (kind, count) in [
+                ("abandoned", &counts.abandoned),
                 ("client", &counts.client_errors),
                 ("server", &counts.server_errors),
             ] {

@@ -306,6 +306,11 @@ impl Keys {
         self.tenant().counts.add(status);
     }
 
+    /// Counts a request whose client left before the response.
+    pub(crate) fn record_abandoned(&self) {
+        self.tenant().counts.add_abandoned();
+    }
+
     /// Writes a denial to the audit log, up to a rate.
     pub(crate) fn audit_denial<'a>(&self, entry: impl FnOnce() -> AuditEntry<'a>) {
         self.0.denials.log(self.runtime().now().mono, entry);

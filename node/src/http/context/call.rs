@@ -42,6 +42,8 @@ pub(crate) struct Guard {
     pub(crate) slot: Slot,
     /// Whether the request's body was read to its end.
     pub(crate) body_read: AtomicBool,
+    /// Whether the metrics have counted the response to a key request.
+    pub(crate) is_counted: AtomicBool,
     /// Whether a batch that is refused as a whole has a line with an idempotency key.
     pub(crate) has_keyed_line: AtomicBool,
     /// An admin request's JSON body.
@@ -60,6 +62,7 @@ impl Guard {
             caller,
             number,
             body_read: AtomicBool::new(false),
+            is_counted: AtomicBool::new(false),
             has_keyed_line: AtomicBool::new(false),
             document: OnceLock::new(),
             span: OnceLock::new(),
@@ -83,6 +86,10 @@ impl Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        // Leaving is the ordinary way to end a watch.
+        if !*self.is_counted.get_mut() && self.slot.is_held() && !self.slot.is_watch() {
+            self.keys().record_abandoned();
+        }
         self.conn.request_ends();
     }
 }

@@ -162,6 +162,7 @@ pub(super) async fn serve(
     if touches_keys {
         let took = (!watching).then_some(took);
         guard.keys().record_request(counts, method, code, took);
+        guard.is_counted.store(true, Ordering::Relaxed);
     } else {
         let metrics = router.handle.metrics();
         metrics.on_other_request(counts, method, code, took);

@@ -2,6 +2,7 @@
 
 import http.server
 import json
+import signal
 import threading
 
 import pytest
@@ -167,6 +168,20 @@ class TestTraces:
         trace = cluster.trace(replicas[0], "PUT", "l/k", 204)
         assert steps(trace, "forward")[0]["node"] == replicas[0]
         assert set(results(trace, "accept")) == set(replicas)
+
+    def test_a_client_that_gives_up_shows_in_its_span_and_its_bucket(self, cluster):
+        (paused, *_), other = cluster.placement("default/slow")
+        headers = {"Authorization": f"Bearer {SECRET}", "traceparent": f"00-{'4' * 32}-{PARENT}-01"}
+        options = {"headers": headers, "proxies": {"no_proxy": "127.0.0.1"}}
+        cluster.processes[paused].send_signal(signal.SIGSTOP)
+        with pytest.raises(requests.ReadTimeout):
+            requests.put(f"http://{cluster.address(other)}/kv/default/slow?w=all", timeout=(60, 2), **options)
+        counted = 'torc_bucket_errors_total{bucket="default",kind="abandoned"} 1'
+        until(lambda: counted in requests.get(f"http://{cluster.address(other, 1)}/metrics", **options).text)
+        cluster.processes[paused].send_signal(signal.SIGCONT)
+        until(lambda: any("client left" in span.status.message for span in cluster.spans("4" * 32)))
+        for name in NAMES:
+            cluster.wait_for_peers(name)
 
     def test_a_dead_replica_gets_a_hint_and_a_stale_one_a_repair(self, cluster):
         (first, second, stale), other = cluster.placement("default/k")

@@ -130,8 +130,11 @@ groups:
           runbook: "docs/runbook.md#torcwantraffichigh"
 
       - alert: TorcQuorumFailures
-        expr: job:torc_quorum_failures:ratio_rate5m > 0.01
-        for: 1m
+        # The ratio alone would page after a short burst has ended.
+        expr: >-
+          job:torc_quorum_failures:ratio_rate5m > 0.01
+          and on (job) increase(torc_coordinator_ops_total{op!="store", outcome=~"quorum|unavailable"}[1m]) > 0
+        for: 90s
         labels: {severity: page}
         annotations:
           summary: "{{ $value | humanizePercentage }} of requests fail to reach a quorum"

@@ -195,6 +195,14 @@ tests:
               summary: "10% of requests fail to reach a quorum"
               description: "Clients get 503. Check the Cluster dashboard for nodes that are down, slow or partitioned."
               runbook: "docs/runbook.md#torcquorumfailures"
+  - name: a short burst of failures pages nobody
+    interval: 15s
+    input_series:
+      - {series: 'torc_coordinator_ops_total{job="torc", instance="node-1:9081", op="get", consistency="2", outcome="ok"}', values: '0+90x60'}
+      - {series: 'torc_coordinator_ops_total{job="torc", instance="node-1:9081", op="get", consistency="2", outcome="unavailable"}', values: '0x20 90x40'}
+    alert_rule_test:
+      - {eval_time: 7m, alertname: TorcQuorumFailures, exp_alerts: []}
+      - {eval_time: 8m, alertname: TorcQuorumFailures, exp_alerts: []}
   - name: hints pile up for a node
     interval: 15s
     input_series:

@@ -92,7 +92,7 @@ impl SweepResult {
             page.figure(&chart);
             page.note(
                 "All settings ran through the same outage, at a constant rate. Green requests succeeded and red ones \
-                 failed; in a gap, requests were waiting. With any setting, clients that were connected to the killed \
+                 failed; in a gap, no request ended. With any setting, clients that were connected to the killed \
                  node lose a request before they move to another.",
             );
         }

@@ -56,6 +56,8 @@ class Cluster:
 
     def start(self, name):
         formation = "--bootstrap" if name == "a" else f"--join {self.address('a', 2)}"
+        if name in self.processes:
+            formation = ""
         self.processes[name] = self.site.start(
             f"exec torc serve --name {name} --data {name} --http {self.address(name)} --admin {self.address(name, 1)}"
             f" --peer {self.address(name, 2)} {formation} --admin-token-file token --durability OS"

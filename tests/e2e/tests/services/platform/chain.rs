@@ -45,7 +45,6 @@ fn queued_write_and_delete_reach_nodes_and_cache() {
     let mut platform = Platform::start(&OPTIONS);
     http_client_queues_a_write_and_a_delete(&mut platform);
     if !Browser::is_missing() {
-        platform.worker = None;
         console_queues_a_write_and_a_delete(&mut platform);
     }
 }
@@ -136,6 +135,7 @@ fn console_queues_a_write_and_a_delete(platform: &mut Platform) {
     browser.open(&format!("{origin}/"));
     browser.shows("#health", "healthy");
 
+    platform.worker = None;
     browser.click("#queued");
     browser.fill("#key", "page");
     browser.fill("#value", "from the page");
@@ -144,6 +144,7 @@ fn console_queues_a_write_and_a_delete(platform: &mut Platform) {
     for node in &platform.cluster.nodes {
         assert_eq!(node.get("/kv/default/page"), None, "{}", node.name);
     }
+    browser.shows("#health", "degraded");
     browser.picture("1-queued.png");
     platform.start_worker();
     browser.shows("#result", "by a worker");

@@ -230,6 +230,8 @@ fn every_query_returns_data_from_a_live_cluster() {
         FOUND_MAX,
         || {
             side::use_queue_and_cache(&cluster.nodes[0]);
+            // One replica is dead, so this creates the series of quorum failures.
+            let _ = cluster.nodes[0].ask(&Request::put("/kv/default/all?w=all", "v"));
             let listed =
                 cluster.nodes[0].ask(&Request::get("/kv/default?prefix=metrics-&limit=10"));
             let listed = listed.map(|response| response.status);

@@ -82,6 +82,7 @@ impl Cluster {
             now,
             phase: Phase::Blank,
             clock_trusted: true,
+            has_round_trips: false,
             configs: configs::Configs::new(persisted.decided, persisted.applied),
             peers: peers::Peers::new(persisted.peer_bounds, now.mono),
         };

@@ -19,6 +19,8 @@ use crate::wire::{self, Blob};
 pub(super) const ALIVE: u64 = 5 * SECOND;
 /// Resend interval for unanswered messages, in microseconds.
 pub(super) const RESEND: u64 = 250 * MS;
+/// The fixed timeouts cover shorter round trips than this, in microseconds.
+const LONG_ROUND_TRIP: u64 = 80 * MS;
 
 /// The node's lifecycle state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub(super) struct Context {
     pub(super) phase: Phase,
     /// Whether the wall clock may be used for ballots. Set by `trust`.
     pub(super) clock_trusted: bool,
+    /// Whether the last list of round trips for the shards had any entry.
+    pub(super) has_round_trips: bool,
     pub(super) configs: Configs,
     pub(super) peers: Peers,
     pub(super) fx: Effects,
@@ -99,23 +103,33 @@ impl Context {
         2 * alive.count() > config.voters().count()
     }
 
-    /// Returns the measured round trips to the members in other regions, in microseconds.
-    fn remote_round_trips(&self) -> Vec<(NodeId, u64)> {
+    /// Returns the round trips that timers must allow for, in microseconds: those to other regions, and those within this
+    /// one if most of them are long. A few slow nodes get no extra time, because requests can avoid them.
+    fn long_round_trips(&self) -> Vec<(NodeId, u64)> {
+        let (mut remote, mut local) = (Vec::new(), Vec::new());
         let Some(config) = self.latest() else {
-            return Vec::new();
+            return remote;
         };
         let own = config.region_of(self.node);
-        let remote = config
-            .all_members()
-            .filter(|member| own.is_some_and(|own| member.region != own));
+        for member in config.all_members() {
+            let measured = self.peers.round_trip(member.id).map(|it| (member.id, it));
+            if own.is_some_and(|own| member.region != own) {
+                remote.extend(measured);
+            } else if self.is_alive(member.id) {
+                local.extend(measured);
+            }
+        }
+        let alive = local.len();
+        local.retain(|&(_, micros)| micros >= LONG_ROUND_TRIP);
+        if 2 * local.len() > alive {
+            remote.append(&mut local);
+        }
         remote
-            .filter_map(|member| Some((member.id, self.peers.round_trip(member.id)?)))
-            .collect()
     }
 
-    /// Returns the longest round trip to another region, in microseconds; 0 with one region.
+    /// Returns the longest round trip that timers must allow for, in microseconds; usually 0 with one region.
     pub(super) fn longest_round_trip(&self) -> u64 {
-        self.remote_round_trips()
+        self.long_round_trips()
             .into_iter()
             .map(|(_, micros)| micros)
             .max()
@@ -123,8 +137,9 @@ impl Context {
     }
 
     pub(super) fn report_round_trips(&mut self) {
-        let round_trips = self.remote_round_trips();
-        if !round_trips.is_empty() {
+        let round_trips = self.long_round_trips();
+        let had_any = std::mem::replace(&mut self.has_round_trips, !round_trips.is_empty());
+        if had_any || self.has_round_trips {
             self.fx.output(ClusterOutput::RoundTrips(round_trips));
         }
     }

@@ -336,7 +336,7 @@ pub enum ClusterOutput {
     MajorityTime(crate::types::time::Now),
     /// For the shards: see [`crate::io::shard::Input::TimeReached`]. Repeated while a majority agrees with this node's clock.
     TimeReached(crate::types::time::Wall),
-    /// For the shards: see [`crate::io::shard::Input::RoundTrips`]. Only in a cluster with several regions.
+    /// For the shards: see [`crate::io::shard::Input::RoundTrips`].
     RoundTrips(Vec<(NodeId, u64)>),
     /// The join was refused. If [`JoinRefusal::is_final`], the node should report it and exit;
     /// otherwise it retries.

@@ -127,7 +127,8 @@ pub enum Input {
     MajorityTime(crate::types::time::Now),
     /// The clocks of a majority of the members have reached this time. No expired value loses its content before they do.
     TimeReached(crate::types::time::Wall),
-    /// The round trips to the members in other regions, in microseconds, replacing the previous list. Timers add them.
+    /// The round trips to distant members, in microseconds, replacing the previous list. Timers add them. A member is
+    /// distant if it is in another region, or if the network within this one is slow.
     RoundTrips(Vec<(NodeId, u64)>),
     /// A config was agreed on and is applied now. The shard answers [`Output::Drained`] when every write
     /// that it accepted under an older one is committed or refused.

@@ -38,7 +38,7 @@ pub(crate) struct Latencies {
     peers: BTreeMap<NodeId, Peer>,
     /// The number of replies from each peer that has sent any.
     heard: BTreeMap<NodeId, u64>,
-    /// The round trips to peers in other regions, in microseconds.
+    /// The round trips to distant peers, in microseconds.
     round_trips: BTreeMap<NodeId, u64>,
     /// The exponentially weighted mean of the time that any node takes for a page of a bucket, in microseconds, and the
     /// time of the last one.
@@ -68,9 +68,13 @@ impl Latencies {
         self.round_trips = capped.collect();
     }
 
-    /// Returns the round trip to a node in another region, in microseconds; 0 for any other node.
+    /// Returns the round trip to a distant node, in microseconds; 0 for any other node.
     pub(crate) fn round_trip(&self, node: NodeId) -> u64 {
         self.round_trips.get(&node).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn longest_round_trip(&self) -> u64 {
+        self.round_trips.values().copied().max().unwrap_or(0)
     }
 
     /// Returns the longest [`Self::round_trip`] to these nodes.
@@ -86,7 +90,7 @@ impl Latencies {
     }
 
     /// Returns the extra time to allow for sending `bytes` to these nodes and getting their replies, in microseconds.
-    /// It covers one lost packet, and is 0 within a region.
+    /// It covers one lost packet, and is 0 unless one of them is distant.
     pub(crate) fn crossing(&self, nodes: impl IntoIterator<Item = NodeId>, bytes: usize) -> u64 {
         match self.farthest(nodes) {
             0 => 0,

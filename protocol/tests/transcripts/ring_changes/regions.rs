@@ -54,6 +54,25 @@ fn two_regions(seed: u64) -> World {
 }
 
 #[test]
+fn round_trips_within_a_region_count_only_while_most_are_long() {
+    let mut world = formed(1, 3);
+    world.wan_delay = 250 * MS;
+    for (slow, expected) in [
+        (0, [0, 0, 0]),
+        (1, [2, 0, 0]),
+        (3, [2, 2, 2]),
+        (0, [0, 0, 0]),
+    ] {
+        for (at, node) in world.nodes.iter_mut().enumerate() {
+            node.has_slow_link = at < slow;
+        }
+        world.run(5 * SECOND);
+        let reported = [0, 1, 2].map(|at| world.nodes[at].round_trips.len());
+        assert_eq!(reported, expected, "{slow} slow links");
+    }
+}
+
+#[test]
 fn region_is_added_and_removed_in_two_steps_each() {
     let mut world = two_regions(1);
     let spanning = bucket(&world);

@@ -166,6 +166,37 @@ fn locked_value_expires_only_after_its_transaction() {
 }
 
 #[test]
+fn transactions_commit_and_settle_on_a_slow_network() {
+    for round_trip in [150 * MS, 500 * MS, 800 * MS] {
+        let mut bed = Bed::with(|_, _| {});
+        let nodes = bed.cluster.ids();
+        for &node in &nodes {
+            let others = nodes.iter().filter(|&&it| it != node);
+            let round_trips = others.map(|&it| (it, round_trip)).collect();
+            bed.cluster.input(
+                node,
+                torc_protocol::shard_io::Input::RoundTrips(round_trips),
+            );
+        }
+        (bed.cluster.delay, bed.cluster.timeout) = (round_trip / 2, 20 * SECOND);
+        for &node in nodes.iter().cycle().take(8) {
+            let request = bed
+                .cluster
+                .client(node, transact(&[incr("a"), incr("b")], None));
+            while bed.cluster.reply(request).is_none() {
+                bed.cluster.advance(25 * MS);
+            }
+            let reply = bed.cluster.reply(request);
+            assert!(is_committed(reply.as_ref()), "{round_trip} us: {reply:?}");
+        }
+        bed.cluster.advance(20 * SECOND);
+        assert_eq!(bed.unsettled(), 0, "{round_trip} us");
+        bed.cluster.delay = 0;
+        assert_eq!(bed.values(["a", "b"]), ["8", "8"]);
+    }
+}
+
+#[test]
 fn sixteen_clients_in_opposite_orders_all_commit() {
     let mut bed = Bed::new();
     bed.cluster.delay = MS;

@@ -102,6 +102,8 @@ pub(crate) struct Node {
     pub(crate) region: String,
     /// The last round trips given to its shards.
     pub(crate) round_trips: Vec<(NodeId, u64)>,
+    /// Its messages take as long as those between regions.
+    pub(crate) has_slow_link: bool,
     pub(crate) flags: Flags,
     pub(crate) disk: BTreeMap<StateKey, Bytes>,
     pub(crate) machine: Option<Cluster>,
@@ -237,6 +239,7 @@ impl World {
             name: own.name,
             region: own.region,
             round_trips: Vec::new(),
+            has_slow_link: false,
             flags,
             disk: BTreeMap::new(),
             machine: None,
@@ -775,7 +778,8 @@ impl World {
         }
         let copies = 1 + u64::from(self.one_in(self.weather.double));
         for _ in 0..copies {
-            let crosses = self.nodes[from].region != self.nodes[index].region;
+            let (a, b) = (&self.nodes[from], &self.nodes[index]);
+            let crosses = a.region != b.region || a.has_slow_link || b.has_slow_link;
             let delay =
                 self.rng.between(MS / 10, self.weather.delay) + u64::from(crosses) * self.wan_delay;
             let frame = frame.clone();

@@ -15,6 +15,8 @@ use crate::wire::register::ProposerRequest;
 
 /// The time that each key adds to the timeout of the Resolves, in microseconds.
 const TIME_PER_KEY: u64 = 2 * MS;
+/// A call is forwarded, prepared and accepted.
+const CALL_ROUND_TRIPS: u64 = 3;
 
 /// Whether to abort an attempt that is undecided.
 #[derive(Clone, Copy, Debug)]
@@ -119,7 +121,8 @@ impl Settle {
     }
 
     pub(super) fn start(&mut self, task: &mut TaskCx<'_, '_>) {
-        let (id, deadline) = (self.id, task.cx.now.mono.plus(SETTLE_TIMEOUT));
+        let timeout = SETTLE_TIMEOUT + CALL_ROUND_TRIPS * task.cx.latency.longest_round_trip();
+        let (id, deadline) = (self.id, task.cx.now.mono.plus(timeout));
         let request = match self.phase {
             Phase::Asking(abort) => match abort {
                 _ if task.cx.topo.has(Mutant::NobodyAborts) => TxnRequest::Status(id).into(),

@@ -53,6 +53,7 @@ const LONG_EVENTS: &[Event] = &[
         |it| it.restart_worker(&[torc_e2e::ports::free()]),
         restart_worker,
     ),
+    ("The network is slow", slow_network, heal),
     ("Most nodes die", |it| kill(it, &[1, 2, 4, 5]), restart),
     ("Every node dies", |it| it.cluster.kill_all(), restart),
 ];
@@ -173,6 +174,15 @@ fn memory_alarm(site: &mut Site) {
 fn stop_broker(site: &mut Site) {
     site.rabbit.stop(0);
     assert_degraded(site, "reaches no queue broker");
+}
+
+fn slow_network(site: &mut Site) {
+    site.network.set_all(Link {
+        delay_us: 250_000,
+        ..Link::default()
+    });
+    let slow = r#"alertname="TorcSlow", alertstate="firing", op=~"transact|scan|redis_write""#;
+    wait_query(site, &format!("count(ALERTS{{{slow}}}) == 3"));
 }
 
 /// A row of the manual's table.

@@ -140,7 +140,11 @@ impl Op {
         let (result, version, failed) = match response.map(|(_, result)| result) {
             None => ("no response", None, false),
             Some(CallResult::State(None)) => ("absent", None, false),
-            Some(CallResult::State(Some(it))) => (self.describe_state(it), Some(it.version), false),
+            Some(CallResult::State(Some(it))) => {
+                let mut equal = self.states().filter(|other| other.version == it.version);
+                let version = equal.find_map(|other| other.value_version);
+                (self.describe_state(it), version, false)
+            }
             Some(CallResult::Done(result, version)) => (result, version, false),
             Some(CallResult::Failed(reason)) => (reason, None, true),
         };
@@ -153,15 +157,18 @@ impl Op {
         step
     }
 
-    /// Compares a replica's state with the others that were read.
-    fn describe_state(&self, state: ReplicaState) -> &'static str {
-        let states = self
-            .calls
+    fn states(&self) -> impl Iterator<Item = ReplicaState> + Clone {
+        self.calls
             .iter()
             .filter_map(|(_, response)| match response {
                 Some((_, CallResult::State(state))) => *state,
                 _ => None,
-            });
+            })
+    }
+
+    /// Compares a replica's state with the others that were read.
+    fn describe_state(&self, state: ReplicaState) -> &'static str {
+        let states = self.states();
         let mut equal = states.clone().filter(|it| it.version == state.version);
         if states.clone().any(|it| it.version > state.version) {
             "stale"

@@ -103,6 +103,8 @@ pub enum CallResult {
 pub struct ReplicaState {
     /// The version, or the ballot of a register.
     pub version: Version,
+    /// The version of the value. A vote without the value does not show it.
+    pub value_version: Option<Version>,
     /// Distinguishes sibling sets that have the same version.
     pub hash: u64,
     /// Whether the response shows a deletion. A digest does not.

@@ -75,7 +75,12 @@ fn register_result(action: Action, reply: &RegisterReply) -> Option<CallResult> 
             },
         ) => {
             let is_deletion = *with_value && value.as_ref().is_none_or(Record::is_deletion);
-            State(ballot.map(|version| state(Digest { version, hash: 0 }, is_deletion)))
+            State(ballot.map(|version| ReplicaState {
+                version,
+                value_version: value.as_ref().map(Record::version),
+                hash: 0,
+                is_deletion,
+            }))
         }
         (Action::Read | Action::Digest, RegisterReply::Rejected(_)) => {
             Done("write in progress", None)
@@ -119,6 +124,7 @@ pub(super) fn hint_result(dropped: Option<&str>) -> CallResult {
 fn state(Digest { version, hash }: Digest, is_deletion: bool) -> ReplicaState {
     ReplicaState {
         version,
+        value_version: Some(version),
         hash,
         is_deletion,
     }

@@ -170,6 +170,8 @@ class TestTraces:
         trace = cluster.trace(replicas[0], "PUT", "l/k", 204)
         assert steps(trace, "forward")[0]["node"] == replicas[0]
         assert set(results(trace, "accept")) == set(replicas)
+        read = cluster.trace(replicas[0], "GET", "l/k", 200)
+        assert {step["version"] for step in read["steps"] if "version" in step} == {steps(trace, "forward")[0]["version"]}
 
     def test_a_client_that_gives_up_shows_in_its_span_and_its_bucket(self, cluster):
         (paused, *_), other = cluster.placement("default/slow")

@@ -104,8 +104,7 @@ pub(crate) fn table(
     }
 }
 
-/// Returns the usable fallback replicas, each with the dead replica that it replaces. The pairing must match the
-/// coordinator's `choose_stand_ins`.
+/// Returns the usable fallback replicas, each with the dead replica that it replaces.
 fn fallbacks(
     view: &View,
     dead: &[NodeId],
@@ -119,22 +118,16 @@ fn fallbacks(
     let may_replace = |node, replica| {
         view.may_stand_in_for(owners, node, replica) && view.ring.same_region(node, replica)
     };
-    let candidates = view.ring.stand_ins_of(bucket, partition).iter();
-    let mut fallbacks: Vec<(NodeId, Option<NodeId>)> = candidates
-        .filter(|&&node| owners.current.iter().any(|&it| may_replace(node, it)))
-        .map(|&node| (node, None))
-        .collect();
     let mut down = owners.current.to_vec();
     down.retain(|replica| dead.contains(replica));
-    // Replicas that stay choose first, and a new replica is the last choice.
+    // Replicas that stay choose first.
     down.sort_by_key(|replica| owners.target.is_some_and(|it| !it.contains(replica)));
-    for replica in down {
-        let free = fallbacks.iter_mut().filter(|(node, replaces)| {
-            replaces.is_none() && !dead.contains(node) && may_replace(*node, replica)
-        });
-        if let Some((_, replaces)) = free.min_by_key(|(node, _)| owners.contains(*node)) {
-            *replaces = Some(replica);
-        }
-    }
-    fallbacks
+    let pairs = view.assign_fallbacks(bucket, partition, &down, |node, replica| {
+        !dead.contains(&node) && may_replace(node, replica)
+    });
+    let candidates = view.ring.stand_ins_of(bucket, partition).iter();
+    candidates
+        .filter(|&&node| owners.current.iter().any(|&it| may_replace(node, it)))
+        .map(|&node| (node, pairs.iter().find(|it| it.1 == node).map(|it| it.0)))
+        .collect()
 }

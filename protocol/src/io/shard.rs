@@ -80,6 +80,28 @@ impl View {
             && self.may_stand_in(node)
     }
 
+    /// Pairs each of the `dead` replicas, in order, with a free fallback replica for which `may_replace(fallback, replica)`
+    /// holds. Replicas without one are left out.
+    pub fn assign_fallbacks(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        dead: &[NodeId],
+        may_replace: impl Fn(NodeId, NodeId) -> bool,
+    ) -> Vec<(NodeId, NodeId)> {
+        let owners = self.ring.owners_of(bucket, partition);
+        let mut pairs: Vec<(NodeId, NodeId)> = Vec::new();
+        for &replica in dead {
+            let fallbacks = self.ring.stand_ins_of(bucket, partition).iter().copied();
+            // A new replica is the last choice, because it then stores a hint instead of the record.
+            let found = fallbacks
+                .filter(|&node| may_replace(node, replica) && pairs.iter().all(|it| it.1 != node))
+                .min_by_key(|&node| owners.contains(node));
+            pairs.extend(found.map(|node| (replica, node)));
+        }
+        pairs
+    }
+
     /// Whether `node` may act as a fallback replica. A leaving node may not, because it would have
     /// to deliver those hints first.
     #[must_use]

@@ -48,9 +48,8 @@ impl OpCx<'_> {
         partition: PartitionId,
         need: &Need,
     ) -> Vec<(NodeId, NodeId)> {
-        let mut stand_ins: Vec<(NodeId, NodeId)> = Vec::new();
         let Some(view) = self.topo.view.as_ref() else {
-            return stand_ins;
+            return Vec::new();
         };
         let is_dead = |node: &NodeId| self.topo.dead.contains(node);
         let owners = view.ring.owners_of(bucket, partition);
@@ -60,20 +59,9 @@ impl OpCx<'_> {
             .collect();
         // Fallback replicas may be scarce, and the one of a replica that stays counts in both rings.
         dead.sort_by_key(|&owner| Reverse(need.rings_of(owner)));
-        for owner in dead {
-            let is_free = |node: &NodeId| {
-                !is_dead(node)
-                    && self.topo.may_replace(owners, *node, owner)
-                    && stand_ins.iter().all(|(_, taken)| taken != node)
-            };
-            let fallbacks = view.ring.stand_ins_of(bucket, partition).iter().copied();
-            // A new replica is the last choice, because it then stores a hint instead of the record.
-            let found = fallbacks
-                .filter(is_free)
-                .min_by_key(|&node| owners.contains(node));
-            stand_ins.extend(found.map(|node| (owner, node)));
-        }
-        stand_ins
+        view.assign_fallbacks(bucket, partition, &dead, |node, owner| {
+            !is_dead(&node) && self.topo.may_replace(owners, node, owner)
+        })
     }
 
     /// Fails if too few replicas are alive or have a fallback replica in `stand_ins`.

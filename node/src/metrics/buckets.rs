@@ -31,12 +31,22 @@ impl BucketCounts {
 
     pub(crate) fn add(&self, status: u16) {
         self.requests.add(1);
+        if Self::is_error(status) {
+            self.add_error(status);
+        }
+    }
+
+    /// Counts an error of a request that is already counted.
+    pub(crate) fn add_error(&self, status: u16) {
         match status {
             429 | 500.. => self.server_errors.add(1),
-            // A missing key and a failed condition are ordinary results.
-            ..400 | 404 | 412 => {}
             _ => self.client_errors.add(1),
         }
+    }
+
+    /// A missing key and a failed condition are ordinary results.
+    pub(crate) fn is_error(status: u16) -> bool {
+        !matches!(status, ..400 | 404 | 412)
     }
 }
 
@@ -78,7 +88,7 @@ impl Scrape {
                 counts.requests.value(),
             )?;
         }
-        let help = "Failed requests to the bucket: `server` is 5xx or 429, `client` any other 4xx but 404 and 412, and `abandoned` an HTTP client that left first";
+        let help = "Failed requests to the bucket: `server` is 5xx or 429, `client` any other 4xx but 404 and 412, and `abandoned` an HTTP client that left first. A batch counts as its worst line";
         let mut errors = out.family("torc_bucket_errors", help, MetricType::Counter)?;
         for (name, counts) in used() {
             for (kind, count) in [

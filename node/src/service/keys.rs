@@ -311,6 +311,11 @@ impl Keys {
         self.tenant().counts.add_abandoned();
     }
 
+    /// Counts an error in a streamed response that began with 200.
+    pub(crate) fn record_failed_line(&self, status: u16) {
+        self.tenant().counts.add_error(status);
+    }
+
     /// Writes a denial to the audit log, up to a rate.
     pub(crate) fn audit_denial<'a>(&self, entry: impl FnOnce() -> AuditEntry<'a>) {
         self.0.denials.log(self.runtime().now().mono, entry);

@@ -205,6 +205,15 @@ impl RequestSpan {
             self.span.set_status(Status::error(status.to_string()));
         }
     }
+
+    pub(crate) fn on_failed_line(&self, status: u16) {
+        self.span
+            .set_attribute("torc.line_status", i64::from(status));
+        if status >= 500 {
+            self.span
+                .set_status(Status::error(format!("a line failed with {status}")));
+        }
+    }
 }
 
 impl Drop for RequestSpan {

@@ -1,6 +1,6 @@
 //! The state of a request in flight.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -15,6 +15,7 @@ use super::conn::Conn;
 use super::known_headers::KnownHeaders;
 use crate::config::parse_duration;
 use crate::memory_budget::Share;
+use crate::metrics::BucketCounts;
 use crate::service::auth::{Caller, Denial};
 use crate::service::keys::{Access, KeyError, OpenBucket, Request, Slot};
 use crate::service::{Handle, Keys, Requester};
@@ -50,6 +51,8 @@ pub(crate) struct Guard {
     pub(crate) document: OnceLock<Document>,
     /// Set if the request's trace is exported.
     pub(crate) span: OnceLock<Box<RequestSpan>>,
+    /// The highest error status among the lines of a streamed response, or 0.
+    line_error: OnceLock<Arc<AtomicU16>>,
 }
 
 impl Guard {
@@ -66,6 +69,7 @@ impl Guard {
             has_keyed_line: AtomicBool::new(false),
             document: OnceLock::new(),
             span: OnceLock::new(),
+            line_error: OnceLock::new(),
         }
     }
 
@@ -89,6 +93,12 @@ impl Drop for Guard {
         // Leaving is the ordinary way to end a watch.
         if !*self.is_counted.get_mut() && self.slot.is_held() && !self.slot.is_watch() {
             self.keys().record_abandoned();
+        }
+        if let Some(status @ 1..) = self.line_error.get().map(|it| it.load(Ordering::Relaxed)) {
+            self.keys().record_failed_line(status);
+            if let Some(span) = self.span.get() {
+                span.on_failed_line(status);
+            }
         }
         self.conn.request_ends();
     }
@@ -188,6 +198,7 @@ pub(crate) struct Streamed {
     timeout: Duration,
     /// Deadline for all operations together, if the client set one.
     until: Option<Instant>,
+    line_error: Arc<AtomicU16>,
 }
 
 impl Streamed {
@@ -204,6 +215,14 @@ impl Streamed {
             bucket,
             timeout,
             until: is_total.then(|| Instant::now() + timeout),
+            line_error: Arc::clone(call.guard.line_error.get_or_init(Arc::default)),
+        }
+    }
+
+    /// Records a line's status for the metrics and the span, because the response's own is 200.
+    pub(crate) fn record_line(&self, status: u16) {
+        if BucketCounts::is_error(status) {
+            self.line_error.fetch_max(status, Ordering::Relaxed);
         }
     }
 

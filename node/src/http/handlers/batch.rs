@@ -350,6 +350,7 @@ fn render(stream: &Streamed, completed: Completed) -> Bytes {
         return line;
     }
     let text = |json: &Json| {
+        stream.record_line(json["status"].as_u64().unwrap_or(0) as u16);
         let mut text = serde_json::to_vec(json).expect("JSON values serialize");
         text.push(b'\n');
         // The budget counts only the length.

@@ -173,17 +173,23 @@ class TestTraces:
         read = cluster.trace(replicas[0], "GET", "l/k", 200)
         assert {step["version"] for step in read["steps"] if "version" in step} == {steps(trace, "forward")[0]["version"]}
 
-    def test_a_client_that_gives_up_shows_in_its_span_and_its_bucket(self, cluster):
+    def test_a_client_that_gives_up_and_a_failed_line_show_in_span_and_bucket(self, cluster):
         (paused, *_), other = cluster.placement("default/slow")
         headers = {"Authorization": f"Bearer {SECRET}", "traceparent": f"00-{'4' * 32}-{PARENT}-01"}
         options = {"headers": headers, "proxies": {"no_proxy": "127.0.0.1"}}
         cluster.processes[paused].send_signal(signal.SIGSTOP)
         with pytest.raises(requests.ReadTimeout):
             requests.put(f"http://{cluster.address(other)}/kv/default/slow?w=all", timeout=(60, 2), **options)
-        counted = 'torc_bucket_errors_total{bucket="default",kind="abandoned"} 1'
-        until(lambda: counted in requests.get(f"http://{cluster.address(other, 1)}/metrics", **options).text)
+        headers["Content-Type"] = "application/x-ndjson"
+        lines = '{"op":"put","key":"slow","value":"v","w":"all"}\n' * 2
+        batch = requests.post(f"http://{cluster.address(other)}/kv/default/_batch?deadline=500ms", lines, **options)
+        assert batch.status_code == 200, batch.text
+        counted = {f'torc_bucket_errors_total{{bucket="default",kind="{kind}"}} 1' for kind in ("abandoned", "server")}
+        metrics = f"http://{cluster.address(other, 1)}/metrics"
+        until(lambda: counted <= set(requests.get(metrics, **options).text.splitlines()))
         cluster.processes[paused].send_signal(signal.SIGCONT)
         until(lambda: any("client left" in span.status.message for span in cluster.spans("4" * 32)))
+        until(lambda: any("a line failed with 50" in span.status.message for span in cluster.spans("4" * 32)))
         for name in NAMES:
             cluster.wait_for_peers(name)
 

@@ -91,6 +91,7 @@ async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Re
         listing.has_deadline,
     );
     let reverse = scan.op.range.reverse;
+    let mut has_begun = false;
     let mut step = async move || {
         let bucket = &stream.bucket;
         scan.op.limit = left.min(LIMIT_DEFAULT);
@@ -102,12 +103,16 @@ async fn streamed(call: &Call<'_>, listing: &Listing, mut scan: ScanQuery) -> Re
             Ok::<_, KeyError>((page, lines))
         };
         let (page, mut lines) = rendered.await.map_err(|error| {
-            let position = scan.op.range.position();
+            let (problem, position) = (Refused::from(error), scan.op.range.position());
+            if has_begun {
+                stream.record_line(problem.status.as_u16());
+            }
             (
-                Refused::from(error),
+                problem,
                 position.map(|it| cursor_text(bucket, reverse, &it)),
             )
         })?;
+        has_begun = true;
         left -= page.items.len();
         if let Some(position) = &page.next {
             scan.op.range.advance(position);

@@ -138,6 +138,7 @@ fn lines(
                 Ok(None) => return None,
                 Err(error) => {
                     let (error, cursor) = (Refused::from(error), scan.reached().map(text));
+                    stream.record_line(error.status.as_u16());
                     let line = json!({ "error": error.to_json(), "cursor": cursor });
                     return Some((format!("{line}\n").into(), None));
                 }

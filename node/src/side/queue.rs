@@ -398,7 +398,7 @@ impl Queue {
 
     /// Polls the queue depths until the connection is lost.
     async fn watch(&self, link: &Link) {
-        let mut probe = broker::AlarmProbe::default();
+        let mut probe = Some(broker::AlarmProbe::default());
         loop {
             let poll = async {
                 let counts = broker::counts(&link.channel).await?;
@@ -406,7 +406,13 @@ impl Queue {
                 self.waiting.store(counts.waiting, Ordering::Relaxed);
                 self.dead.store(counts.dead, Ordering::Relaxed);
                 *self.workers.lock() = Some(counts.workers);
-                probe.send(&link.connection).await
+                // A user who only publishes changes may lack the permission. The next poll finds a lost connection.
+                if let Some(it) = &mut probe
+                    && it.send(&link.connection).await.is_err()
+                {
+                    probe = None;
+                }
+                Ok::<_, lapin::Error>(())
             };
             match timeout(TIMEOUT, poll).await {
                 Ok(Ok(())) => {}

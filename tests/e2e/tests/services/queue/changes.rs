@@ -281,3 +281,23 @@ fn assert_leaver_publishes_and_exits(leaver: &mut Node, feed: &EventLog) {
     let status = leaver.wait_exit(WAIT_MAX);
     assert!(status.success(), "{status}: {}", leaver.log_end());
 }
+
+#[test]
+fn changes_need_no_permission_to_queue_writes() {
+    if torc_e2e::lacks(&["rabbitmq-server"]) {
+        return;
+    }
+    let rabbit = Rabbit::start(1);
+    let mut cluster = start(&rabbit, 1, "");
+    let feed = listen(rabbit.addresses()[0], "default.#");
+    let node = &mut cluster.nodes[0];
+    node.stop();
+    rabbit.control(0, "set_permissions guest .* ^torc.changes$ .*");
+    node.start(&Formation::Known);
+    wait_connected(node);
+    node.put("/kv/default/k", "v");
+    wait::until("the write's event", WAIT_MAX, || {
+        feed.events("k").pop().ok_or("none")
+    });
+    assert!(!node.log().contains("queue connection lost"));
+}

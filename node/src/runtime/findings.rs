@@ -273,8 +273,8 @@ fn majority_lost(found: &mut Findings<'_>, state: &State, config: &Config, id: N
         found.problem(
             "majority-lost",
             format!(
-                "{node} cannot reach a majority: start the missing \
-            members (with --join if addresses have changed), or, if they are permanently \
+                "{node} cannot reach a majority. Ask another member first, because this one may be \
+            cut off. Otherwise start the missing members (with --join if addresses have changed), or, if they are permanently \
             lost, run `torc ring recover --keep NODE[,NODE...] --unsafe`."
             ),
         );

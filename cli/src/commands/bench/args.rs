@@ -294,7 +294,7 @@ pub(crate) struct CompareArgs {
     #[arg(long, value_name = "NAME[=ADDRESS,...]", required = true)]
     pub(crate) target: Vec<TargetSpec>,
     /// Durability that the torc nodes run with: fsync, interval or os. It only labels the report
-    #[arg(long, value_name = "WHEN", value_parser = DURABILITIES, hide_possible_values = true)]
+    #[arg(long, value_name = "WHEN", ignore_case = true, value_parser = DURABILITIES, hide_possible_values = true)]
     pub(crate) durability: Option<String>,
     #[command(flatten)]
     pub(crate) workload: WorkloadArgs,

@@ -161,7 +161,7 @@ pub(crate) struct ScenarioArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=3600))]
     pub(crate) pause: u64,
     /// When a write counts as durable: fsync, interval or os
-    #[arg(long, value_name = "WHEN", default_value = "fsync", value_parser = DURABILITIES)]
+    #[arg(long, value_name = "WHEN", default_value = "fsync", ignore_case = true, value_parser = DURABILITIES)]
     pub(crate) durability: String,
     /// First data port, as in `torc demo`
     #[arg(long, value_name = "PORT", default_value_t = 8081, value_parser = clap::value_parser!(u16).range(2000..=60000))]

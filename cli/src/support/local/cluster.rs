@@ -62,6 +62,7 @@ impl Cluster {
         durability: &str,
         keep: Option<&str>,
     ) -> anyhow::Result<Self> {
+        let durability = &*durability.to_ascii_lowercase();
         if !DURABILITIES.contains(&durability) {
             bail!(Usage(format!(
                 "invalid --durability `{durability}`; expected fsync, interval or os"

@@ -138,10 +138,13 @@ impl Client<'_> {
             let read = self
                 .workload
                 .key(self.rng.random_range(0..self.workload.records));
-            let written = format!(
-                "{KEY_PREFIX}sample{}",
-                self.rng.random_range(0..WRITTEN_KEYS)
-            );
+            let number = self.rng.random_range(0..WRITTEN_KEYS);
+            // The token may allow only the names of plain records.
+            let written = if self.workload.plain_keys {
+                self.workload.key(self.workload.records + u64::from(number))
+            } else {
+                format!("{KEY_PREFIX}sample{number}")
+            };
             let value = self.values.borrow_mut().value();
             let requests = [
                 StoreRequest::Get { key: &read },

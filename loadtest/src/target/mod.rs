@@ -225,6 +225,19 @@ impl Target {
         })
     }
 
+    /// Returns whether the token may not read the workload's records.
+    ///
+    /// # Errors
+    /// When an address is invalid.
+    pub async fn forbids(&self, workload: &Workload) -> Result<bool, Error> {
+        let (mut connection, key) = (Connector::new(self)?.connection(0), workload.key(0));
+        let read = connection.perform(StoreRequest::Get { key: &key }).await;
+        Ok(matches!(
+            read,
+            Err(Failure::Status(403) | Failure::Rejected(403))
+        ))
+    }
+
     /// Returns whether any of the workload's first records can be read.
     ///
     /// # Errors

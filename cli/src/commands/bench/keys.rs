@@ -12,17 +12,28 @@ use super::args::CleanArgs;
 use crate::support::progress::Progress;
 use crate::support::{output, transfer};
 
-/// Returns the workload for `--no-load`. It has plain keys if only those exist, as after a load by an older release.
-pub(super) async fn find_loaded(
+/// Returns the workload with plain keys if the token allows only those, or if `--no-load` finds only those. Older
+/// releases had no others.
+pub(super) async fn choose_names(
     target: &Target,
     workload: &Arc<Workload>,
+    no_load: bool,
 ) -> anyhow::Result<Arc<Workload>> {
     let uses_records = !workload.mix.has_only(Kind::Transfer) && !workload.mix.has_only(Kind::Incr);
-    if uses_records && !workload.plain_keys && !target.has_records(workload).await? {
-        let plain = Workload {
-            plain_keys: true,
-            ..(**workload).clone()
-        };
+    if !uses_records || workload.plain_keys {
+        return Ok(Arc::clone(workload));
+    }
+    let plain = Workload {
+        plain_keys: true,
+        ..(**workload).clone()
+    };
+    if target.forbids(workload).await? && !target.forbids(&plain).await? {
+        output::note(format!(
+            "the token does not allow the prefix `{KEY_PREFIX}`; using --plain-keys"
+        ));
+        return Ok(Arc::new(plain));
+    }
+    if no_load && !target.has_records(workload).await? {
         if target.has_records(&plain).await? {
             output::note("--no-load: using the records without a prefix, as with --plain-keys");
             return Ok(Arc::new(plain));

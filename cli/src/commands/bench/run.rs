@@ -191,11 +191,7 @@ pub(crate) async fn probe(
     drive: &DriveArgs,
 ) -> anyhow::Result<Arc<Workload>> {
     target.probe(drive.allow_remote).await?;
-    let workload = if no_load {
-        keys::find_loaded(target, workload).await?
-    } else {
-        Arc::clone(workload)
-    };
+    let workload = keys::choose_names(target, workload, no_load).await?;
     target.probe_server(&workload).await;
     if target.server.version.as_deref().is_some_and(is_light_build) {
         static WARNING: Once = Once::new();

@@ -159,6 +159,13 @@ class TestTraces:
             response = cluster.http("a", method, f"/kv/default/{target}", secret)
             assert (response.status_code, response.headers.get("X-Torc-Trace")) == (status, None)
 
+    def test_a_benchmark_uses_the_names_that_its_token_allows(self, cluster):
+        run = f"torc bench run --node {cluster.address('a')} --records 5 -c 1 --warm-up 0s --operations 5 --output json"
+        for name, prefix in [("plain", "user"), ("bench", "~torc-bench:")]:
+            token = cluster.site.run(f"torc token create {name} --role write --bucket default --prefix '{prefix}'")
+            result = json.loads(cluster.site.run(f"TORC_TOKEN={token} {run}"))
+            assert (result["operations"], result["errors"], result["missing"]) == (5, 0, 0)
+
     def test_the_other_conflict_modes(self, cluster):
         cluster.site.run("torc bucket create s --conflict siblings; torc bucket create l --conflict linearizable")
         until(lambda: all(cluster.http(name, "GET", "/kv/l").ok for name in NAMES))

@@ -7,10 +7,12 @@ use serde::Serialize;
 
 /// The minimum number of turns that can show a difference.
 pub(crate) const TURNS_MIN: usize = 3;
+/// With fewer turns, winning them all is often luck, so the spreads must not overlap either.
+const TURNS_FOR_SIGN_TEST: usize = 5;
 /// The minimum ratio of two medians that counts as a difference.
 const MARGIN: f64 = 1.05;
 /// Explains [`Spread::is_tied_with`] in reports.
-pub(crate) const TIE_RULE: &str = "≈ is a tie between neighbours: their difference is under 5 %, or within the spread (it did not hold in every turn).";
+pub(crate) const TIE_RULE: &str = "≈ is a tie between neighbours: their difference is under 5 %, or within the spread of their turns.";
 
 /// One figure over all turns.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -46,6 +48,7 @@ impl Spread {
     fn is_clearly_below(&self, other: &Self) -> bool {
         let mut pairs = self.turns.iter().zip(&other.turns);
         pairs.len() >= TURNS_MIN
+            && (pairs.len() >= TURNS_FOR_SIGN_TEST || self.max < other.min)
             && self.median * MARGIN < other.median
             && pairs.all(|(own, other)| own < other)
     }
@@ -58,11 +61,13 @@ mod tests {
     #[test]
     fn only_a_consistent_difference_breaks_a_tie() {
         let spread = |turns: &[f64]| Spread::of(turns.to_vec()).expect("turns");
-        let drifting = spread(&[10.0, 30.0, 20.0]);
+        let drifting = spread(&[10.0, 30.0, 20.0, 20.0, 20.0]);
         for (turns, is_tied) in [
-            (&[12.0, 35.0, 24.0][..], false),
-            (&[12.0, 29.0, 24.0], true),
-            (&[10.1, 30.1, 20.1], true),
+            (&[12.0, 35.0, 24.0, 24.0, 24.0][..], false),
+            (&[12.0, 29.0, 24.0, 24.0, 24.0], true),
+            (&[10.1, 30.1, 20.1, 20.1, 20.1], true),
+            (&[12.0, 35.0, 24.0], true),
+            (&[31.0, 35.0, 33.0], false),
             (&[90.0, 90.0], true),
         ] {
             assert_eq!(drifting.is_tied_with(&spread(turns)), is_tied, "{turns:?}");

@@ -170,7 +170,7 @@ pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String>
         );
         svg.line(&format!("{class} leader"), (x, y), (label_x, y - 18.0));
         svg.dot(class, (x, y));
-        for (line, word) in one.setting().rsplit(' ').enumerate() {
+        for (line, word) in one.label().rsplit(' ').enumerate() {
             svg.text(class, (label_x, y - 22.0 - line as f64 * LINE_HEIGHT), word);
         }
     }

@@ -134,6 +134,11 @@ impl Combination {
         format!("r={} w={}{}", self.r, self.w, self.cache_label())
     }
 
+    /// Returns its name in pictures, whose latencies cover only the requests that succeeded.
+    pub(super) fn label(&self) -> String {
+        self.setting() + if self.is_ranked() { "" } else { " (errors)" }
+    }
+
     fn cache_label(&self) -> &'static str {
         if self.cached { " (cache)" } else { "" }
     }

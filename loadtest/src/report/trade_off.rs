@@ -239,7 +239,7 @@ fn availability(sampled: &Sampled) -> Cell {
         (0, 100) => Cell::new("writes only".to_owned(), "partial"),
         (0, 0) => Cell::new("fails".to_owned(), "fails"),
         (reads, writes) => Cell::new(
-            format!("{reads} % of reads, {writes} % of writes"),
+            format!("about {reads} % of reads, {writes} % of writes"),
             "partial",
         ),
     }
@@ -278,7 +278,7 @@ pub(super) fn html_table(group: &[Combination]) -> String {
         let _ = write!(
             html,
             "\n<tr><td><b>{}</b>{tie}<td>{}",
-            one.setting(),
+            one.label(),
             replicas(one)
         );
         for (_, cell) in &columns {
@@ -348,6 +348,7 @@ mod tests {
         (totals.operations, totals.errors) = (100, 2);
         let ranking = Ranking::of(&failing, Figure::Throughput).expect("a ranking");
         assert!(ranking.to_string().ends_with(": [r=2 w=1] > [r=3 w=1]"));
+        assert!(html_table(&failing).contains("r=1 w=1 (errors)"));
         let once = [combination(1, &[9.0]), combination(2, &[1.0])];
         assert!(Ranking::of(&once, Figure::Throughput).is_none());
     }

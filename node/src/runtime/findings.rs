@@ -246,7 +246,7 @@ fn queue(found: &mut Findings<'_>, faults: &[QueueFault]) {
             QueueFault::Unreachable => ("queue-unreachable", format!("{node} reaches no queue broker and refuses asynchronous writes: check the brokers and its `queue` settings.")),
             QueueFault::Blocked => ("queue-blocked", "A queue broker has a memory or disk alarm, so asynchronous writes are refused: see `rabbitmq-diagnostics alarms`.".to_owned()),
             QueueFault::Full => ("queue-full", "The write queue is full, so asynchronous writes are refused: start more workers, or raise `queue.length`.".to_owned()),
-            QueueFault::Stalled => ("queue-stalled", "The write queue has no worker, so accepted writes are not applied: start `torc worker`.".to_owned()),
+            QueueFault::Stalled => ("queue-stalled", "The write queue has no worker, so accepted writes are not applied: start `torc worker`, or read the log of a running one.".to_owned()),
             QueueFault::NoWorker => ("queue-no-worker", "The write queue has no worker: start `torc worker` before sending asynchronous writes.".to_owned()),
             QueueFault::DeadLetters => ("queue-dead-letters", "The write queue has dead letters, which are accepted writes that failed: see the workers' logs, fix the cause, and run `torc worker --redrive`.".to_owned()),
         };

@@ -83,6 +83,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct WorkerStats {
     connected: AtomicBool,
     stopping: AtomicBool,
+    reaches_no_node: AtomicBool,
     in_work: AtomicUsize,
     depth: AtomicU64,
     dead: AtomicU64,
@@ -178,13 +179,19 @@ impl Worker {
                     (pause, told) = (RECONNECT.0, false);
                     let broker = brokers.last().to_owned();
                     match self.consume(&connection, &channel, prefetch).await {
-                        Ok(()) => return,
+                        Ok(()) if *stopping.borrow() => return,
+                        Ok(()) => {}
                         Err(error) => warn!(broker, %error, "broker connection lost"),
                     }
                     self.stats.connected.store(false, Ordering::Relaxed);
                     // The broker redelivers the messages that were in flight.
                     self.stats.in_work.store(0, Ordering::Relaxed);
                     brokers.skip();
+                    drop((channel, connection));
+                    tokio::select! {
+                        _ = stopping.wait_for(|stop| *stop) => {}
+                        () = self.wait_for_a_node() => {}
+                    }
                 }
                 Err(error) if !std::mem::replace(&mut told, true) => {
                     warn!(%error, "no broker reachable yet");
@@ -196,7 +203,19 @@ impl Worker {
         }
     }
 
-    /// Consumes messages until the connection is lost (an error) or the worker stops.
+    /// Meanwhile other workers get the messages, and the nodes do not count this one.
+    async fn wait_for_a_node(&self) {
+        while self.nodes.are_unreachable() {
+            if !self.stats.reaches_no_node.swap(true, Ordering::Relaxed) {
+                warn!("no node responds or accepts the token; not consuming until one does");
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.nodes.probe().await;
+        }
+        self.stats.reaches_no_node.store(false, Ordering::Relaxed);
+    }
+
+    /// Consumes messages until the connection is lost (an error), no node is reachable, or the worker stops.
     async fn consume(
         self: &Arc<Self>,
         connection: &Connection,
@@ -226,7 +245,7 @@ impl Worker {
         let mut stopping = self.stopping.clone();
         let mut work = JoinSet::new();
         let mut poll = tokio::time::interval(POLL_INTERVAL);
-        loop {
+        while !self.nodes.are_unreachable() {
             // At most `prefetch` from each queue: the broker sends no more before one is acknowledged.
             let delivered = tokio::select! {
                 _ = stopping.wait_for(|stop| *stop) => break,

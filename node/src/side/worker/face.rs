@@ -13,6 +13,8 @@ impl Face for WorkerStats {
     fn ready(&self) -> Result<(), String> {
         if self.stopping.load(Ordering::Relaxed) {
             Err("the worker is shutting down".to_owned())
+        } else if self.reaches_no_node.load(Ordering::Relaxed) {
+            Err("no node responds or accepts the token".to_owned())
         } else if self.connected.load(Ordering::Relaxed) {
             Ok(())
         } else {
@@ -24,7 +26,7 @@ impl Face for WorkerStats {
         let queue = if self.connected.load(Ordering::Relaxed) {
             json!({"status": "ok", "depth": self.depth.load(Ordering::Relaxed), "dead": self.dead.load(Ordering::Relaxed)})
         } else {
-            json!({"status": "down", "reason": "no broker is connected"})
+            json!({"status": "down", "reason": self.ready().err()})
         };
         let status = if self.ready().is_ok() { "ok" } else { "down" };
         json!({"status": status, "components": {"queue": queue}})

@@ -11,6 +11,7 @@ use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use torc_client::Credentials;
 
@@ -24,6 +25,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(1);
 /// Shorter than the nodes' idle timeout, so that the worker is the one to close an idle connection.
 const IDLE_MAX: Duration = Duration::from_secs(5);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// The nodes count as unreachable once all requests have failed for this long.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// The result of sending a message to the nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +55,8 @@ pub(super) struct Nodes {
     warnings: LogRateLimiter,
     started: Instant,
     next: AtomicUsize,
+    /// Since when requests have got no response, or only a rejection of the token.
+    failing_since: Mutex<Option<Instant>>,
 }
 
 impl Nodes {
@@ -77,7 +82,24 @@ impl Nodes {
             warnings: LogRateLimiter::new(1),
             started: Instant::now(),
             next: AtomicUsize::new(0),
+            failing_since: Mutex::default(),
         }
+    }
+
+    pub(super) fn are_unreachable(&self) -> bool {
+        self.failing_since
+            .lock()
+            .is_some_and(|it| it.elapsed() >= UNREACHABLE_AFTER)
+    }
+
+    /// Updates [`Self::are_unreachable`] with an empty message, which no node stores.
+    pub(super) async fn probe(&self) {
+        self.store(&Bytes::new()).await;
+    }
+
+    fn record_contact(&self, is_reached: bool) {
+        let mut since = self.failing_since.lock();
+        *since = (!is_reached).then(|| since.unwrap_or_else(Instant::now));
     }
 
     pub(super) async fn store(&self, message: &Bytes) -> Answer {
@@ -150,10 +172,9 @@ impl Nodes {
                 .headers_mut()
                 .insert(http::header::AUTHORIZATION, token.clone());
         }
-        let response = self
-            .client
-            .request(request)
-            .await
+        let response = self.client.request(request).await;
+        self.record_contact(response.as_ref().is_ok_and(|it| it.status() != 401));
+        let response = response
             .inspect_err(|error| self.warn(address, &format!("{error:?}")))
             .ok()?;
         let status = response.status();

@@ -240,7 +240,32 @@ fn queue_enforces_its_limits() {
     for length in [4 * DECLARED_LENGTH, DECLARED_LENGTH / 2] {
         new_length_applies_to_the_existing_queue(&rabbit, length as usize);
     }
+    worker_does_not_count_while_it_reaches_no_node(&rabbit);
     oversized::oversized_write_gets_413_and_fails_no_other_write(&rabbit);
+}
+
+fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit) {
+    let config = config(rabbit, "");
+    let mut cluster = Cluster::start(1, Options::with_broker(&config));
+    let later = ports::free();
+    let mut worker = Worker::start(cluster.folder(), &config, &[later], &[]);
+    let node = &mut cluster.nodes[0];
+    wait_connected(node);
+    let write = enqueue(node, "/kv/default/k");
+    wait::slowly_until("the worker to leave the queue", WAIT_MAX, || {
+        let health = http::send(worker.http, &Request::get("/health"), REQUEST_MAX);
+        let health = health.expect("a response").text();
+        health
+            .contains("no node responds")
+            .then_some(())
+            .ok_or(health)
+    });
+    node.wait_command("status", "no worker, so accepted writes are not applied");
+    node.stop();
+    node.http = later;
+    node.start(&torc_e2e::cluster::Formation::Known);
+    wait_state(node, &write, "applied");
+    worker.service.stop();
 }
 
 fn expired_write_fails_and_is_dead_lettered(rabbit: &Rabbit) {

@@ -214,10 +214,18 @@ impl SweepResult {
         let cached = "Settings marked (cache) measure the Redis cache, not the replicas. To bypass it, upgrade the nodes \
                       and load without --plain-keys.";
         let is_cached = self.combinations.iter().any(|it| it.cached);
-        [self.stopped.then_some(stopped), is_cached.then_some(cached)]
-            .into_iter()
-            .flatten()
-            .collect()
+        let unprobed = "Stale reads are unknown for some settings, because all their probes failed. Probes need a quorum, and a \
+                        token that may write keys with the prefix ~torc-bench:.";
+        let lacks_probes = |it: &Combination| it.staleness.is_some() && it.probed().is_none();
+        let is_unprobed = self.combinations.iter().any(lacks_probes);
+        [
+            self.stopped.then_some(stopped),
+            is_cached.then_some(cached),
+            is_unprobed.then_some(unprobed),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
     }
 
     /// Returns a summary in sentences.
@@ -242,7 +250,7 @@ impl SweepResult {
             });
         }
         let worst = probed(false).max_by(|(_, a), (_, b)| a.probability.total_cmp(&b.probability));
-        if let Some((combination, staleness)) = worst {
+        if let Some((combination, staleness)) = worst.filter(|(_, it)| it.misses > 0) {
             lines.push(format!(
                 "Highest stale read rate: {} with {:.4} % of reads; maximum staleness at least {:.2} ms.",
                 combination.name(),
@@ -294,7 +302,7 @@ fn row(combination: &Combination) -> Vec<String> {
     row.push(number(spread.median));
     row.push(format!("{}-{}", number(spread.min), number(spread.max)));
     row.extend(latency_cells(totals));
-    match &combination.staleness {
+    match combination.probed() {
         Some(staleness) => row.extend([
             number(staleness.misses as f64),
             number(staleness.probes as f64),
@@ -409,6 +417,15 @@ mod tests {
                 .page(&Environment::capture("1"))
                 .contains("No stale reads were observed")
         );
+    }
+
+    #[test]
+    fn failed_probes_are_not_reported_as_fresh_reads() {
+        let mut sweep = sweep(vec![combination(1, 1, 0)]);
+        sweep.combinations[0].staleness = Some(Staleness::default());
+        assert_eq!(sweep.rows()[0][11..14], ["-"; 3]);
+        let page = sweep.page(&Environment::capture("1"));
+        assert!(page.contains("Stale reads are unknown") && !page.contains("No stale reads"));
     }
 
     #[test]

@@ -100,7 +100,7 @@ impl SweepResult {
 
     fn staleness_section(&self, page: &mut Page) {
         let combinations = self.combinations.iter();
-        let mut measured = combinations.filter_map(|one| one.staleness.as_ref());
+        let mut measured = combinations.filter_map(Combination::probed);
         let Some(first) = measured.next() else {
             return;
         };
@@ -152,7 +152,7 @@ impl SweepResult {
             "MAX VERSIONS BEHIND",
         ];
         let rows = self.combinations.iter().filter_map(|combination| {
-            let staleness = combination.staleness.as_ref()?;
+            let staleness = combination.probed()?;
             Some(vec![
                 combination.name(),
                 number(staleness.probes as f64),

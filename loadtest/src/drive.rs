@@ -609,7 +609,8 @@ impl WorkerState<'_> {
                 if result.is_ok() {
                     break;
                 }
-                if attempt == LOAD_ATTEMPTS || self.shared.progress.is_stopped() {
+                let is_denied = result.is_err_and(Failure::is_denial);
+                if is_denied || attempt == LOAD_ATTEMPTS || self.shared.progress.is_stopped() {
                     self.shared.failed.fetch_add(1, Ordering::Relaxed);
                     break;
                 }

@@ -135,16 +135,17 @@ impl Client<'_> {
             .collect();
         loop {
             round.shuffle(&mut self.rng);
-            let read = self
-                .workload
-                .key(self.rng.random_range(0..self.workload.records));
-            let number = self.rng.random_range(0..WRITTEN_KEYS);
-            // The token may allow only the names of plain records.
-            let written = if self.workload.plain_keys {
-                self.workload.key(self.workload.records + u64::from(number))
+            let (workload, rng) = (self.workload, &mut self.rng);
+            let (read, written) = if workload.plain_keys {
+                // The token may allow only the records, so half of them take the writes.
+                let half = workload.records / 2;
+                let written = workload.key(rng.random_range(half..workload.records));
+                (rng.random_range(0..half.max(1)), written)
             } else {
-                format!("{KEY_PREFIX}sample{number}")
+                let written = format!("{KEY_PREFIX}sample{}", rng.random_range(0..WRITTEN_KEYS));
+                (rng.random_range(0..workload.records), written)
             };
+            let read = workload.key(read);
             let value = self.values.borrow_mut().value();
             let requests = [
                 StoreRequest::Get { key: &read },

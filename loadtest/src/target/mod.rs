@@ -526,6 +526,12 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns whether the token is invalid or lacks a permission.
+    #[must_use]
+    pub const fn is_denial(self) -> bool {
+        matches!(self, Self::Status(401 | 403) | Self::Rejected(401 | 403))
+    }
+
     /// Classifies an HTTP error response as torc's client does: by its `outcome`, or else by its status.
     fn of_response(status: u16, body: &[u8]) -> Self {
         Self::of_problem(&Problem {

@@ -76,9 +76,16 @@ pub(super) async fn clean(args: &CleanArgs) -> anyhow::Result<ExitCode> {
     let client = transfer::client(&args.data.node, args.data.deadline)?;
     let bucket = &args.data.bucket;
     let failed = || format!("cannot delete all benchmark keys from bucket `{bucket}`");
-    let mut deleted = delete(&client, bucket, KEY_PREFIX, |_| true)
-        .await
-        .with_context(failed)?;
+    let is_forbidden = |error: &anyhow::Error| matches!(error.downcast_ref(), Some(torc_client::Error::Refused { problem, .. }) if problem.status == 403);
+    let mut deleted = match delete(&client, bucket, KEY_PREFIX, |_| true).await {
+        Err(error) if args.plain_keys && is_forbidden(&error) => {
+            output::note(format!(
+                "the token does not allow the prefix `{KEY_PREFIX}`; any such keys stay"
+            ));
+            0
+        }
+        result => result.with_context(failed)?,
+    };
     if args.plain_keys {
         let plain = PlainKeys::new(args.records);
         deleted += delete(&client, bucket, PlainKeys::PREFIX, |key| {

@@ -52,10 +52,15 @@ pub(crate) async fn run(args: &RunArgs, environment: &Environment) -> anyhow::Re
     Ok(ExitCode::SUCCESS)
 }
 
-/// Fails if there were operations and all of them failed. The most common failure decides the exit code.
+/// Fails if all operations failed, or the token did not allow some. The most common failure decides the exit code.
 pub(super) fn require_a_success(totals: &Totals) -> anyhow::Result<()> {
     let most_common = totals.failures.iter().max_by_key(|(_, count)| **count);
     let Some((&failure, count)) = most_common.filter(|_| totals.errors == totals.operations) else {
+        if let Some((failure, count)) = totals.failures.iter().find(|(it, _)| it.is_denial()) {
+            bail!(
+                "the token does not allow this workload; {count} operations failed with: {failure}"
+            );
+        }
         return Ok(());
     };
     let total = totals.operations;

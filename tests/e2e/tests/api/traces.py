@@ -161,10 +161,15 @@ class TestTraces:
 
     def test_a_benchmark_uses_the_names_that_its_token_allows(self, cluster):
         run = f"torc bench run --node {cluster.address('a')} --records 5 -c 1 --warm-up 0s --operations 5 --output json"
+        reader = cluster.site.run("torc token create reader --role read")
         for name, prefix in [("plain", "user"), ("bench", "~torc-bench:")]:
             token = cluster.site.run(f"torc token create {name} --role write --bucket default --prefix '{prefix}'")
             result = json.loads(cluster.site.run(f"TORC_TOKEN={token} {run}"))
             assert (result["operations"], result["errors"], result["missing"]) == (5, 0, 0)
+            denied = f"TORC_TOKEN={reader} {run.replace('operations 5', 'operations 50')} --no-load"
+            assert "does not allow this workload" in cluster.site.run(denied, 1)
+            clean = f"torc bench clean --node {cluster.address('a')}" + " --plain-keys --records 5" * (name == "plain")
+            assert cluster.site.run(f"TORC_TOKEN={token} {clean}").startswith("deleted 5 ")
 
     def test_the_other_conflict_modes(self, cluster):
         cluster.site.run("torc bucket create s --conflict siblings; torc bucket create l --conflict linearizable")

@@ -180,3 +180,20 @@ fn read_timeout_follows_the_deadline() {
         proxy.stop();
     }
 }
+
+#[test]
+fn dead_nodes_do_not_hide_the_503_of_a_live_one() {
+    if torc_e2e::lacks(&["nginx"]) {
+        return;
+    }
+    let live = FakeNode::start(Behaviour::Refuses).address;
+    let proxy = Proxy::start("nginx.conf", &[live, ports::free(), ports::free()]);
+    for target in ["/kv/default/k", "/kv/default/k?deadline=10s"].repeat(6) {
+        let response = proxy.ask(&Request::get(target));
+        assert_eq!(
+            (response.status, response.text()),
+            (503, live.port().to_string())
+        );
+    }
+    proxy.stop();
+}

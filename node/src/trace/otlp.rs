@@ -206,6 +206,11 @@ impl RequestSpan {
         }
     }
 
+    /// Keeps the span from being an error if it ends without a response.
+    pub(crate) fn allow_leaving(&self) {
+        self.status.get_or_init(StatusCode::default);
+    }
+
     pub(crate) fn on_failed_line(&self, status: u16) {
         self.span
             .set_attribute("torc.line_status", i64::from(status));

@@ -137,6 +137,15 @@ impl Op {
 
     fn step(&self, start: u64, number: usize, name: impl Fn(NodeId) -> String) -> TraceStep {
         let (call, response) = self.calls[number];
+        // One response serves all copies of a request that was sent again.
+        let response = response.or_else(|| {
+            let key = |it: Call| (it.action, it.node, it.target);
+            let copies = self.calls[..number]
+                .iter()
+                .filter(|it| key(it.0) == key(call));
+            let (end, _) = copies.filter_map(|it| it.1).find(|(end, _)| *end > start)?;
+            Some((end, CallResult::Done("sent again", None)))
+        });
         let (result, version, failed) = match response.map(|(_, result)| result) {
             None => ("no response", None, false),
             Some(CallResult::State(None)) => ("absent", None, false),
@@ -192,4 +201,35 @@ fn moment(at: u64, action: &str, result: &str, failed: bool) -> TraceStep {
 /// Returns the start of the version's ETag. The rest is a hash of the value, which a trace must not reveal.
 fn version_text(version: Version) -> String {
     format!("{:016x}-{:016x}", version.hlc.0, version.node.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_resend_lacks_a_response_only_if_its_node_stayed_silent() {
+        let mut timeline = Timeline::default();
+        let op = timeline.begin_op().expect("room");
+        for (now, node) in [(1, 1), (1, 2), (5, 1), (5, 2)] {
+            let call = Call {
+                action: Action::Write,
+                node: NodeId(node),
+                target: None,
+                is_hedge: false,
+            };
+            timeline.on_event(now, op, TraceEvent::Called(call));
+        }
+        timeline.on_event(
+            9,
+            op,
+            TraceEvent::Responded(0, CallResult::Done("stored", None)),
+        );
+        let steps = timeline.render(|_| String::new()).steps;
+        let results: Vec<_> = steps.iter().map(|it| it.result.as_str()).collect();
+        assert_eq!(
+            results,
+            ["stored", "no response", "sent again", "no response"]
+        );
+    }
 }

@@ -94,6 +94,9 @@ impl Drop for Guard {
         if !*self.is_counted.get_mut() && self.slot.is_held() && !self.slot.is_watch() {
             self.keys().record_abandoned();
         }
+        if let Some(span) = self.span.get().filter(|_| self.slot.is_watch()) {
+            span.allow_leaving();
+        }
         if let Some(status @ 1..) = self.line_error.get().map(|it| it.load(Ordering::Relaxed)) {
             self.keys().record_failed_line(status);
             if let Some(span) = self.span.get() {

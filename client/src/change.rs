@@ -240,16 +240,17 @@ impl ChangeView {
         })
     }
 
-    /// Estimates the remaining seconds from the rate so far. Returns `None` if there is too little data.
+    /// Estimates the remaining seconds from the slowest node's rate so far. Returns `None` if there is too little data.
     #[must_use]
     pub fn seconds_left(&self) -> Option<u64> {
-        let progress = self.progress();
-        let elapsed = self.running_seconds?;
-        let can_estimate = elapsed >= ESTIMATE_AFTER_SECONDS
-            && progress.done > 0
-            && progress.done < progress.total;
-        let remaining = || elapsed * (progress.total - progress.done) as f64 / progress.done as f64;
-        can_estimate.then(|| remaining().ceil() as u64)
+        let elapsed = self
+            .running_seconds
+            .filter(|it| *it >= ESTIMATE_AFTER_SECONDS)?;
+        let reported = self.nodes.iter().filter_map(|node| node.progress);
+        let unfinished = reported.filter(|it| it.done < it.total);
+        let seconds = unfinished.map(|it| elapsed * (it.total - it.done) as f64 / it.done as f64);
+        let longest = seconds.reduce(f64::max).filter(|it| it.is_finite())?;
+        Some(longest.ceil() as u64)
     }
 }
 

@@ -113,7 +113,7 @@ function showForm() {
 function progress({ phase, done, total, bytes, seconds_left: left, waits_for: waits }) {
   const eta = left === null ? "no estimate yet" : `about ${duration(left)} left`;
   return [make("progress", { max: total || 1, value: done, ariaLabel: "Progress" }),
-    make("p", {}, make("b", {}, `${phase}: `), `${number(done)} of ${plural(total, "bucket partition")}, ${size(bytes)} transferred, ${eta}.`,
+    make("p", {}, make("b", {}, `${phase}: `), `${number(done)} of ${plural(total, "bucket partition")} copied or compared, ${size(bytes)} transferred, ${eta}.`,
       waits.length > 0 && ` Waiting for ${waits.join(", ")}.`)];
 }
 

@@ -152,10 +152,10 @@ groups:
 
       - alert: TorcHintsDropped
         # A reason has no series before its first drop, so `increase` does not see the first ones.
-        # `region` is expected whenever another region falls behind.
+        # `region` and `residency` are expected whenever another region falls behind.
         expr: >-
-          sum by (job, reason) (increase(torc_hints_dropped_total{reason!="region"}[10m]) > 0
-          or (torc_hints_dropped_total{reason!="region"} unless torc_hints_dropped_total offset 10m)) > 0
+          sum by (job, reason) (increase(torc_hints_dropped_total{reason!~"region|residency"}[10m]) > 0
+          or (torc_hints_dropped_total{reason!~"region|residency"} unless torc_hints_dropped_total offset 10m)) > 0
         labels: {severity: ticket}
         annotations:
           summary: "hints were dropped: {{ $labels.reason }}"

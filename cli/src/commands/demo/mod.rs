@@ -18,7 +18,7 @@ use self::args::{DemoArgs, DemoCommand};
 use crate::support::local::cluster::Cluster;
 use crate::support::local::control::{Action, ControlRequest, ControlSocket, PendingRequest};
 use crate::support::signals::StopSignals;
-use crate::support::{output, runtime};
+use crate::support::{connect, output, runtime};
 
 /// Name and conflict mode of the buckets of a new demo. `default` exists already, so it comes first: a node that
 /// has the others also has its change log.
@@ -33,6 +33,7 @@ const RESP_BUCKETS: &str = "atomic,default";
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) fn run(args: DemoArgs) -> anyhow::Result<ExitCode> {
+    connect::use_no_credentials();
     let runtime = runtime::build(&mut Builder::new_current_thread())?;
     let code = runtime.block_on(async {
         match args.command {

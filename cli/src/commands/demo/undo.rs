@@ -46,7 +46,6 @@ struct Verdict {
 }
 
 pub(super) async fn run(args: &UndoArgs) -> anyhow::Result<ExitCode> {
-    connect::use_no_credentials();
     let mut cluster = Cluster::plan(3, args.base_port, "fsync", None)?;
     let mut signals = StopSignals::new()?;
     cluster.start(&[(BUCKET, "lww")], &mut signals).await?;

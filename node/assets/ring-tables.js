@@ -50,6 +50,7 @@ export function ringNotices({ nodes, partitions }) {
       && notice("bad", `${session.cluster.seen_from.name} reaches no majority of the members. It may be the one that is cut off, and its ring may be outdated.`),
     down.length > 0 && notice(count(lacksMajority) ? "bad" : "warn", bold(`Down: ${names(down)}. `), `${some(hasDeadReplica)} lack a replica`,
       count(lacksMajority) ? `, and ${number(count(lacksMajority))} have no majority.` : "; all still have a majority.",
+      count(lacksMajority) > 0 && groups(nodes, ({ region }) => region).length > 1 && " A local quorum needs only a majority within one region.",
       down.some(({ hints }) => hints) && " Other nodes keep the missed writes as hints, and deliver them when the replica is back."),
     silent.length > 0 && notice("warn", bold(`Not responding: ${names(silent)}.`)),
     count(isMoving) > 0 && notice("", bold(`${some(isMoving)} are moving. `),

@@ -87,7 +87,7 @@ pub enum PublishError {
     #[error("no queue broker is reachable")]
     Away,
     /// The broker refused it: the queue is full, or the broker is out of memory or disk space.
-    #[error("the queue is full")]
+    #[error("the queue is full, or its broker is short of memory or disk space")]
     Full,
     /// It was sent and not confirmed: the broker may have it.
     #[error("the broker did not confirm the message in time")]

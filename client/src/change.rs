@@ -308,3 +308,26 @@ pub struct BucketWish {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sloppy: Option<bool>,
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn time_left_follows_the_slowest_node() {
+        let node = |done: u64| {
+            let progress = json!({"covered": false, "done": done, "total": 100, "bytes": 0});
+            json!({"id": "", "name": "", "role": "", "config_version": 1, "progress": progress})
+        };
+        for (done, expected) in [(10, Some(90)), (0, None), (100, None)] {
+            let view = json!({
+                "phase": "moving", "config_version": 1, "ring_version": 1, "running_seconds": 10.0,
+                "nodes": [node(100), node(100), node(done)], "waiting": [],
+            });
+            let view: ChangeView = serde_json::from_value(view).expect("a change");
+            assert_eq!(view.seconds_left(), expected);
+        }
+    }
+}

@@ -263,7 +263,7 @@ fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit) {
     node.wait_command("status", "no worker, so accepted writes are not applied");
     node.stop();
     node.http = later;
-    node.start(&torc_e2e::cluster::Formation::Known);
+    node.start(&Formation::Known);
     wait_state(node, &write, "applied");
     worker.service.stop();
 }

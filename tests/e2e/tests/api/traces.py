@@ -183,7 +183,8 @@ class TestTraces:
         assert steps(trace, "forward")[0]["node"] == replicas[0]
         assert set(results(trace, "accept")) == set(replicas)
         read = cluster.trace(replicas[0], "GET", "l/k", 200)
-        assert {step["version"] for step in read["steps"] if "version" in step} == {steps(trace, "forward")[0]["version"]}
+        versions = {step["version"] for step in read["steps"] if "version" in step}
+        assert versions == {steps(trace, "forward")[0]["version"]}
 
     def test_a_client_that_gives_up_and_a_failed_line_show_in_span_and_bucket(self, cluster):
         (paused, *_), other = cluster.placement("default/slow")

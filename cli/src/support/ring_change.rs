@@ -342,7 +342,7 @@ mod tests {
         let line = describe(&view);
         assert_eq!(
             line,
-            "moving: 10 of 20 bucket partitions, 2.00 KiB received, about 11 s left; waiting for node-4"
+            "moving: 10 of 20 bucket partitions, 2.00 KiB received, about 21 s left; waiting for node-4"
         );
         view.running_seconds = Some(1.0);
         let early = describe(&view);

@@ -125,7 +125,8 @@ impl Nodes {
                 continue;
             };
             match timeout(TIMEOUT, self.ask_one(address, target, message, id)).await {
-                Ok(Some(Answer::Unavailable) | None) | Err(_) => {}
+                Ok(Some(Answer::Unavailable) | None) => {}
+                Err(_) => self.record_contact(false),
                 Ok(Some(Answer::Blocked)) => failure = Answer::Blocked,
                 Ok(Some(answer)) => return answer,
             }

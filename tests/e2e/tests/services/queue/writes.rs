@@ -240,14 +240,17 @@ fn queue_enforces_its_limits() {
     for length in [4 * DECLARED_LENGTH, DECLARED_LENGTH / 2] {
         new_length_applies_to_the_existing_queue(&rabbit, length as usize);
     }
-    worker_does_not_count_while_it_reaches_no_node(&rabbit);
+    for hangs in [false, true] {
+        worker_does_not_count_while_it_reaches_no_node(&rabbit, hangs);
+    }
     oversized::oversized_write_gets_413_and_fails_no_other_write(&rabbit);
 }
 
-fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit) {
+fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit, hangs: bool) {
     let config = config(rabbit, "");
     let mut cluster = Cluster::start(1, Options::with_broker(&config));
     let later = ports::free();
+    let silent = hangs.then(|| std::net::TcpListener::bind(later).expect("listen"));
     let mut worker = Worker::start(cluster.folder(), &config, &[later], &[]);
     let node = &mut cluster.nodes[0];
     wait_connected(node);
@@ -262,6 +265,7 @@ fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit) {
     });
     node.wait_command("status", "no worker, so accepted writes are not applied");
     node.stop();
+    drop(silent);
     node.http = later;
     node.start(&Formation::Known);
     wait_state(node, &write, "applied");

@@ -1,7 +1,9 @@
 """Traces of requests on four real nodes. OpenTelemetry's own package decodes the exported ones."""
 
+import contextlib
 import http.server
 import json
+import os
 import signal
 import threading
 
@@ -68,6 +70,16 @@ class Cluster:
     def stop(self, name):
         self.processes[name].kill()
         self.processes[name].wait(30)
+
+    @contextlib.contextmanager
+    def paused(self, name):
+        process = self.processes[name]
+        process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitid(os.P_PID, process.pid, os.WSTOPPED)
+            yield
+        finally:
+            process.send_signal(signal.SIGCONT)
 
     def wait_for_peers(self, name, down=()):
         def alive():
@@ -190,17 +202,17 @@ class TestTraces:
         (paused, *_), other = cluster.placement("default/slow")
         headers = {"Authorization": f"Bearer {SECRET}", "traceparent": f"00-{'4' * 32}-{PARENT}-01"}
         options = {"headers": headers, "proxies": {"no_proxy": "127.0.0.1"}}
-        cluster.processes[paused].send_signal(signal.SIGSTOP)
-        with pytest.raises(requests.ReadTimeout):
-            requests.put(f"http://{cluster.address(other)}/kv/default/slow?w=all", timeout=(60, 2), **options)
-        headers["Content-Type"] = "application/x-ndjson"
-        lines = '{"op":"put","key":"slow","value":"v","w":"all"}\n' * 2
-        batch = requests.post(f"http://{cluster.address(other)}/kv/default/_batch?deadline=500ms", lines, **options)
-        assert batch.status_code == 200, batch.text
+        bucket, metrics = f"http://{cluster.address(other)}/kv/default", f"http://{cluster.address(other, 1)}/metrics"
         counted = {f'torc_bucket_errors_total{{bucket="default",kind="{kind}"}} 1' for kind in ("abandoned", "server")}
-        metrics = f"http://{cluster.address(other, 1)}/metrics"
-        until(lambda: counted <= set(requests.get(metrics, **options).text.splitlines()))
-        cluster.processes[paused].send_signal(signal.SIGCONT)
+        with cluster.paused(paused):
+            # The client must give up well before the node does.
+            with pytest.raises(requests.ReadTimeout):
+                requests.put(f"{bucket}/slow?w=all&deadline=30s", timeout=(60, 2), **options)
+            headers["Content-Type"] = "application/x-ndjson"
+            lines = '{"op":"put","key":"slow","value":"v","w":"all"}\n' * 2
+            batch = requests.post(f"{bucket}/_batch?deadline=500ms", lines, **options)
+            assert batch.status_code == 200, batch.text
+            until(lambda: counted <= set(requests.get(metrics, **options).text.splitlines()))
         until(lambda: any("client left" in span.status.message for span in cluster.spans("4" * 32)))
         until(lambda: any("a line failed with 50" in span.status.message for span in cluster.spans("4" * 32)))
         for name in NAMES:

@@ -8,7 +8,8 @@ use torc_ring::{
 use crate::io::client::RequestId;
 use crate::io::shard::{Event, Output, View};
 use crate::shard::ShardSettings;
-use crate::shard::coordinator::{Caller, Latencies, OpCx, OpHeader};
+use crate::shard::coordinator::context::Caller;
+use crate::shard::coordinator::{Latencies, OpCx, OpHeader};
 use crate::shard::effects::{Cx, Effects, RequestHeader};
 use crate::shard::local::floors::Floors;
 use crate::shard::local::newest::Newest;

@@ -11,19 +11,19 @@ use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::watch::Watch;
-use crate::shard::effects::{Effects, Notice, Step};
-use crate::shard::topology::Topology;
-use crate::types::time::{Mono, Now};
+use crate::shard::effects::{Notice, Step};
+use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod changes;
+pub(crate) mod context;
 mod deletions;
 mod drive;
 mod expired;
 mod fanout;
 mod forward;
 mod get;
-mod header;
+mod intent;
 mod latency;
 mod list;
 mod multi_step;
@@ -32,6 +32,7 @@ mod plan;
 mod proposer;
 mod put;
 mod quiesce;
+mod quorums;
 mod range_watch;
 mod register;
 mod relay;
@@ -43,17 +44,9 @@ mod verify;
 mod watch;
 mod withdrawal;
 
-pub(crate) use self::header::{Caller, OpHeader};
+pub(crate) use self::context::{OpCx, OpHeader};
 pub(crate) use self::latency::Latencies;
 pub(crate) use self::proposer::Proposer;
-
-/// Borrowed for one call by the coordinator. It reaches stored records only through replica requests.
-pub(crate) struct OpCx<'a> {
-    pub(crate) now: Now,
-    pub(crate) fx: &'a mut Effects,
-    pub(crate) topo: &'a Topology,
-    pub(crate) latency: &'a mut Latencies,
-}
 
 /// A request that waits for the clock's durable bound.
 #[derive(Debug)]
@@ -85,7 +78,7 @@ pub(crate) struct Coordinator {
     range_watches: BTreeMap<u64, OpId>,
     /// The unanswered pages of the change stream.
     streams: BTreeSet<OpId>,
-    quorums: scan::QuorumCache,
+    quorums: quorums::QuorumCache,
 }
 
 impl Coordinator {

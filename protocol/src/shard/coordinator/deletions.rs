@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use torc_ring::Feature;
 
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::RequestHeader;
 use crate::types::time::SECOND;
 use crate::types::version::Digest;

@@ -12,7 +12,7 @@ use torc_ring::{ConfigVersion, NodeId};
 
 use crate::io::client::ClientError;
 use crate::io::shard::Event;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, PerReplica, Tally};
 use crate::types::time::{MS, Mono};

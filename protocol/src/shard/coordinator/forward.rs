@@ -11,9 +11,10 @@ use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::{Fanout, Query, RETRY_OLDER};
-use crate::shard::coordinator::put::{Put, WriteOptions};
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::plan::WriteOptions;
+use crate::shard::coordinator::put::Put;
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::PerReplica;

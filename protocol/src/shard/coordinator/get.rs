@@ -11,46 +11,21 @@ use crate::conflict;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::{
     Fanout, Query, RETRY_OLDER, RetryCause, ValueFrom, no_quorum,
 };
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::plan::{ReadPlan, ReadRecipient};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
-use crate::types::quorum::{Need, PerReplica, Tally, Verdict};
+use crate::types::quorum::{PerReplica, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::version::Digest;
-use crate::wire::message::{OpId, RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
 
 mod floors;
 mod mutants;
 mod no_room;
-
-/// The recipient of a read's result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ReadRecipient {
-    /// The client.
-    Client,
-    /// A watch of this shard.
-    Watch(OpId),
-    /// A scan of this shard.
-    Scan(OpId),
-    /// A transaction of this shard, or a task that settles one.
-    Task(OpId),
-    /// A page of the change stream in this shard.
-    Changes(OpId),
-    /// Garbage collection, which has found an expired register.
-    Gc,
-}
-
-/// The quorums of a read.
-#[derive(Debug)]
-pub(crate) struct ReadPlan {
-    pub(crate) need: Need,
-    pub(crate) repair: ReadRepair,
-    /// The quorum that must hold the merged value before a read with blocking repair returns.
-    pub(crate) repair_need: Need,
-}
 
 /// One replica's response.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::{ClientReply, ListedKey};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::{Fanout, Query, RetryCause, ValueFrom, no_quorum};
-use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};

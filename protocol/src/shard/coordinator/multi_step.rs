@@ -17,7 +17,7 @@ use self::put_if_missing::PutIfMissing;
 use self::resolve_change::ResolveChange;
 use crate::io::client::{ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, StepId};
 use crate::io::shard::Output;
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::types::time::{MS, Mono};
 
 mod delete_range;

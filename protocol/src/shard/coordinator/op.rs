@@ -1,7 +1,7 @@
 //! One coordinated operation of any kind.
 
-use crate::shard::coordinator::OpHeader;
 use crate::shard::coordinator::changes::Changes;
+use crate::shard::coordinator::context::OpHeader;
 use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::List;

@@ -3,18 +3,106 @@
 use std::cmp::Reverse;
 
 use bytes::Bytes;
-use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, ReadRepair, Token};
+use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum, ReadRepair, Token};
 
 use crate::io::client::ClientError;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
-use crate::shard::coordinator::get::{ReadPlan, ReadRecipient};
-use crate::shard::coordinator::put::{WriteOptions, WritePlan};
-use crate::shard::coordinator::register::has_registers;
+use crate::shard::coordinator::context::OpCx;
 use crate::types::quorum::{Need, PerReplica};
-use crate::wire::message::RecordKey;
+use crate::types::record::Record;
+use crate::wire::message::{OpId, RecordKey};
+
+/// The recipient of a read's result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadRecipient {
+    /// The client.
+    Client,
+    /// A watch of this shard.
+    Watch(OpId),
+    /// A scan of this shard.
+    Scan(OpId),
+    /// A transaction of this shard, or a task that settles one.
+    Task(OpId),
+    /// A page of the change stream in this shard.
+    Changes(OpId),
+    /// Garbage collection, which has found an expired register.
+    Gc,
+}
+
+/// The quorums of a read.
+#[derive(Debug)]
+pub(crate) struct ReadPlan {
+    pub(crate) need: Need,
+    pub(crate) repair: ReadRepair,
+    /// The quorum that must hold the merged value before a read with blocking repair returns.
+    pub(crate) repair_need: Need,
+}
+
+/// Options that a client chose for its write.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct WriteOptions {
+    pub(crate) w: Option<Quorum>,
+    pub(crate) sloppy: Option<bool>,
+    pub(crate) fsync: bool,
+}
+
+/// The quorum and fallback replicas of a write.
+pub(crate) struct WritePlan {
+    pub(crate) need: Need,
+    /// Dead replicas, each with its fallback replica, if a sloppy quorum is allowed.
+    pub(crate) stand_ins: Vec<(NodeId, NodeId)>,
+}
+
+pub(super) fn has_registers(bucket: &Bucket) -> bool {
+    bucket.conflict == ConflictMode::Linearizable
+}
 
 impl OpCx<'_> {
+    /// Returns the acceptors of a key, of which a majority in each ring decides. Recovering nodes are
+    /// left out, because they may have lost promises.
+    pub(super) fn acceptors(&self, key: &RecordKey) -> Need {
+        let bucket = self
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(key.bucket));
+        let majority = if self.topo.has(Mutant::LocalAcceptors) {
+            Quorum::LOCAL
+        } else {
+            Quorum::Quorum
+        };
+        bucket
+            .map(|bucket| {
+                self.topo
+                    .need_to_read(bucket, self.topo.partition(key), majority)
+            })
+            .unwrap_or_default()
+    }
+
+    /// Returns the time by which to judge the expiry of a record that was read at `now_micros`. The value
+    /// of a register stays visible until a Paxos round has deleted it.
+    pub(super) fn expiry_time(
+        &self,
+        key: &RecordKey,
+        record: Option<&Record>,
+        now_micros: u64,
+    ) -> u64 {
+        let bucket = self
+            .topo
+            .view
+            .as_ref()
+            .and_then(|view| view.bucket(key.bucket));
+        match record.and_then(Record::expiry) {
+            Some(expiry)
+                if bucket.is_some_and(has_registers)
+                    && !self.topo.has(Mutant::ExpiryWithoutConsensus) =>
+            {
+                now_micros.min(expiry - 1)
+            }
+            _ => now_micros,
+        }
+    }
+
     pub(super) fn record_key(&self, bucket: BucketId, key: Bytes) -> RecordKey {
         let view = self.topo.view.as_ref();
         RecordKey {

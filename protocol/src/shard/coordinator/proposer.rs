@@ -16,7 +16,7 @@ use self::turns::Turns;
 use crate::conflict::register::TxnRequest;
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::Owner;
 use crate::shard::local::floors::Floors;
 use crate::shard::settings::ShardSettings;

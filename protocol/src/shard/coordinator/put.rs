@@ -4,15 +4,16 @@
 //! Invariant: the version is minted once; every retry, to any node, sends the same record.
 //! Source: Dynamo (2007), sections 4.5 and 4.6. Reads no clock, does no I/O.
 
-use torc_ring::{NodeId, Quorum, RingVersion};
+use torc_ring::{NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::RETRY_OLDER;
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::plan::{WriteOptions, WritePlan};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
-use crate::types::quorum::{Need, Tally, Verdict};
+use crate::types::quorum::{Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
@@ -52,21 +53,6 @@ pub(crate) struct Put {
     hint_at: Mono,
     /// The time of the next resend to silent replicas, and the current resend interval.
     again: (Mono, u64),
-}
-
-/// Options that a client chose for its write.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct WriteOptions {
-    pub(crate) w: Option<Quorum>,
-    pub(crate) sloppy: Option<bool>,
-    pub(crate) fsync: bool,
-}
-
-/// The quorum and fallback replicas of a write.
-pub(crate) struct WritePlan {
-    pub(crate) need: Need,
-    /// Dead replicas, each with its fallback replica, if a sloppy quorum is allowed.
-    pub(crate) stand_ins: Vec<(NodeId, NodeId)>,
 }
 
 impl Put {

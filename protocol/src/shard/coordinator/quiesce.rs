@@ -12,8 +12,8 @@ use std::collections::BTreeSet;
 use torc_ring::{NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::ClientReply;
-use crate::shard::coordinator::register::has_registers;
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::context::{OpCx, OpHeader};
+use crate::shard::coordinator::plan::has_registers;
 use crate::shard::effects::Step;
 use crate::types::quorum::Verdict;
 use crate::types::time::MS;

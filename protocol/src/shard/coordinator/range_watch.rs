@@ -5,7 +5,7 @@
 use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::RangeWatchOp;
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::wire::message::RequestKind;
 
 #[derive(Debug)]

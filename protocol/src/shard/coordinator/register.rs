@@ -5,20 +5,21 @@
 
 use std::collections::BTreeSet;
 
-use torc_ring::{Bucket, ConflictMode, NodeId, Quorum, Token};
+use torc_ring::{NodeId, Token};
 
 use self::blocked::Wait;
 pub(super) use self::votes::Absence;
 use self::votes::{Count, Votes};
 use self::withdrawal::{WITHDRAWN, Withdrawal};
-use crate::conflict::register::{Outcome, Update, UpdateId};
+use crate::conflict::register::{Outcome, TxnReply, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::RETRY_OLDER;
-use crate::shard::coordinator::get::{self, ReadRecipient};
-use crate::shard::coordinator::transaction::{Response, Settle};
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::get::{self};
+use crate::shard::coordinator::intent::Settle;
+use crate::shard::coordinator::plan::ReadRecipient;
 use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, PerReplica};
@@ -42,6 +43,30 @@ const PATIENCE: u64 = 1_000 * MS;
 /// Whether the operation is over, and the result of a read for its watch.
 pub(super) type Progress = (Step, Option<get::Outcome>);
 const WAIT: Progress = (Step::Wait, None);
+
+/// The result of a successful call.
+#[derive(Debug)]
+pub(super) enum Response {
+    /// A read's value or tombstone. Without either, what identifies the absence, if that is known.
+    Value(Option<Record>, Option<Absence>),
+    /// Also whether the call had to wait for an intent.
+    Reply(TxnReply, bool),
+    /// A hold is granted, with a value or tombstone that the key had at some earlier time. Also whether it had to wait.
+    Held(Option<Record>, bool),
+    Outcome(Outcome),
+}
+
+impl Response {
+    pub(super) fn value_bytes(&self) -> usize {
+        match self {
+            Self::Outcome(_) => 0,
+            Self::Value(record, _) | Self::Held(record, _) => {
+                record.as_ref().map_or(0, Record::len)
+            }
+            Self::Reply(reply, _) => reply.value_bytes(),
+        }
+    }
+}
 
 /// The ids of the updates that clients still wait for.
 #[derive(Debug, Default)]
@@ -110,57 +135,6 @@ pub(crate) struct RegisterOp {
     pub(super) result: Option<Response>,
     /// What the votes showed, if a read found neither a value nor a tombstone.
     pub(super) absence: Option<Absence>,
-}
-
-impl OpCx<'_> {
-    /// Returns the acceptors of a key, of which a majority in each ring decides. Recovering nodes are
-    /// left out, because they may have lost promises.
-    pub(super) fn acceptors(&self, key: &RecordKey) -> Need {
-        let bucket = self
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(key.bucket));
-        let majority = if self.topo.has(Mutant::LocalAcceptors) {
-            Quorum::LOCAL
-        } else {
-            Quorum::Quorum
-        };
-        bucket
-            .map(|bucket| {
-                self.topo
-                    .need_to_read(bucket, self.topo.partition(key), majority)
-            })
-            .unwrap_or_default()
-    }
-
-    /// Returns the time by which to judge the expiry of a record that was read at `now_micros`. The value
-    /// of a register stays visible until a Paxos round has deleted it.
-    pub(super) fn expiry_time(
-        &self,
-        key: &RecordKey,
-        record: Option<&Record>,
-        now_micros: u64,
-    ) -> u64 {
-        let bucket = self
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(key.bucket));
-        match record.and_then(Record::expiry) {
-            Some(expiry)
-                if bucket.is_some_and(has_registers)
-                    && !self.topo.has(Mutant::ExpiryWithoutConsensus) =>
-            {
-                now_micros.min(expiry - 1)
-            }
-            _ => now_micros,
-        }
-    }
-}
-
-pub(super) fn has_registers(bucket: &Bucket) -> bool {
-    bucket.conflict == ConflictMode::Linearizable
 }
 
 impl RegisterOp {

@@ -5,11 +5,23 @@
 
 use torc_ring::NodeId;
 
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::RequestHeader;
 use crate::wire::message::{PeerBody, Relay, RequestKind, Route};
 
 impl OpCx<'_> {
+    /// Removes the nodes in other regions from the recipients of a resend, unless the budget covers their copies.
+    pub(super) fn limit_resend(&mut self, nodes: &mut Vec<NodeId>, value_len: usize) {
+        let is_remote = |node: &NodeId| self.topo.is_remote(*node);
+        let copies = nodes.iter().copied().filter(is_remote).count();
+        if value_len > 0
+            && copies > 0
+            && !self.latency.resends.spend(self.now.mono, value_len, copies)
+        {
+            nodes.retain(|node| !is_remote(node));
+        }
+    }
+
     /// Sends the request to `nodes`, which are live replicas in other regions. Returns the relays.
     pub(super) fn relay(
         &mut self,

@@ -6,9 +6,6 @@
 //! Invariant: resent bytes stay below a quarter of the first copies' bytes, plus [`REFILL_RATE`], [`BURST`] and one
 //! resend, for small and for large values. Source: the retry budgets of Finagle and gRPC.
 
-use torc_ring::NodeId;
-
-use crate::shard::coordinator::OpCx;
 use crate::types::time::{Mono, SECOND};
 
 /// Resends stop while their debt is at least this many bytes.
@@ -41,7 +38,7 @@ impl ResendBudget {
 
     /// Returns whether these copies may be sent, and charges them if so. It allows all or none, because a part of
     /// them may not complete a quorum.
-    fn spend(&mut self, now: Mono, value_len: usize, copies: usize) -> bool {
+    pub(super) fn spend(&mut self, now: Mono, value_len: usize, copies: usize) -> bool {
         let repaid_at = self.repaid_at(value_len);
         if *repaid_at >= now.plus(refill_time(BURST)) {
             return false;
@@ -56,20 +53,6 @@ impl ResendBudget {
 /// Returns the time in which [`REFILL_RATE`] repays `bytes`, in microseconds.
 const fn refill_time(bytes: u64) -> u64 {
     bytes * SECOND / REFILL_RATE
-}
-
-impl OpCx<'_> {
-    /// Removes the nodes in other regions from the recipients of a resend, unless the budget covers their copies.
-    pub(super) fn limit_resend(&mut self, nodes: &mut Vec<NodeId>, value_len: usize) {
-        let is_remote = |node: &NodeId| self.topo.is_remote(*node);
-        let copies = nodes.iter().copied().filter(is_remote).count();
-        if value_len > 0
-            && copies > 0
-            && !self.latency.resends.spend(self.now.mono, value_len, copies)
-        {
-            nodes.retain(|node| !is_remote(node));
-        }
-    }
 }
 
 #[cfg(test)]

@@ -9,18 +9,17 @@ use torc_ring::Bucket;
 
 use self::gather::{Gather, Gathered};
 use self::merge::{Merge, Read};
-pub(super) use self::quorums::{QuorumCache, Quorums};
 use crate::io::client::{ClientError, ClientReply, ScanOp};
 use crate::io::shard::View;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::get::Outcome;
-use crate::shard::coordinator::{OpCx, OpHeader};
+use crate::shard::coordinator::quorums::{QuorumCache, Quorums};
 use crate::shard::effects::RequestHeader;
 use crate::wire::message::{OpId, ReplyKind};
 use crate::wire::scan::ScanRequest;
 
 mod gather;
 mod merge;
-mod quorums;
 
 #[derive(Debug)]
 enum Phase {

@@ -16,23 +16,21 @@ use self::holder::{ChangingKeys, ContendedKeys};
 use self::line::Lines;
 pub(super) use self::line::Member;
 use self::recovery::Recoveries;
-pub(super) use self::settle::{Abort, Settle, Verdict};
-pub(super) use self::transact::Deadlines;
+use self::settle::Settling;
 pub(super) use self::work::Work;
-use crate::conflict::register::{Outcome, TxnReply};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::program::Evaluation;
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
-use crate::shard::coordinator::get::ReadRecipient;
+use crate::shard::coordinator::Coordinator;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
+use crate::shard::coordinator::intent::{Abort, Settle, Verdict, backoff};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::register::{Absence, RegisterOp};
-use crate::shard::coordinator::{Coordinator, OpCx, OpHeader};
+use crate::shard::coordinator::plan::ReadRecipient;
+use crate::shard::coordinator::register::{RegisterOp, Response};
 use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;
-use crate::types::record::Record;
-use crate::types::rng::Rng;
-use crate::types::time::{MS, Mono, SECOND};
+use crate::types::time::{Mono, SECOND};
 use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
@@ -52,12 +50,6 @@ mod work;
 const SETTLE_TIMEOUT: u64 = 2 * SECOND;
 /// This many settling tasks count as one request against the shard's limit.
 const SETTLES_PER_REQUEST: usize = 4;
-
-/// Returns a random pause in microseconds, which doubles with each round from 1 to 128 ms on average.
-pub(super) fn backoff(op: OpId, round: u32) -> u64 {
-    let mean = MS << round.min(7);
-    Rng::new(op.0 ^ (u64::from(round) << 32)).between(mean / 2, mean * 3 / 2)
-}
 
 /// A register keeps the receipts of a space until its oldest attempt has ended. So slow attempts have their own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -103,36 +95,12 @@ impl Transactions {
     }
 }
 
-/// The result of a successful call.
-#[derive(Debug)]
-pub(super) enum Response {
-    /// A read's value or tombstone. Without either, what identifies the absence, if that is known.
-    Value(Option<Record>, Option<Absence>),
-    /// Also whether the call had to wait for an intent.
-    Reply(TxnReply, bool),
-    /// A hold is granted, with a value or tombstone that the key had at some earlier time. Also whether it had to wait.
-    Held(Option<Record>, bool),
-    Outcome(Outcome),
-}
-
-impl Response {
-    fn value_bytes(&self) -> usize {
-        match self {
-            Self::Outcome(_) => 0,
-            Self::Value(record, _) | Self::Held(record, _) => {
-                record.as_ref().map_or(0, Record::len)
-            }
-            Self::Reply(reply, _) => reply.value_bytes(),
-        }
-    }
-}
-
 type CallResult = Result<Response, ClientError>;
 
 #[derive(Debug)]
 enum Procedure {
     Group(Box<Group>),
-    Settle(Settle),
+    Settle(Settling),
 }
 
 /// A group of clients' requests, or the settling of an attempt.
@@ -246,7 +214,13 @@ impl Task {
         settle: Settle,
         waiter: Option<OpId>,
     ) -> Box<Self> {
-        Self::new(cx, bucket, trace, waiter, Procedure::Settle(settle))
+        Self::new(
+            cx,
+            bucket,
+            trace,
+            waiter,
+            Procedure::Settle(Settling::new(settle)),
+        )
     }
 
     fn new(

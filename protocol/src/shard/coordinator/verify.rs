@@ -6,8 +6,8 @@
 use torc_ring::{Bucket, NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::fanout::{Fanout, Query};
-use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeSet;
 
+use super::Coordinator;
 use super::op::Op;
 use super::register::RegisterOp;
-use super::{Coordinator, OpCx};
 use crate::io::client::RequestId;
+use crate::shard::coordinator::context::OpCx;
 
 impl Coordinator {
     pub(crate) fn withdraw(&mut self, cx: &mut OpCx<'_>, requests: &BTreeSet<RequestId>) {

@@ -9,9 +9,9 @@ use torc_ring::{Bucket, NodeId};
 
 use crate::io::client::ClientError;
 use crate::io::stream::{ChangeCursor, ChangesOp};
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, worst_shortfall};
-use crate::shard::coordinator::scan::{QuorumCache, Quorums};
+use crate::shard::coordinator::quorums::{QuorumCache, Quorums};
 use crate::shard::effects::RequestHeader;
 use crate::shard::topology::Topology;
 use crate::types::quorum::Verdict;

@@ -5,7 +5,7 @@ use torc_ring::NodeId;
 use super::{Answer, Get};
 use crate::conflict;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::PerReplica;
 use crate::types::record::Record;

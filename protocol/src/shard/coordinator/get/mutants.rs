@@ -1,7 +1,7 @@
 //! Deliberate bugs of the read coordinator.
 
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::get::Get;
 use crate::types::quorum::Verdict;
 use crate::types::version::Digest;

@@ -7,7 +7,7 @@
 
 use super::{Answer, Get, Outcome, Phase};
 use crate::conflict;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::no_quorum;
 use crate::shard::effects::Step;
 use crate::types::record::Record;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_ring::NodeId;
 
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::Owner;
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, SECOND};

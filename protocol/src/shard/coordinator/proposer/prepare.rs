@@ -8,7 +8,7 @@ use torc_ring::Feature;
 
 use crate::conflict::register::State;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally};
 use crate::types::record::Record;

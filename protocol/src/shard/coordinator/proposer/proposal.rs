@@ -14,7 +14,7 @@ use super::{mutants, prepare, replies};
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::RETRY_OLDER;
 use crate::shard::effects::{Owner, RequestHeader};
 use crate::types::hlc::Hlc;

@@ -12,7 +12,7 @@ use crate::conflict::register::{Attempt, State, TxnReply, TxnRequest};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};

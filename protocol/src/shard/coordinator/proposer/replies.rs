@@ -6,7 +6,7 @@ use super::mutants;
 use super::queue::{Holds, Waiter};
 use crate::conflict::register::{Action, RoundContext, State, TxnReply, TxnRequest};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::topology::Topology;
 use crate::wire::register::{ProposerRequest, RegisterReply};
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use torc_ring::NodeId;
 
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::effects::Notice;
 use crate::types::quorum::Tally;
 use crate::types::time::{Mono, SECOND};

@@ -7,13 +7,13 @@
 
 use torc_ring::{Feature, NodeId};
 
-use super::{Phase, Progress, RegisterOp, WAIT};
+use super::{Phase, Progress, RegisterOp, Response, WAIT};
 use crate::conflict::register::{Attempt, TxnReply, TxnRequest};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
-use crate::shard::coordinator::transaction::{Abort, Response, Settle, Verdict, backoff};
+use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::intent::{Abort, Settle, Verdict, backoff};
 use crate::shard::effects::Step;
 use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use torc_ring::NodeId;
 
 use crate::io::shard::Event;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, ValueFrom};
 use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
-use super::quorums::Quorums;
 use crate::io::client::ClientError;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, RETRY_OLDER, ValueFrom, worst_shortfall};
+use crate::shard::coordinator::quorums::Quorums;
 use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::Mono;

@@ -10,7 +10,7 @@ use torc_ring::{BucketId, NodeId};
 
 use super::{CallResult, Response};
 use crate::conflict::register::{TxnAction, TxnRequest};
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::message::OpId;

@@ -11,8 +11,9 @@ use torc_ring::BucketId;
 use super::{Abort, Procedure, Settle, Task};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
+use crate::shard::coordinator::Coordinator;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::{Coordinator, OpCx};
 use crate::shard::effects::Leftover;
 use crate::types::version::Version;
 use crate::wire::message::{OpId, RecordKey};
@@ -77,7 +78,7 @@ impl Coordinator {
             return None;
         };
         match &task.procedure {
-            Procedure::Settle(settle) => Some(settle),
+            Procedure::Settle(settle) => Some(&settle.order),
             Procedure::Group(_) => None,
         }
     }

@@ -22,33 +22,12 @@ use crate::conflict::register::{
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::intent::Deadlines;
 use crate::shard::effects::Notice;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
 use crate::types::version::Version;
 use crate::wire::register::ProposerRequest;
-
-/// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
-const ABORT_TIME_MAX: u64 = 500 * MS;
-
-/// The times by which the steps of a transaction must end. The rest of its time is for learning the outcome.
-#[derive(Clone, Copy, Debug, Default)]
-pub(in crate::shard::coordinator) struct Deadlines {
-    /// For everything before the Decide.
-    pub(super) prepare: Mono,
-    pub(in crate::shard::coordinator) decide: Mono,
-}
-
-impl Deadlines {
-    pub(in crate::shard::coordinator) fn new(now: Mono, deadline: Mono) -> Self {
-        let time = deadline.since(now);
-        let decide = now.plus(time - ABORT_TIME_MAX.min(time / 5));
-        Self {
-            prepare: decide,
-            decide,
-        }
-    }
-}
 
 /// How a transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

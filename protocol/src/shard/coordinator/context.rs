@@ -1,13 +1,22 @@
-//! The state that every coordinated operation has: its request header, its client and its timer.
+//! What every coordinated operation has: access to its shard, its request header, its client and its timer.
 
 use torc_ring::BucketId;
 
 use crate::io::client::{ClientReply, RequestId};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnOutcome;
-use crate::shard::coordinator::OpCx;
-use crate::shard::effects::{Notice, Owner, RequestHeader};
-use crate::types::time::Mono;
+use crate::shard::coordinator::latency::Latencies;
+use crate::shard::effects::{Effects, Notice, Owner, RequestHeader};
+use crate::shard::topology::Topology;
+use crate::types::time::{Mono, Now};
+
+/// Borrowed for one call by the coordinator. It reaches stored records only through replica requests.
+pub(crate) struct OpCx<'a> {
+    pub(crate) now: Now,
+    pub(crate) fx: &'a mut Effects,
+    pub(crate) topo: &'a Topology,
+    pub(crate) latency: &'a mut Latencies,
+}
 
 /// The client request behind an operation, and its start time.
 #[derive(Debug)]

@@ -7,7 +7,7 @@ use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum, Replicas};
 
 use crate::io::shard::View;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query};
 use crate::shard::topology::placement_key;
 use crate::types::quorum::{Need, Tally};
@@ -111,7 +111,7 @@ impl Quorums {
     }
 
     /// Returns each quorum's tally of the responses and refusals.
-    pub(in crate::shard::coordinator) fn tallies(&self, fanout: &Fanout<impl Query>) -> Vec<Tally> {
+    pub(super) fn tallies(&self, fanout: &Fanout<impl Query>) -> Vec<Tally> {
         self.needs.iter().map(|need| fanout.tally(need)).collect()
     }
 }

@@ -87,16 +87,19 @@ pub(crate) fn op_cx(members: u64) -> OpCx<'static> {
     OpCx {
         now,
         fx,
-        topo,
+        topo: leak(std::sync::Arc::new(topo.clone())),
         latency: leak(Latencies::default()),
     }
 }
 
 /// Replaces a context's read-only topology with a changed copy.
-pub(crate) fn edit<T>(topo: &mut &Topology, change: impl FnOnce(&mut Topology) -> T) {
-    let mut copy = topo.clone();
+pub(crate) fn edit<P, T>(topo: &mut &P, change: impl FnOnce(&mut Topology) -> T)
+where
+    P: std::borrow::Borrow<Topology> + From<Topology> + 'static,
+{
+    let mut copy = P::borrow(topo).clone();
     change(&mut copy);
-    *topo = leak(copy);
+    *topo = leak(copy.into());
 }
 
 /// Leaks a part of a context, so that a test can keep the context without a shard behind it.

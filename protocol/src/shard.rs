@@ -104,7 +104,8 @@ pub struct Shard {
     /// Ordering time.
     now: Now,
     fx: Effects,
-    topo: Topology,
+    /// Shared only while a procedure runs, so a change never copies it.
+    topo: Arc<Topology>,
     known: Known,
     trees: Trees,
     floors: Floors,
@@ -166,7 +167,7 @@ impl Shard {
             drain: None,
             lag_reported: now.mono,
             timers_deferred: false,
-            topo,
+            topo: Arc::new(topo),
         }
     }
 
@@ -222,7 +223,7 @@ impl Shard {
             Input::Liveness(dead) => {
                 let node = self.topo.node();
                 let dead = dead.into_iter().filter(|&other| other != node).collect();
-                let before = std::mem::replace(&mut self.topo.dead, dead);
+                let before = std::mem::replace(&mut self.topo_mut().dead, dead);
                 for &back in before.difference(&self.topo.dead) {
                     self.latency.heard(back);
                 }
@@ -247,11 +248,11 @@ impl Shard {
                 self.set_time(now);
             }
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
-            Input::TimeReached(time) => self.topo.on_time_reached(now.mono, time),
+            Input::TimeReached(time) => self.topo_mut().on_time_reached(now.mono, time),
             Input::RoundTrips(round_trips) => self.latency.set_round_trips(round_trips),
             Input::Config(view) => self.on_config(now, view),
             Input::Applied(ring) => {
-                self.topo.applied = self.topo.applied.max(ring);
+                self.topo_mut().applied = self.topo.applied.max(ring);
                 // At once, so that a compaction after a ring change erases the names of dropped keys.
                 self.replica.logs.fit_to_config(local!(self));
             }
@@ -261,7 +262,7 @@ impl Shard {
                 self.gc.hurry_expiry();
             }
             Input::Save => {
-                self.topo.closing = true;
+                self.topo_mut().closing = true;
                 self.repair.save();
             }
             Input::Stop => {
@@ -271,7 +272,7 @@ impl Shard {
             }
             Input::Cancel(id) => self.coordinator.cancel(op!(self), id),
             Input::Serve => {
-                self.topo.serving = true;
+                self.topo_mut().serving = true;
                 self.set_time(now);
                 self.clock.renew_bound(cx!(self));
                 self.hints.housekeeping(cx!(self));
@@ -291,9 +292,9 @@ impl Shard {
     /// Like [`Self::handle`], for an input with a value that exceeds the node's memory budget. A read that would
     /// hold on to the value is refused.
     pub fn handle_over_budget(&mut self, now: Now, input: Input) {
-        self.topo.over_budget = true;
+        self.topo_mut().over_budget = true;
         self.handle(now, input);
-        self.topo.over_budget = false;
+        self.topo_mut().over_budget = false;
     }
 
     /// Returns the bucket for which a read result or a peer's reply is awaited, to charge its value to that bucket.
@@ -317,8 +318,14 @@ impl Shard {
         }
     }
 
+    fn topo_mut(&mut self) -> &mut Topology {
+        Arc::make_mut(&mut self.topo)
+    }
+
     fn set_time(&mut self, physical: Now) {
-        self.now = self.clock.observe(physical, &mut self.topo, &mut self.fx);
+        self.now = self
+            .clock
+            .observe(physical, Arc::make_mut(&mut self.topo), &mut self.fx);
     }
 
     /// Processes the notices, due timers and loopback messages that follow an input.
@@ -581,7 +588,7 @@ impl Shard {
         }
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
-        let earlier = self.topo.set_view(view);
+        let earlier = self.topo_mut().set_view(view);
         self.known.indexed.clear();
         if earlier.is_none() {
             // The config tells which of the restored markers belong to this shard.
@@ -620,7 +627,7 @@ impl Shard {
             && !self.gc.has_falling()
         {
             self.drain = None;
-            self.topo.drained = ring;
+            self.topo_mut().drained = ring;
             self.fx.emit(Output::Drained(ring));
         }
         self.gc.settle(local!(self));

@@ -1,15 +1,15 @@
 //! Coordinates client operations across the replicas of a key, and tracks those in flight.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use torc_ring::{BucketId, NodeId, RingVersion};
 
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
 use crate::io::shard::Event;
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
+use crate::shard::coordinator::request::{Class, Wake};
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::effects::{Notice, Step};
 use crate::types::time::Mono;
@@ -20,15 +20,17 @@ pub(crate) mod context;
 mod deletions;
 mod drive;
 mod expired;
-mod fanout;
+pub(crate) mod fanout;
 mod forward;
 mod get;
 mod intent;
 mod latency;
 mod list;
+pub(crate) mod merge;
 mod multi_step;
 mod op;
 mod plan;
+pub(crate) mod procedure;
 mod proposer;
 mod put;
 mod quiesce;
@@ -36,6 +38,7 @@ mod quorums;
 mod range_watch;
 mod register;
 mod relay;
+pub(crate) mod request;
 mod resend;
 mod scan;
 mod start;
@@ -65,7 +68,7 @@ pub(crate) struct Coordinator {
     lingering_max: usize,
     parked: VecDeque<Parked>,
     open_updates: register::OpenUpdates,
-    /// Unanswered requests other than watches, multi-step operations and pages of the change stream.
+    /// Unanswered requests other than those counted below.
     open: usize,
     /// Multi-step operations in progress.
     multi_steps: usize,
@@ -77,7 +80,9 @@ pub(crate) struct Coordinator {
     /// The range watch of each watcher.
     range_watches: BTreeMap<u64, OpId>,
     /// The unanswered pages of the change stream.
-    streams: BTreeSet<OpId>,
+    streams: usize,
+    /// Unanswered operations on snapshots.
+    pub(crate) snapshots: usize,
     quorums: quorums::QuorumCache,
 }
 
@@ -94,7 +99,8 @@ impl Coordinator {
             + self.multi_steps
             + self.watches
             + self.range_watches.len()
-            + self.streams.len()
+            + self.streams
+            + self.snapshots
             + self.parked.len()
     }
 
@@ -166,6 +172,9 @@ impl Coordinator {
         let Some(op) = self.ops.get_mut(&reply.op) else {
             return;
         };
+        if matches!(op, Op::Request(op) if !op.class.follows_ring()) {
+            return self.wake(cx, reply.op, Wake::Reply(from, reply));
+        }
         // Ignore responses from another ring version.
         if op.header().request.ring != reply.ring {
             return;
@@ -181,20 +190,11 @@ impl Coordinator {
             Op::Forward(_) => {
                 return self.update_forward(cx, reply.op, |op, cx| op.on_reply(cx, from, reply));
             }
-            Op::Scan(_) => {
-                return self.update_scan(cx, reply.op, |scan, cx, _| {
-                    scan.on_reply(cx, from, reply.kind);
-                });
-            }
-            Op::Changes(_) => {
-                return self.update_changes(cx, reply.op, |changes, cx| {
-                    changes.on_reply(cx, from, reply.kind);
-                });
-            }
+            Op::Request(_) => return self.wake(cx, reply.op, Wake::Reply(from, reply)),
             Op::RangeWatch(_) if reply.kind == ReplyKind::Changed => {
                 return self.end_range_watch(cx, reply.op, ClientReply::Changed);
             }
-            Op::RangeWatch(_) | Op::MultiStep(_) | Op::Task(_) | Op::Member(_) => return,
+            Op::RangeWatch(_) | Op::Task(_) | Op::Member(_) => return,
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
@@ -207,7 +207,6 @@ impl Coordinator {
                 });
             }
             Op::List(list) => list.on_reply(cx, from, reply.floor, reply.kind),
-            Op::Quiesce(op) => op.on_reply(cx, from, &reply.kind),
             Op::Verify(verify) => verify.on_reply(cx, from, reply.floor, reply.kind),
             Op::Watch(_) => {
                 return self.update_watch(cx, reply.op, |watch, cx| {
@@ -230,12 +229,11 @@ impl Coordinator {
         let mut outcome = None;
         let step = match op {
             Op::Forward(_) => return self.update_forward(cx, id, Forward::on_timer),
-            Op::Scan(_) => return self.update_scan(cx, id, |scan, cx, _| scan.on_timer(cx)),
-            Op::RangeWatch(_) => return self.end_range_watch(cx, id, ClientReply::Changed),
-            Op::Changes(_) => {
-                return self.update_changes(cx, id, |changes, _| changes.header.wake = None);
+            Op::Request(op) => {
+                op.header.wake = None;
+                return self.wake(cx, id, Wake::Timer);
             }
-            Op::MultiStep(_) => return self.update_multi_step(cx, id, MultiStep::on_timer),
+            Op::RangeWatch(_) => return self.end_range_watch(cx, id, ClientReply::Changed),
             Op::Put(put) => put.on_timer(cx),
             Op::Get(get) => {
                 let (step, result) = get.on_timer(cx);
@@ -246,7 +244,6 @@ impl Coordinator {
             Op::Task(_) => return self.on_task_timer(cx, id),
             Op::Member(_) => return self.on_member_timer(cx, id),
             Op::List(list) => list.on_timer(cx),
-            Op::Quiesce(op) => op.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),
             Op::Watch(_) => return self.update_watch(cx, id, |_, _| {}),
         };
@@ -258,8 +255,7 @@ impl Coordinator {
 
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, id: OpId, ring: RingVersion) {
         let Some(op) = self.ops.get(&id) else { return };
-        // Its steps restart or fail on their own, and only they know whether a write took effect.
-        if matches!(op, Op::MultiStep(_)) {
+        if matches!(op, Op::Request(op) if !op.class.follows_ring()) {
             return;
         }
         let bucket_id = op.header().bucket;
@@ -283,18 +279,15 @@ impl Coordinator {
             Some(Op::Get(get)) => get.restart(cx, ring, &bucket),
             Some(Op::List(list)) => list.restart(cx, ring, &bucket),
             Some(Op::Verify(verify)) => verify.restart(cx, ring, &bucket),
-            Some(Op::Quiesce(op)) => op.restart(cx),
             Some(Op::Register(op)) => op.restart(cx),
             Some(Op::Watch(_)) => self.update_watch(cx, id, |watch, cx| watch.restart(cx.now.mono)),
-            Some(Op::Scan(_)) => self.update_scan(cx, id, |scan, cx, quorums| {
-                scan.restart(cx, quorums, &bucket);
-            }),
             Some(Op::RangeWatch(_)) => self.end_range_watch(cx, id, ClientReply::Changed),
-            Some(Op::Changes(_)) => {
-                self.update_changes(cx, id, |changes, cx| changes.restart(cx, &bucket));
+            Some(Op::Request(op)) => {
+                op.header.request.ring = ring;
+                self.wake(cx, id, Wake::NewRing(Box::new(bucket)));
             }
             // A forwarded write keeps waiting for the replica that it was sent to.
-            Some(Op::Forward(_) | Op::MultiStep(_) | Op::Task(_) | Op::Member(_)) | None => {}
+            Some(Op::Forward(_) | Op::Task(_) | Op::Member(_)) | None => {}
         }
     }
 
@@ -303,17 +296,16 @@ impl Coordinator {
     pub(crate) fn cancel(&mut self, cx: &mut OpCx<'_>, request: RequestId) {
         let found = self.ops.iter().find(|(_, op)| match op {
             Op::Watch(watch) => watch.serves(request),
-            Op::MultiStep(op) => op.header.caller.request == Some(request),
-            Op::Changes(op) => op.header.caller.request == Some(request),
+            Op::Request(op) if matches!(op.class, Class::MultiStep | Class::Changes) => {
+                op.header.caller.request == Some(request)
+            }
             _ => false,
         });
         match found {
-            Some((&id, Op::MultiStep(_))) => {
-                self.multi_steps -= 1;
-                self.remove(cx, id);
-            }
-            Some((&id, Op::Changes(_))) => {
-                self.streams.remove(&id);
+            Some((&id, Op::Request(op))) => {
+                if let Some(count) = self.count_of(op.class) {
+                    *count -= 1;
+                }
                 self.remove(cx, id);
             }
             Some((&id, _)) => self.update_watch(cx, id, |watch, _| watch.cancel(request)),
@@ -331,8 +323,10 @@ impl Coordinator {
         for id in std::mem::take(&mut self.range_watches).into_values() {
             self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NotReady));
         }
-        for id in self.streams.clone() {
-            self.update_changes(cx, id, |changes, _| changes.stop_waiting());
+        for id in self.op_ids() {
+            if matches!(self.ops.get(&id), Some(Op::Request(op)) if op.class == Class::Changes) {
+                self.wake(cx, id, Wake::Stop);
+            }
         }
         // Writes acknowledged from now on do not wait for slow replicas either.
         self.lingering_max = 0;
@@ -422,15 +416,16 @@ impl Coordinator {
     fn abandon(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
         self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NoBucket));
-        self.update_changes(cx, id, |changes, cx| {
-            changes.fail(cx, ClientError::NoBucket);
-        });
-        if self.ops.get(&id).is_some_and(|op| op.header().has_client()) {
+        let mut op = match self.ops.remove(&id) {
+            None => return,
+            Some(Op::Request(mut op)) => {
+                return self.end_request(cx, &mut op, Err(ClientError::NoBucket));
+            }
+            Some(op) => op,
+        };
+        if op.header().has_client() {
             self.open = self.open.saturating_sub(1);
         }
-        let Some(mut op) = self.ops.remove(&id) else {
-            return;
-        };
         op.header_mut().disarm(cx);
         self.transactions.remove(&op);
         match op {
@@ -452,22 +447,10 @@ impl Coordinator {
             Op::Watch(watch) => self.add_watch(cx, watch),
             Op::RangeWatch(watch) => self.add_range_watch(cx, watch),
             Op::Member(member) => self.add_member(cx, member),
-            Op::MultiStep(_) => {
-                self.multi_steps += 1;
-                self.ops.insert(id, op);
-            }
-            Op::Changes(_) => {
-                self.streams.insert(id);
-                self.ops.insert(id, op);
-                self.update_changes(cx, id, |_, _| {});
-            }
+            Op::Request(op) => self.add_request(cx, op),
             op => {
-                let is_scan = matches!(op, Op::Scan(_));
                 self.open += usize::from(op.header().has_client());
                 self.ops.insert(id, op);
-                if is_scan {
-                    self.update_scan(cx, id, |_, _, _| {});
-                }
             }
         }
     }

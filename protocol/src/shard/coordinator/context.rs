@@ -1,5 +1,7 @@
 //! What every coordinated operation has: access to its shard, its request header, its client and its timer.
 
+use std::sync::Arc;
+
 use torc_ring::BucketId;
 
 use crate::io::client::{ClientReply, RequestId};
@@ -14,7 +16,7 @@ use crate::types::time::{Mono, Now};
 pub(crate) struct OpCx<'a> {
     pub(crate) now: Now,
     pub(crate) fx: &'a mut Effects,
-    pub(crate) topo: &'a Topology,
+    pub(crate) topo: &'a Arc<Topology>,
     pub(crate) latency: &'a mut Latencies,
 }
 

@@ -2,48 +2,28 @@
 //!
 //! The operations themselves do not know the coordinator. Transactions are driven in `transaction.rs`.
 
-use torc_ring::{Bucket, Quorum};
+use std::mem::{swap, take};
+use std::task::Poll;
 
-use crate::io::client::{ClientReply, StepId};
+use crate::io::client::{ClientError, ClientReply, StepId};
 use crate::io::shard::Event;
-use crate::mutant::Mutant;
 use crate::shard::coordinator::Coordinator;
-use crate::shard::coordinator::changes::{self, Changes};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::forward::{Forward, NextAttempt};
-use crate::shard::coordinator::get::{Get, Outcome};
-use crate::shard::coordinator::multi_step::MultiStep;
+use crate::shard::coordinator::get::Outcome;
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::plan::{ReadRecipient, has_registers};
-use crate::shard::coordinator::quorums::QuorumCache;
+use crate::shard::coordinator::plan::ReadRecipient;
+use crate::shard::coordinator::procedure::Procedure;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::Response;
 use crate::shard::coordinator::register::{Progress, RegisterOp};
-use crate::shard::coordinator::scan::Scan;
+use crate::shard::coordinator::request::{Answer, Class, Request, Wake};
 use crate::shard::coordinator::watch::{RENEW, Watch};
-use crate::shard::effects::{Notice, RequestHeader, Step};
+use crate::shard::effects::{Notice, RequestHeader};
 use crate::types::record::Record;
-use crate::wire::message::{OpId, RecordKey};
+use crate::wire::message::OpId;
 
 impl Coordinator {
-    /// Starts a read on behalf of another operation.
-    fn start_read(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        request: RequestHeader,
-        key: RecordKey,
-        destination: ReadRecipient,
-        bucket: &Bucket,
-        r: Option<Quorum>,
-    ) {
-        let read = request.op;
-        let header = OpHeader::internal(request, key.bucket, cx.now.mono);
-        match cx.start_get(header, key, destination, bucket, r) {
-            Ok(get) => self.insert(cx, read, get),
-            Err(error) => self.on_read_outcome(cx, read, destination, Err(error)),
-        }
-    }
-
     /// Hands the result of a read to the operation that started it.
     pub(super) fn on_read_outcome(
         &mut self,
@@ -57,14 +37,11 @@ impl Coordinator {
             ReadRecipient::Watch(op) => {
                 self.update_watch(cx, op, |watch, cx| watch.on_outcome(cx, outcome));
             }
-            ReadRecipient::Scan(op) => {
-                self.update_scan(cx, op, |scan, _, _| scan.on_read(read, outcome));
+            ReadRecipient::Scan(op) | ReadRecipient::Changes(op) => {
+                self.wake(cx, op, Wake::Read(read, outcome));
             }
             ReadRecipient::Task(op) => {
                 self.on_call(cx, op, read, outcome.map(|it| Response::Value(it, None)));
-            }
-            ReadRecipient::Changes(op) => {
-                self.update_changes(cx, op, |changes, cx| changes.on_read(cx, read, outcome));
             }
             ReadRecipient::Gc => {
                 let is_freed = outcome.is_ok_and(|it| it.as_ref().is_none_or(Record::is_deletion));
@@ -140,7 +117,12 @@ impl Coordinator {
             deadline,
             trace,
         };
-        self.start_read(cx, request, key, ReadRecipient::Watch(op), &bucket, r);
+        let (read, recipient) = (request.op, ReadRecipient::Watch(op));
+        let header = OpHeader::internal(request, key.bucket, cx.now.mono);
+        match cx.start_get(header, key, recipient, &bucket, r) {
+            Ok(get) => self.insert(cx, read, get.into()),
+            Err(error) => self.on_read_outcome(cx, read, recipient, Err(error)),
+        }
     }
 
     /// Tracks a range watch, which replaces the previous one of its watcher.
@@ -162,97 +144,71 @@ impl Coordinator {
         }
     }
 
-    /// Applies `change` to a scan, starts the reads that it needs, and removes it once it is answered.
-    pub(super) fn update_scan(
+    /// Starts the procedure of a request.
+    pub(crate) fn add_request(&mut self, cx: &mut OpCx<'_>, op: Box<Procedure<Request>>) {
+        if let Some(count) = self.count_of(op.class) {
+            *count += 1;
+        }
+        self.resume_request(cx, op, None);
+    }
+
+    /// Passes an event to the procedure of a request, unless that has ended.
+    pub(super) fn wake(&mut self, cx: &mut OpCx<'_>, id: OpId, event: Wake) {
+        if let Some(Op::Request(op)) = self.ops.remove(&id) {
+            self.resume_request(cx, op, Some(event));
+        }
+    }
+
+    fn resume_request(
         &mut self,
         cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut Scan, &mut OpCx<'_>, &mut QuorumCache),
+        mut op: Box<Procedure<Request>>,
+        event: Option<Wake>,
     ) {
-        let Some(Op::Scan(scan)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(scan, cx, &mut self.quorums);
-        let reads = scan.advance(cx);
-        if !scan.header.has_client() {
-            return self.after(cx, id, true, Step::Done);
+        swap(&mut op.quorums, &mut self.quorums);
+        let polled = op.resume(cx, event);
+        swap(&mut op.quorums, &mut self.quorums);
+        let (id, reads) = (op.header.request.op, take(&mut op.reads));
+        match polled {
+            Poll::Ready(answer) => self.end_request(cx, &mut op, answer),
+            Poll::Pending => {
+                assert!(op.header.wake.is_some(), "every wait has a deadline");
+                self.ops.insert(id, Op::Request(op));
+            }
         }
-        if reads.is_empty() {
-            return;
-        }
-        let (parent, bucket, r) = (scan.header.request.clone(), scan.bucket.clone(), scan.op.r);
-        let destination = ReadRecipient::Scan(id);
-        for read in reads {
-            let (op, key) = (read.op, cx.record_key(bucket.id, read.key));
-            let request = RequestHeader {
-                op,
-                ..parent.clone()
-            };
-            if read.needs_consensus {
-                match RegisterOp::read_by_consensus(cx, request, key, destination) {
-                    Ok(read) => self.insert(cx, op, Op::Register(read)),
-                    Err(error) => self.on_read_outcome(cx, op, destination, Err(error)),
-                }
-            } else {
-                self.start_read(cx, request, key, destination, &bucket, r);
+        for (read, started) in reads {
+            match started {
+                Ok(started) => self.insert(cx, read, started.into()),
+                Err(error) => self.wake(cx, id, Wake::Read(read, Err(error))),
             }
         }
     }
 
-    /// Applies `change` to a page, starts the reads that it needs, and removes it once it has no client.
-    pub(super) fn update_changes(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut Changes, &mut OpCx<'_>),
-    ) {
-        let Some(Op::Changes(changes)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(changes, cx);
-        let reads = changes.advance(cx, &mut self.quorums);
-        let reads = reads.unwrap_or_else(|error| {
-            changes.fail(cx, error);
-            Vec::new()
-        });
-        if !changes.header.has_client() {
-            self.streams.remove(&id);
-            return self.remove(cx, id);
+    /// Passes on the result of a procedure that is no longer tracked.
+    pub(super) fn end_request(&mut self, cx: &mut OpCx<'_>, op: &mut Request, answer: Answer) {
+        op.header.disarm(cx);
+        if let Some(count) = self.count_of(op.class) {
+            *count -= 1;
         }
-        if reads.is_empty() {
-            return;
+        if let Class::SnapshotKey { parent, read } = op.class {
+            let outcome = answer.and_then(|reply| match reply {
+                ClientReply::Found { record, .. } => Ok(record),
+                _ => Err(ClientError::Mode),
+            });
+            self.wake(cx, parent, Wake::Read(read, outcome));
+        } else {
+            let reply = answer.unwrap_or_else(ClientReply::Failed);
+            op.header.answer(cx, op.required, reply);
         }
-        let (parent, bucket) = (changes.header.request.clone(), changes.bucket.clone());
-        for (op, key) in reads {
-            // A read that fails at once may have ended the page.
-            if !self.streams.contains(&id) {
-                return;
-            }
-            let request = RequestHeader {
-                op,
-                ..parent.clone()
-            };
-            let destination = ReadRecipient::Changes(id);
-            let r = Some(Quorum::One);
-            // A joint quorum would ask a second replica for a digest, which is a different bug.
-            if cx.topo.has(Mutant::UnchosenDelivered)
-                && has_registers(&bucket)
-                && let plan = cx.get_plan(&bucket, &key, r, ReadRecipient::Client)
-                && !plan.need.is_joint()
-            {
-                let header = OpHeader::internal(request, bucket.id, cx.now.mono);
-                let get = Get::start(cx, header, key, destination, plan, r);
-                self.insert(cx, op, Op::Get(Box::new(get)));
-            } else {
-                self.start_read(
-                    cx,
-                    request,
-                    key,
-                    destination,
-                    &bucket,
-                    Some(changes::quorum(&bucket)),
-                );
-            }
+    }
+
+    pub(super) fn count_of(&mut self, class: Class) -> Option<&mut usize> {
+        match class {
+            Class::Plain => Some(&mut self.open),
+            Class::MultiStep => Some(&mut self.multi_steps),
+            Class::Changes => Some(&mut self.streams),
+            Class::Snapshot => Some(&mut self.snapshots),
+            Class::SnapshotKey { .. } => None,
         }
     }
 
@@ -319,24 +275,7 @@ impl Coordinator {
     }
 
     pub(crate) fn on_step(&mut self, cx: &mut OpCx<'_>, step: StepId, reply: ClientReply) {
-        self.update_multi_step(cx, step.op, |op, cx| op.on_step(cx, step.number, reply));
-    }
-
-    /// Applies `change` to a multi-step operation, and removes it once it has no step in flight.
-    pub(super) fn update_multi_step(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        id: OpId,
-        change: impl FnOnce(&mut MultiStep, &mut OpCx<'_>),
-    ) {
-        let Some(Op::MultiStep(op)) = self.ops.get_mut(&id) else {
-            return;
-        };
-        change(op, cx);
-        if !op.arm(cx) {
-            self.multi_steps -= 1;
-            self.remove(cx, id);
-        }
+        self.wake(cx, step.op, Wake::Step(step.number, reply));
     }
 
     /// Reports which replicas a client's request still waits for when one of its timers fires. No decision depends on it.
@@ -347,7 +286,7 @@ impl Coordinator {
             Some(Op::Register(op)) => (op.destination, op.awaited(cx.topo.node())),
             Some(Op::Forward(forward)) => (ReadRecipient::Client, forward.awaited()),
             Some(Op::List(list)) => (ReadRecipient::Client, list.awaited()),
-            Some(Op::Scan(scan)) => (ReadRecipient::Client, scan.awaited()),
+            Some(Op::Request(op)) => (ReadRecipient::Client, op.awaited.clone()),
             _ => return,
         };
         let owner = match recipient {

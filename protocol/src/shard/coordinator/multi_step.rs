@@ -6,22 +6,17 @@
 //! Invariant: a procedure gets exactly one result for each step that it has started.
 
 use std::collections::BTreeMap;
-use std::fmt::Debug;
 
-use torc_ring::{Bucket, ConflictMode};
+use bytes::Bytes;
+use torc_ring::{ConflictMode, Quorum};
 
-use self::delete_range::DeleteRange;
-use self::delete_siblings::DeleteSiblings;
-use self::list_live::ListLive;
-use self::put_if_missing::PutIfMissing;
-use self::resolve_change::ResolveChange;
 use crate::io::client::{ClientError, ClientOp, ClientReply, ClientRequest, MultiStepOp, StepId};
 use crate::io::shard::Output;
-use crate::shard::coordinator::context::{OpCx, OpHeader};
+use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
+use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 
 mod delete_range;
-mod delete_siblings;
 mod list_live;
 mod put_if_missing;
 mod resolve_change;
@@ -30,202 +25,157 @@ mod resolve_change;
 /// at its deadline, with a more precise error than its parent could give.
 const GRACE: u64 = 100 * MS;
 
-/// The logic of one multi-step operation. It ends when it has no step in flight, and must have responded by then.
-/// It may respond earlier and go on, for example to clean up.
-trait Procedure: Debug + Send + Sync {
-    /// Handles the result of the step that was started with `tag`.
-    fn on_step(&mut self, steps: &mut Steps<'_, '_>, tag: usize, reply: ClientReply);
-}
-
-/// A step in flight.
-#[derive(Debug)]
-struct PendingStep {
-    tag: usize,
-    timeout: Mono,
-    may_write: bool,
-}
-
-/// The steps in flight, by their number.
-#[derive(Debug, Default)]
-struct PendingSteps {
-    by_number: BTreeMap<u64, PendingStep>,
-    started: u64,
-}
-
-/// Borrowed for one call by a procedure, to start steps and to respond.
-struct Steps<'a, 'cx> {
-    cx: &'a mut OpCx<'cx>,
-    header: &'a mut OpHeader,
-    pending: &'a mut PendingSteps,
-}
-
-impl Steps<'_, '_> {
-    /// Starts a step with the client's deadline.
-    fn run(&mut self, tag: usize, op: ClientOp) {
-        self.run_until(self.header.request.deadline, tag, op);
-    }
-
-    fn run_until(&mut self, deadline: Mono, tag: usize, op: ClientOp) {
-        let may_write = !matches!(
-            op,
-            ClientOp::Get { .. } | ClientOp::List { .. } | ClientOp::Scan(_)
-        );
-        let timeout = deadline.max(self.cx.now.mono).plus(GRACE);
-        let number = self.pending.started;
-        self.pending.started += 1;
-        self.pending.by_number.insert(
-            number,
-            PendingStep {
-                tag,
-                timeout,
-                may_write,
-            },
-        );
-        let id = StepId {
-            op: self.header.request.op,
-            number,
-        };
-        let request = ClientRequest {
-            deadline,
-            trace: self.header.request.trace.clone(),
-            bucket: self.header.bucket,
-            op,
-        };
-        self.cx.fx.emit(Output::Step(id, Box::new(request)));
-    }
-
-    fn in_flight(&self) -> usize {
-        self.pending.by_number.len()
-    }
-
-    /// Responds to the client. Later calls do nothing.
-    fn answer(&mut self, reply: ClientReply) {
-        self.header.answer(self.cx, 0, reply);
-    }
-
-    /// Responds with the error of a step that did not return what its procedure needs.
-    fn fail(&mut self, step_reply: &ClientReply) {
-        let error = match step_reply {
-            ClientReply::Failed(error) => *error,
-            _ => ClientError::Mode,
-        };
-        self.answer(ClientReply::Failed(error));
-    }
-}
-
-/// One multi-step operation in flight.
-#[derive(Debug)]
-pub(super) struct MultiStep {
-    pub(super) header: OpHeader,
-    pending: PendingSteps,
-    procedure: Box<dyn Procedure>,
-}
-
-impl MultiStep {
-    /// Starts the first steps. Returns `None` if the operation needs none.
-    pub(super) fn start(
-        cx: &mut OpCx<'_>,
-        mut header: OpHeader,
-        bucket: &Bucket,
-        op: &MultiStepOp,
-    ) -> Result<Option<Box<Self>>, ClientError> {
-        let (mode, mut pending) = (bucket.conflict, PendingSteps::default());
-        let steps = &mut Steps {
-            cx,
-            header: &mut header,
-            pending: &mut pending,
-        };
-        let procedure: Box<dyn Procedure> = match op.clone() {
-            MultiStepOp::ListLive {
+pub(super) async fn run(
+    request: RequestCx,
+    mode: ConflictMode,
+    ttl_ms: Option<u64>,
+    op: MultiStepOp,
+) -> Answer {
+    let steps = &mut Steps {
+        request,
+        pending: BTreeMap::new(),
+        started: 0,
+    };
+    match op {
+        MultiStepOp::ListLive {
+            partition,
+            after,
+            prefix,
+            limit,
+            r,
+        } => {
+            let list = ClientOp::List {
                 partition,
                 after,
                 prefix,
                 limit,
                 r,
-            } => {
-                let list = ClientOp::List {
-                    partition,
-                    after,
-                    prefix,
-                    limit,
-                    r,
-                };
-                Box::new(ListLive::start(steps, mode, list, r))
-            }
-            MultiStepOp::DeleteSiblings { .. } if mode != ConflictMode::Siblings => {
-                return Err(ClientError::Mode);
-            }
-            MultiStepOp::DeleteSiblings {
+            };
+            list_live::run(steps, mode, list, r).await
+        }
+        MultiStepOp::DeleteSiblings {
+            key,
+            w,
+            sloppy,
+            fsync,
+        } if mode == ConflictMode::Siblings => {
+            // Only the values that the read returns are deleted, so a concurrent write survives.
+            let (set, _) = steps.get(&key, w).await?;
+            let seen = set.map(|set| set.sibling_context()).unwrap_or_default();
+            let delete = ClientOp::Put {
                 key,
+                value: None,
                 w,
                 sloppy,
                 fsync,
-            } => Box::new(DeleteSiblings::start(steps, key, w, sloppy, fsync)),
-            MultiStepOp::DeleteRange { scan, w } => {
-                Box::new(DeleteRange::start(steps, mode, scan, w))
+                context: None,
+            };
+            steps.run(delete.replacing(seen)).await
+        }
+        MultiStepOp::DeleteRange { scan, w } => delete_range::run(steps, mode, scan, w).await,
+        MultiStepOp::PutIfMissing { key, value, w } if mode == ConflictMode::Lww => {
+            put_if_missing::run(steps, key, value, w, ttl_ms).await
+        }
+        MultiStepOp::ResolveChange(change) => resolve_change::run(steps, mode, change).await,
+        MultiStepOp::DeleteSiblings { .. } | MultiStepOp::PutIfMissing { .. } => {
+            Err(ClientError::Mode)
+        }
+    }
+}
+
+/// Runs the steps of one operation.
+struct Steps {
+    request: RequestCx,
+    /// The steps in flight, by their number: when each times out, and whether it may write.
+    pending: BTreeMap<u64, (Mono, bool)>,
+    started: u64,
+}
+
+impl Steps {
+    async fn run(&mut self, op: ClientOp) -> Answer {
+        self.run_until(self.request.deadline(), op).await
+    }
+
+    async fn run_until(&mut self, deadline: Mono, op: ClientOp) -> Answer {
+        self.start(deadline, op);
+        self.next_result().await.1
+    }
+
+    async fn get(&mut self, key: &Bytes, r: Option<Quorum>) -> Result<Found, ClientError> {
+        let key = key.clone();
+        found(self.run(ClientOp::Get { key, r }).await)
+    }
+
+    /// Runs steps with at most `window` in flight, and passes each index and result to `visit`, until that fails.
+    async fn run_each(
+        &mut self,
+        window: usize,
+        ops: Vec<ClientOp>,
+        mut visit: impl FnMut(usize, Answer) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        let (first, mut ops) = (self.started, ops.into_iter());
+        for _ in 0..ops.len() {
+            for op in ops.by_ref().take(window - self.pending.len()) {
+                self.start(self.request.deadline(), op);
             }
-            MultiStepOp::PutIfMissing { .. } if mode != ConflictMode::Lww => {
-                return Err(ClientError::Mode);
-            }
-            MultiStepOp::PutIfMissing { key, value, w } => {
-                Box::new(PutIfMissing::start(steps, key, value, w, bucket.ttl_ms))
-            }
-            MultiStepOp::ResolveChange(change) => {
-                Box::new(ResolveChange::start(steps, mode, change))
-            }
-        };
-        let mut op = Box::new(Self {
-            header,
-            pending,
-            procedure,
+            let (number, result) = self.next_result().await;
+            visit((number - first) as usize, result)?;
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, deadline: Mono, op: ClientOp) {
+        let may_write = !matches!(
+            op,
+            ClientOp::Get { .. } | ClientOp::List { .. } | ClientOp::Scan(_)
+        );
+        let (number, timeout) = (self.started, deadline.max(self.request.now()).plus(GRACE));
+        self.started += 1;
+        self.pending.insert(number, (timeout, may_write));
+        self.request.with(|cx, own| {
+            let step = ClientRequest {
+                deadline,
+                trace: own.header.request.trace.clone(),
+                bucket: own.header.bucket,
+                op,
+            };
+            let op = own.header.request.op;
+            cx.fx
+                .emit(Output::Step(StepId { op, number }, Box::new(step)));
         });
-        Ok(op.arm(cx).then_some(op))
     }
 
-    /// Sets the timer to the first timeout of a step. Returns whether any is in flight.
-    pub(super) fn arm(&mut self, cx: &mut OpCx<'_>) -> bool {
-        let first = self
-            .pending
-            .by_number
-            .values()
-            .map(|step| step.timeout)
-            .min();
-        match first {
-            Some(at) => self.header.arm(cx, at),
-            None => assert!(
-                !self.header.has_client(),
-                "a procedure responds before it ends"
-            ),
-        }
-        first.is_some()
-    }
-
-    pub(super) fn on_step(&mut self, cx: &mut OpCx<'_>, number: u64, reply: ClientReply) {
-        if let Some(step) = self.pending.by_number.remove(&number) {
-            let steps = &mut Steps {
-                cx,
-                header: &mut self.header,
-                pending: &mut self.pending,
+    async fn next_result(&mut self) -> (u64, Answer) {
+        loop {
+            let first = self.pending.iter().min_by_key(|(_, (timeout, _))| *timeout);
+            let (&first, &(timeout, maybe_applied)) = first.expect("a step is in flight");
+            self.request.with(|cx, own| own.header.arm(cx, timeout));
+            let (number, result) = match self.request.next().await {
+                Wake::Step(number, ClientReply::Failed(error)) => (number, Err(error)),
+                Wake::Step(number, reply) => (number, Ok(reply)),
+                Wake::Timer => {
+                    let error = ClientError::Quorum {
+                        required: 0,
+                        received: 0,
+                        maybe_applied,
+                    };
+                    (first, Err(error))
+                }
+                _ => continue,
             };
-            self.procedure.on_step(steps, step.tag, reply);
+            if self.pending.remove(&number).is_some() {
+                return (number, result);
+            }
         }
     }
+}
 
-    /// Fails the steps whose results are overdue.
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) {
-        self.header.wake = None;
-        let pending = self.pending.by_number.iter();
-        let overdue: Vec<(u64, bool)> = pending
-            .filter(|(_, step)| step.timeout <= cx.now.mono)
-            .map(|(&number, step)| (number, step.may_write))
-            .collect();
-        for (number, maybe_applied) in overdue {
-            let error = ClientError::Quorum {
-                required: 0,
-                received: 0,
-                maybe_applied,
-            };
-            self.on_step(cx, number, ClientReply::Failed(error));
-        }
+/// The record of a read, and the time by which to judge its expiry.
+type Found = (Option<Record>, u64);
+
+fn found(result: Answer) -> Result<Found, ClientError> {
+    match result? {
+        ClientReply::Found { record, now_micros } => Ok((record, now_micros)),
+        _ => Err(ClientError::Mode),
     }
 }

@@ -1,16 +1,14 @@
 //! One coordinated operation of any kind.
 
-use crate::shard::coordinator::changes::Changes;
 use crate::shard::coordinator::context::OpHeader;
 use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::List;
-use crate::shard::coordinator::multi_step::MultiStep;
+use crate::shard::coordinator::procedure::Procedure;
 use crate::shard::coordinator::put::Put;
-use crate::shard::coordinator::quiesce::Quiesce;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
-use crate::shard::coordinator::scan::Scan;
+use crate::shard::coordinator::request::{Read, Request};
 use crate::shard::coordinator::transaction::{Member, Task};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
@@ -47,11 +45,18 @@ operations! {
     Verify(Verify),
     Register(RegisterOp),
     Forward(Forward),
-    Scan(Scan),
     RangeWatch(RangeWatch),
-    MultiStep(MultiStep),
-    Quiesce(Quiesce),
+    Request(Procedure<Request>),
     Task(Task),
     Member(Member),
-    Changes(Changes),
+}
+
+impl From<Read> for Op {
+    fn from(read: Read) -> Self {
+        match read {
+            Read::Get(op) => Self::Get(op),
+            Read::Register(op) => Self::Register(op),
+            Read::Procedure(op) => Self::Request(op),
+        }
+    }
 }

@@ -9,96 +9,87 @@
 
 use std::collections::BTreeSet;
 
-use torc_ring::{NodeId, PartitionId, Quorum, RingVersion};
+use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::ClientReply;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::plan::has_registers;
-use crate::shard::effects::Step;
+use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
 use crate::types::quorum::Verdict;
-use crate::types::time::MS;
+use crate::types::time::{MS, Mono};
 use crate::wire::message::{ReplyKind, RequestKind};
 
 /// Interval at which members that have not confirmed are asked again, in microseconds.
 const POLL: u64 = 50 * MS;
 
-#[derive(Debug)]
-pub(super) struct Quiesce {
-    pub(super) header: OpHeader,
-    /// The ring version that has the change.
-    ring: RingVersion,
+/// `ring` is the ring version that has the change.
+pub(super) async fn run(request: RequestCx, ring: RingVersion) -> Answer {
+    let mut state = Confirmations::default();
+    let mut due = state.ask(&request, ring);
+    loop {
+        let wake = request.wait(due).await;
+        match &wake {
+            Wake::Timer => {}
+            Wake::Reply(from, reply) if state.add(*from, &reply.kind) => {}
+            // The setting may have changed back and forth.
+            Wake::NewRing(_) => {
+                state = Confirmations::default();
+                due = state.ask(&request, ring);
+                continue;
+            }
+            _ => continue,
+        }
+        if let Some(reply) = request.with(|cx, own| state.conclude(cx, &own.header)) {
+            return Ok(reply);
+        }
+        if matches!(wake, Wake::Timer) {
+            due = state.ask(&request, ring);
+        }
+    }
+}
+
+#[derive(Default)]
+struct Confirmations {
     /// Node, number of shards and shard of each confirmation. The number may change in a restart.
     shards: BTreeSet<(NodeId, u8, u8)>,
     confirmed: BTreeSet<NodeId>,
 }
 
-impl Quiesce {
-    pub(super) fn start(cx: &mut OpCx<'_>, header: OpHeader, ring: RingVersion) -> Self {
-        let mut op = Self {
-            header,
-            ring,
-            shards: BTreeSet::new(),
-            confirmed: BTreeSet::new(),
-        };
-        op.restart(cx);
-        op
-    }
-
-    /// Starts again under the current ring version, in which the setting may have changed back and forth.
-    pub(super) fn restart(&mut self, cx: &mut OpCx<'_>) {
-        self.header.request.ring = cx.topo.ring_version();
-        self.shards.clear();
-        self.confirmed.clear();
-        self.poll(cx);
-    }
-
-    fn poll(&mut self, cx: &mut OpCx<'_>) {
-        if self.header.request.ring >= self.ring {
-            for node in self.unconfirmed(cx) {
-                let kind = RequestKind::Quiesce(self.header.bucket);
-                cx.fx.request(cx.now, node, &self.header.request, kind);
+impl Confirmations {
+    /// Asks the members that have not confirmed. Returns when to do so again.
+    fn ask(&self, request: &RequestCx, ring: RingVersion) -> Mono {
+        request.with(|cx, own| {
+            if own.header.request.ring >= ring {
+                for node in self.unconfirmed(cx) {
+                    let kind = RequestKind::Quiesce(own.header.bucket);
+                    cx.fx.request(cx.now, node, &own.header.request, kind);
+                }
             }
-        }
-        let next = cx.now.mono.plus(POLL).min(self.header.request.deadline);
-        self.header.arm(cx, next);
+            cx.now.mono.plus(POLL)
+        })
     }
 
-    pub(super) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, kind: &ReplyKind) -> Step {
+    /// Returns whether this reply completes its node's confirmation.
+    fn add(&mut self, from: NodeId, kind: &ReplyKind) -> bool {
         let &ReplyKind::Quiesced { shard, shards } = kind else {
-            return Step::Wait;
+            return false;
         };
         self.shards.insert((from, shards, shard));
         let is_whole = (0..shards).all(|shard| self.shards.contains(&(from, shards, shard)));
-        if is_whole && self.confirmed.insert(from) {
-            return self.conclude(cx);
-        }
-        Step::Wait
+        is_whole && self.confirmed.insert(from)
     }
 
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) -> Step {
-        self.header.wake = None;
-        let step = self.conclude(cx);
-        if step == Step::Wait {
-            self.poll(cx);
-        }
-        step
-    }
-
-    /// Responds once no live member is missing and the others are not needed, or at the deadline.
-    fn conclude(&mut self, cx: &mut OpCx<'_>) -> Step {
+    /// Returns the response once no live member is missing and the others are not needed, or at the deadline.
+    fn conclude(&self, cx: &OpCx<'_>, header: &OpHeader) -> Option<ClientReply> {
         let mut pending = self.unconfirmed(cx);
-        let is_late = cx.now.mono >= self.header.request.deadline;
-        if (is_late || pending.iter().all(|node| cx.topo.dead.contains(node))) && self.suffices(cx)
+        let is_late = cx.now.mono >= header.request.deadline;
+        if (is_late || pending.iter().all(|node| cx.topo.dead.contains(node)))
+            && self.suffices(cx, header.bucket)
         {
             pending.clear();
         }
-        if !is_late && !pending.is_empty() {
-            return Step::Wait;
-        }
-        let read_only = cx.topo.is_read_only(self.header.bucket);
-        let reply = ClientReply::Quiesced { read_only, pending };
-        self.header.answer(cx, 0, reply);
-        Step::Done
+        let read_only = cx.topo.is_read_only(header.bucket);
+        (is_late || pending.is_empty()).then_some(ClientReply::Quiesced { read_only, pending })
     }
 
     fn unconfirmed(&self, cx: &OpCx<'_>) -> Vec<NodeId> {
@@ -112,11 +103,11 @@ impl Quiesce {
     }
 
     /// Returns whether the setting holds whatever the members do that have not confirmed it.
-    fn suffices(&self, cx: &OpCx<'_>) -> bool {
+    fn suffices(&self, cx: &OpCx<'_>, bucket: BucketId) -> bool {
         let Some(view) = cx.topo.view.as_ref().filter(|_| !self.confirmed.is_empty()) else {
             return false;
         };
-        let Some(bucket) = view.bucket(self.header.bucket) else {
+        let Some(bucket) = view.bucket(bucket) else {
             return false;
         };
         let has_majority = |partition| {

@@ -3,160 +3,100 @@
 //!
 //! Invariant: a page covers only keys that a read quorum of their partition has examined.
 
-use std::sync::Arc;
+use bytes::Bytes;
+use torc_ring::{Bucket, NodeId};
 
-use torc_ring::Bucket;
-
-use self::gather::{Gather, Gathered};
-use self::merge::{Merge, Read};
-use crate::io::client::{ClientError, ClientReply, ScanOp};
-use crate::io::shard::View;
-use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::get::Outcome;
-use crate::shard::coordinator::quorums::{QuorumCache, Quorums};
-use crate::shard::effects::RequestHeader;
-use crate::wire::message::{OpId, ReplyKind};
-use crate::wire::scan::ScanRequest;
+use self::gather::Gather;
+use crate::io::client::{ClientReply, ScanOp};
+use crate::mutant::Mutant;
+use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::merge::{Agreement, Interrupt, Merge};
+use crate::shard::coordinator::plan::{ReadRecipient, has_registers};
+use crate::shard::coordinator::register::RegisterOp;
+use crate::shard::coordinator::request::{Answer, Read, RequestCx};
+use crate::types::quorum::{Need, Verdict};
+use crate::wire::scan::ScanEntry;
 
 mod gather;
-mod merge;
 
-#[derive(Debug)]
-enum Phase {
-    Gathering(Gather),
-    Merging(Merge),
+/// The maximum number of reads in flight. Registers that have expired share their messages and fsyncs.
+const READS_MAX: usize = 256;
+
+pub(super) async fn run(request: RequestCx, mut bucket: Bucket, op: ScanOp) -> Answer {
+    loop {
+        match read_page(&request, &bucket, &op).await {
+            Ok(page) => return Ok(page),
+            Err(Interrupt::Failed(error)) => return Err(error),
+            Err(Interrupt::NewRing(current)) => bucket = *current,
+        }
+    }
 }
 
-/// One page in flight.
-#[derive(Debug)]
-pub(crate) struct Scan {
-    pub(super) header: OpHeader,
-    pub(super) bucket: Bucket,
-    pub(super) op: ScanOp,
-    required: u8,
-    phase: Phase,
+async fn read_page(
+    request: &RequestCx,
+    bucket: &Bucket,
+    op: &ScanOp,
+) -> Result<ClientReply, Interrupt> {
+    let mut gather = request.with(|cx, own| Gather::start(cx, own, bucket, op))?;
+    gather.run(request).await?;
+
+    let is_register = has_registers(bucket);
+    // A consensus read has judged expiry already.
+    let now_micros = if is_register {
+        0
+    } else {
+        gather.fanout.query.now_micros
+    };
+    let (merge, scan, required) = request.with(|cx, own| {
+        let judge = |key: &Bytes, reports: &[(NodeId, ScanEntry)]| {
+            let key = cx.record_key(bucket.id, key.clone());
+            let need = gather.quorums.of(cx.topo.partition(&key));
+            let replicas = || reports.iter().filter(|it| need.nodes().contains(&it.0));
+            agreed(cx, need, replicas, is_register)
+        };
+        let merge = Merge::new(cx, gather.pages, op, now_micros, judge);
+        (merge, own.header.request.op, own.required)
+    });
+    let (recipient, timeout) = (ReadRecipient::Scan(scan), no_quorum(required, 0));
+    let page = merge.run(request, READS_MAX, timeout, |cx, header, unread| {
+        let key = cx.record_key(bucket.id, unread.key);
+        if unread.needs_consensus {
+            RegisterOp::read_by_consensus(cx, header.request, key, recipient).map(Read::Register)
+        } else {
+            cx.start_get(header, key, recipient, bucket, op.r)
+        }
+    });
+    let (items, next) = page.await?;
+    Ok(ClientReply::Scanned { items, next })
 }
 
-impl Scan {
-    pub(super) fn start(
-        cx: &mut OpCx<'_>,
-        cache: &mut QuorumCache,
-        header: OpHeader,
-        bucket: &Bucket,
-        op: ScanOp,
-    ) -> Result<Box<Self>, ClientError> {
-        let gather = Self::gather(cx, cache, &header.request, bucket, &op)?;
-        Ok(Box::new(Self {
-            header,
-            bucket: bucket.clone(),
-            op,
-            required: gather.required(),
-            phase: Phase::Gathering(gather),
-        }))
-    }
-
-    fn gather(
-        cx: &mut OpCx<'_>,
-        cache: &mut QuorumCache,
-        header: &RequestHeader,
-        bucket: &Bucket,
-        op: &ScanOp,
-    ) -> Result<Gather, ClientError> {
-        let view: &Arc<View> = cx.topo.view.as_ref().ok_or(ClientError::NotReady)?;
-        if !view.config.is_ordered(bucket.id) {
-            return Err(ClientError::NotOrdered);
-        }
-        let quorums = Quorums::new(cx, cache, view, bucket, &op.range.prefix, op.r);
-        for need in quorums.needs() {
-            cx.check_available(need, &[])?;
-        }
-        let request = ScanRequest {
-            bucket: bucket.id,
-            range: op.range.clone(),
-            limit: op.limit.clamp(1, u32::MAX as usize) as u32,
-            values: op.values,
-            now_micros: cx.topo.physical.0,
-        };
-        Ok(Gather::start(cx, header, request, quorums))
-    }
-
-    /// Starts again under the current ring version.
-    pub(super) fn restart(&mut self, cx: &mut OpCx<'_>, cache: &mut QuorumCache, bucket: &Bucket) {
-        self.header.request.ring = cx.topo.ring_version();
-        self.bucket = bucket.clone();
-        match Self::gather(cx, cache, &self.header.request, bucket, &self.op) {
-            Ok(gather) => self.phase = Phase::Gathering(gather),
-            Err(error) => self.answer(cx, ClientReply::Failed(error)),
+fn agreed<'a, I: Iterator<Item = &'a (NodeId, ScanEntry)>>(
+    cx: &OpCx<'_>,
+    need: &Need,
+    reports: impl Fn() -> I,
+    is_register: bool,
+) -> Agreement {
+    let Some((_, newest)) = reports().max_by_key(|(_, entry)| entry.digest) else {
+        return Agreement::Absent;
+    };
+    let (mut votes, mut abstentions, mut record) = (need.tally(), need.tally(), None);
+    for (node, entry) in reports().filter(|(_, entry)| entry.digest == newest.digest) {
+        if entry.is_vote {
+            votes.ack(*node);
+            record = record.or_else(|| entry.record.clone());
+        } else {
+            abstentions.ack(*node);
         }
     }
-
-    pub(super) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: torc_ring::NodeId, kind: ReplyKind) {
-        let Phase::Gathering(gather) = &mut self.phase else {
-            return;
-        };
-        match gather.on_reply(cx, &self.header.request, from, kind) {
-            Gathered::Pending => {}
-            Gathered::Failed(error) => self.answer(cx, ClientReply::Failed(error)),
-            Gathered::Complete => {
-                self.phase = Phase::Merging(Merge::new(cx, gather, &self.bucket, &self.op));
-            }
-        }
-    }
-
-    pub(super) fn on_read(&mut self, read: OpId, outcome: Outcome) {
-        if let Phase::Merging(merge) = &mut self.phase {
-            merge.on_read(read, outcome);
-        }
-    }
-
-    /// Returns the nodes whose response is outstanding.
-    pub(super) fn awaited(&self) -> Vec<torc_ring::NodeId> {
-        match &self.phase {
-            Phase::Gathering(gather) => gather.fanout.pending().collect(),
-            Phase::Merging(_) => Vec::new(),
-        }
-    }
-
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>) {
-        self.header.wake = None;
-        let is_late = cx.now.mono >= self.header.request.deadline;
-        let reply = match &mut self.phase {
-            Phase::Gathering(gather) if is_late => ClientReply::Failed(gather.error()),
-            Phase::Merging(merge) if is_late => merge.interrupt(ClientError::Quorum {
-                required: self.required,
-                received: 0,
-                maybe_applied: false,
-            }),
-            Phase::Gathering(gather) => return gather.on_timer(cx, &self.header.request),
-            Phase::Merging(_) => return,
-        };
-        self.answer(cx, reply);
-    }
-
-    fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
-        self.header.answer(cx, self.required, reply);
-    }
-
-    /// Answers if the page is complete. Otherwise sets the timer, and returns the reads to start.
-    pub(super) fn advance(&mut self, cx: &mut OpCx<'_>) -> Vec<Read> {
-        let (mut reads, mut at) = (Vec::new(), self.header.request.deadline);
-        if !self.header.has_client() {
-            return reads;
-        }
-        match &mut self.phase {
-            Phase::Gathering(gather) => at = at.min(gather.due()),
-            Phase::Merging(merge) => {
-                let reply = merge.advance();
-                for (key, deletion) in merge.take_deletions() {
-                    cx.announce_deletion(&cx.record_key(self.bucket.id, key), deletion);
-                }
-                match reply {
-                    Some(reply) => self.answer(cx, reply),
-                    None => reads = merge.start_reads(|| cx.fx.new_op()),
-                }
-            }
-        }
-        self.header.arm(cx, at);
-        reads
+    let is_agreed = votes.verdict() == Verdict::Met || cx.topo.has(Mutant::ScanTrustsNewest);
+    let has_deleted_vote = is_register && reports().any(|(_, it)| it.is_vote && it.live.is_none());
+    match newest.live {
+        Some(summary) if is_agreed => Agreement::Live(summary, record),
+        None if is_agreed && is_register => Agreement::DeletedRegister(newest.digest),
+        None if is_agreed => Agreement::Absent,
+        None if abstentions.verdict() == Verdict::Met => Agreement::NoVotes { has_deleted_vote },
+        _ if !is_register && reports().all(|(_, entry)| entry.live.is_none()) => Agreement::Absent,
+        _ => Agreement::Differs { has_deleted_vote },
     }
 }

@@ -13,24 +13,21 @@ use crate::io::client::{
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::changes::Changes;
 use crate::shard::coordinator::context::{Caller, OpCx, OpHeader};
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::get::Get;
 use crate::shard::coordinator::list::{List, ListParams};
-use crate::shard::coordinator::multi_step::MultiStep;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::plan::{ReadRecipient, WriteOptions, has_registers};
+use crate::shard::coordinator::procedure::Procedure;
 use crate::shard::coordinator::put::Put;
-use crate::shard::coordinator::quiesce::Quiesce;
-use crate::shard::coordinator::quorums::QuorumCache;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp};
-use crate::shard::coordinator::scan::Scan;
+use crate::shard::coordinator::request::{Answer, Class, Request, RequestCx};
 use crate::shard::coordinator::transaction::{Member, Work};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Coordinator, Parked};
+use crate::shard::coordinator::{changes, multi_step, quiesce, scan};
 use crate::shard::effects::{Notice, RequestHeader};
 use crate::shard::replica::{self};
 use crate::types::record::Record;
@@ -61,13 +58,7 @@ impl Coordinator {
         header.caller.is_remote = cx
             .topo
             .may_cross_regions(bucket, quorum_of(&request.op, bucket));
-        match cx.start(
-            header,
-            bucket,
-            &request.op,
-            &mut self.open_updates,
-            &mut self.quorums,
-        ) {
+        match cx.start(header, bucket, &request.op, &mut self.open_updates) {
             Ok(Some(op)) => self.insert(cx, op_id, op),
             Ok(None) => {}
             Err(NotStarted::Park) => {
@@ -111,7 +102,7 @@ impl Coordinator {
             // Counted apart, so that they cannot use up the capacity that their steps need.
             ClientOp::MultiStep(_) => self.multi_steps,
             ClientOp::Transact(_) | ClientOp::Execute(_) => self.open.max(self.transactions.load()),
-            ClientOp::Changes(_) => self.streams.len(),
+            ClientOp::Changes(_) => self.streams,
             _ => self.open,
         };
         if open >= cx.topo.settings.ops_max {
@@ -263,7 +254,6 @@ impl OpCx<'_> {
         bucket: &Bucket,
         op: &ClientOp,
         open: &mut OpenUpdates,
-        quorums: &mut QuorumCache,
     ) -> Result<Option<Op>, NotStarted> {
         Ok(Some(match op {
             ClientOp::Update { key, update } => {
@@ -338,6 +328,7 @@ impl OpCx<'_> {
             ClientOp::Get { key, r } => {
                 let key = self.record_key(bucket.id, key.clone());
                 self.start_get(header, key, ReadRecipient::Client, bucket, *r)?
+                    .into()
             }
             ClientOp::Watch { key, r, known } => {
                 let key = self.record_key(bucket.id, key.clone());
@@ -347,20 +338,20 @@ impl OpCx<'_> {
                 let key = self.record_key(bucket.id, key.clone());
                 Op::Verify(Box::new(Verify::start(self, header, bucket, key)))
             }
-            ClientOp::Scan(op) => {
-                Op::Scan(Scan::start(self, quorums, header, bucket, (**op).clone())?)
-            }
-            ClientOp::MultiStep(op) => {
-                return Ok(MultiStep::start(self, header, bucket, op)?.map(Op::MultiStep));
-            }
+            ClientOp::Scan(op) => self.spawn(header, Class::Plain, |it| {
+                scan::run(it, bucket.clone(), (**op).clone())
+            }),
+            ClientOp::MultiStep(op) => self.spawn(header, Class::MultiStep, |it| {
+                multi_step::run(it, bucket.conflict, bucket.ttl_ms, (**op).clone())
+            }),
             ClientOp::Quiesce { ring } => {
-                Op::Quiesce(Box::new(Quiesce::start(self, header, *ring)))
+                self.spawn(header, Class::Plain, |it| quiesce::run(it, *ring))
             }
             // The shard routes these to another component.
             ClientOp::Snapshot(_) => return Err(ClientError::Mode.into()),
-            ClientOp::Changes(op) => {
-                Op::Changes(Changes::start(self, quorums, header, bucket, op)?)
-            }
+            ClientOp::Changes(op) => self.spawn(header, Class::Changes, |it| {
+                changes::run(it, bucket.clone(), (**op).clone())
+            }),
             ClientOp::WatchRange(op) => {
                 Op::RangeWatch(Box::new(RangeWatch::start(self, header, bucket, op)))
             }
@@ -384,6 +375,13 @@ impl OpCx<'_> {
                 Op::List(Box::new(List::start(self, header, params, need)))
             }
         }))
+    }
+
+    fn spawn<F>(&self, header: OpHeader, class: Class, body: impl FnOnce(RequestCx) -> F) -> Op
+    where
+        F: Future<Output = Answer> + Send + Sync + 'static,
+    {
+        Op::Request(Procedure::new(self, Request::new(header, class), body))
     }
 
     fn start_update(
@@ -415,23 +413,6 @@ impl OpCx<'_> {
         self.check_available(&plan.need, &plan.stand_ins)?;
         let put = Put::start(self, header, key, record, plan, choice);
         Ok(Op::Put(Box::new(put)))
-    }
-
-    pub(super) fn start_get(
-        &mut self,
-        header: OpHeader,
-        key: RecordKey,
-        destination: ReadRecipient,
-        bucket: &Bucket,
-        r: Option<Quorum>,
-    ) -> Result<Op, ClientError> {
-        if has_registers(bucket) {
-            return RegisterOp::read(self, header, key, destination).map(Op::Register);
-        }
-        let plan = self.get_plan(bucket, &key, r, destination);
-        self.check_available(&plan.need, &[])?;
-        let get = Get::start(self, header, key, destination, plan, r);
-        Ok(Op::Get(Box::new(get)))
     }
 
     pub(crate) fn client_header(

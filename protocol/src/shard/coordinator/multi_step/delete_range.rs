@@ -8,143 +8,85 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{ConflictMode, Quorum};
 
-use super::{Procedure, Steps};
+use super::{Answer, Steps};
 use crate::io::client::{ClientError, ClientOp, ClientReply, MultiStepOp, ScanItem, ScanOp};
-use crate::types::time::Mono;
 
 /// The number of concurrent deletes.
 const BATCH: usize = 64;
-/// The tag of a scan. A delete's tag is the index of its key.
-const SCAN: usize = usize::MAX;
 
-#[derive(Debug)]
-pub(super) struct DeleteRange {
+pub(super) async fn run(
+    steps: &mut Steps,
     mode: ConflictMode,
+    mut scan: ScanOp,
     w: Option<Quorum>,
-    /// The rest of the page.
-    scan: ScanOp,
-    scan_deadline: Mono,
-    last_batch_by: Mono,
-    keys: Vec<Bytes>,
-    /// The position after the last successful scan.
-    next: Option<Bytes>,
-    deletes_started: usize,
-    failures: BTreeMap<usize, ClientError>,
-}
-
-impl DeleteRange {
-    pub(super) fn start(
-        steps: &mut Steps<'_, '_>,
-        mode: ConflictMode,
-        scan: ScanOp,
-        w: Option<Quorum>,
-    ) -> Self {
-        let now = steps.cx.now.mono;
-        let time = steps.header.request.deadline.since(now);
-        let this = Self {
-            mode,
-            w,
-            scan,
-            scan_deadline: now.plus(time / 2),
-            last_batch_by: now.plus(time / 4 * 3),
-            keys: Vec::new(),
-            next: None,
-            deletes_started: 0,
-            failures: BTreeMap::new(),
-        };
-        this.run_scan(steps);
-        this
-    }
-
-    fn run_scan(&self, steps: &mut Steps<'_, '_>) {
-        steps.run_until(
-            self.scan_deadline,
-            SCAN,
-            ClientOp::Scan(Box::new(self.scan.clone())),
-        );
-    }
-
-    fn on_scanned(&mut self, steps: &mut Steps<'_, '_>, items: &[ScanItem], next: Option<Bytes>) {
-        let weight: usize = items.iter().map(ScanItem::weight).sum();
-        self.scan.limit = self.scan.limit.saturating_sub(items.len());
-        self.scan.bytes = self.scan.bytes.map(|bytes| bytes.saturating_sub(weight));
-        self.keys
-            .extend(items.iter().map(|item| item.key().clone()));
-        self.next = next;
-        let is_full = self.scan.limit == 0 || self.scan.bytes == Some(0);
-        if let Some(position) = &self.next
-            && !is_full
-            && steps.cx.now.mono < self.scan_deadline
-        {
-            self.scan.range.advance(position);
-            self.run_scan(steps);
-        }
-    }
-
-    /// Starts the next batch, or responds. No step is in flight.
-    fn advance(&mut self, steps: &mut Steps<'_, '_>) {
-        let done = self.deletes_started;
-        let count = (done - self.failures.len()) as u64;
-        let next = if let Some((&index, &first)) = self.failures.first_key_value() {
-            if count == 0 {
-                let ambiguous = self
-                    .failures
-                    .values()
-                    .copied()
-                    .find(|error| error.may_have_applied());
-                return steps.answer(ClientReply::Failed(ambiguous.unwrap_or(first)));
-            }
-            Some(self.keys[index].clone())
-        } else if done == self.keys.len() {
-            self.next.take()
-        } else if count > 0 && steps.cx.now.mono >= self.last_batch_by {
-            Some(self.keys[done].clone())
-        } else {
-            self.deletes_started = self.keys.len().min(done + BATCH);
-            for index in done..self.deletes_started {
-                steps.run(index, self.delete(self.keys[index].clone()));
-            }
-            return;
-        };
-        steps.answer(ClientReply::Deleted { count, next });
-    }
-
-    fn delete(&self, key: Bytes) -> ClientOp {
-        let (w, sloppy, fsync) = (self.w, None, false);
-        if self.mode == ConflictMode::Siblings {
-            MultiStepOp::DeleteSiblings {
-                key,
-                w,
-                sloppy,
-                fsync,
-            }
-            .into()
-        } else {
-            ClientOp::Put {
-                key,
-                value: None,
-                w,
-                sloppy,
-                fsync,
-                context: None,
-            }
-        }
-    }
-}
-
-impl Procedure for DeleteRange {
-    fn on_step(&mut self, steps: &mut Steps<'_, '_>, tag: usize, reply: ClientReply) {
-        match (tag, reply) {
-            (SCAN, ClientReply::Scanned { items, next }) => self.on_scanned(steps, &items, next),
+) -> Answer {
+    let began = steps.request.now();
+    let time = steps.request.deadline().since(began);
+    let scan_deadline = began.plus(time / 2);
+    let (mut keys, mut next) = (Vec::new(), None);
+    loop {
+        let op = ClientOp::Scan(Box::new(scan.clone()));
+        let items;
+        (items, next) = match steps.run_until(scan_deadline, op).await {
+            Ok(ClientReply::Scanned { items, next }) => (items, next),
             // Only the first scan fails the request. A later failure ends the page early.
-            (SCAN, other) if self.next.is_none() => return steps.fail(&other),
-            (index, ClientReply::Failed(error)) if index != SCAN => {
-                self.failures.insert(index, error);
-            }
-            _ => {}
+            other if next.is_none() => return other.and(Err(ClientError::Mode)),
+            _ => break,
+        };
+        let weight: usize = items.iter().map(ScanItem::weight).sum();
+        scan.limit = scan.limit.saturating_sub(items.len());
+        scan.bytes = scan.bytes.map(|bytes| bytes.saturating_sub(weight));
+        keys.extend(items.iter().map(|item| item.key().clone()));
+        let is_full = scan.limit == 0 || scan.bytes == Some(0);
+        match &next {
+            Some(at) if !is_full && steps.request.now() < scan_deadline => scan.range.advance(at),
+            _ => break,
         }
-        if steps.in_flight() == 0 {
-            self.advance(steps);
+    }
+    let mut count = 0;
+    for batch in keys.chunks(BATCH) {
+        if count > 0 && steps.request.now() >= began.plus(time / 4 * 3) {
+            next = Some(batch[0].clone());
+            break;
+        }
+        let deletes = batch.iter().map(|key| delete(mode, key.clone(), w));
+        let mut failures = BTreeMap::new();
+        let done = steps.run_each(BATCH, deletes.collect(), |index, reply| {
+            failures.extend(reply.err().map(|error| (index, error)));
+            Ok(())
+        });
+        done.await?;
+        count += (batch.len() - failures.len()) as u64;
+        if let Some((&index, &first)) = failures.first_key_value() {
+            if count == 0 {
+                let ambiguous = failures.into_values().find(|it| it.may_have_applied());
+                return Err(ambiguous.unwrap_or(first));
+            }
+            next = Some(batch[index].clone());
+            break;
+        }
+    }
+    Ok(ClientReply::Deleted { count, next })
+}
+
+fn delete(mode: ConflictMode, key: Bytes, w: Option<Quorum>) -> ClientOp {
+    let (sloppy, fsync) = (None, false);
+    if mode == ConflictMode::Siblings {
+        MultiStepOp::DeleteSiblings {
+            key,
+            w,
+            sloppy,
+            fsync,
+        }
+        .into()
+    } else {
+        ClientOp::Put {
+            key,
+            value: None,
+            w,
+            sloppy,
+            fsync,
+            context: None,
         }
     }
 }

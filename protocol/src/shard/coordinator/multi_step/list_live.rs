@@ -3,85 +3,37 @@
 
 use torc_ring::{ConflictMode, Quorum};
 
-use super::{Procedure, Steps};
+use super::{Answer, Steps, found};
 use crate::io::client::{ClientOp, ClientReply, ListedKey};
-use crate::wire::message::Cursor;
 
 /// Concurrent reads for one page.
 const READS_IN_FLIGHT: usize = 8;
-/// The tag of the listing. A read's tag is the index of its key.
-const LIST: usize = usize::MAX;
 
-#[derive(Debug)]
-pub(super) struct ListLive {
+pub(super) async fn run(
+    steps: &mut Steps,
     mode: ConflictMode,
+    list: ClientOp,
     r: Option<Quorum>,
-    /// The candidates. A read updates its entry, or clears it if the key has no live value.
-    keys: Vec<Option<ListedKey>>,
-    next: Option<Cursor>,
-    reads_started: usize,
-}
-
-impl ListLive {
-    pub(super) fn start(
-        steps: &mut Steps<'_, '_>,
-        mode: ConflictMode,
-        list: ClientOp,
-        r: Option<Quorum>,
-    ) -> Self {
-        steps.run(LIST, list);
-        Self {
-            mode,
-            r: r.filter(|_| mode == ConflictMode::Siblings),
-            keys: Vec::new(),
-            next: None,
-            reads_started: 0,
-        }
-    }
-}
-
-impl Procedure for ListLive {
-    fn on_step(&mut self, steps: &mut Steps<'_, '_>, tag: usize, reply: ClientReply) {
-        if !steps.header.has_client() {
-            return;
-        }
-        match reply {
-            reply if self.mode == ConflictMode::Lww => return steps.answer(reply),
-            ClientReply::Listed { keys, next } if tag == LIST => {
-                self.keys = keys.into_iter().map(Some).collect();
-                self.next = next;
-            }
-            ClientReply::Found { record, now_micros } if tag != LIST => {
-                // A register's value stays visible until a Paxos round has deleted it.
-                let time = if self.mode == ConflictMode::Siblings {
-                    now_micros
-                } else {
-                    0
-                };
-                let live = self.keys[tag]
-                    .take()
-                    .zip(record.and_then(|record| record.summary(time)));
-                self.keys[tag] = live.map(|(listed, summary)| ListedKey::new(listed.key, summary));
-            }
-            other => return steps.fail(&other),
-        }
-        while steps.in_flight() < READS_IN_FLIGHT
-            && let Some(Some(candidate)) = self.keys.get(self.reads_started)
-        {
-            steps.run(
-                self.reads_started,
-                ClientOp::Get {
-                    key: candidate.key.clone(),
-                    r: self.r,
-                },
-            );
-            self.reads_started += 1;
-        }
-        if steps.in_flight() == 0 {
-            steps.answer(ClientReply::Listed {
-                keys: self.keys.drain(..).flatten().collect(),
-                next: self.next.take(),
-            });
-        }
-    }
+) -> Answer {
+    let (listed, next) = match steps.run(list).await? {
+        ClientReply::Listed { keys, next } if mode != ConflictMode::Lww => (keys, next),
+        reply => return Ok(reply),
+    };
+    let has_siblings = mode == ConflictMode::Siblings;
+    let reads = listed.iter().map(|it| ClientOp::Get {
+        key: it.key.clone(),
+        r: r.filter(|_| has_siblings),
+    });
+    let mut live = vec![None; listed.len()];
+    let done = steps.run_each(READS_IN_FLIGHT, reads.collect(), |index, reply| {
+        let (record, now_micros) = found(reply)?;
+        // A register's value stays visible until a Paxos round has deleted it.
+        let time = if has_siblings { now_micros } else { 0 };
+        let summary = record.and_then(|record| record.summary(time));
+        live[index] = summary.map(|it| ListedKey::new(listed[index].key.clone(), it));
+        Ok(())
+    });
+    done.await?;
+    let keys = live.into_iter().flatten().collect();
+    Ok(ClientReply::Listed { keys, next })
 }

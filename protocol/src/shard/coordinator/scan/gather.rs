@@ -2,12 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use torc_ring::NodeId;
+use torc_ring::{Bucket, NodeId};
 
-use crate::io::client::ClientError;
+use crate::io::client::{ClientError, ScanOp};
 use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, RETRY_OLDER, ValueFrom, worst_shortfall};
+use crate::shard::coordinator::merge::Interrupt;
 use crate::shard::coordinator::quorums::Quorums;
+use crate::shard::coordinator::request::{Request, RequestCx, Wake};
 use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::Mono;
@@ -28,12 +30,6 @@ impl Query for ScanRequest {
     }
 }
 
-pub(super) enum Gathered {
-    Pending,
-    Complete,
-    Failed(ClientError),
-}
-
 #[derive(Debug)]
 pub(super) struct Gather {
     pub(super) fanout: Fanout<ScanRequest>,
@@ -49,10 +45,26 @@ pub(super) struct Gather {
 impl Gather {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
-        header: &RequestHeader,
-        request: ScanRequest,
-        quorums: Quorums,
-    ) -> Self {
+        own: &mut Request,
+        bucket: &Bucket,
+        op: &ScanOp,
+    ) -> Result<Self, ClientError> {
+        let view = cx.topo.view.as_ref().ok_or(ClientError::NotReady)?;
+        if !view.config.is_ordered(bucket.id) {
+            return Err(ClientError::NotOrdered);
+        }
+        let quorums = Quorums::new(cx, &mut own.quorums, view, bucket, &op.range.prefix, op.r);
+        for need in quorums.needs() {
+            cx.check_available(need, &[])?;
+        }
+        own.required = quorums.needs()[0].tally().required();
+        let request = ScanRequest {
+            bucket: bucket.id,
+            range: op.range.clone(),
+            limit: op.limit.clamp(1, u32::MAX as usize) as u32,
+            values: op.values,
+            now_micros: cx.topo.physical.0,
+        };
         let nodes = quorums.needs().iter().flat_map(Need::nodes);
         let nodes: BTreeSet<NodeId> = nodes.copied().collect();
         let rings_of = |node| match quorums.needs() {
@@ -66,9 +78,35 @@ impl Gather {
             retry_at: None,
             indexed_permille: None,
         };
-        gather.ask_enough(cx, header, gather.tallies());
-        gather.back_off(cx, header);
-        gather
+        gather.ask_enough(cx, &own.header.request, gather.tallies());
+        gather.back_off(cx, &own.header.request);
+        Ok(gather)
+    }
+
+    /// Waits until every quorum is complete.
+    pub(super) async fn run(&mut self, request: &RequestCx) -> Result<(), Interrupt> {
+        loop {
+            request.with(|_, own| own.awaited = self.fanout.pending().collect());
+            let hedge_at = self.fanout.hedge_at;
+            let due = hedge_at.min(self.retry_at.unwrap_or(hedge_at));
+            match request.wait(due).await {
+                Wake::Reply(from, reply) => {
+                    request
+                        .with(|cx, own| self.on_reply(cx, &own.header.request, from, reply.kind));
+                }
+                Wake::Timer if request.is_late() => return Err(self.error().into()),
+                Wake::Timer => request.with(|cx, own| self.on_timer(cx, &own.header.request)),
+                Wake::NewRing(bucket) => return Err(Interrupt::NewRing(bucket)),
+                _ => {}
+            }
+            let verdicts: Vec<_> = self.tallies().iter().map(Tally::verdict).collect();
+            if verdicts.contains(&Verdict::Unreachable) {
+                return Err(self.error().into());
+            } else if !verdicts.contains(&Verdict::Pending) {
+                request.with(|_, own| own.awaited.clear());
+                return Ok(());
+            }
+        }
     }
 
     /// Sets the time of the next hedge. While all pages are slow, an early one would only repeat the replicas' work.
@@ -115,16 +153,16 @@ impl Gather {
         self.ask_enough(cx, header, expected);
     }
 
-    pub(super) fn on_reply(
+    fn on_reply(
         &mut self,
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
         from: NodeId,
         kind: ReplyKind,
-    ) -> Gathered {
+    ) {
         let Some((_, asked_at)) = self.fanout.pending_since().find(|(node, _)| *node == from)
         else {
-            return Gathered::Pending;
+            return;
         };
         match kind {
             ReplyKind::Scanned(page) => {
@@ -141,7 +179,6 @@ impl Gather {
                 if self.fanout.on_ring_mismatch(cx, from, config).is_some() {
                     self.retry_at.get_or_insert(cx.now.mono.plus(RETRY_OLDER));
                 }
-                return Gathered::Pending;
             }
             ReplyKind::Indexing { permille } => {
                 self.indexed_permille =
@@ -150,25 +187,9 @@ impl Gather {
             }
             _ => self.replace(cx, header, from),
         }
-        let tallies = self.tallies();
-        if tallies.iter().all(|tally| tally.verdict() == Verdict::Met) {
-            Gathered::Complete
-        } else if tallies
-            .iter()
-            .any(|it| it.verdict() == Verdict::Unreachable)
-        {
-            Gathered::Failed(self.error())
-        } else {
-            Gathered::Pending
-        }
     }
 
-    pub(super) fn due(&self) -> Mono {
-        let hedge_at = self.fanout.hedge_at;
-        hedge_at.min(self.retry_at.unwrap_or(hedge_at))
-    }
-
-    pub(super) fn on_timer(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
+    fn on_timer(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
         let now = cx.now.mono;
         if self.retry_at.take_if(|at| *at <= now).is_some() {
             self.fanout.send_retries(cx, header);
@@ -181,12 +202,8 @@ impl Gather {
         }
     }
 
-    pub(super) fn required(&self) -> u8 {
-        self.quorums.needs()[0].tally().required()
-    }
-
     /// Describes the partition that is furthest from its quorum.
-    pub(super) fn error(&self) -> ClientError {
+    fn error(&self) -> ClientError {
         match self.indexed_permille {
             Some(permille) => ClientError::Indexing { permille },
             None => worst_shortfall(self.tallies()),

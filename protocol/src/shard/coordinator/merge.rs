@@ -1,39 +1,51 @@
-//! Merges the nodes' pages into the client's page.
+//! Merges the nodes' pages into the client's page, for scans and for snapshots.
 //!
 //! A record that a read quorum holds is what a read from those replicas would return. A key that no
 //! replica reports is absent. Any other key is read again, so floors, siblings, consensus and read repair
 //! apply to it unchanged.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 
 use bytes::Bytes;
 use torc_ring::{Bucket, NodeId};
 
-use super::gather::Gather;
 use crate::conflict::Summary;
-use crate::io::client::{ClientError, ClientReply, ScanItem, ScanOp};
+use crate::io::client::{ClientError, ScanItem, ScanOp};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::get::Outcome;
-use crate::shard::coordinator::plan::has_registers;
+use crate::shard::coordinator::request::{Read, RequestCx, Wake};
 use crate::types::key_range::KeyRange;
-use crate::types::quorum::{Need, Verdict};
 use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::message::OpId;
-use crate::wire::scan::ScanEntry;
+use crate::wire::scan::{ScanEntry, ScanPage};
 
 /// The maximum number of reads of live keys that are in flight or hold a result ahead of the page.
 const LIVE_READS_MAX: usize = 16;
-/// The maximum number of reads in flight. Registers that have expired share their messages and fsyncs.
-const READS_MAX: usize = 256;
 /// The maximum number of chosen deletions that one page announces. Later scans announce the rest.
 const DELETIONS_MAX: usize = 512;
 
+/// The items of a page, and the position from which the scan continues.
+pub(crate) type Page = (Vec<ScanItem>, Option<Bytes>);
+
+/// The reason that there is no page.
+pub(crate) enum Interrupt {
+    Failed(ClientError),
+    NewRing(Box<Bucket>),
+}
+
+impl From<ClientError> for Interrupt {
+    fn from(error: ClientError) -> Self {
+        Self::Failed(error)
+    }
+}
+
 /// A key that must be read singly.
 #[derive(Debug)]
-pub(crate) struct Read {
-    pub(crate) op: OpId,
+pub(crate) struct Unread {
+    op: OpId,
     pub(crate) key: Bytes,
     /// Counting the votes of its acceptors again would not help.
     pub(crate) needs_consensus: bool,
@@ -76,7 +88,7 @@ struct Ahead {
 }
 
 #[derive(Debug)]
-pub(super) struct Merge {
+pub(crate) struct Merge {
     /// The keys after `items`.
     remaining: KeyRange,
     /// The position up to which every node has reported; `None` for the end of the range.
@@ -101,12 +113,16 @@ pub(super) struct Merge {
 }
 
 impl Merge {
-    pub(super) fn new(cx: &OpCx<'_>, gather: &mut Gather, bucket: &Bucket, op: &ScanOp) -> Self {
+    /// `judge` compares the nodes' reports of one key.
+    pub(crate) fn new(
+        cx: &OpCx<'_>,
+        pages: Vec<(NodeId, ScanPage)>,
+        op: &ScanOp,
+        now_micros: u64,
+        mut judge: impl FnMut(&Bytes, &[(NodeId, ScanEntry)]) -> Agreement,
+    ) -> Self {
         let range = &op.range;
-        let ends = gather
-            .pages
-            .iter()
-            .filter_map(|(_, page)| page.next.clone());
+        let ends = pages.iter().filter_map(|(_, page)| page.next.clone());
         let reached = if cx.topo.has(Mutant::ScanOverreaches) {
             ends.max_by(|a, b| range.order(&a.0, &b.0))
         } else {
@@ -118,7 +134,7 @@ impl Merge {
             covered.truncate(end);
         }
         let mut entries = Vec::new();
-        for (node, page) in gather.pages.drain(..) {
+        for (node, page) in pages {
             let inside = page
                 .entries
                 .into_iter()
@@ -126,34 +142,27 @@ impl Merge {
             entries.extend(inside.map(|entry| (node, entry)));
         }
         entries.sort_by(|(_, a), (_, b)| range.order(&a.key.0, &b.key.0));
-        let is_register = has_registers(bucket);
         let mut deletions = Vec::new();
         let candidate = |reports: &[(NodeId, ScanEntry)]| {
-            let key = cx.record_key(bucket.id, reports[0].1.key.0.clone());
-            let folder = range.folder(&key.key);
-            let need = gather.quorums.of(cx.topo.partition(&key));
-            let owners = || {
-                reports
-                    .iter()
-                    .filter(|(node, _)| need.nodes().contains(node))
-            };
-            let (state, needs_consensus) = match agreed(cx, need, owners, is_register) {
+            let key = reports[0].1.key.0.clone();
+            let (folder, agreement) = (range.folder(&key), judge(&key, reports));
+            let needs_consensus = matches!(agreement, Agreement::NoVotes { .. });
+            let (state, has_deleted_vote) = match agreement {
                 Agreement::Absent => (State::Absent, false),
                 Agreement::DeletedRegister(digest) => {
                     if deletions.len() < DELETIONS_MAX {
-                        deletions.push((key.key.clone(), digest));
+                        deletions.push((key.clone(), digest));
                     }
                     (State::Absent, false)
                 }
                 Agreement::Live(_, None) if op.values && folder.is_none() => (State::Unread, false),
                 Agreement::Live(summary, record) => (State::Live(summary, record), false),
-                Agreement::Differs => (State::Unread, false),
-                Agreement::NoVotes => (State::Unread, true),
+                Agreement::Differs { has_deleted_vote }
+                | Agreement::NoVotes { has_deleted_vote } => (State::Unread, has_deleted_vote),
             };
             Candidate {
                 needs_consensus,
-                has_deleted_vote: is_register
-                    && owners().any(|(_, entry)| entry.is_vote && entry.live.is_none()),
+                has_deleted_vote,
                 holds_value: false,
                 is_last_examined: folder.is_some()
                     && reports.iter().any(|(_, entry)| entry.live.is_some())
@@ -163,7 +172,7 @@ impl Merge {
                     .filter_map(|(_, entry)| entry.live)
                     .map(|it| it.value_len as usize)
                     .max(),
-                key: key.key,
+                key,
                 folder,
                 state,
             }
@@ -184,17 +193,45 @@ impl Merge {
             limit: op.limit.max(1),
             bytes_left: op.bytes,
             values: op.values,
-            // A consensus read has judged expiry already.
-            now_micros: if is_register {
-                0
-            } else {
-                gather.fanout.query.now_micros
-            },
+            now_micros,
         }
     }
 
-    /// Merges the candidates whose state is known. Returns the reply once the page is complete.
-    pub(super) fn advance(&mut self) -> Option<ClientReply> {
+    /// Reads the keys whose state is unknown, at most `reads_max` at once, and returns the page.
+    pub(crate) async fn run(
+        mut self,
+        request: &RequestCx,
+        reads_max: usize,
+        timeout: ClientError,
+        start: impl Fn(&mut OpCx<'_>, OpHeader, Unread) -> Result<Read, ClientError>,
+    ) -> Result<Page, Interrupt> {
+        loop {
+            let page = self.advance();
+            request.with(|cx, own| {
+                for (key, deletion) in self.deletions.drain(..) {
+                    cx.announce_deletion(&cx.record_key(own.header.bucket, key), deletion);
+                }
+            });
+            if let Some(page) = page {
+                return page;
+            }
+            request.with(|cx, own| {
+                for unread in self.start_reads(reads_max, || cx.fx.new_op()) {
+                    let header = own.read_header(cx, unread.op);
+                    own.reads.push((unread.op, start(cx, header, unread)));
+                }
+            });
+            match request.wait(request.deadline()).await {
+                Wake::Read(read, outcome) => self.on_read(read, outcome),
+                Wake::Timer => return self.interrupt(timeout),
+                Wake::NewRing(bucket) => return Err(Interrupt::NewRing(bucket)),
+                _ => {}
+            }
+        }
+    }
+
+    /// Merges the candidates whose state is known. Returns the page once it is complete.
+    fn advance(&mut self) -> Option<Result<Page, Interrupt>> {
         while let Some(candidate) = self.candidates.get_mut(self.merged) {
             let is_passed = !self.remaining.contains(&candidate.key);
             let ends_page = match &mut candidate.state {
@@ -231,40 +268,33 @@ impl Merge {
             }
             self.merged += 1;
             if ends_page {
-                return Some(self.reply(self.remaining.position()));
+                return Some(Ok((take(&mut self.items), self.remaining.position())));
             }
         }
         let next = self.reached.take().and_then(|reached| {
             self.remaining.advance(&reached);
             self.remaining.position()
         });
-        Some(self.reply(next))
+        Some(Ok((take(&mut self.items), next)))
     }
 
     /// Returns the part of the page that is merged, or the error if there is none.
-    pub(super) fn interrupt(&mut self, error: ClientError) -> ClientReply {
+    fn interrupt(&mut self, error: ClientError) -> Result<Page, Interrupt> {
         if self.merged == 0 {
-            return ClientReply::Failed(error);
+            return Err(error.into());
         }
-        self.reply(self.remaining.position())
-    }
-
-    fn reply(&mut self, next: Option<Bytes>) -> ClientReply {
-        ClientReply::Scanned {
-            items: std::mem::take(&mut self.items),
-            next,
-        }
+        Ok((take(&mut self.items), self.remaining.position()))
     }
 
     /// Returns the keys to read next. Only live keys count against the page's limits.
-    pub(super) fn start_reads(&mut self, mut new_op: impl FnMut() -> OpId) -> Vec<Read> {
+    fn start_reads(&mut self, reads_max: usize, mut new_op: impl FnMut() -> OpId) -> Vec<Unread> {
         let mut reads = Vec::new();
         self.started = self.started.max(self.merged);
         while let Some(candidate) = self.candidates.get_mut(self.started) {
             let ahead = &mut self.ahead;
             let is_full = self.items.len() + ahead.keys >= self.limit
                 || ahead.reads >= LIVE_READS_MAX
-                || self.reads.len() >= READS_MAX
+                || self.reads.len() >= reads_max
                 || (ahead.reads > 0 && self.bytes_left.is_some_and(|it| ahead.read_bytes >= it));
             // The first candidate always starts, even if reads of a folder that was passed are in flight.
             if is_full && self.started > self.merged {
@@ -280,7 +310,7 @@ impl Merge {
                     ahead.read_bytes += len;
                 }
                 self.reads.insert(op, self.started);
-                reads.push(Read {
+                reads.push(Unread {
                     op,
                     key: candidate.key.clone(),
                     needs_consensus: candidate.needs_consensus,
@@ -291,7 +321,7 @@ impl Merge {
         reads
     }
 
-    pub(super) fn on_read(&mut self, read: OpId, outcome: Outcome) {
+    fn on_read(&mut self, read: OpId, outcome: Outcome) {
         let Some(at) = self.reads.remove(&read) else {
             return;
         };
@@ -311,49 +341,19 @@ impl Merge {
             Err(error) => State::Failed(error),
         };
     }
-
-    /// Returns the registers that were found to be deleted and that some replica still reports.
-    pub(super) fn take_deletions(&mut self) -> Vec<(Bytes, Digest)> {
-        std::mem::take(&mut self.deletions)
-    }
 }
 
 /// What the reports of a key's replicas show.
-enum Agreement {
+pub(crate) enum Agreement {
     Absent,
     /// A quorum votes for the deleted register with this digest.
     DeletedRegister(Digest),
     Live(Summary, Option<Record>),
     /// A quorum holds the same register without a live value, and does not vote for it.
-    NoVotes,
-    Differs,
-}
-
-fn agreed<'a, I: Iterator<Item = &'a (NodeId, ScanEntry)>>(
-    cx: &OpCx<'_>,
-    need: &Need,
-    reports: impl Fn() -> I,
-    is_register: bool,
-) -> Agreement {
-    let Some((_, newest)) = reports().max_by_key(|(_, entry)| entry.digest) else {
-        return Agreement::Absent;
-    };
-    let (mut votes, mut abstentions, mut record) = (need.tally(), need.tally(), None);
-    for (node, entry) in reports().filter(|(_, entry)| entry.digest == newest.digest) {
-        if entry.is_vote {
-            votes.ack(*node);
-            record = record.or_else(|| entry.record.clone());
-        } else {
-            abstentions.ack(*node);
-        }
-    }
-    let is_agreed = votes.verdict() == Verdict::Met || cx.topo.has(Mutant::ScanTrustsNewest);
-    match newest.live {
-        Some(summary) if is_agreed => Agreement::Live(summary, record),
-        None if is_agreed && is_register => Agreement::DeletedRegister(newest.digest),
-        None if is_agreed => Agreement::Absent,
-        None if abstentions.verdict() == Verdict::Met => Agreement::NoVotes,
-        _ if !is_register && reports().all(|(_, entry)| entry.live.is_none()) => Agreement::Absent,
-        _ => Agreement::Differs,
-    }
+    NoVotes {
+        has_deleted_vote: bool,
+    },
+    Differs {
+        has_deleted_vote: bool,
+    },
 }

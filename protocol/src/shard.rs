@@ -206,13 +206,7 @@ impl Shard {
     pub fn handle(&mut self, now: Now, input: Input) {
         self.set_time(now);
         match input {
-            Input::Client(id, request) if matches!(request.op, ClientOp::Snapshot(_)) => {
-                self.snapshots
-                    .on_client(op!(self), &self.holder, id, &request);
-            }
-            Input::Client(id, request) => {
-                self.coordinator.on_client(op!(self), id, request, now.mono);
-            }
+            Input::Client(id, request) => self.on_client(id, request),
             Input::StepDone(step, reply) => self.coordinator.on_step(op!(self), step, reply),
             Input::Evaluated(evaluation) => self.coordinator.on_evaluated(op!(self), *evaluation),
             Input::Withdraw(requests) => self.coordinator.withdraw(op!(self), &requests),
@@ -308,9 +302,7 @@ impl Shard {
             Input::Peer(_, message) => match &message.body {
                 PeerBody::Reply(reply) => {
                     let bucket = self.coordinator.bucket_of(reply.op);
-                    bucket
-                        .or_else(|| self.proposer.bucket_of(reply.op))
-                        .or_else(|| self.snapshots.bucket_of(reply.op))
+                    bucket.or_else(|| self.proposer.bucket_of(reply.op))
                 }
                 _ => None,
             },
@@ -393,13 +385,26 @@ impl Shard {
     /// Returns the number of pending client requests, for limits and metrics.
     #[must_use]
     pub fn open_requests(&self) -> usize {
-        self.coordinator.open_requests() + self.snapshots.open_requests()
+        self.coordinator.open_requests()
     }
 
     /// Returns this shard's pending tombstone collection and its causes, as in [`crate::io::shard::Event::Floors`].
     #[must_use]
     pub fn floor_status(&self) -> FloorStatus {
         self.gc.status(&self.floors, &self.topo, self.now)
+    }
+
+    fn on_client(&mut self, id: RequestId, request: ClientRequest) {
+        let (cx, now) = (op!(self), self.now.mono);
+        let ClientOp::Snapshot(op) = &request.op else {
+            return self.coordinator.on_client(cx, id, request, now);
+        };
+        let (op_id, op, open) = (cx.fx.new_op(), (**op).clone(), self.coordinator.snapshots);
+        let header = cx.client_header(op_id, id, &request, now);
+        match self.snapshots.plan(cx, &self.holder, open, header, op) {
+            Ok(procedure) => self.coordinator.add_request(cx, procedure),
+            Err(error) => cx.refuse(id, &request, now, error),
+        }
     }
 
     fn on_read(&mut self, id: ReadId, mut result: Result<Found, StoreError>) {
@@ -472,9 +477,6 @@ impl Shard {
 
     fn on_timer(&mut self, timer: Timer) {
         match timer {
-            Timer::Op(id, Owner::Coordinator) if self.snapshots.awaits(id) => {
-                self.snapshots.on_timer(op!(self), id);
-            }
             Timer::Op(id, Owner::Coordinator) => {
                 self.fx.tracer.is_in_timer = true;
                 self.coordinator.on_timer(op!(self), id);

@@ -108,8 +108,6 @@ impl Shard {
         }
         if self.proposer.awaits(reply.op) {
             self.proposer.on_reply(op!(self), from, reply);
-        } else if self.snapshots.awaits(reply.op) {
-            self.snapshots.on_reply(op!(self), from, reply);
         } else if !self.hints.on_reply(cx!(self), reply.op, from, &reply.kind) {
             self.coordinator.on_reply(op!(self), from, reply);
         }

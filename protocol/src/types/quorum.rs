@@ -161,7 +161,7 @@ impl Need {
 }
 
 /// The responses of one partition's replicas.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tally {
     /// Two regions fit without an allocation.
     nodes: SmallVec<[NodeId; 6]>,
@@ -173,7 +173,7 @@ pub struct Tally {
     failed: u32,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Group {
     members: u32,
     required: u32,

@@ -19,14 +19,14 @@ use crate::types::time::{MS, Mono};
 use crate::wire::message::RequestKind;
 
 /// Delay before retrying a replica that is at an older ring version, in microseconds.
-pub(super) const RETRY_OLDER: u64 = 25 * MS;
+pub(crate) const RETRY_OLDER: u64 = 25 * MS;
 /// The first interval of [`Fanout::back_off`], in microseconds.
 const BACKOFF: u64 = 50 * MS;
 /// The interval doubles at most this many times.
 const DOUBLINGS_MAX: u32 = 3;
 
 /// The request that an operation sends to each replica.
-pub(super) trait Query: Sized {
+pub(crate) trait Query: Sized {
     /// The part of a response that the fan-out stores.
     type Response: Debug;
 
@@ -37,7 +37,7 @@ pub(super) trait Query: Sized {
 
 /// Selects the replicas that are asked for the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ValueFrom {
+pub(crate) enum ValueFrom {
     /// The first replica of each quorum.
     First,
     All,
@@ -45,7 +45,7 @@ pub(super) enum ValueFrom {
 
 /// The reason to retry a replica that refused this node's ring version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum RetryCause {
+pub(crate) enum RetryCause {
     /// It is about to receive the config.
     OlderConfig,
     /// It has the config but is not serving yet, which may take a while.
@@ -60,10 +60,10 @@ enum Call<T> {
 
 /// One query to a set of replicas, under one ring version.
 #[derive(Debug)]
-pub(super) struct Fanout<Q: Query> {
-    pub(super) query: Q,
+pub(crate) struct Fanout<Q: Query> {
+    pub(crate) query: Q,
     /// The time of the next hedge or resend.
-    pub(super) hedge_at: Mono,
+    pub(crate) hedge_at: Mono,
     /// The replicas in order of preference.
     candidates: PerReplica<NodeId>,
     /// The replicas that were asked, in that order.
@@ -75,7 +75,7 @@ pub(super) struct Fanout<Q: Query> {
 
 impl<Q: Query> Fanout<Q> {
     /// Sends nothing yet. `candidates` are in order of preference.
-    pub(super) fn new(query: Q, candidates: impl Into<PerReplica<NodeId>>) -> Self {
+    pub(crate) fn new(query: Q, candidates: impl Into<PerReplica<NodeId>>) -> Self {
         Self {
             query,
             hedge_at: Mono(0),
@@ -88,7 +88,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Discards all requests and responses, and replaces the candidates.
-    pub(super) fn reset(&mut self, candidates: impl Into<PerReplica<NodeId>>) {
+    pub(crate) fn reset(&mut self, candidates: impl Into<PerReplica<NodeId>>) {
         self.candidates = candidates.into();
         self.calls.clear();
         self.refused.clear();
@@ -98,7 +98,7 @@ impl<Q: Query> Fanout<Q> {
 
     /// Asks candidates until their responses would complete the quorums in `expected`, or none are left. Returns the
     /// last one that it asked.
-    pub(super) fn ask_enough(
+    pub(crate) fn ask_enough(
         &mut self,
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
@@ -123,7 +123,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Hedges: asks the best remaining candidate that would help `tally`, and returns it.
-    pub(super) fn ask_next(
+    pub(crate) fn ask_next(
         &mut self,
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
@@ -136,7 +136,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Starts by asking every candidate.
-    pub(super) fn ask_all(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
+    pub(crate) fn ask_all(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
         assert!(self.calls.is_empty(), "a replica has one call");
         for at in 0..self.candidates.len() {
             self.ask_new(cx, header, self.candidates[at], true);
@@ -155,7 +155,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Asks `node` for the value, and discards its earlier response or refusal.
-    pub(super) fn ask(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader, node: NodeId) {
+    pub(crate) fn ask(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader, node: NodeId) {
         let call = Call::Sent { since: cx.now.mono };
         match self.calls.iter_mut().find(|(of, _)| *of == node) {
             Some((_, known)) => *known = call,
@@ -166,7 +166,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Sends the query to `node` without recording it.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
@@ -178,21 +178,21 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Sends the query again to the pending replicas.
-    pub(super) fn resend(&self, cx: &mut OpCx<'_>, header: &RequestHeader) {
+    pub(crate) fn resend(&self, cx: &mut OpCx<'_>, header: &RequestHeader) {
         for node in self.pending() {
             self.send(cx, header, node, true);
         }
     }
 
     /// Stops waiting for the pending replicas, as if they had not been asked.
-    pub(super) fn forget_pending(&mut self) {
+    pub(crate) fn forget_pending(&mut self) {
         self.calls.retain(|(node, call)| {
             matches!(call, Call::Answered(_)) || self.refused.contains(node)
         });
     }
 
     /// Records the latency of `node` if it is pending. Call it before [`Self::on_response`].
-    pub(super) fn observe_latency(&self, cx: &mut OpCx<'_>, node: NodeId) {
+    pub(crate) fn observe_latency(&self, cx: &mut OpCx<'_>, node: NodeId) {
         if let Some((peer, since)) = self.pending_since().find(|&(of, _)| of == node) {
             let micros = cx.now.mono.since(since);
             cx.latency.observe(peer, micros);
@@ -201,7 +201,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Stores the response of a replica that was asked. It replaces an earlier response or refusal.
-    pub(super) fn on_response(&mut self, node: NodeId, response: Q::Response) {
+    pub(crate) fn on_response(&mut self, node: NodeId, response: Q::Response) {
         if let Some((_, call)) = self.calls.iter_mut().find(|(of, _)| *of == node) {
             *call = Call::Answered(response);
             self.refused.retain(|&other| other != node);
@@ -209,7 +209,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Records a refusal that is not retried. Returns false for a duplicate.
-    pub(super) fn on_refusal(&mut self, node: NodeId) -> bool {
+    pub(crate) fn on_refusal(&mut self, node: NodeId) -> bool {
         let is_new = !self.refused.contains(&node);
         if is_new {
             self.refused.push(node);
@@ -219,7 +219,7 @@ impl<Q: Query> Fanout<Q> {
 
     /// Queues one retry of a replica that refused the ring version while at `config`. Returns `None` if one is queued
     /// already, or if this node is the one behind: its operations restart when the config arrives.
-    pub(super) fn on_ring_mismatch(
+    pub(crate) fn on_ring_mismatch(
         &mut self,
         cx: &OpCx<'_>,
         node: NodeId,
@@ -237,22 +237,22 @@ impl<Q: Query> Fanout<Q> {
         })
     }
 
-    pub(super) fn queue_retry(&mut self, node: NodeId) {
+    pub(crate) fn queue_retry(&mut self, node: NodeId) {
         self.retries.push(node);
     }
 
-    pub(super) fn send_retries(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
+    pub(crate) fn send_retries(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader) {
         for node in std::mem::take(&mut self.retries) {
             self.send(cx, header, node, true);
         }
     }
 
-    pub(super) fn cancel_retries(&mut self) {
+    pub(crate) fn cancel_retries(&mut self) {
         self.retries.clear();
     }
 
     /// Sets `hedge_at` to an interval that doubles with each call, plus `round_trips` to the farthest pending replica.
-    pub(super) fn back_off(&mut self, cx: &OpCx<'_>, round_trips: u64) {
+    pub(crate) fn back_off(&mut self, cx: &OpCx<'_>, round_trips: u64) {
         let interval = BACKOFF << self.rounds.min(DOUBLINGS_MAX);
         let round_trip = cx.latency.farthest(self.pending());
         self.hedge_at = cx.now.mono.plus(interval + round_trips * round_trip);
@@ -260,12 +260,12 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Returns the number of calls of [`Self::back_off`].
-    pub(super) fn rounds(&self) -> u32 {
+    pub(crate) fn rounds(&self) -> u32 {
         self.rounds
     }
 
     /// Returns the time of the next hedge or retry, or `deadline` if that is earlier.
-    pub(super) fn wake_at(&self, now: Mono, deadline: Mono) -> Mono {
+    pub(crate) fn wake_at(&self, now: Mono, deadline: Mono) -> Mono {
         let at = deadline.min(self.hedge_at.max(now.plus(1)));
         if self.retries.is_empty() {
             at
@@ -275,7 +275,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Tallies the responses and refusals so far.
-    pub(super) fn tally(&self, need: &Need) -> Tally {
+    pub(crate) fn tally(&self, need: &Need) -> Tally {
         let mut tally = need.tally();
         for (node, _) in self.responses() {
             tally.ack(node);
@@ -287,7 +287,7 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Tallies the replicas that were asked, and have neither refused nor await a retry.
-    pub(super) fn expected(&self, need: &Need) -> Tally {
+    pub(crate) fn expected(&self, need: &Need) -> Tally {
         let mut tally = need.tally();
         for node in self.asked() {
             if !self.refused.contains(&node) && !self.retries.contains(&node) {
@@ -298,59 +298,59 @@ impl<Q: Query> Fanout<Q> {
     }
 
     /// Whether nothing was asked, refused or queued since the last reset.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.calls.is_empty() && self.refused.is_empty() && self.retries.is_empty()
     }
 
-    pub(super) fn candidates(&self) -> &[NodeId] {
+    pub(crate) fn candidates(&self) -> &[NodeId] {
         &self.candidates
     }
 
-    pub(super) fn asked(&self) -> impl ExactSizeIterator<Item = NodeId> {
+    pub(crate) fn asked(&self) -> impl ExactSizeIterator<Item = NodeId> {
         self.calls.iter().map(|(node, _)| *node)
     }
 
-    pub(super) fn has_asked(&self, node: NodeId) -> bool {
+    pub(crate) fn has_asked(&self, node: NodeId) -> bool {
         self.asked().any(|asked| asked == node)
     }
 
-    pub(super) fn has_refusals(&self) -> bool {
+    pub(crate) fn has_refusals(&self) -> bool {
         !self.refused.is_empty()
     }
 
     /// Returns the replicas that were asked, and have neither responded nor refused.
-    pub(super) fn pending(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn pending(&self) -> impl Iterator<Item = NodeId> {
         self.pending_since().map(|(node, _)| node)
     }
 
     /// Returns the pending replicas, each with the time at which it was asked.
-    pub(super) fn pending_since(&self) -> impl Iterator<Item = (NodeId, Mono)> {
+    pub(crate) fn pending_since(&self) -> impl Iterator<Item = (NodeId, Mono)> {
         self.calls.iter().filter_map(|(node, call)| match call {
             Call::Sent { since } if !self.refused.contains(node) => Some((*node, *since)),
             _ => None,
         })
     }
 
-    pub(super) fn is_pending(&self, node: NodeId) -> bool {
+    pub(crate) fn is_pending(&self, node: NodeId) -> bool {
         self.pending().any(|pending| pending == node)
     }
 
     /// Returns the responses in the order of their requests.
-    pub(super) fn responses(&self) -> impl Iterator<Item = (NodeId, &Q::Response)> {
+    pub(crate) fn responses(&self) -> impl Iterator<Item = (NodeId, &Q::Response)> {
         self.calls.iter().filter_map(|(node, call)| match call {
             Call::Answered(response) => Some((*node, response)),
             Call::Sent { .. } => None,
         })
     }
 
-    pub(super) fn response(&self, node: NodeId) -> Option<&Q::Response> {
+    pub(crate) fn response(&self, node: NodeId) -> Option<&Q::Response> {
         let found = self.responses().find(|&(of, _)| of == node);
         found.map(|(_, response)| response)
     }
 }
 
 /// Returns the error of a read that lacks its quorum.
-pub(super) fn no_quorum(required: u8, received: u8) -> ClientError {
+pub(crate) fn no_quorum(required: u8, received: u8) -> ClientError {
     ClientError::Quorum {
         required,
         received,
@@ -359,7 +359,7 @@ pub(super) fn no_quorum(required: u8, received: u8) -> ClientError {
 }
 
 /// Returns the error for the tally that is furthest from its quorum.
-pub(super) fn worst_shortfall(tallies: Vec<Tally>) -> ClientError {
+pub(crate) fn worst_shortfall(tallies: Vec<Tally>) -> ClientError {
     let missing = |tally: &Tally| tally.required().saturating_sub(tally.received());
     let worst = tallies.into_iter().max_by_key(missing).unwrap_or_default();
     no_quorum(worst.required(), worst.received())

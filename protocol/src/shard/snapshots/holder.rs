@@ -190,6 +190,12 @@ impl Holder {
                 cx.fx.open_gate();
             }
         }
+        assert!(
+            self.is_holding()
+                || self.entries.values().all(|it| it.stage == Stage::Released)
+                || cx.topo.has(Mutant::LapsedHoldCounts),
+            "writes wait until every snapshot is released"
+        );
         match self.held_since {
             // A hold that joins others must leave its coordinator enough time.
             Some(since) if now.since(since) >= HOLD_MAX / 3 => {}

@@ -12,145 +12,91 @@ use bytes::Bytes;
 use torc_ring::NodeId;
 
 use super::quorums::BucketSnapshot;
-use super::readers::Readers;
-use super::{Cx, Progress};
-use crate::conflict::register::{State, UpdateId};
+use super::readers::{Responses, gather};
+use crate::conflict::register::State;
 use crate::conflict::sibling_set::without_collected;
-use crate::io::client::ClientReply;
+use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
+use crate::shard::coordinator::request::{Answer, RequestCx};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
-use crate::types::version::Digest;
-use crate::wire::message::{RecordKey, ReplyKind};
-use crate::wire::snapshot::{SnapshotReply, SnapshotRequest};
+use crate::wire::message::ReplyKind;
+use crate::wire::snapshot::SnapshotRequest;
 
 /// A replica's record, and its floor.
 type Stored = (Option<Record>, Hlc);
 
-#[derive(Debug)]
-pub(super) struct KeyRead {
-    bucket: BucketSnapshot,
-    key: RecordKey,
-    /// While the primary is read: the record with the intent, and the attempt that holds it.
-    intent: Option<(Record, UpdateId)>,
-    readers: Readers,
-    /// Whether all replicas are asked for their records. At first one is, and the others for digests.
-    wants_records: bool,
-    digests: BTreeMap<NodeId, Option<Digest>>,
-    records: BTreeMap<NodeId, Stored>,
+pub(super) async fn read(request: RequestCx, bucket: BucketSnapshot, key: Bytes) -> Answer {
+    let record = read_record(&request, &bucket, key, false).await?;
+    let mut value = record.as_ref().and_then(Record::client_view);
+    if let Some(locked) = record.filter(Record::has_staged)
+        && let Some(attempt) = State::decode(&locked).and_then(|it| it.holder().cloned())
+        && !request.has(Mutant::SnapshotIgnoresIntents)
+    {
+        request.renew_id();
+        let primary = read_record(&request, &bucket, attempt.primary.into(), true).await?;
+        let state = primary.as_ref().and_then(State::decode);
+        let is_committed = state.is_some_and(|it| it.commit_records().any(|id| id == attempt.id));
+        if is_committed || request.has(Mutant::SnapshotAppliesIntents) {
+            value = locked.staged();
+        }
+    }
+    let now_micros = bucket.snapshot_id().micros;
+    let record = value.filter(|value| value.is_visible(now_micros));
+    Ok(ClientReply::Found { record, now_micros })
 }
 
-impl KeyRead {
-    pub(super) fn new(bucket: BucketSnapshot, key: Bytes) -> Self {
-        let key = bucket.record_key(key);
-        let groups = bucket.groups([bucket.view().ring.partition(key.token)]);
-        Self {
-            bucket,
-            key,
-            intent: None,
-            readers: Readers::new(groups),
-            wants_records: false,
-            digests: BTreeMap::new(),
-            records: BTreeMap::new(),
-        }
-    }
-
-    pub(super) fn on_reply(&mut self, from: NodeId, floor: Hlc, kind: ReplyKind) {
-        match kind {
-            ReplyKind::Digest { digest } => _ = self.digests.insert(from, digest),
-            ReplyKind::Full { record } => {
-                self.digests
-                    .insert(from, record.as_ref().map(Record::digest));
-                self.records.insert(from, (record, floor));
+/// Returns the key's record, once no further response can change it.
+async fn read_record(
+    request: &RequestCx,
+    bucket: &BucketSnapshot,
+    key: Bytes,
+    is_primary: bool,
+) -> Result<Option<Record>, ClientError> {
+    let (id, key) = (bucket.snapshot_id(), bucket.record_key(key));
+    let groups = bucket.groups([bucket.view().ring.partition(key.token)]);
+    let decide = |responses: &Responses| {
+        let (mut digests, mut records) = (BTreeMap::new(), BTreeMap::new());
+        for (node, reply) in responses.responses() {
+            if let ReplyKind::Full { record } = &reply.kind {
+                digests.insert(node, record.as_ref().map(Record::digest));
+                records.insert(node, (record.clone(), reply.floor));
+            } else if let ReplyKind::Digest { digest } = reply.kind {
+                digests.insert(node, digest);
             }
-            ReplyKind::Snapshot(reply) if *reply == SnapshotReply::Gone => {
-                self.readers.on_lost(from);
-            }
-            _ => {}
         }
-    }
-
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_, '_>) -> Progress {
-        if let Some((record, _)) = self.decide(cx) {
-            return self.resolve(cx, record.as_ref());
-        }
-        let is_undecided = self.readers.is_idle(|it| self.digests.contains_key(&it));
-        if !self.wants_records && (is_undecided || self.readers.is_due(cx.now())) {
-            self.wants_records = true;
-            self.readers.restart();
-        }
-        let (nodes, progress) = self.readers.next(cx, |it| self.records.contains_key(&it));
-        for (at, node) in nodes.into_iter().enumerate() {
-            let request = SnapshotRequest::Read {
-                id: self.bucket.snapshot_id(),
-                key: self.key.clone(),
-                digest_only: at > 0 && !self.wants_records,
-            };
-            cx.send(node, request);
-        }
-        progress
-    }
-
-    /// Returns the key's record, once no further response can change it.
-    fn decide(&self, cx: &Cx<'_, '_>) -> Option<Stored> {
-        let (groups, topo) = (&self.readers.groups, cx.shard.topo);
-        let agreed = self.records.values().find(|(record, _)| {
-            let digest = record.as_ref().map(Record::digest);
-            groups.is_met(|node| self.digests.get(&node) == Some(&digest))
-                || topo.has(Mutant::SnapshotReadsOneReplica)
+        let agreed = records.iter().find(|(holder, _)| {
+            groups.is_met(|node| digests.get(&node) == digests.get(holder))
+                || request.has(Mutant::SnapshotReadsOneReplica)
         });
-        if let Some(stored) = agreed {
-            return Some(stored.clone());
+        if let Some((_, (record, _))) = agreed {
+            return Some(record.clone());
         }
-        let micros = self.bucket.snapshot_id().micros;
         let is_dead = |(record, _): &Stored| {
             let record = record.as_ref();
-            record.is_none_or(|it| !it.has_staged() && it.summary(micros).is_none())
+            record.is_none_or(|it| !it.has_staged() && it.summary(id.micros).is_none())
         };
-        let is_absent = groups.is_met(|node| self.records.get(&node).is_some_and(is_dead));
+        let is_absent = groups.is_met(|node| records.get(&node).is_some_and(is_dead));
         // A primary without a value may still have the commit record.
-        if is_absent && self.intent.is_none() {
-            return Some((None, Hlc(0)));
+        if is_absent && !is_primary {
+            return Some(None);
         }
-        let has_answered = |node: NodeId| self.records.contains_key(&node);
+        let has_answered = |node: NodeId| records.contains_key(&node);
         let is_complete = groups.nodes().into_iter().all(has_answered)
-            || topo.has(Mutant::SnapshotReadsAnyQuorum) && groups.is_met(has_answered);
-        let merged = self.records.values().filter(|it| !is_absent || is_dead(it));
+            || request.has(Mutant::SnapshotReadsAnyQuorum) && groups.is_met(has_answered);
+        let merged = records.values().filter(|it| !is_absent || is_dead(it));
         is_complete.then(|| merge(&merged.collect::<Vec<_>>()))
-    }
-
-    /// Responds with the value that a record stands for, or goes on to the primary of its intent.
-    fn resolve(&mut self, cx: &Cx<'_, '_>, record: Option<&Record>) -> Progress {
-        let topo = cx.shard.topo;
-        let state = || record.and_then(State::decode);
-        let value = if let Some((locked, attempt)) = self.intent.take() {
-            let is_committed =
-                state().is_some_and(|it| it.commit_records().any(|id| id == attempt));
-            if is_committed || topo.has(Mutant::SnapshotAppliesIntents) {
-                locked.staged()
-            } else {
-                locked.client_view()
-            }
-        } else if let Some(locked) = record.filter(|it| it.has_staged())
-            && let Some(attempt) = state().and_then(|state| state.holder().cloned())
-            && !topo.has(Mutant::SnapshotIgnoresIntents)
-        {
-            let mut primary = Self::new(self.bucket.clone(), attempt.primary.into());
-            primary.intent = Some((locked.clone(), attempt.id));
-            return Progress::Continue(Box::new(primary));
-        } else {
-            record.and_then(Record::client_view)
-        };
-        let now_micros = self.bucket.snapshot_id().micros;
-        Progress::Done(ClientReply::Found {
-            record: value.filter(|value| value.is_visible(now_micros)),
-            now_micros,
-        })
-    }
+    };
+    let query = SnapshotRequest::Read {
+        id,
+        key,
+        digest_only: false,
+    };
+    gather(request, &groups, query, decide).await
 }
 
 /// Merges the replicas' records. A version up to the highest floor counts only if a replica with that floor has it.
-fn merge(stored: &[&Stored]) -> Stored {
+fn merge(stored: &[&Stored]) -> Option<Record> {
     let floor = stored
         .iter()
         .map(|(_, floor)| *floor)
@@ -170,6 +116,5 @@ fn merge(stored: &[&Stored]) -> Stored {
         counts.then(|| record.clone())
     });
     // Only corruption puts records of different kinds under one key.
-    let merged = kept.reduce(|all, next| all.clone().merge(next).unwrap_or(all));
-    (merged, floor)
+    kept.reduce(|all, next| all.clone().merge(next).unwrap_or(all))
 }

@@ -4,8 +4,31 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::NodeId;
 
-use crate::wire::message::ReplyKind;
-use crate::wire::snapshot::{ShardAck, SnapshotError, SnapshotReply};
+use crate::io::client::ClientReply;
+use crate::io::snapshot::SnapshotResult;
+use crate::shard::coordinator::request::RequestCx;
+use crate::types::time::Mono;
+use crate::wire::message::{ReplyKind, RequestKind};
+use crate::wire::snapshot::{ShardAck, SnapshotError, SnapshotReply, SnapshotRequest};
+
+pub(super) fn send(request: &RequestCx, node: NodeId, message: SnapshotRequest) {
+    let kind = RequestKind::Snapshot(Box::new(message));
+    request.with(|cx, own| cx.fx.request(cx.now, node, &own.header.request, kind));
+}
+
+pub(super) fn is_dead(request: &RequestCx, node: NodeId) -> bool {
+    request.with(|cx, _| cx.topo.dead.contains(&node))
+}
+
+/// Returns the time after `wait` microseconds and a round trip to the farthest of `nodes`.
+pub(super) fn after(request: &RequestCx, wait: u64, nodes: &BTreeSet<NodeId>) -> Mono {
+    let round_trip = request.with(|cx, _| cx.latency.farthest(nodes.iter().copied()));
+    request.now().plus(wait + round_trip)
+}
+
+pub(super) fn reply_with(result: SnapshotResult) -> ClientReply {
+    ClientReply::Snapshot(Box::new(result))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Poll {

@@ -10,13 +10,15 @@ use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum};
 
 use crate::io::client::ClientError;
 use crate::io::shard::View;
+use crate::shard::coordinator::fanout::no_quorum;
+use crate::types::quorum::{Tally, Verdict};
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::RecordKey;
 use crate::wire::snapshot::Descriptor;
 
-/// Groups of nodes, each with the number of them that is required.
+/// The distinct quorums of several partitions, as empty tallies.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Groups(BTreeSet<(Vec<NodeId>, usize)>);
+pub(super) struct Groups(BTreeSet<Tally>);
 
 impl Groups {
     /// Requires a majority of each partition of a bucket, in both rings.
@@ -33,12 +35,6 @@ impl Groups {
 
     pub(super) fn add(&mut self, mut other: Self) {
         self.0.append(&mut other.0);
-    }
-
-    /// Requires a majority of these nodes.
-    pub(super) fn majority(nodes: Vec<NodeId>) -> Self {
-        let required = nodes.len() / 2 + 1;
-        Self(BTreeSet::from([(nodes, required)]))
     }
 
     /// Requires a majority of a partition's current replicas that overlaps every write quorum `w`.
@@ -60,34 +56,30 @@ impl Groups {
 
     fn insert(&mut self, mut nodes: Vec<NodeId>, required: usize) {
         nodes.sort_unstable();
-        self.0.insert((nodes, required));
+        self.0.insert(Tally::new(&nodes, required));
     }
 
     pub(super) fn nodes(&self) -> BTreeSet<NodeId> {
-        self.0
-            .iter()
-            .flat_map(|(nodes, _)| nodes)
-            .copied()
-            .collect()
+        self.0.iter().flat_map(Tally::nodes).copied().collect()
     }
 
-    /// Returns the required and the present count of the first group that lacks nodes.
+    pub(super) fn tallies(&self) -> Vec<Tally> {
+        self.0.iter().cloned().collect()
+    }
+
+    /// Returns the required and the present count of the first quorum that lacks nodes.
     fn shortage(&self, has: impl Fn(NodeId) -> bool) -> Option<(u8, u8)> {
-        self.0.iter().find_map(|(nodes, required)| {
-            let present = nodes.iter().filter(|&&node| has(node)).count();
-            (present < *required).then_some((*required as u8, present as u8))
+        self.0.iter().find_map(|empty| {
+            let mut tally = empty.clone();
+            for node in empty.missing().filter(|&node| has(node)) {
+                tally.ack(node);
+            }
+            (tally.verdict() != Verdict::Met).then(|| (tally.required(), tally.received()))
         })
     }
 
     pub(super) fn is_met(&self, has: impl Fn(NodeId) -> bool) -> bool {
         self.shortage(has).is_none()
-    }
-
-    /// Returns whether `node` is in a group that lacks nodes.
-    pub(super) fn needs(&self, node: NodeId, has: impl Fn(NodeId) -> bool) -> bool {
-        self.0.iter().any(|(nodes, required)| {
-            nodes.contains(&node) && nodes.iter().filter(|&&it| has(it)).count() < *required
-        })
     }
 
     /// Fails unless the live nodes suffice.
@@ -103,11 +95,7 @@ impl Groups {
             let received = nodes.iter().filter(|&&node| has_answered(node)).count();
             (nodes.len() as u8, received as u8)
         });
-        ClientError::Quorum {
-            required,
-            received,
-            maybe_applied: false,
-        }
+        no_quorum(required, received)
     }
 }
 
@@ -189,10 +177,18 @@ impl BucketSnapshot {
         for partition in partitions {
             let groups = Groups::overlapping(view, bucket, partition, self.w);
             let is_met = groups.is_met(|node| counted.contains(&node));
-            for (mut nodes, required) in groups.0 {
-                nodes.retain(|node| counted.contains(node));
-                let required = if is_met { required } else { nodes.len() };
-                all.0.insert((nodes, required));
+            for tally in groups.0 {
+                let nodes: Vec<_> = tally.missing().filter(|it| counted.contains(it)).collect();
+                let required = if is_met {
+                    tally.required().into()
+                } else {
+                    nodes.len()
+                };
+                assert!(
+                    nodes.is_empty() || 2 * required > nodes.len(),
+                    "two sufficient sets intersect"
+                );
+                all.insert(nodes, required);
             }
         }
         all

@@ -1,114 +1,114 @@
-//! Chooses which of a snapshot's nodes a read asks, and when.
+//! Asks a snapshot's nodes for a key or a page: first the nearest that suffice, and then all.
 
 use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
+use super::poll::{after, is_dead};
 use super::quorums::Groups;
-use super::{Cx, Progress};
 use crate::io::client::ClientError;
-use crate::types::time::{MS, Mono};
-use crate::wire::snapshot::SnapshotError;
+use crate::shard::coordinator::OpCx;
+use crate::shard::coordinator::fanout::{Fanout, Query, ValueFrom};
+use crate::shard::coordinator::request::{RequestCx, Wake};
+use crate::types::time::MS;
+use crate::wire::message::{Reply, ReplyKind, RequestKind};
+use crate::wire::snapshot::{SnapshotError, SnapshotReply, SnapshotRequest};
 
 /// The time after which the remaining nodes are asked, and the interval at which silent ones are asked again.
 const HEDGE: u64 = 100 * MS;
 const RESEND: u64 = 500 * MS;
 
-#[derive(Debug)]
-pub(super) struct Readers {
-    pub(super) groups: Groups,
-    asked: BTreeSet<NodeId>,
-    /// The nodes that no longer hold the snapshot.
-    lost: BTreeSet<NodeId>,
-    due: Option<Mono>,
+pub(super) type Responses = Fanout<SnapshotRequest>;
+
+impl Query for SnapshotRequest {
+    type Response = Reply;
+
+    fn request(fanout: &Responses, _: &OpCx<'_>, _: NodeId, with_value: bool) -> RequestKind {
+        let mut query = Box::new(fanout.query.clone());
+        if let Self::Read { digest_only, .. } = &mut *query {
+            *digest_only = !with_value;
+        }
+        RequestKind::Snapshot(query)
+    }
 }
 
-impl Readers {
-    pub(super) fn new(groups: Groups) -> Self {
-        Self {
-            groups,
-            asked: BTreeSet::new(),
-            lost: BTreeSet::new(),
-            due: None,
+/// Collects responses until `decide` has a result.
+pub(super) async fn gather<T>(
+    request: &RequestCx,
+    groups: &Groups,
+    query: SnapshotRequest,
+    decide: impl Fn(&Responses) -> Option<T>,
+) -> Result<T, ClientError> {
+    let has_digests = matches!(query, SnapshotRequest::Read { .. });
+    // The nodes that have sent more than a digest, and those that still may.
+    let (mut answered, mut open) = (BTreeSet::new(), groups.nodes());
+    let mut fanout = request.with(|cx, own| {
+        let (topo, latency) = (cx.topo, &cx.latency);
+        open.retain(|&node| topo.view.iter().any(|it| it.config.member(node).is_some()));
+        let mut nodes: Vec<_> = open.iter().copied().collect();
+        nodes.sort_by_key(|&it| {
+            (
+                topo.dead.contains(&it),
+                it != topo.node(),
+                latency.round_trip(it),
+            )
+        });
+        let (mut fanout, expected) = (Fanout::new(query, nodes), &mut groups.tallies());
+        fanout.ask_enough(cx, &own.header.request, expected, ValueFrom::First);
+        fanout
+    });
+    let mut due = after(request, HEDGE, &fanout.asked().collect());
+    let (mut has_asked_all, mut loss) = (false, ClientError::Snapshot(SnapshotError::Gone));
+    loop {
+        if let Some(result) = decide(&fanout) {
+            return Ok(result);
         }
-    }
-
-    pub(super) fn has_started(&self) -> bool {
-        self.due.is_some()
-    }
-
-    pub(super) fn on_lost(&mut self, node: NodeId) {
-        self.lost.insert(node);
-        self.due = Some(Mono(0));
-    }
-
-    /// Asks all nodes again at once, for another kind of response.
-    pub(super) fn restart(&mut self) {
-        self.asked.clear();
-        self.due = Some(Mono(0));
-    }
-
-    /// Returns whether every node that was asked has answered.
-    pub(super) fn is_idle(&self, has_answered: impl Fn(NodeId) -> bool) -> bool {
-        self.has_started() && self.asked.iter().all(|&node| has_answered(node))
-    }
-
-    pub(super) fn is_due(&self, now: Mono) -> bool {
-        self.due.is_some_and(|due| due <= now)
-    }
-
-    /// Returns the nodes to ask now, nearest first, and what the read does next.
-    pub(super) fn next(
-        &mut self,
-        cx: &Cx<'_, '_>,
-        has_answered: impl Fn(NodeId) -> bool,
-    ) -> (Vec<NodeId>, Progress) {
-        let topo = cx.shard.topo;
-        let is_member = |node| topo.view.iter().any(|it| it.config.member(node).is_some());
-        let mut open: Vec<NodeId> = self.groups.nodes().into_iter().collect();
-        open.retain(|&node| !has_answered(node) && !self.lost.contains(&node) && is_member(node));
-        if open.is_empty()
-            || !self
-                .groups
-                .is_met(|it| has_answered(it) || open.contains(&it))
-        {
-            return (Vec::new(), SnapshotError::Gone.into());
+        if open.is_empty() || !groups.is_met(|it| answered.contains(&it) || open.contains(&it)) {
+            return Err(loss);
         }
-        if cx.is_late() {
-            return (Vec::new(), self.groups.timeout(has_answered).into());
+        if request.is_late() {
+            return Err(groups.timeout(|it| answered.contains(&it)));
         }
-        let wait = match self.due {
-            Some(due) if cx.now() < due => return (Vec::new(), Progress::Wait(due)),
-            Some(_) => {
-                if !open.iter().all(|node| self.asked.contains(node)) {
-                    open.retain(|node| !self.asked.contains(node));
-                } else if open.iter().all(|&node| cx.is_dead(node)) {
-                    let alive = self
-                        .groups
-                        .nodes()
-                        .into_iter()
-                        .filter(|&it| has_answered(it));
-                    let alive = alive.count().min(u8::MAX.into()) as u8;
-                    let required = alive.saturating_add(1);
-                    return (
-                        Vec::new(),
-                        ClientError::Unavailable { required, alive }.into(),
-                    );
+        let needs_others = fanout.has_refusals() || fanout.pending().next().is_none();
+        if request.now() >= due || (needs_others && !has_asked_all) {
+            if has_asked_all && open.iter().all(|&node| is_dead(request, node)) {
+                let alive = answered.len().min(u8::MAX.into()) as u8;
+                let required = alive.saturating_add(1);
+                return Err(ClientError::Unavailable { required, alive });
+            }
+            let resends = has_digests || open.iter().all(|&node| fanout.has_asked(node));
+            request.with(|cx, own| {
+                for &node in &open {
+                    if !fanout.has_asked(node) {
+                        fanout.ask(cx, &own.header.request, node);
+                    } else if resends {
+                        fanout.send(cx, &own.header.request, node, true);
+                    }
                 }
-                RESEND
-            }
-            None => {
-                let latency = &*cx.shard.latency;
-                open.sort_by_key(|&it| (cx.is_dead(it), it != topo.node(), latency.round_trip(it)));
-                open.retain(|&node| {
-                    self.groups.needs(node, |it| self.asked.contains(&it))
-                        && self.asked.insert(node)
-                });
-                HEDGE
-            }
+            });
+            (has_asked_all, due) = (true, after(request, RESEND, &open));
+        }
+        let Wake::Reply(from, mut reply) = request.wait(due).await else {
+            continue;
         };
-        self.asked.extend(&open);
-        let due = *self.due.insert(cx.after(wait, open.iter().copied()));
-        (open, Progress::Wait(due))
+        if reply.kind.value_mut().is_some() && request.with(|cx, _| cx.topo.over_budget) {
+            return Err(ClientError::Overloaded);
+        }
+        match &reply.kind {
+            ReplyKind::Digest { .. } if open.contains(&from) => fanout.on_response(from, reply),
+            ReplyKind::Full { .. } | ReplyKind::Scanned(_) => {
+                open.remove(&from);
+                answered.insert(from);
+                fanout.on_response(from, reply);
+            }
+            ReplyKind::Snapshot(refusal) => {
+                if **refusal == SnapshotReply::NotIndexed {
+                    loss = ClientError::NotOrdered;
+                }
+                open.remove(&from);
+                fanout.on_refusal(from);
+            }
+            _ => {}
+        }
     }
 }

@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use torc_ring::{BucketId, NodeId};
 
-use super::poll::Poll;
+use super::poll::{Poll, after, is_dead, reply_with, send};
 use super::quorums::{Groups, Snapshot};
-use super::{Cx, Progress};
-use crate::io::client::ClientReply;
+use crate::io::client::ClientError;
 use crate::io::shard::View;
-use crate::io::snapshot::{SnapshotInfo, SnapshotRead, SnapshotResult};
+use crate::io::snapshot::{SnapshotInfo, SnapshotResult};
+use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
 use crate::types::snapshot_id::SnapshotId;
 use crate::types::time::{MS, Mono};
 use crate::wire::decode_config;
@@ -22,179 +23,160 @@ use crate::wire::snapshot::{
 /// The interval at which silent nodes are asked again, and how long they are awaited once a majority has answered.
 const RESEND: u64 = 500 * MS;
 
-#[derive(Debug)]
-pub(super) struct Survey {
-    request: SnapshotRequest,
-    /// The read that waits for a lookup.
-    read: Option<SnapshotRead>,
-    majority: Groups,
+const GONE: ClientError = ClientError::Snapshot(SnapshotError::Gone);
+
+/// Sends a request to all members.
+pub(super) async fn update(request: RequestCx, query: SnapshotRequest) -> Answer {
+    let survey = ask_members(&request, query, |_| false).await?;
+    if survey.poll.confirmed.is_empty() {
+        return Err(GONE);
+    }
+    Ok(reply_with(SnapshotResult::Done))
+}
+
+/// Lists the snapshots that most of their nodes may still hold.
+pub(super) async fn list(request: RequestCx) -> Answer {
+    let survey = ask_members(&request, SnapshotRequest::Describe(None), |_| false).await?;
+    let infos = survey.found.values().map(|(description, holders)| {
+        let descriptor = &description.descriptor;
+        let has_lost = |it: &NodeId| !holders.contains(it) && !survey.poll.pending.contains(it);
+        SnapshotInfo {
+            id: descriptor.id,
+            buckets: descriptor.buckets.iter().map(|&(id, _)| id).collect(),
+            nodes: descriptor.nodes.clone(),
+            lost: descriptor.nodes.iter().copied().filter(has_lost).collect(),
+            remaining_us: description.remaining_us,
+        }
+    });
+    let held = infos.filter(|info| 2 * info.lost.len() < info.nodes.len());
+    Ok(reply_with(SnapshotResult::Listed(held.collect())))
+}
+
+pub(super) async fn look_up(request: &RequestCx, id: SnapshotId) -> Result<Snapshot, ClientError> {
+    let query = SnapshotRequest::Describe(Some(id));
+    let survey = ask_members(request, query, |it| !it.found.is_empty()).await?;
+    if let Some((description, _)) = survey.found.get(&id)
+        && let Some(Ok(config)) = description.config.as_ref().map(|it| decode_config(&it.0))
+    {
+        let (descriptor, view) = (Arc::new(description.descriptor.clone()), View::new(config));
+        return Ok(Snapshot { descriptor, view });
+    }
+    // The snapshot may still exist if most replicas of the bucket are silent.
+    let groups = request.with(|cx, own| {
+        let view = cx.topo.view.as_ref()?;
+        Some(Groups::majorities(view, view.bucket(own.header.bucket)?))
+    });
+    let has_answered = |node| survey.poll.has_answered(node);
+    let lacking = groups.filter(|it| !it.is_met(has_answered));
+    Err(lacking.map_or(GONE, |it| it.timeout(has_answered)))
+}
+
+/// Joins the changed slots of all of a snapshot's nodes, up to the end of the shortest page.
+pub(super) async fn changed_slots(
+    request: &RequestCx,
+    snapshot: &Descriptor,
+    bucket: BucketId,
+    first: Slot,
+) -> Answer {
+    let id = snapshot.id;
+    let query = SnapshotRequest::Changes { id, bucket, first };
+    let mut survey = Survey::new(snapshot.nodes.clone(), query);
+    loop {
+        let poll = &survey.poll;
+        if !poll.refused.is_empty() || poll.pending.iter().any(|&it| is_dead(request, it)) {
+            return Err(ClientError::Snapshot(SnapshotError::Untracked));
+        } else if poll.pending.is_empty() {
+            break;
+        } else if request.is_late() {
+            return Err(no_quorum(
+                snapshot.nodes.len() as u8,
+                survey.answers() as u8,
+            ));
+        }
+        survey.wait(request, request.deadline()).await;
+    }
+    let (mut all, mut last) = (BTreeSet::new(), Slot::MAX);
+    for (_, ack) in survey.poll.acks() {
+        if let ShardAck::Changed(slots, has_more) = ack {
+            all.extend(slots);
+            let end = slots.last().filter(|_| *has_more);
+            last = end.map_or(last, |&end| last.min(end));
+        }
+    }
+    let (slots, next) = (all.range(..=last).copied().collect(), last.checked_add(1));
+    Ok(reply_with(SnapshotResult::Changed(slots, next)))
+}
+
+/// Waits for a majority of the members, and then briefly for the other live ones, unless it `is_done` earlier.
+async fn ask_members(
+    request: &RequestCx,
+    query: SnapshotRequest,
+    is_done: fn(&Survey) -> bool,
+) -> Result<Survey, ClientError> {
+    let members = request.with(|cx, _| {
+        let members = cx.topo.view.iter().flat_map(|it| it.config.all_members());
+        members.map(|member| member.id).collect()
+    });
+    let mut survey = Survey::new(members, query);
+    let majority = survey.poll.pending.len() / 2 + 1;
+    while !is_done(&survey) && survey.answers() < majority {
+        if request.is_late() {
+            return Err(no_quorum(majority as u8, survey.answers() as u8));
+        }
+        survey.wait(request, request.deadline()).await;
+    }
+    let until = after(request, RESEND, &survey.poll.pending).min(request.deadline());
+    while !is_done(&survey)
+        && request.now() < until
+        && !survey.poll.pending.iter().all(|&it| is_dead(request, it))
+    {
+        survey.wait(request, until).await;
+    }
+    Ok(survey)
+}
+
+struct Survey {
+    query: SnapshotRequest,
     poll: Poll,
     /// The described snapshots, and the nodes that hold each.
     found: BTreeMap<SnapshotId, (Description, BTreeSet<NodeId>)>,
-    resend_at: Mono,
-    /// When the survey ends without the silent nodes.
-    until: Option<Mono>,
+    send_at: Mono,
 }
 
 impl Survey {
-    fn new(nodes: Vec<NodeId>, request: SnapshotRequest) -> Self {
+    fn new(nodes: Vec<NodeId>, query: SnapshotRequest) -> Self {
         Self {
-            request,
-            read: None,
-            poll: Poll::new(nodes.iter().copied()),
-            majority: Groups::majority(nodes),
+            query,
+            poll: Poll::new(nodes),
             found: BTreeMap::new(),
-            resend_at: Mono(0),
-            until: None,
+            send_at: Mono(0),
         }
     }
 
-    /// Sends a request to all members.
-    pub(super) fn update(view: &View, request: SnapshotRequest) -> Self {
-        let members: BTreeSet<NodeId> = view.config.all_members().map(|it| it.id).collect();
-        Self::new(members.into_iter().collect(), request)
+    fn answers(&self) -> usize {
+        self.poll.confirmed.len() + self.poll.refused.len()
     }
 
-    pub(super) fn list(view: &View) -> Self {
-        Self::update(view, SnapshotRequest::Describe(None))
-    }
-
-    pub(super) fn look_up(view: &View, id: SnapshotId, read: SnapshotRead) -> Self {
-        Self {
-            read: Some(read),
-            ..Self::update(view, SnapshotRequest::Describe(Some(id)))
-        }
-    }
-
-    pub(super) fn changes(snapshot: &Descriptor, bucket: BucketId, first: Slot) -> Self {
-        let id = snapshot.id;
-        let request = SnapshotRequest::Changes { id, bucket, first };
-        Self::new(snapshot.nodes.clone(), request)
-    }
-
-    pub(super) fn on_reply(&mut self, from: NodeId, kind: ReplyKind) {
-        let ReplyKind::Snapshot(reply) = kind else {
-            return;
-        };
-        let SnapshotReply::Described(descriptions) = *reply else {
-            return self.poll.on_reply(from, ReplyKind::Snapshot(reply));
-        };
-        self.poll.confirm(from);
-        for description in descriptions {
-            let entry = self.found.entry(description.descriptor.id);
-            let (_, holders) = entry.or_insert((description, BTreeSet::new()));
-            holders.insert(from);
-        }
-    }
-
-    pub(super) fn advance(&mut self, cx: &mut Cx<'_, '_>) -> Progress {
-        if let Some(progress) = self.result(cx) {
-            return progress;
-        }
-        if cx.is_late() {
-            return self
-                .majority
-                .timeout(|it| self.poll.has_answered(it))
-                .into();
-        }
-        if cx.now() >= self.resend_at {
+    /// Asks the silent nodes if that is due, and waits for one response.
+    async fn wait(&mut self, request: &RequestCx, until: Mono) {
+        if request.now() >= self.send_at {
             for &node in &self.poll.pending {
-                cx.send(node, self.request.clone());
+                send(request, node, self.query.clone());
             }
-            self.resend_at = cx.after(RESEND, self.poll.pending.iter().copied());
+            self.send_at = after(request, RESEND, &self.poll.pending);
         }
-        Progress::Wait(
-            self.until
-                .map_or(self.resend_at, |it| it.min(self.resend_at)),
-        )
-    }
-
-    fn result(&mut self, cx: &Cx<'_, '_>) -> Option<Progress> {
-        if let SnapshotRequest::Changes { .. } = self.request {
-            return self.changed_slots(cx);
-        }
-        if let Some(snapshot) = self.read.as_ref().and_then(|_| self.described()) {
-            return Some(Progress::Found(snapshot, self.read.take()?));
-        }
-        if !self.majority.is_met(|node| self.poll.has_answered(node)) {
-            return None;
-        }
-        let pending = || self.poll.pending.iter().copied();
-        let until = *self.until.get_or_insert(cx.after(RESEND, pending()));
-        if cx.now() < until && !cx.is_late() && !pending().all(|node| cx.is_dead(node)) {
-            return None;
-        }
-        Some(match self.request {
-            SnapshotRequest::Describe(None) => done(SnapshotResult::Listed(self.listed())),
-            SnapshotRequest::Describe(_) => self.not_found(cx),
-            _ if self.poll.confirmed.is_empty() => SnapshotError::Gone.into(),
-            _ => done(SnapshotResult::Done),
-        })
-    }
-
-    fn described(&self) -> Option<Snapshot> {
-        let (description, _) = self.found.values().next()?;
-        let config = decode_config(&description.config.as_ref()?.0).ok()?;
-        Some(Snapshot {
-            descriptor: Arc::new(description.descriptor.clone()),
-            view: View::new(config),
-        })
-    }
-
-    /// The snapshot may still exist if most replicas of the bucket are silent.
-    fn not_found(&self, cx: &Cx<'_, '_>) -> Progress {
-        let view = cx.shard.topo.view.as_ref();
-        let groups = view.and_then(|view| Some(Groups::majorities(view, view.bucket(cx.bucket)?)));
-        let has_answered = |node| self.poll.has_answered(node);
-        match groups {
-            Some(groups) if !groups.is_met(has_answered) => groups.timeout(has_answered).into(),
-            _ => SnapshotError::Gone.into(),
-        }
-    }
-
-    /// Returns the snapshots that most of their nodes may still hold.
-    fn listed(&self) -> Vec<SnapshotInfo> {
-        let infos = self.found.values().map(|(description, holders)| {
-            let descriptor = &description.descriptor;
-            let has_lost =
-                |node: &NodeId| !holders.contains(node) && !self.poll.pending.contains(node);
-            SnapshotInfo {
-                id: descriptor.id,
-                buckets: descriptor.buckets.iter().map(|&(id, _)| id).collect(),
-                nodes: descriptor.nodes.clone(),
-                lost: descriptor.nodes.iter().copied().filter(has_lost).collect(),
-                remaining_us: description.remaining_us,
-            }
-        });
-        infos
-            .filter(|info| 2 * info.lost.len() < info.nodes.len())
-            .collect()
-    }
-
-    /// Joins the slots of all nodes, up to the end of the shortest page.
-    fn changed_slots(&self, cx: &Cx<'_, '_>) -> Option<Progress> {
-        let poll = &self.poll;
-        if !poll.refused.is_empty() || poll.pending.iter().any(|&node| cx.is_dead(node)) {
-            return Some(SnapshotError::Untracked.into());
-        }
-        if !poll.pending.is_empty() {
-            return None;
-        }
-        let (mut all, mut last) = (BTreeSet::new(), Slot::MAX);
-        for (_, ack) in poll.acks() {
-            if let ShardAck::Changed(slots, has_more) = ack {
-                all.extend(slots);
-                last = slots
-                    .last()
-                    .filter(|_| *has_more)
-                    .map_or(last, |&it| last.min(it));
+        if let Wake::Reply(from, reply) = request.wait(until.min(self.send_at)).await
+            && let ReplyKind::Snapshot(reply) = reply.kind
+        {
+            let SnapshotReply::Described(descriptions) = *reply else {
+                return self.poll.on_reply(from, ReplyKind::Snapshot(reply));
+            };
+            self.poll.confirm(from);
+            for description in descriptions {
+                let entry = self.found.entry(description.descriptor.id);
+                let (_, holders) = entry.or_insert((description, BTreeSet::new()));
+                holders.insert(from);
             }
         }
-        let slots = all.range(..=last).copied().collect();
-        Some(done(SnapshotResult::Changed(slots, last.checked_add(1))))
     }
-}
-
-fn done(result: SnapshotResult) -> Progress {
-    Progress::Done(ClientReply::Snapshot(Box::new(result)))
 }

@@ -36,6 +36,16 @@ LAYERS = {
         "settings topology tracer effects foreground budget clock local"
         " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self lag peer"
     ),
+    "protocol/src/shard/coordinator": (
+        "resend latency context plan fanout quorums relay deletions intent"
+        " get put forward list verify watch range_watch register proposer"
+        " procedure request merge scan changes quiesce multi_step transaction"
+        " op self lines recovery tasks drive start expired withdrawal"
+    ),
+    "protocol/src/shard/coordinator/transaction": (
+        "work keys calls task holder reads plan group commit outcome run settle self"
+    ),
+    "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",
     "cli/src": "support commands main self",
     "cli/src/support": (
         "collection errors escape output progress records args confirm contexts connect runtime signals"

@@ -208,7 +208,7 @@ impl Shard {
         match input {
             Input::Client(id, request) => self.on_client(id, request),
             Input::StepDone(step, reply) => self.coordinator.on_step(op!(self), step, reply),
-            Input::Evaluated(evaluation) => self.coordinator.on_evaluated(op!(self), *evaluation),
+            Input::Evaluated(evaluation) => self.coordinator.on_evaluated(op!(self), evaluation),
             Input::Withdraw(requests) => self.coordinator.withdraw(op!(self), &requests),
             Input::Abandoned(requests) => self.coordinator.on_abandoned(op!(self), requests),
             Input::Peer(from, message) => self.on_peer(from, message),

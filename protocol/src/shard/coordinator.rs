@@ -25,6 +25,7 @@ mod forward;
 mod get;
 mod intent;
 mod latency;
+mod lines;
 mod list;
 pub(crate) mod merge;
 mod multi_step;
@@ -36,12 +37,14 @@ mod put;
 mod quiesce;
 mod quorums;
 mod range_watch;
+mod recovery;
 mod register;
 mod relay;
 pub(crate) mod request;
 mod resend;
 mod scan;
 mod start;
+mod tasks;
 mod transaction;
 mod verify;
 mod watch;
@@ -72,7 +75,7 @@ pub(crate) struct Coordinator {
     open: usize,
     /// Multi-step operations in progress.
     multi_steps: usize,
-    transactions: transaction::Transactions,
+    transactions: tasks::Transactions,
     /// Unanswered watches.
     watches: usize,
     /// The watch operations of each key.
@@ -241,7 +244,10 @@ impl Coordinator {
                 step
             }
             Op::Register(_) => return self.update_register(cx, id, RegisterOp::on_timer),
-            Op::Task(_) => return self.on_task_timer(cx, id),
+            Op::Task(task) => {
+                task.header.wake = None;
+                return self.resume_task(cx, id, Some(transaction::task::Wake::Timer));
+            }
             Op::Member(_) => return self.on_member_timer(cx, id),
             Op::List(list) => list.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),

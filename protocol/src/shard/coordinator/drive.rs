@@ -1,6 +1,6 @@
 //! Drives the operations that involve others: starts the reads and tasks that they ask for, and passes results back.
 //!
-//! The operations themselves do not know the coordinator. Transactions are driven in `transaction.rs`.
+//! The operations themselves do not know the coordinator. Transactions are driven in `tasks.rs`.
 
 use std::mem::{swap, take};
 use std::task::Poll;
@@ -226,14 +226,15 @@ impl Coordinator {
         let (step, outcome) = change(op, cx);
         if let Some(settle) = op.settle.take() {
             let (bucket, trace) = (op.key.bucket, op.header.request.trace.clone());
-            return self.start_settle(cx, bucket, trace, *settle, Some(id));
+            self.start_settle(cx, bucket, trace, *settle, Some(id));
+            return;
         }
         let (destination, result, absence) = (op.destination, op.result.take(), op.absence);
         if let ReadRecipient::Task(task) = destination
             && op.has_failed_over()
             && let Some(Op::Task(task)) = self.ops.get_mut(&task)
         {
-            task.on_failover();
+            task.calls.has_failed_over = true;
         }
         self.after(cx, id, waited, step);
         match (destination, result, outcome) {
@@ -295,7 +296,7 @@ impl Coordinator {
             ReadRecipient::Watch(_) | ReadRecipient::Changes(_) | ReadRecipient::Gc => return,
         };
         let owner = match self.ops.get(&owner) {
-            Some(Op::Task(task)) => task.first_member().and_then(|it| self.ops.get(&it)),
+            Some(Op::Task(task)) => task.members.iter().find_map(|it| self.ops.get(it)),
             owner => owner,
         };
         if let Some(request) = owner.and_then(|op| op.header().caller.request)

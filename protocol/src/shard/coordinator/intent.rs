@@ -23,6 +23,7 @@ pub(super) struct Deadlines {
     /// For everything before the Decide.
     pub(super) prepare: Mono,
     pub(super) decide: Mono,
+    pub(super) end: Mono,
 }
 
 impl Deadlines {
@@ -32,13 +33,14 @@ impl Deadlines {
         Self {
             prepare: decide,
             decide,
+            end: deadline,
         }
     }
 }
 
 /// Whether to abort an attempt that is undecided.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Abort {
+pub(crate) enum Abort {
     Never,
     /// Unless its coordinator renews a lease with this priority.
     IfIdle(Hlc),
@@ -47,7 +49,7 @@ pub(super) enum Abort {
 
 /// What a primary says about an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(crate) enum Verdict {
     Committed,
     /// It was aborted, or all its intents are resolved. Either way, an intent that remains may be dropped.
     Ended,
@@ -60,7 +62,7 @@ pub(super) enum Verdict {
 
 /// The first step of settling an attempt.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Start {
+pub(crate) enum Start {
     Ask(Abort),
     Resolve { commit: bool },
     Withdraw,
@@ -68,7 +70,7 @@ pub(super) enum Start {
 
 /// A request to settle one attempt.
 #[derive(Debug)]
-pub(super) struct Settle {
+pub(crate) struct Settle {
     pub(super) id: UpdateId,
     pub(super) primary: Bytes,
     /// The keys to resolve.

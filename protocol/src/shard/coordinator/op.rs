@@ -9,7 +9,8 @@ use crate::shard::coordinator::put::Put;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::request::{Read, Request};
-use crate::shard::coordinator::transaction::{Member, Task};
+use crate::shard::coordinator::transaction::task::Task;
+use crate::shard::coordinator::transaction::work::Member;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 
@@ -47,7 +48,7 @@ operations! {
     Forward(Forward),
     RangeWatch(RangeWatch),
     Request(Procedure<Request>),
-    Task(Task),
+    Task(Procedure<Task>),
     Member(Member),
 }
 

@@ -46,7 +46,7 @@ const WAIT: Progress = (Step::Wait, None);
 
 /// The result of a successful call.
 #[derive(Debug)]
-pub(super) enum Response {
+pub(crate) enum Response {
     /// A read's value or tombstone. Without either, what identifies the absence, if that is known.
     Value(Option<Record>, Option<Absence>),
     /// Also whether the call had to wait for an intent.

@@ -23,7 +23,7 @@ use crate::shard::coordinator::put::Put;
 use crate::shard::coordinator::range_watch::RangeWatch;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp};
 use crate::shard::coordinator::request::{Answer, Class, Request, RequestCx};
-use crate::shard::coordinator::transaction::{Member, Work};
+use crate::shard::coordinator::transaction::work::{Member, Work};
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Coordinator, Parked};

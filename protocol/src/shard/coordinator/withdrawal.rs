@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use super::Coordinator;
 use super::op::Op;
 use super::register::RegisterOp;
+use super::transaction::task::Wake;
 use crate::io::client::RequestId;
 use crate::shard::coordinator::context::OpCx;
 
@@ -30,7 +31,14 @@ impl Coordinator {
             self.update_register(cx, id, RegisterOp::withdraw_when_blocked);
         }
         for id in tasks.into_iter().filter(|_| !members.is_empty()) {
-            self.withdraw_members(cx, id, &members);
+            let Some(Op::Task(task)) = self.ops.get(&id) else {
+                continue;
+            };
+            let mut own = task.members.clone();
+            own.retain(|member| members.contains(member));
+            if !own.is_empty() {
+                self.resume_task(cx, id, Some(Wake::Withdrawn(own)));
+            }
         }
     }
 

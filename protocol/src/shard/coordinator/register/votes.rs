@@ -48,7 +48,7 @@ pub(super) struct Votes {
 /// Identifies a state without a value or tombstone. Two reads with equal results had no write between them, not
 /// even one that is collected by now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::shard::coordinator) enum Absence {
+pub(crate) enum Absence {
     /// The register of this ballot was never written. The floor would not do here, because the proposer may have
     /// started it from another acceptor's higher floor.
     Ballot(Version),

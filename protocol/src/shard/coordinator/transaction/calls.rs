@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId};
 
-use super::{CallResult, Response};
 use crate::conflict::register::{TxnAction, TxnRequest};
+use crate::io::client::ClientError;
 use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::register::Response;
 use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::message::OpId;
@@ -23,18 +24,30 @@ const WINDOW_MAX: usize = 256;
 /// The same across regions, where round trips are slow.
 const REMOTE_WINDOW_MAX: usize = 2_048;
 
+pub(crate) type CallResult = Result<Response, ClientError>;
+
 /// A call that has not started.
 #[derive(Debug)]
-pub(super) struct Call {
-    pub(super) tag: usize,
-    pub(super) key: Bytes,
-    pub(super) request: ProposerRequest,
-    /// See [`super::TaskCx::read`].
-    pub(super) read_priority: Option<Hlc>,
-    pub(super) deadline: Mono,
+pub(crate) struct Call {
+    pub(crate) tag: usize,
+    pub(crate) key: Bytes,
+    pub(crate) request: ProposerRequest,
+    /// With a priority, a read does not pass an undecided intent.
+    pub(crate) read_priority: Option<Hlc>,
+    pub(crate) deadline: Mono,
 }
 
 impl Call {
+    pub(super) fn new(tag: usize, key: &Bytes, request: ProposerRequest, deadline: Mono) -> Self {
+        Self {
+            tag,
+            key: key.clone(),
+            request,
+            read_priority: None,
+            deadline,
+        }
+    }
+
     fn returns_value(&self) -> bool {
         match &self.request {
             ProposerRequest::Read | ProposerRequest::Hold { .. } => true,
@@ -50,18 +63,20 @@ impl Call {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Calls {
+pub(crate) struct Calls {
+    /// The calls since the task last waited.
+    pub(super) new: Vec<Call>,
     /// The tag and the key of each call in flight.
     in_flight: BTreeMap<OpId, (usize, Bytes)>,
     /// The key of the last call, if that has failed.
-    pub(super) failed_key: Option<Bytes>,
+    pub(crate) failed_key: Option<Bytes>,
     /// The calls that have not started: those that return a value, and the others.
     waiting: [VecDeque<Call>; 2],
     is_remote: bool,
     /// The nodes that may keep holds of the task.
-    pub(super) holding_nodes: BTreeSet<NodeId>,
+    pub(crate) holding_nodes: BTreeSet<NodeId>,
     /// Its calls on one key may have gone to different proposers.
-    pub(super) has_failed_over: bool,
+    pub(crate) has_failed_over: bool,
     /// The window grows by one with each call that ends.
     growth: usize,
     /// The most bytes that a call has returned.
@@ -70,12 +85,8 @@ pub(super) struct Calls {
 
 impl Calls {
     /// Queues the new calls, and returns all that start now, each with its operation id.
-    pub(super) fn start(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        bucket: BucketId,
-        new: Vec<Call>,
-    ) -> Vec<(OpId, Call)> {
+    pub(crate) fn start(&mut self, cx: &mut OpCx<'_>, bucket: BucketId) -> Vec<(OpId, Call)> {
+        let new = std::mem::take(&mut self.new);
         let window_min = cx.topo.settings.call_window_min;
         if let Some(first) = new.first().filter(|_| new.len() > window_min) {
             let acceptors = cx.acceptors(&cx.record_key(bucket, first.key.clone()));
@@ -109,19 +120,30 @@ impl Calls {
         reads.chain(others).map(start).collect()
     }
 
-    /// Returns the keys of the calls that have not started.
-    pub(super) fn waiting_keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.waiting.iter().flatten().map(|call| &call.key)
+    pub(crate) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+            && self.new.is_empty()
+            && self.waiting.iter().all(VecDeque::is_empty)
+    }
+
+    /// Returns the tags of the Locks that have not started.
+    pub(super) fn waiting_locks(&self) -> impl Iterator<Item = usize> {
+        let is_lock = |call: &&Call| matches!(&call.request, ProposerRequest::Transaction(it) if matches!(**it, TxnRequest::Lock(..)));
+        self.waiting
+            .iter()
+            .flatten()
+            .filter(is_lock)
+            .map(|call| call.tag)
     }
 
     /// Drops all calls, and returns those in flight.
-    pub(super) fn cancel(&mut self) -> Vec<OpId> {
-        self.waiting = Default::default();
+    pub(crate) fn cancel(&mut self) -> Vec<OpId> {
+        (self.new, self.waiting) = Default::default();
         std::mem::take(&mut self.in_flight).into_keys().collect()
     }
 
     /// Returns the tag of a call that has ended, unless it was cancelled.
-    pub(super) fn finish(&mut self, op: OpId, result: &CallResult) -> Option<usize> {
+    pub(crate) fn finish(&mut self, op: OpId, result: &CallResult) -> Option<usize> {
         let (tag, key) = self.in_flight.remove(&op)?;
         let bytes = result.as_ref().map_or(0, Response::value_bytes);
         self.failed_key = result.is_err().then_some(key);

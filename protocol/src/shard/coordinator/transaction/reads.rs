@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Response, TaskCx};
+use super::calls::Call;
+use super::task::TaskCx;
 use crate::conflict::register::{
     Condition, Lifetime, TXN_READ_BYTES_MAX, TxnAction, TxnRequest, TxnResult, lifetime,
 };
@@ -15,16 +16,15 @@ use crate::io::draft::Stored;
 use crate::io::program::{KeyUse, Need};
 use crate::io::transaction::{InvalidTransaction, Transaction, TxnOp, Width};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::register::Absence;
+use crate::shard::coordinator::register::{Absence, Response};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::Mono;
 use crate::wire::register::{HoldKind, Lease, ProposerRequest};
 
 /// What a pass has found, from best to worst.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pass {
-    #[default]
     Same,
     /// A key is still absent, but may have had a value in between.
     Unsure,
@@ -56,8 +56,6 @@ pub(super) struct Reads {
     slots: Vec<Slot>,
     /// The total length of the values that are kept.
     bytes: usize,
-    in_flight: usize,
-    pass: Pass,
 }
 
 impl Seen {
@@ -209,13 +207,16 @@ impl Reads {
 
     /// Starts a pass over some keys. With a priority, it does not pass undecided intents.
     pub(super) fn read(
-        &mut self,
-        task: &mut TaskCx<'_, '_>,
+        &self,
+        task: &TaskCx,
         tags: impl IntoIterator<Item = usize>,
         priority: Option<Hlc>,
         deadline: Mono,
     ) {
-        (self.in_flight, self.pass) = (0, Pass::Same);
+        assert!(
+            !task.has_calls(),
+            "a pass starts after all earlier reads have ended"
+        );
         for tag in tags {
             let slot = &self.slots[tag];
             // An absence under an intent cannot be identified, so this read waits for the intent to end.
@@ -225,15 +226,16 @@ impl Reads {
                 .as_ref()
                 .is_some_and(is_vague)
                 .then_some(Hlc(u64::MAX));
-            task.read(tag, &slot.key, priority.or(lowest), deadline);
-            self.in_flight += 1;
+            task.start(Call {
+                read_priority: priority.or(lowest),
+                ..Call::new(tag, &slot.key, ProposerRequest::Read, deadline)
+            });
         }
     }
 
     /// Asks for holds on all keys.
-    pub(super) fn hold(&mut self, task: &mut TaskCx<'_, '_>, lease: Lease, deadline: Mono) {
+    pub(super) fn hold(&self, task: &TaskCx, lease: Lease, deadline: Mono) {
         let is_snapshot = self.slots.iter().all(|slot| !slot.key_use.writes);
-        (self.in_flight, self.pass) = (self.len(), Pass::Same);
         for (tag, slot) in self.slots.iter().enumerate() {
             let kind = match (is_snapshot, slot.key_use.writes) {
                 (true, _) => HoldKind::Snapshot,
@@ -250,38 +252,30 @@ impl Reads {
     }
 
     /// Deletes the values whose expiry another key has reached. Returns false if there are none.
-    pub(super) fn expire(&mut self, task: &mut TaskCx<'_, '_>, deadline: Mono) -> bool {
+    pub(super) fn expire(&self, task: &TaskCx, deadline: Mono) -> bool {
         let lifetime = |slot: &Slot| slot.seen.as_ref()?.lifetime;
         let Some(at) = Lifetime::partly_expired(&self.slots.iter().filter_map(lifetime).collect())
         else {
             return false;
         };
-        (self.in_flight, self.pass) = (0, Pass::Changed);
         for (tag, slot) in self.slots.iter().enumerate() {
             if lifetime(slot) == Some(Lifetime::Expires(at)) {
                 task.call(tag, &slot.key, TxnRequest::Expire(at), deadline);
-                self.in_flight += 1;
             }
         }
         true
     }
 
-    /// Handles the response to one of its calls. Returns the result of the pass after the last.
-    pub(super) fn on_response(
-        &mut self,
-        task: &TaskCx<'_, '_>,
-        tag: usize,
-        response: Response,
-    ) -> Option<Pass> {
+    /// Handles the response to one of its calls. Returns whether a read has found a change.
+    pub(super) fn on_response(&mut self, task: &TaskCx, tag: usize, response: Response) -> Pass {
         let slot = &mut self.slots[tag];
         match response {
             Response::Value(record, absence) => {
                 let is_absent = record.is_none();
                 let pass = self.set(tag, record, absence, true);
-                let is_excused = pass == Pass::Unsure
-                    && is_absent
-                    && task.cx.topo.has(Mutant::AbsentIgnoresFloor);
-                self.pass = self.pass.max(if is_excused { Pass::Same } else { pass });
+                let is_excused =
+                    pass == Pass::Unsure && is_absent && task.has(Mutant::AbsentIgnoresFloor);
+                return if is_excused { Pass::Same } else { pass };
             }
             Response::Held(record @ Some(_), _) if slot.is_needed() && !slot.was_held => {
                 slot.was_held = true;
@@ -289,8 +283,7 @@ impl Reads {
             }
             _ => {}
         }
-        self.in_flight -= 1;
-        (self.in_flight == 0).then_some(self.pass)
+        Pass::Same
     }
 
     fn set(

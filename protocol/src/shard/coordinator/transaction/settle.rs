@@ -6,132 +6,97 @@
 use bytes::Bytes;
 use torc_ring::Feature;
 
-use super::{CallResult, Response, SETTLE_TIMEOUT, TaskCx};
+use super::task::{TaskCx, Wake};
 use crate::conflict::register::{Decision, TxnReply, TxnRequest};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::intent::{Abort, Settle, Start, Verdict};
-use crate::types::time::MS;
+use crate::shard::coordinator::register::Response;
+use crate::types::time::{MS, Mono, SECOND};
+use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
+/// Timeout of a call that no client waits for, in microseconds. Replicas settle whatever it leaves.
+const SETTLE_TIMEOUT: u64 = 2 * SECOND;
 /// The time that each key adds to the timeout of the Resolves, in microseconds.
 const TIME_PER_KEY: u64 = 2 * MS;
 /// A call is forwarded, prepared and accepted.
 const CALL_ROUND_TRIPS: u64 = 3;
 
-#[derive(Clone, Copy, Debug)]
-enum Phase {
-    Asking(Abort),
-    Resolving { commit: bool },
-    Forgetting,
-    Withdrawing,
-}
-
-#[derive(Debug)]
-pub(super) struct Settling {
-    pub(super) order: Settle,
-    phase: Phase,
-    in_flight: usize,
-}
-
-impl Settling {
-    pub(super) fn new(order: Settle) -> Self {
-        let phase = match order.start {
-            Start::Ask(abort) => Phase::Asking(abort),
-            Start::Resolve { commit } => Phase::Resolving { commit },
-            Start::Withdraw => Phase::Withdrawing,
-        };
-        Self {
-            order,
-            phase,
-            in_flight: 0,
+/// Settles the task's attempt. `waiter` is a blocked operation that gets the primary's verdict.
+pub(crate) async fn run(task: TaskCx, waiter: Option<OpId>) {
+    let (id, primary, start) = with_settle(&task, |it| (it.id, it.primary.clone(), it.start));
+    let call_primary = |request: ProposerRequest| task.call(0, &primary, request, deadline(&task));
+    let tell = |verdict| task.with(|_, it| it.actions.verdict = waiter.zip(Some(verdict)));
+    let commit = match start {
+        Start::Resolve { commit } => commit,
+        Start::Withdraw => {
+            call_primary(TxnRequest::Abort(id).into());
+            if let Some(TxnReply::Ended(Some(Decision::Aborted))) = next_reply(&task).await {
+                tell(Some(Verdict::Withdrawn));
+            }
+            return;
         }
-    }
-
-    pub(super) fn start(&mut self, task: &mut TaskCx<'_, '_>) {
-        let timeout = SETTLE_TIMEOUT + CALL_ROUND_TRIPS * task.cx.latency.longest_round_trip();
-        let (id, deadline) = (self.order.id, task.cx.now.mono.plus(timeout));
-        let request = match self.phase {
-            Phase::Asking(abort) => match abort {
-                _ if task.cx.topo.has(Mutant::NobodyAborts) => TxnRequest::Status(id).into(),
+        Start::Ask(abort) => {
+            call_primary(match abort {
+                _ if task.has(Mutant::NobodyAborts) => TxnRequest::Status(id).into(),
                 Abort::Never => TxnRequest::Status(id).into(),
-                Abort::IfIdle(priority) if task.cx.topo.supports(Feature::BusyKeys) => {
+                Abort::IfIdle(priority) if task.supports(Feature::BusyKeys) => {
                     ProposerRequest::AbortIfIdle(id, priority)
                 }
                 Abort::IfIdle(_) | Abort::Always => TxnRequest::Abort(id).into(),
-            },
-            Phase::Forgetting => TxnRequest::Forget(id).into(),
-            Phase::Withdrawing => TxnRequest::Abort(id).into(),
-            Phase::Resolving { commit } => {
-                let deadline = deadline.plus(TIME_PER_KEY * self.order.keys.len() as u64);
-                self.in_flight = self.order.keys.len();
-                for key in &self.order.keys {
-                    task.call(0, key, TxnRequest::Resolve { id, commit }, deadline);
+            });
+            let verdict = match next_reply(&task).await {
+                Some(TxnReply::Committed { locked, .. }) => {
+                    with_settle(&task, |it| {
+                        if it.forgets {
+                            it.keys = locked.into_iter().map(Bytes::from).collect();
+                        }
+                    });
+                    Verdict::Committed
                 }
-                if self.order.keys.is_empty()
-                    || (commit && task.cx.topo.has(Mutant::ForgetBeforeResolve))
-                {
-                    self.on_resolved(task, commit);
-                }
-                return;
-            }
-        };
-        self.in_flight += 1;
-        task.call(0, &self.order.primary, request, deadline);
+                Some(TxnReply::Ended(_)) => Verdict::Ended,
+                Some(TxnReply::Undecided) => return tell(Some(Verdict::Undecided)),
+                Some(TxnReply::Validating) => return tell(Some(Verdict::Validating)),
+                _ => return tell(None),
+            };
+            tell(Some(verdict));
+            verdict == Verdict::Committed
+        }
+    };
+
+    let keys = with_settle(&task, |it| it.keys.clone());
+    let resolve_by = deadline(&task).plus(TIME_PER_KEY * keys.len() as u64);
+    for key in keys {
+        task.call(0, &key, TxnRequest::Resolve { id, commit }, resolve_by);
+    }
+    while task.has_calls() && !task.has(Mutant::ForgetBeforeResolve) {
+        let is_resolved = matches!(next_reply(&task).await, Some(TxnReply::Removed { .. }));
+        with_settle(&task, |it| it.forgets &= is_resolved);
     }
 
-    pub(super) fn on_result(&mut self, task: &mut TaskCx<'_, '_>, result: CallResult) {
-        self.in_flight -= 1;
-        match self.phase {
-            Phase::Asking(_) => self.on_status(task, result),
-            Phase::Resolving { commit } => {
-                self.order.forgets &=
-                    matches!(result, Ok(Response::Reply(TxnReply::Removed { .. }, _)));
-                if self.in_flight == 0 {
-                    self.on_resolved(task, commit);
-                }
-            }
-            Phase::Forgetting => task.actions.is_done = self.in_flight == 0,
-            Phase::Withdrawing => {
-                if let Ok(Response::Reply(TxnReply::Ended(Some(Decision::Aborted)), _)) = result {
-                    task.actions.verdict = Some(Some(Verdict::Withdrawn));
-                }
-                task.actions.is_done = true;
-            }
-        }
+    if commit && with_settle(&task, |it| it.forgets) {
+        call_primary(TxnRequest::Forget(id).into());
     }
-
-    fn on_status(&mut self, task: &mut TaskCx<'_, '_>, result: CallResult) {
-        let verdict = match result {
-            Ok(Response::Reply(TxnReply::Committed { locked, .. }, _)) => {
-                if self.order.forgets {
-                    self.order.keys = locked.into_iter().map(Bytes::from).collect();
-                }
-                Some(Verdict::Committed)
-            }
-            Ok(Response::Reply(TxnReply::Ended(_), _)) => Some(Verdict::Ended),
-            Ok(Response::Reply(TxnReply::Undecided, _)) => Some(Verdict::Undecided),
-            Ok(Response::Reply(TxnReply::Validating, _)) => Some(Verdict::Validating),
-            _ => None,
-        };
-        task.actions.verdict = Some(verdict);
-        if matches!(
-            verdict,
-            None | Some(Verdict::Undecided | Verdict::Validating)
-        ) {
-            task.actions.is_done = true;
-            return;
-        }
-        let commit = verdict == Some(Verdict::Committed);
-        self.phase = Phase::Resolving { commit };
-        self.start(task);
+    while task.has_calls() {
+        next_reply(&task).await;
     }
+}
 
-    fn on_resolved(&mut self, task: &mut TaskCx<'_, '_>, commit: bool) {
-        if commit && self.order.forgets {
-            self.phase = Phase::Forgetting;
-            self.start(task);
-        } else {
-            task.actions.is_done = self.in_flight == 0;
-        }
+/// The request stays in the task, where recovery sees which work is under way.
+fn with_settle<T>(task: &TaskCx, function: impl FnOnce(&mut Settle) -> T) -> T {
+    task.with(|_, task| function(task.settling.as_mut().expect("the task settles")))
+}
+
+fn deadline(task: &TaskCx) -> Mono {
+    let round_trip = task.with(|cx, _| cx.latency.longest_round_trip());
+    task.now()
+        .plus(SETTLE_TIMEOUT + CALL_ROUND_TRIPS * round_trip)
+}
+
+/// Waits for a call to end. Returns `None` if it has failed.
+async fn next_reply(task: &TaskCx) -> Option<TxnReply> {
+    match task.next().await {
+        Wake::Call(_, Ok(Response::Reply(reply, _))) => Some(reply),
+        _ => None,
     }
 }

@@ -4,34 +4,78 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use torc_ring::BucketId;
 
 use crate::conflict::register::Addition;
 use crate::conflict::register::{Action, Condition, Expiry, TxnAction};
 use crate::io::program::{KeyUse, Need, Program};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction};
+use crate::shard::coordinator::context::OpHeader;
 use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::message::OpId;
 
 #[derive(Clone, Debug)]
-pub(in crate::shard::coordinator) enum Work {
+pub(crate) enum Work {
     Transaction(Arc<Transaction>),
     Program(Arc<Program>),
 }
 
 /// A member of a group.
 #[derive(Debug)]
-pub(super) struct Job {
-    pub(super) member: OpId,
-    pub(super) deadline: Mono,
+pub(crate) struct Job {
+    pub(crate) member: OpId,
+    pub(crate) deadline: Mono,
     /// The time of a writer's arrival, if the clock could give one.
-    pub(super) priority: Option<Hlc>,
-    pub(super) work: Work,
-    pub(super) is_withdrawn: bool,
+    pub(crate) priority: Option<Hlc>,
+    pub(crate) work: Work,
+    pub(crate) is_withdrawn: bool,
+}
+
+/// The members with which a group starts.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    pub(crate) jobs: Vec<Job>,
+    /// They have been split off from another group, because their conditions seemed to fail.
+    pub(crate) is_doubtful: bool,
+    /// They all use a key that has failed before, so the group keeps no time for running them apart.
+    pub(crate) uses_all_time: bool,
+}
+
+impl From<Vec<Job>> for Batch {
+    fn from(jobs: Vec<Job>) -> Self {
+        Self {
+            jobs,
+            ..Self::default()
+        }
+    }
+}
+
+/// Only requests of one line wait for each other. So readers never delay writers here.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Line {
+    pub(crate) bucket: BucketId,
+    pub(crate) is_program: bool,
+    pub(crate) is_read_only: bool,
+    pub(crate) is_small: bool,
+}
+
+/// A client's request, from its arrival until its response.
+#[derive(Debug)]
+pub(crate) struct Member {
+    pub(crate) header: OpHeader,
+    pub(crate) work: Work,
+    pub(crate) is_withdrawn: bool,
+    pub(crate) priority: Option<Hlc>,
+    /// `None` if it runs alone.
+    pub(crate) line: Option<Line>,
+    /// The requests that it waits for.
+    pub(crate) after: BTreeSet<OpId>,
+    pub(crate) has_followers: bool,
 }
 
 impl Work {
-    pub(super) fn is_read_only(&self) -> bool {
+    pub(crate) fn is_read_only(&self) -> bool {
         match self {
             Self::Transaction(transaction) => transaction.is_read_only(),
             Self::Program(program) => program.is_read_only(),
@@ -39,7 +83,7 @@ impl Work {
     }
 
     /// Returns its keys, possibly several times, with what must be read to predict its outcome.
-    pub(super) fn uses(&self) -> Box<dyn Iterator<Item = (&Bytes, KeyUse)> + '_> {
+    pub(crate) fn uses(&self) -> Box<dyn Iterator<Item = (&Bytes, KeyUse)> + '_> {
         match self {
             Self::Transaction(it) => {
                 Box::new(it.ops.iter().map(|op| (&op.key, use_of(&op.action))))
@@ -49,7 +93,7 @@ impl Work {
     }
 
     /// Returns the number of its steps, and the size of its arguments in bytes.
-    pub(super) fn size(&self) -> (usize, usize) {
+    pub(crate) fn size(&self) -> (usize, usize) {
         match self {
             Self::Transaction(it) => (
                 it.ops.len(),
@@ -60,7 +104,7 @@ impl Work {
     }
 
     /// Returns whether it stops when its client leaves, because it is wide. With an idempotency key it goes on, for its retry.
-    pub(in crate::shard::coordinator) fn needs_client(&self) -> bool {
+    pub(crate) fn needs_client(&self) -> bool {
         let is_keyed = matches!(self, Self::Transaction(it) if it.idempotency_key.is_some() && !it.is_read_only());
         let keys: BTreeSet<_> = self.uses().map(|(key, _)| key).collect();
         !is_keyed && keys.len() > NARROW_KEYS_MAX
@@ -68,7 +112,7 @@ impl Work {
 
     /// Returns whether it can share a commit. An idempotency key needs its own primary. And a transaction sees its own
     /// put even if that has expired, which later ones must not.
-    pub(super) fn can_share(&self) -> bool {
+    pub(crate) fn can_share(&self) -> bool {
         let transaction = match self {
             Self::Transaction(transaction) => transaction,
             Self::Program(program) => return !program.is_long,
@@ -102,7 +146,7 @@ fn use_of(action: &TxnAction) -> KeyUse {
 }
 
 /// Returns the keys of a group, with what it must read of each.
-pub(super) fn uses_of(jobs: &[Job]) -> BTreeMap<Bytes, KeyUse> {
+pub(crate) fn uses_of(jobs: &[Job]) -> BTreeMap<Bytes, KeyUse> {
     let mut all = BTreeMap::<Bytes, KeyUse>::new();
     for (key, key_use) in jobs.iter().flat_map(|job| job.work.uses()) {
         match all.get_mut(key) {

@@ -8,11 +8,11 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 use torc_ring::BucketId;
 
-use super::{Abort, Procedure, Settle, Task};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::intent::{Abort, Settle};
 use crate::shard::coordinator::op::Op;
 use crate::shard::effects::Leftover;
 use crate::types::version::Version;
@@ -60,10 +60,8 @@ impl Coordinator {
                 self.transactions.recoveries.waiting.insert(attempt, settle);
             } else if self.transactions.load() < cx.topo.settings.ops_max {
                 cx.fx.event(Event::Transaction(TxnEvent::Recovered));
-                let task = Task::settle(cx, attempt.0, Bytes::new(), settle, None);
-                let op = task.header.request.op;
+                let op = self.start_settle(cx, attempt.0, Bytes::new(), settle, None);
                 self.transactions.recoveries.running.insert(attempt, op);
-                self.add_task(cx, task);
             }
         }
         let Recoveries { waiting, running } = &self.transactions.recoveries;
@@ -77,9 +75,6 @@ impl Coordinator {
         let Op::Task(task) = self.ops.get(op)? else {
             return None;
         };
-        match &task.procedure {
-            Procedure::Settle(settle) => Some(&settle.order),
-            Procedure::Group(_) => None,
-        }
+        task.settling.as_ref()
     }
 }

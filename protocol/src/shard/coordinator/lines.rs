@@ -6,18 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use torc_ring::{BucketId, Feature};
+use torc_ring::Feature;
 
-use super::group::Group;
-use super::work::{Job, Work};
-use super::{Procedure, Task};
 use crate::io::client::ClientReply;
 use crate::io::shard::Event;
 use crate::io::transaction::NARROW_KEYS_MAX;
 use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::op::Op;
-use crate::types::hlc::Hlc;
+use crate::shard::coordinator::transaction::work::{Job, Line, Member, Work};
 use crate::types::time::{MS, SECOND};
 use crate::wire::message::OpId;
 
@@ -36,35 +33,12 @@ const BYTES_MAX: usize = 2 << 20;
 /// A request starts after this many microseconds even if an earlier one is still running, which may be stuck on another key.
 const WAIT_MAX: u64 = 250 * MS;
 
-/// Only requests of one line wait for each other. So readers never delay writers here.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Line {
-    bucket: BucketId,
-    is_program: bool,
-    is_read_only: bool,
-    is_small: bool,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     /// The latest request on each key.
     last: BTreeMap<(Line, Bytes), OpId>,
     /// In order of arrival.
     waiting: BTreeMap<Line, Vec<OpId>>,
-}
-
-/// A client's request, from its arrival until its response.
-#[derive(Debug)]
-pub(in crate::shard::coordinator) struct Member {
-    pub(in crate::shard::coordinator) header: OpHeader,
-    pub(in crate::shard::coordinator) work: Work,
-    pub(in crate::shard::coordinator) is_withdrawn: bool,
-    priority: Option<Hlc>,
-    /// `None` if it runs alone.
-    line: Option<Line>,
-    /// The requests that it waits for.
-    after: BTreeSet<OpId>,
-    has_followers: bool,
 }
 
 /// The members of a group that is being formed.
@@ -79,7 +53,7 @@ struct Selection {
 }
 
 impl Member {
-    pub(in crate::shard::coordinator) fn new(header: OpHeader, work: Work) -> Box<Self> {
+    pub(super) fn new(header: OpHeader, work: Work) -> Box<Self> {
         let keys = work.uses().count();
         let line = Line {
             bucket: header.bucket,
@@ -175,11 +149,7 @@ impl Coordinator {
     }
 
     /// Starts a request, or has it wait for the earlier ones on its keys.
-    pub(in crate::shard::coordinator) fn add_member(
-        &mut self,
-        cx: &mut OpCx<'_>,
-        mut member: Box<Member>,
-    ) {
+    pub(super) fn add_member(&mut self, cx: &mut OpCx<'_>, mut member: Box<Member>) {
         let (id, now) = (member.header.request.op, cx.now.mono);
         if cx.topo.clock_fit && !member.work.is_read_only() {
             member.priority = cx.fx.clock.mint(cx.now.wall).ok();
@@ -210,7 +180,7 @@ impl Coordinator {
         }
     }
 
-    pub(in crate::shard::coordinator) fn on_member_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+    pub(super) fn on_member_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         if let Some(member) = self.member(id) {
             member.header.wake = None;
             if let Some(line) = member.line {
@@ -323,8 +293,7 @@ impl Coordinator {
             });
         }
         if let Some((bucket, trace)) = origin {
-            let task = Task::new(cx, bucket, trace, None, Procedure::Group(Group::new(jobs)));
-            self.add_task(cx, task);
+            self.start_batch(cx, bucket, trace, jobs.into());
         }
     }
 }

@@ -1,0 +1,401 @@
+//! Runs the members of a group together: reads their keys once, evaluates them in order, and commits once.
+//!
+//! Writers first hold their keys, which only avoids conflicts: the commit tests or validates every key that they have
+//! read. Readers repeat passes until one finds no change, and hold their keys only if that takes too many.
+//!
+//! Invariant: no member is answered from an evaluation until a commit or a pass has confirmed what it read. If a shared
+//! commit fails without any effect, its members run again, apart from those that may be the cause.
+
+use std::sync::Arc;
+
+use torc_ring::Feature;
+
+use super::commit::{Method, commit, failed};
+use super::group::{Group, Halt, PASSES_MAX};
+use super::holder::{Holder, reader_lease, wait_for_slot};
+use super::outcome;
+use super::plan::Plan;
+use super::reads::{Pass, Reads};
+use super::task::{TaskCx, Wake};
+use super::work::{Batch, Job, Work, uses_of};
+use crate::conflict::register::{FailureCause, TxnFailure};
+use crate::io::client::{ClientError, ClientReply};
+use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need};
+use crate::io::shard::Output;
+use crate::io::transaction::{InvalidTransaction, TxnEvent, TxnOutcome};
+use crate::mutant::Mutant;
+use crate::shard::coordinator::intent::backoff;
+use crate::types::time::MS;
+
+/// Readers of up to this many keys repeat their pass before they hold any, because that is cheap and often succeeds.
+const FEW_KEYS: usize = 16;
+/// Maximum total length of the pages that a group keeps, in bytes. The front end sets lower limits for each program.
+const PAGE_BYTES_MAX: usize = 256 << 20;
+
+/// The responses of a group's first members. Any others did not fit into its commit.
+type Replies = Result<Vec<ClientReply>, Halt>;
+
+pub(crate) async fn run(task: TaskCx, mut batch: Batch) {
+    while !batch.jobs.is_empty() {
+        let mut group = Group::new(&task, batch);
+        let replies = match group.check_withdrawn() {
+            Ok(()) if group.is_read_only => group.read().await,
+            Ok(()) => group.write().await,
+            Err(halt) => Err(halt),
+        };
+        match replies {
+            Ok(replies) => batch = outcome::succeed(group, replies),
+            Err(halt) => return outcome::fail(&mut group, halt).await,
+        }
+    }
+}
+
+impl Group<'_> {
+    async fn write(&mut self) -> Replies {
+        if self.is_doubtful && self.reads.needs_any() {
+            // A transaction that fails on a value that its key had during the request fails at that moment.
+            self.read_missing().await?;
+            for (job, failure) in self.take_failing() {
+                let (event, reply) = failed(failure);
+                self.task.answer(job.member, event, reply);
+            }
+            if self.jobs.is_empty() {
+                return Ok(Vec::new());
+            }
+            self.reads = Reads::new(uses_of(&self.jobs));
+        }
+        loop {
+            match self.try_write().await {
+                Err(Halt::Conflict) => self.check_withdrawn()?,
+                replies => return replies,
+            }
+            self.task.event(TxnEvent::Aborted { cause: "conflict" });
+            self.reads.clear();
+            (self.retries, self.failed_passes) = (self.retries + 1, 0);
+            if let Some(round) = self.retries.checked_sub(2) {
+                self.pause(backoff(self.task.id(), round.min(4))).await?;
+            }
+        }
+    }
+
+    async fn try_write(&mut self) -> Replies {
+        self.take_lease().await?;
+        // A single key is never locked in vain.
+        let may_collide = self.holder.is_some() && self.reads.len() > 1;
+        // Blind writes queue as they lock. Holds help only against rivals, for the primary, which is not locked.
+        let holds = self.reads.needs_any() || (may_collide && self.expects_rivals());
+        if let Some(transaction) = self.only_transaction().filter(|_| !(may_collide && holds)) {
+            return self.commit_plan(Plan::unpredicted(transaction)).await;
+        }
+        if holds {
+            self.hold(self.deadlines.prepare).await?;
+        }
+        self.read_missing().await?;
+        if !self.is_doubtful && self.keyed_transaction().is_none() {
+            self.split_off_failing();
+            if self.jobs.is_empty() {
+                return Ok(Vec::new());
+            }
+        }
+        let plan = self.evaluate().await?;
+        if plan.transaction.is_read_only() {
+            self.confirm_plan(plan).await
+        } else {
+            self.commit_plan(plan).await
+        }
+    }
+
+    /// Gives a writer its priority and, if the cluster has holds, its lease.
+    async fn take_lease(&mut self) -> Result<(), Halt> {
+        loop {
+            self.check_time()?;
+            if !self.task.with(|cx, _| cx.topo.clock_fit) {
+                return Err(Halt::Failed(ClientError::ClockDrift));
+            }
+            self.priority = self.priority.or_else(|| self.task.mint());
+            if let Some(priority) = self.priority {
+                let holder = || Holder::for_writer(self.task, priority, self.reads.key(0));
+                self.holder = self.task.supports(Feature::BusyKeys).then(holder);
+                return Ok(());
+            }
+            self.pause(MS).await?;
+        }
+    }
+
+    fn expects_rivals(&self) -> bool {
+        self.jobs.len() > 1
+            || (self.is_narrow()
+                && self.task.with(|cx, task| {
+                    task.shared.contended.contains(
+                        task.header.bucket,
+                        self.reads.key(0),
+                        cx.now.mono,
+                    )
+                }))
+    }
+
+    /// Removes and returns the transactions that fail on the values that were read, whatever the others do.
+    fn take_failing(&mut self) -> Vec<(Job, TxnFailure)> {
+        let mut failing = Vec::new();
+        for job in std::mem::take(&mut self.jobs) {
+            match Plan::failure_of(&job.work, &self.reads) {
+                Some(failure) => failing.push((job, failure)),
+                None => self.jobs.push(job),
+            }
+        }
+        failing
+    }
+
+    /// Splits off the transactions whose conditions fail, so that the commit need not validate their keys, and no other
+    /// request waits while they are confirmed.
+    fn split_off_failing(&mut self) {
+        let failing = self.take_failing().into_iter();
+        let mut batch = Batch::from(failing.map(|(job, _)| job).collect::<Vec<_>>());
+        for job in batch.jobs.iter_mut().filter(|_| !self.jobs.is_empty()) {
+            // Proposers take two groups with one priority for the same.
+            job.priority.take_if(|it| Some(*it) == self.priority);
+        }
+        batch.is_doubtful = true;
+        outcome::restart(self.task, batch);
+    }
+
+    async fn commit_plan(&mut self, plan: Plan) -> Replies {
+        let ops = &plan.transaction.ops;
+        let method = if ops.len() == 1 && matches!(self.jobs[0].work, Work::Program(_)) {
+            Method::Update
+        } else if self.holder.is_some() {
+            Method::Validate
+        } else {
+            Method::LockAll
+        };
+        self.check_time()?;
+        match commit(self, &plan.transaction, method).await? {
+            (_, ClientReply::Transacted(TxnOutcome::Committed(results))) => {
+                // A write ends the hold on its key, but only at its own proposer.
+                let writes = ops.iter().filter(|op| op.action.update().is_some());
+                if self.reads.tags(writes.map(|op| &op.key)).len() == self.reads.len()
+                    && !self.task.with(|_, task| task.calls.has_failed_over)
+                {
+                    self.holder = None;
+                }
+                Ok(plan.into_replies(&results))
+            }
+            (_, ClientReply::Transacted(TxnOutcome::Failed { failure, .. }))
+                if failure.cause != FailureCause::TooLarge && self.only_transaction().is_none() =>
+            {
+                Err(Halt::Conflict)
+            }
+            ending => Err(Halt::Ended(ending.into())),
+        }
+    }
+
+    /// Confirms what writers have read that turn out to write nothing.
+    async fn confirm_plan(&mut self, plan: Plan) -> Replies {
+        // Holds would help the confirmation only if the keys keep changing.
+        if self.retries == 0 {
+            self.release();
+        }
+        let keys = plan.transaction.ops.iter().map(|op| &op.key);
+        let tags = self.reads.tags(keys).into_iter().collect();
+        if !self.confirm(tags).await? || self.expire().await? {
+            return Err(Halt::Conflict);
+        }
+        self.release();
+        let results = plan.read_results(&self.reads);
+        let replies = plan.into_replies(&results);
+        // An earlier request with the idempotency key may be the very reason for a failure.
+        if let Some(transaction) = self.keyed_transaction()
+            && let [ClientReply::Transacted(TxnOutcome::Failed { failure, .. })] = replies[..]
+            && !self.task.has(Mutant::FailureSkipsPrimary)
+        {
+            let ending = commit(self, &transaction, Method::Record(failure)).await?;
+            return Err(Halt::Ended(ending.into()));
+        }
+        Ok(replies)
+    }
+
+    async fn read(&mut self) -> Replies {
+        let now = self.task.with(|cx, _| cx.fx.clock.peek(cx.now.wall));
+        self.read_priority = self.is_narrow().then_some(now);
+        let known = self.task.with(|cx, task| {
+            task.shared
+                .changing
+                .pass_time(task.header.bucket, self.reads.key(0), cx.now.mono)
+        });
+        if let Some(pass_time) = known.filter(|_| self.reads.len() > FEW_KEYS) {
+            self.pass_time = pass_time;
+            self.hold_for_reading().await?;
+        }
+        self.read_snapshot().await?;
+        let plan = self.evaluate().await?;
+        let results = plan.read_results(&self.reads);
+        Ok(plan.into_replies(&results))
+    }
+
+    /// Reads until it has the values that all keys had at one moment.
+    async fn read_snapshot(&mut self) -> Result<(), Halt> {
+        self.read_missing().await?;
+        let count = self.reads.len();
+        let mut is_same = self.confirm((0..count).collect()).await?;
+        while !is_same || self.expire().await? {
+            if !self.task.supports(Feature::BusyKeys) {
+                return self.read_under_locks().await;
+            }
+            self.failed_passes += 1;
+            let is_promising = match &self.holder {
+                Some(holder) => self.task.now() < holder.due,
+                None => count <= FEW_KEYS || is_same,
+            };
+            if is_promising && self.failed_passes <= PASSES_MAX {
+                is_same = self.pass(0..count).await? == Pass::Same;
+            } else {
+                if self.retries == 0 && count > FEW_KEYS {
+                    self.task.with(|cx, task| {
+                        task.shared.changing.insert(
+                            task.header.bucket,
+                            self.reads.key(0),
+                            cx.now.mono,
+                            self.pass_time,
+                        )
+                    });
+                }
+                self.hold_for_reading().await?;
+                is_same = self.confirm((0..count).collect()).await?;
+            }
+        }
+        self.release();
+        Ok(())
+    }
+
+    /// Waits for the readers' next turn, and holds all keys for a new lease.
+    async fn hold_for_reading(&mut self) -> Result<(), Halt> {
+        self.release();
+        let (task, deadline) = (self.task, self.deadlines.prepare);
+        let lease = reader_lease(self.pass_time, self.retries);
+        (self.retries, self.failed_passes) = (self.retries + 1, 0);
+        let wait = task.with(|cx, _| wait_for_slot(cx.topo.physical.0, lease));
+        self.pause(wait.min(deadline.since(task.now()) / 2)).await?;
+        self.check_time()?;
+        let members = self.jobs.iter().map(|job| job.member);
+        task.with(|_, task| task.actions.resumed.extend(members));
+        self.holder = Some(Holder::for_reader(task, self.read_priority, lease));
+        self.hold(task.now().plus(lease).min(deadline)).await
+    }
+
+    /// Reads a snapshot in a cluster without holds.
+    async fn read_under_locks(&mut self) -> Result<(), Halt> {
+        self.retries += 1;
+        self.check_time()?;
+        match commit(self, &self.reads.locking_read(), Method::LockAll).await? {
+            (_, ClientReply::Transacted(TxnOutcome::Committed(results))) => {
+                self.reads.on_locking_read(results);
+                Ok(())
+            }
+            (_, ClientReply::Transacted(TxnOutcome::Failed { failure, .. })) => {
+                Err(Halt::TooLarge(failure.index.into()))
+            }
+            ending => Err(Halt::Ended(ending.into())),
+        }
+    }
+
+    async fn read_missing(&mut self) -> Result<(), Halt> {
+        let unread = self.reads.unread();
+        if !unread.is_empty() {
+            self.pass(unread).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether these keys had the values that were read at one moment of the request.
+    async fn confirm(&mut self, tags: Vec<usize>) -> Result<bool, Halt> {
+        let may_have_held = self.holder.is_some() || !self.is_read_only;
+        let is_certain = match tags[..] {
+            [] => true,
+            _ if self.task.has(Mutant::HeldValueTrusted) && may_have_held => true,
+            _ if self.task.has(Mutant::SnapshotReadsOnce) && self.is_read_only => true,
+            [only] => self.reads.is_fresh(only),
+            _ => false,
+        };
+        Ok(is_certain || self.pass(tags).await? == Pass::Same)
+    }
+
+    /// Deletes the values whose expiry another key has reached. Returns whether there were any.
+    async fn expire(&mut self) -> Result<bool, Halt> {
+        let has_any = self.task.supports(Feature::TransactionReplay)
+            && self.reads.expire(self.task, self.deadlines.prepare);
+        self.collect(false).await?;
+        Ok(has_any)
+    }
+
+    /// Evaluates the members in order. Programs run again until they lack no key or page.
+    async fn evaluate(&mut self) -> Result<Plan, Halt> {
+        let (mut transactions, mut programs) = (Vec::new(), Vec::new());
+        for job in &self.jobs {
+            match &job.work {
+                Work::Transaction(transaction) => transactions.push(&**transaction),
+                Work::Program(program) => programs.push(Arc::clone(program)),
+            }
+        }
+        if programs.is_empty() {
+            return Ok(Plan::of_transactions(&transactions, &self.reads));
+        }
+        assert!(transactions.is_empty(), "a group has one kind of member");
+        let mut pages = Reads::default();
+        loop {
+            let ttl_ms = self.task.default_ttl_ms();
+            self.task.with(|cx, task| {
+                let draft = Draft::new(self.reads.all_stored(), cx.topo.physical.0 / MS, ttl_ms);
+                cx.fx.emit(Output::Evaluate(Box::new(Evaluation {
+                    bucket: task.header.bucket,
+                    task: task.header.request.op,
+                    draft: draft.with_pages(pages.all_stored()),
+                    programs: programs.clone(),
+                    outputs: Vec::new(),
+                    keeps_failed_writes: cx.topo.has(Mutant::FailedProgramWrites),
+                })));
+            });
+            // A running evaluation counts as progress, however long it takes.
+            self.progress_at = self.deadlines.prepare;
+            let mut done = match self.wait(Some(self.deadlines.prepare)).await? {
+                Wake::Evaluated(done) if !done.outputs.is_empty() => done,
+                _ => return Err(Halt::Failed(ClientError::Overloaded)),
+            };
+            if !done.draft.is_incomplete() || self.task.has(Mutant::IncompleteEvaluationCommits) {
+                let is_checked = !self.task.has(Mutant::GroupCommitsUnchecked);
+                return Ok(Plan::of_programs(*done, is_checked));
+            }
+            let missing = done.draft.take_missing();
+            drop(done);
+            self.load(missing, &mut pages).await?;
+        }
+    }
+
+    /// Reads what an evaluation has lacked. Keys join the group's reads, so the commit or a pass confirms them like
+    /// declared ones. Pages are not confirmed: their programs recognize a wrong version.
+    async fn load(&mut self, mut missing: Missing, pages: &mut Reads) -> Result<(), Halt> {
+        self.check_time()?;
+        for key_use in missing.keys.values_mut() {
+            key_use.writes &= !self.is_read_only;
+        }
+        let value = KeyUse {
+            need: Need::Value,
+            writes: false,
+        };
+        let wanted = missing.pages.into_iter().map(|it| (it, value)).collect();
+        let extended = self.reads.extend(missing.keys).and(pages.extend(wanted));
+        extended.map_err(|error| Halt::Failed(error.into()))?;
+        pages.read(self.task, pages.unread(), None, self.deadlines.prepare);
+        while self.task.has_calls() {
+            let (tag, result) = self.next_result().await?;
+            pages.on_response(self.task, tag, result.map_err(|error| self.halt(error))?);
+            if pages.bytes() > PAGE_BYTES_MAX {
+                return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
+            }
+        }
+        if self.is_read_only && !self.reads.unread().is_empty() {
+            self.read_snapshot().await
+        } else {
+            self.read_missing().await
+        }
+    }
+}

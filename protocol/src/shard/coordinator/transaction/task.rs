@@ -1,0 +1,237 @@
+//! What the procedure of a transaction shares with the coordinator.
+//!
+//! A task works through calls: register operations of this shard, on keys of any shard. They fail over, restart
+//! under a new ring and wait for intents by themselves.
+//!
+//! Invariant: a task gets exactly one result for each call that it has not cancelled.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use torc_ring::{BucketId, Feature, Token};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::calls::{Call, CallResult, Calls};
+use super::work::Batch;
+use crate::io::client::ClientReply;
+use crate::io::program::Evaluation;
+use crate::io::shard::Event;
+use crate::io::transaction::TxnEvent;
+use crate::shard::coordinator::context::{OpCx, OpHeader};
+use crate::shard::coordinator::intent::{Settle, Verdict};
+use crate::shard::coordinator::procedure::{Handle, State};
+use crate::shard::effects::{Notice, RequestHeader};
+use crate::types::hlc::Hlc;
+use crate::types::quorum::Need;
+use crate::types::time::{Mono, SECOND};
+use crate::wire::message::OpId;
+use crate::wire::register::ProposerRequest;
+
+pub(crate) type TaskCx = Handle<Task>;
+
+#[derive(Debug)]
+pub(crate) enum Wake {
+    Timer,
+    /// The call with this tag has ended.
+    Call(usize, CallResult),
+    Evaluated(Box<Evaluation>),
+    /// These members of its group are withdrawn.
+    Withdrawn(Vec<OpId>),
+}
+
+/// A register keeps the receipts of a space until its oldest attempt has ended. So slow attempts have their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum IdSpace {
+    Narrow,
+    Wide,
+    /// The updates of the key with this token.
+    Updates(Token),
+}
+
+/// What the tasks of a shard share.
+#[derive(Debug, Default)]
+pub(crate) struct Shared {
+    /// The attempts whose coordinator may still send a Lock or a Decide.
+    pub(super) open_attempts: BTreeSet<(IdSpace, Hlc)>,
+    pub(super) changing: ChangingKeys,
+    pub(super) contended: ContendedKeys,
+}
+
+/// A group of clients' requests, or the settling of an attempt.
+#[derive(Debug)]
+pub(crate) struct Task {
+    pub(crate) header: OpHeader,
+    pub(crate) calls: Calls,
+    pub(crate) actions: Actions,
+    /// The shard's, while the procedure runs.
+    pub(crate) shared: Shared,
+    /// The requests with which its group began.
+    pub(crate) members: Vec<OpId>,
+    /// The attempt that it settles, unless it is a group.
+    pub(crate) settling: Option<Settle>,
+    /// Its entry in [`Shared::open_attempts`].
+    pub(super) attempt: Option<(IdSpace, Hlc)>,
+}
+
+/// What the coordinator does when the procedure next waits or ends, in this order. New calls start after `settle`.
+#[derive(Debug, Default)]
+pub(crate) struct Actions {
+    pub(crate) cancelled: Vec<OpId>,
+    pub(crate) settle: Option<Settle>,
+    pub(crate) groups: Vec<Batch>,
+    /// The members whose snapshot has waited for its turn.
+    pub(crate) resumed: Vec<OpId>,
+    /// The members that are finished, each with its response, or with `None` if it is to run again alone.
+    pub(crate) members: Vec<(OpId, Option<ClientReply>)>,
+    /// A blocked operation, and what the primary of its blocker has said.
+    pub(crate) verdict: Option<(OpId, Option<Verdict>)>,
+}
+
+impl State for Task {
+    type Event = Wake;
+    type Output = ();
+}
+
+impl Shared {
+    /// Closes the attempt of a task that is dropped because its bucket is deleted.
+    pub(crate) fn forget(&mut self, task: &Task) {
+        if let Some(attempt) = &task.attempt {
+            self.open_attempts.remove(attempt);
+        }
+    }
+}
+
+impl Task {
+    pub(crate) fn new(cx: &mut OpCx<'_>, bucket: BucketId, trace: Bytes) -> Self {
+        let request = RequestHeader {
+            op: cx.fx.new_op(),
+            ring: cx.topo.ring_version(),
+            deadline: cx.now.mono,
+            trace,
+        };
+        Self {
+            header: OpHeader::internal(request, bucket, cx.now.mono),
+            calls: Calls::default(),
+            actions: Actions::default(),
+            shared: Shared::default(),
+            members: Vec::new(),
+            settling: None,
+            attempt: None,
+        }
+    }
+}
+
+impl TaskCx {
+    pub(super) fn call(
+        &self,
+        tag: usize,
+        key: &Bytes,
+        request: impl Into<ProposerRequest>,
+        deadline: Mono,
+    ) {
+        self.start(Call::new(tag, key, request.into(), deadline));
+    }
+
+    pub(super) fn start(&self, call: Call) {
+        self.with(|_, task| task.calls.new.push(call));
+    }
+
+    pub(super) fn has_calls(&self) -> bool {
+        self.with(|_, task| !task.calls.is_empty())
+    }
+
+    pub(super) fn cancel_calls(&self) {
+        self.with(|_, task| task.actions.cancelled.extend(task.calls.cancel()));
+    }
+
+    /// Starts a task that settles an attempt.
+    pub(super) fn settle(&self, settle: Settle) {
+        let earlier = self.with(|_, task| task.actions.settle.replace(settle));
+        assert!(earlier.is_none(), "each event ends at most one attempt");
+    }
+
+    pub(super) fn answer(&self, member: OpId, event: TxnEvent, reply: ClientReply) {
+        self.event(event);
+        self.with(|_, task| task.actions.members.push((member, Some(reply))));
+    }
+
+    pub(super) fn event(&self, event: TxnEvent) {
+        self.with(|cx, _| cx.fx.event(Event::Transaction(event)));
+    }
+
+    pub(super) fn id(&self) -> OpId {
+        self.with(|_, task| task.header.request.op)
+    }
+
+    pub(super) fn supports(&self, feature: Feature) -> bool {
+        self.with(|cx, _| cx.topo.supports(feature))
+    }
+
+    pub(super) fn acceptors(&self, key: &Bytes) -> Need {
+        self.with(|cx, task| cx.acceptors(&cx.record_key(task.header.bucket, key.clone())))
+    }
+
+    pub(super) fn default_ttl_ms(&self) -> Option<u64> {
+        self.with(|cx, task| cx.topo.view.as_ref()?.bucket(task.header.bucket)?.ttl_ms)
+    }
+
+    /// Returns a new timestamp, or asks for the clock's bound to be raised.
+    pub(super) fn mint(&self) -> Option<Hlc> {
+        self.with(|cx, _| {
+            let minted = cx.fx.clock.mint(cx.now.wall);
+            minted
+                .map_err(|_| cx.fx.notify(Notice::ClockBoundNeeded))
+                .ok()
+        })
+    }
+}
+
+/// How long a snapshot's keys count as changing, in microseconds.
+const CHANGING_FOR: u64 = SECOND;
+
+/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
+const CONTENDED_FOR: u64 = 2 * SECOND;
+
+const CONTENDED_SLOTS: usize = 1_024;
+
+/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
+/// identified by their lowest key, and have the duration of a pass in microseconds.
+#[derive(Debug, Default)]
+pub(super) struct ChangingKeys(BTreeMap<(BucketId, Bytes), (Mono, u64)>);
+
+impl ChangingKeys {
+    pub(super) fn insert(&mut self, bucket: BucketId, key: &Bytes, now: Mono, pass: u64) {
+        self.0.retain(|_, (at, _)| now.since(*at) < CHANGING_FOR);
+        self.0
+            .insert((bucket, Bytes::copy_from_slice(key)), (now, pass));
+    }
+
+    pub(super) fn pass_time(&self, bucket: BucketId, key: &Bytes, now: Mono) -> Option<u64> {
+        let &(at, pass) = self.0.get(&(bucket, key.clone()))?;
+        (now.since(at) < CHANGING_FOR).then_some(pass)
+    }
+}
+
+/// The transactions that have recently had a conflict, by their lowest key. Keys share slots, because a mistake only costs
+/// a round trip.
+#[derive(Debug, Default)]
+pub(super) struct ContendedKeys {
+    until: BTreeMap<usize, Mono>,
+}
+
+impl ContendedKeys {
+    pub(super) fn insert(&mut self, bucket: BucketId, key: &[u8], now: Mono) {
+        self.until
+            .insert(Self::slot(bucket, key), now.plus(CONTENDED_FOR));
+    }
+
+    pub(super) fn contains(&self, bucket: BucketId, key: &[u8], now: Mono) -> bool {
+        self.until
+            .get(&Self::slot(bucket, key))
+            .is_some_and(|&until| now < until)
+    }
+
+    fn slot(bucket: BucketId, key: &[u8]) -> usize {
+        xxh3_64_with_seed(key, bucket.0.into()) as usize % CONTENDED_SLOTS
+    }
+}

@@ -173,7 +173,7 @@ impl Hints {
         cx.fx.event(Event::HintsDropped {
             target,
             count: 1,
-            reason: "full",
+            reason: if is_full { "full" } else { "storage" },
             partition: new.partition,
         });
     }

@@ -88,11 +88,16 @@ fn counted_hints_are_tracked_separately() {
 
 #[test]
 fn failed_hint_is_forgotten_only_if_disk_full() {
-    for (error, waiting) in [(StoreError::Full, 0), (StoreError::Failed, 1)] {
+    for (error, waiting, cause) in [
+        (StoreError::Full, 0, "full"),
+        (StoreError::Failed, 1, "storage"),
+    ] {
         let (mut cx, mut hints) = (node_two(3), Hints::default());
         let id = store(&mut hints, &mut cx, 0, false);
         assert!(hints.on_committed(&mut cx, id, Err(error)));
         assert_eq!(hints.targets[&TARGET].waiting, waiting);
+        let last = crate::fixture::events(cx.fx).pop();
+        assert!(matches!(last, Some(Event::HintsDropped { reason, .. }) if reason == cause));
     }
 }
 

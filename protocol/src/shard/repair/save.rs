@@ -29,14 +29,15 @@ impl Repair {
         let mut bytes = 0;
         let trees: Vec<_> = cx.trees.encode().collect();
         for ((bucket, partition), value) in trees {
-            bytes += value.len() + 64;
-            let key = StateKey::Tree(bucket, partition);
-            writes.push(Write::StatePut { key, value });
+            // A full batch waits for the next tree, so that the last batch is always the one with the fsync.
             if bytes >= SAVE_BYTES {
                 let batch = std::mem::take(&mut writes);
                 commits.insert(cx.commit(Owner::Repair, batch, Sync::Policy));
                 bytes = 0;
             }
+            bytes += value.len() + 64;
+            let key = StateKey::Tree(bucket, partition);
+            writes.push(Write::StatePut { key, value });
         }
         if !writes.is_empty() {
             commits.insert(cx.commit(Owner::Repair, writes, Sync::Fsync));
@@ -46,5 +47,35 @@ impl Repair {
         } else {
             Saving::Writing(commits)
         };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use torc_ring::{BucketId, PartitionId};
+
+    use super::*;
+    use crate::fixture::{local_cx, outputs};
+    use crate::io::shard::Output;
+
+    #[test]
+    fn the_last_batch_is_synced_even_if_it_is_full() {
+        let full = (SAVE_BYTES / 64) as u16;
+        for (trees, expected) in [
+            (full, &[Sync::Fsync][..]),
+            (full + 1, &[Sync::Policy, Sync::Fsync]),
+        ] {
+            let mut cx = local_cx(3);
+            for partition in (0..trees).map(PartitionId) {
+                cx.trees.restore((BucketId(1), partition), Bytes::new());
+            }
+            Repair::new(&cx.topo.settings, cx.now).write_trees(&mut cx);
+            let syncs = outputs(cx.fx).into_iter().filter_map(|it| match it {
+                Output::Commit(_, batch) => Some(batch.sync),
+                _ => None,
+            });
+            assert_eq!(syncs.collect::<Vec<_>>(), expected);
+        }
     }
 }

@@ -115,8 +115,15 @@ impl Node {
     }
 
     fn write_children(&mut self, pages: &mut dyn Pages) {
+        assert!(self.is_sorted(), "a written node can be decoded");
         for child in self.children.iter_mut().filter(|child| child.is_dirty) {
             let node = child.node.as_mut().expect("a changed child is loaded");
+            assert_eq!(
+                child.count,
+                node.count(),
+                "a parent counts its child's entries"
+            );
+            assert!(child.count > 0, "no stored child is empty");
             node.write_children(pages);
             let mut bytes = Vec::new();
             node.encode(&mut bytes);

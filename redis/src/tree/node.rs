@@ -199,10 +199,12 @@ impl Node {
             };
             node.items.push(Item { key, change });
         }
-        let bounded = node.children.get(1..).unwrap_or_default();
-        let is_sorted = node.items.is_sorted_by(|a, b| a.key < b.key)
-            && bounded.is_sorted_by(|a, b| a.low < b.low);
-        is_sorted.then_some(node)
+        node.is_sorted().then_some(node)
+    }
+
+    pub(super) fn is_sorted(&self) -> bool {
+        let bounded = self.children.get(1..).unwrap_or_default();
+        self.items.is_sorted_by(|a, b| a.key < b.key) && bounded.is_sorted_by(|a, b| a.low < b.low)
     }
 }
 

@@ -270,6 +270,15 @@ impl Proposer {
                 self.store(cx, next);
             }
         }
+        assert_eq!(
+            self.proposals.len(),
+            self.by_key.len(),
+            "a register has one proposal"
+        );
+        assert!(
+            self.queued_bytes == 0 || !self.proposals.is_empty(),
+            "only waiting requests count"
+        );
     }
 
     fn store(&mut self, cx: &mut OpCx<'_>, mut proposal: Box<Proposal>) {

@@ -68,6 +68,8 @@ pub(super) struct Proposal {
     chosen_ballot: Option<Version>,
     /// The next ballot must be above this.
     highest_ballot: Hlc,
+    /// The ballot of its last accept round.
+    last_proposed: Option<Version>,
     /// A ballot that an acceptor has promised, learned after its round had a majority.
     outbid: Option<Version>,
     conflicts: u32,
@@ -132,6 +134,7 @@ impl Proposal {
             relays: Vec::new(),
             promises: Vec::new(),
             archiving: None,
+            last_proposed: None,
             disk_full: false,
             wake: None,
         }
@@ -399,11 +402,18 @@ impl Proposal {
             state.refuse_writes();
         }
         replies::apply_all(cx, &mut state, &mut self.waiters, &mut self.holds, &context);
+        let earlier = self.last_proposed.replace(ballot);
+        assert_ne!(earlier, Some(ballot), "a ballot carries one proposal");
         let record = state.to_record_with(ballot, cx.topo.has(Mutant::CollectsUnsettled));
         self.broadcast(cx, "accept", AcceptorRequest::Accept { record, clock });
     }
 
     fn broadcast(&mut self, cx: &mut OpCx<'_>, step: &'static str, request: AcceptorRequest) {
+        assert_eq!(
+            self.header.ring,
+            cx.topo.ring_version(),
+            "no round outlives its ring version"
+        );
         cx.fx.event(Event::Consensus { step });
         self.set_timer(cx, None);
         self.header.op = cx.fx.new_op();

@@ -39,7 +39,6 @@ pub(super) struct Group<'a> {
     pub(super) jobs: Vec<Job>,
     pub(super) is_read_only: bool,
     /// See [`Batch`].
-    pub(super) is_doubtful: bool,
     pub(super) uses_all_time: bool,
     pub(super) reads: Reads,
     pub(super) deadlines: Deadlines,
@@ -75,7 +74,6 @@ impl<'a> Group<'a> {
         Self {
             task,
             is_read_only,
-            is_doubtful: batch.is_doubtful,
             uses_all_time: batch.uses_all_time,
             reads: Reads::new(uses_of(&jobs)),
             deadlines,
@@ -144,7 +142,7 @@ impl<'a> Group<'a> {
         self.task.with(|cx, task| {
             task.shared
                 .contended
-                .insert(task.header.bucket, self.reads.key(0), cx.now.mono)
+                .insert(task.header.bucket, self.reads.key(0), cx.now.mono);
         });
     }
 

@@ -33,11 +33,9 @@ pub(crate) struct Job {
 }
 
 /// The members with which a group starts.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
-    /// They have been split off from another group, because their conditions seemed to fail.
-    pub(crate) is_doubtful: bool,
     /// They all use a key that has failed before, so the group keeps no time for running them apart.
     pub(crate) uses_all_time: bool,
 }
@@ -46,7 +44,7 @@ impl From<Vec<Job>> for Batch {
     fn from(jobs: Vec<Job>) -> Self {
         Self {
             jobs,
-            ..Self::default()
+            uses_all_time: false,
         }
     }
 }

@@ -661,6 +661,28 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns the error of a write that lacks its quorum.
+    pub(crate) fn shortfall(
+        required: u8,
+        received: u8,
+        maybe_applied: bool,
+        disk_full: bool,
+    ) -> Self {
+        if disk_full {
+            Self::DiskFull {
+                required,
+                received,
+                maybe_applied,
+            }
+        } else {
+            Self::Quorum {
+                required,
+                received,
+                maybe_applied,
+            }
+        }
+    }
+
     /// Returns whether a write that failed with this error may have taken effect, or still may.
     #[must_use]
     pub fn may_have_applied(self) -> bool {

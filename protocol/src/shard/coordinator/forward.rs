@@ -206,18 +206,8 @@ impl Forward {
         let got = |wanted| self.refusals.iter().any(|(_, refusal)| *refusal == wanted);
         let error = if got(Refusal::TooManySiblings) {
             ClientError::TooManySiblings
-        } else if got(Refusal::DiskFull) {
-            ClientError::DiskFull {
-                required,
-                received,
-                maybe_applied,
-            }
         } else {
-            ClientError::Quorum {
-                required,
-                received,
-                maybe_applied,
-            }
+            ClientError::shortfall(required, received, maybe_applied, got(Refusal::DiskFull))
         };
         self.header.answer(cx, required, ClientReply::Failed(error));
     }

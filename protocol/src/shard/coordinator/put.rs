@@ -343,19 +343,7 @@ impl Put {
             maybe_applied || self.tally.silent().next().is_none() && received == 0,
             "`not-written` needs a refusal from every replica"
         );
-        let error = if self.disk_full {
-            ClientError::DiskFull {
-                required,
-                received,
-                maybe_applied,
-            }
-        } else {
-            ClientError::Quorum {
-                required,
-                received,
-                maybe_applied,
-            }
-        };
+        let error = ClientError::shortfall(required, received, maybe_applied, self.disk_full);
         self.header.answer(cx, required, ClientReply::Failed(error));
     }
 

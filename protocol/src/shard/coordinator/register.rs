@@ -484,19 +484,7 @@ impl RegisterOp {
     fn error(&self, received: u8, disk_full: bool) -> ClientError {
         let required = self.acceptors.tally().required();
         let maybe_applied = !self.request.is_read();
-        if disk_full {
-            ClientError::DiskFull {
-                required,
-                received,
-                maybe_applied,
-            }
-        } else {
-            ClientError::Quorum {
-                required,
-                received,
-                maybe_applied,
-            }
-        }
+        ClientError::shortfall(required, received, maybe_applied, disk_full)
     }
 
     fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {

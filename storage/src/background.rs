@@ -99,7 +99,7 @@ mod tests {
         let mut options = Options::new(folder.path().join("data"));
         options.reserve = 0;
         let (store, _) = Store::open(options).unwrap();
-        let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
+        let (db, records) = (&store.inner().db, store.inner().db.family(RECORDS));
         let mut writer = Writer::new(&store);
         writer.write(1).unwrap();
         // The first compaction flushes, and may only move the SST file to the last level; the second rewrites it.

@@ -41,7 +41,7 @@ struct CompactionSample {
 pub(crate) fn tables(inner: &Inner) -> u64 {
     let tables = FAMILIES.iter().filter_map(|name| {
         let count = properties::num_files_at_level(0);
-        let count = inner.db.property_value_cf(inner.family(name), &count);
+        let count = inner.db.property_value_cf(inner.db.family(name), &count);
         count.ok().flatten()?.parse().ok()
     });
     tables.max().unwrap_or(0)
@@ -117,7 +117,7 @@ mod tests {
         let mut options = Options::new(folder.path().join("data"));
         options.reserve = 0;
         let (store, _) = Store::open(options).unwrap();
-        let records = store.inner().family(RECORDS);
+        let records = store.inner().db.family(RECORDS);
         let set = |option| store.inner().db.set_options_cf(records, &[option]).unwrap();
         set(("disable_auto_compactions", "true"));
         let mut writer = Writer::new(&store);

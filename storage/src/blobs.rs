@@ -1,7 +1,7 @@
 //! Large values live in RocksDB's blob files, so that compactions move only their keys.
 //!
 //! RocksDB's own garbage collection rewrites the oldest blob files in every compaction, whether or not they hold
-//! garbage. So it is off, and enabled only while [`Inner::collect_blobs`] runs.
+//! garbage. So it is off, and enabled only while [`collect_blobs`] runs.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -73,100 +73,77 @@ pub(crate) fn files(db: &DB, directory: &Path) -> Result<Vec<PathBuf>, rocksdb::
     Ok(list(db)?.into_iter().map(path).collect())
 }
 
-impl Inner {
-    /// Makes flushes and compactions write blob files from now on.
-    pub(crate) fn enable_blobs(&self) {
-        self.set_record_options(&[("enable_blob_files", "true")]);
-    }
-
-    pub(crate) fn blob_bytes(&self) -> BlobBytes {
-        let bytes = |name: &str| {
-            let value = self.db.property_int_value_cf(self.family(RECORDS), name);
-            value.ok().flatten().unwrap_or(0)
+/// Moves the live values out of the oldest blob files until `is_done`, or until all files have been rewritten.
+/// `pause` sleeps briefly, and returns false when the store is closing.
+pub(crate) fn collect_blobs(
+    inner: &Inner,
+    is_done: impl Fn(BlobBytes) -> bool,
+    pause: impl Fn() -> bool,
+) -> Result<(), CompactError> {
+    let Some(newest) = list(&inner.db)?.last().map(|file| file.number) else {
+        return Ok(());
+    };
+    let (mut seen, mut progressed) = (None, Instant::now());
+    let result = loop {
+        let files = match list(&inner.db) {
+            Ok(files) => files,
+            Err(error) => break Err(error.into()),
         };
-        BlobBytes {
-            total: bytes("rocksdb.live-blob-file-size"),
-            garbage: bytes("rocksdb.live-blob-file-garbage-size"),
+        let oldest = files.first().map_or(u64::MAX, |file| file.number);
+        if oldest > newest || is_done(inner.db.blob_bytes()) {
+            break Ok(());
         }
+        if seen.replace((oldest, files.len())) != Some((oldest, files.len())) {
+            progressed = Instant::now();
+            if let Err(error) = relocate_oldest(inner, &files) {
+                break Err(error);
+            }
+        }
+        let running = inner
+            .db
+            .property_int_value(properties::NUM_RUNNING_COMPACTIONS);
+        if matches!(running, Ok(Some(1..))) && !inner.space.free_and_full().1 {
+            progressed = Instant::now();
+        }
+        if progressed.elapsed() >= STALL_MAX {
+            break Err(CompactError::Aborted);
+        }
+        if !pause() {
+            break Err(CompactError::Closing);
+        }
+    };
+    if seen.is_some() {
+        inner
+            .db
+            .set_record_options(&[("enable_blob_garbage_collection", "false")]);
     }
+    result
+}
 
-    /// Moves the live values out of the oldest blob files until `is_done`, or until all files have been rewritten.
-    /// `pause` sleeps briefly, and returns false when the store is closing.
-    pub(crate) fn collect_blobs(
-        &self,
-        is_done: impl Fn(BlobBytes) -> bool,
-        pause: impl Fn() -> bool,
-    ) -> Result<(), CompactError> {
-        let Some(newest) = list(&self.db)?.last().map(|file| file.number) else {
-            return Ok(());
-        };
-        let (mut seen, mut progressed) = (None, Instant::now());
-        let result = loop {
-            let files = match list(&self.db) {
-                Ok(files) => files,
-                Err(error) => break Err(error.into()),
-            };
-            let oldest = files.first().map_or(u64::MAX, |file| file.number);
-            if oldest > newest || is_done(self.blob_bytes()) {
-                break Ok(());
-            }
-            if seen.replace((oldest, files.len())) != Some((oldest, files.len())) {
-                progressed = Instant::now();
-                if let Err(error) = self.relocate_oldest(&files) {
-                    break Err(error);
-                }
-            }
-            let running = self
-                .db
-                .property_int_value(properties::NUM_RUNNING_COMPACTIONS);
-            if matches!(running, Ok(Some(1..))) && !self.space.free_and_full().1 {
-                progressed = Instant::now();
-            }
-            if progressed.elapsed() >= STALL_MAX {
-                break Err(CompactError::Aborted);
-            }
-            if !pause() {
-                break Err(CompactError::Closing);
-            }
-        };
-        if seen.is_some() {
-            self.set_record_options(&[("enable_blob_garbage_collection", "false")]);
-        }
-        result
+/// Makes RocksDB rewrite the oldest files: up to a quarter of them, and no more bytes than an ordinary compaction.
+fn relocate_oldest(inner: &Inner, files: &[BlobFile]) -> Result<(), CompactError> {
+    // Deletes need the last quarter of the reserve.
+    let free = inner
+        .space
+        .free_and_full()
+        .0
+        .saturating_sub(inner.options.reserve / 4);
+    let needed = files[0].live_bytes;
+    if needed > free {
+        return Err(CompactError::NoSpaceForBlobs { needed, free });
     }
-
-    /// Makes RocksDB rewrite the oldest files: up to a quarter of them, and no more bytes than an ordinary compaction.
-    fn relocate_oldest(&self, files: &[BlobFile]) -> Result<(), CompactError> {
-        // Deletes need the last quarter of the reserve.
-        let free = self
-            .space
-            .free_and_full()
-            .0
-            .saturating_sub(self.options.reserve / 4);
-        let needed = files[0].live_bytes;
-        if needed > free {
-            return Err(CompactError::NoSpaceForBlobs { needed, free });
-        }
-        let mut left = Some((free / 2).min(tune::compaction_bytes_max(&self.options)));
-        let fitting = files.iter().take_while(|file| {
-            left = left.and_then(|left| left.checked_sub(file.live_bytes));
-            left.is_some()
-        });
-        let count = fitting.count().min(files.len() / 4).max(1);
-        // RocksDB rounds the number of files down.
-        let cutoff = ((count as f64 + 0.5) / files.len() as f64).min(1.0);
-        self.set_record_options(&[
-            ("enable_blob_garbage_collection", "true"),
-            ("blob_garbage_collection_force_threshold", "0"),
-            ("blob_garbage_collection_age_cutoff", &cutoff.to_string()),
-        ]);
-        Ok(())
-    }
-
-    /// RocksDB applies the options even if it cannot record them in its OPTIONS file, which torc never reads.
-    pub(crate) fn set_record_options(&self, options: &[(&str, &str)]) {
-        if let Err(error) = self.db.set_options_cf(self.family(RECORDS), options) {
-            tracing::warn!(%error, "failed to record RocksDB's options");
-        }
-    }
+    let mut left = Some((free / 2).min(tune::compaction_bytes_max(&inner.options)));
+    let fitting = files.iter().take_while(|file| {
+        left = left.and_then(|left| left.checked_sub(file.live_bytes));
+        left.is_some()
+    });
+    let count = fitting.count().min(files.len() / 4).max(1);
+    // RocksDB rounds the number of files down.
+    let cutoff = ((count as f64 + 0.5) / files.len() as f64).min(1.0);
+    inner.db.set_record_options(&[
+        ("enable_blob_garbage_collection", "true"),
+        ("blob_garbage_collection_force_threshold", "0"),
+        ("blob_garbage_collection_age_cutoff", &cutoff.to_string()),
+    ]);
+    Ok(())
 }

@@ -14,6 +14,7 @@ use torc_protocol::wire::Blob;
 use torc_protocol::wire::change_log::{LogEntry, LogPage, LogRequest};
 use torc_ring::BucketId;
 
+use crate::database::Database;
 use crate::error::StorageError;
 use crate::read::{KEYS_CHUNK, ReadFailure, corrupt, uncached_options};
 use crate::rocks::Inner;
@@ -24,6 +25,47 @@ use crate::schema::{Arena, CHANGES};
 pub(crate) struct LogHeads(Mutex<BTreeMap<BucketId, LogHead>>);
 
 impl LogHeads {
+    pub(crate) fn page(&self, db: &Database, request: &LogRequest) -> Result<LogPage, StoreError> {
+        if let Some(page) = self.empty_page(request) {
+            return Ok(page);
+        }
+        let bucket = request.bucket;
+        let (_, end) = self.extent(bucket);
+        let mut entries = db.raw_iterator_cf_opt(db.family(CHANGES), uncached_options());
+        let check = |entries: &DBRawIterator<'_>| {
+            let status = entries.status();
+            status.map_err(|error| ReadFailure::Rocks(error).classify(db))
+        };
+        // The log may have been trimmed just now. Only the head in the iterator's snapshot matches its entries.
+        let head_key = log::head_key(bucket);
+        entries.seek(head_key);
+        check(&entries)?;
+        let trimmed = match entries.item().filter(|(key, _)| *key == head_key) {
+            Some((key, value)) => log::parse_head(key, value)
+                .ok_or_else(|| corrupt(key, "a change log's head is corrupt"))?
+                .trimmed(),
+            None => end,
+        };
+        let mut builder = LogPage::begin(request, trimmed, end);
+        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
+        let first = log::entry_key(bucket, builder.page.next.saturating_add(1));
+        entries.seek(first);
+        while builder.wants_more() {
+            check(&entries)?;
+            let entry = entry_at(&entries, bucket)
+                .ok_or_else(|| corrupt(&first, "a change log entry is corrupt or missing"))?;
+            let position = entry.appended.position;
+            builder.visit(position, entry.key, || LogEntry {
+                position,
+                version_micros: entry.version_micros,
+                record_len: entry.record_len,
+                key: Blob(arena.copy(entry.key)),
+            });
+            entries.next();
+        }
+        Ok(builder.page)
+    }
+
     pub(crate) fn load(db: &DB, path: &Path) -> Result<Self, StorageError> {
         let family = db
             .cf_handle(CHANGES)
@@ -105,7 +147,7 @@ impl StagedLogs {
         let appended = self.head(inner, append.bucket).append(append);
         let key = log::entry_key(append.bucket, appended.position);
         let value = log::entry_value(&key, append, appended);
-        out.put_cf(inner.family(CHANGES), key, value);
+        out.put_cf(inner.db.family(CHANGES), key, value);
     }
 
     pub(crate) fn trim(
@@ -118,7 +160,7 @@ impl StagedLogs {
         if bytes_max > 0 {
             return self.head(inner, bucket).trim(bytes_max);
         }
-        let family = inner.family(CHANGES);
+        let family = inner.db.family(CHANGES);
         let [first, last] = [0, u64::MAX].map(|position| log::entry_key(bucket, position));
         out.delete_range_cf(family, first, last);
         out.delete_cf(family, log::head_key(bucket));
@@ -135,11 +177,11 @@ impl StagedLogs {
             if head.trimmed() > before.trimmed() {
                 let [first, end] =
                     [before, head].map(|it| log::entry_key(bucket, it.trimmed() + 1));
-                out.delete_range_cf(inner.family(CHANGES), first, end);
+                out.delete_range_cf(inner.db.family(CHANGES), first, end);
             }
             if !head.resumes_from(before) {
                 let key = log::head_key(bucket);
-                out.put_cf(inner.family(CHANGES), key, log::head_value(&key, head));
+                out.put_cf(inner.db.family(CHANGES), key, log::head_value(&key, head));
             }
         }
     }
@@ -154,50 +196,5 @@ impl StagedLogs {
                 heads.insert(bucket, head);
             }
         }
-    }
-}
-
-impl Inner {
-    pub(crate) fn log_page(&self, request: &LogRequest) -> Result<LogPage, StoreError> {
-        if let Some(page) = self.logs.empty_page(request) {
-            return Ok(page);
-        }
-        let bucket = request.bucket;
-        let (_, end) = self.logs.extent(bucket);
-        let mut entries = self
-            .db
-            .raw_iterator_cf_opt(self.family(CHANGES), uncached_options());
-        let check = |entries: &DBRawIterator<'_>| {
-            let status = entries.status();
-            status.map_err(|error| ReadFailure::Rocks(error).classify(self))
-        };
-        // The log may have been trimmed just now. Only the head in the iterator's snapshot matches its entries.
-        let head_key = log::head_key(bucket);
-        entries.seek(head_key);
-        check(&entries)?;
-        let trimmed = match entries.item().filter(|(key, _)| *key == head_key) {
-            Some((key, value)) => log::parse_head(key, value)
-                .ok_or_else(|| corrupt(key, "a change log's head is corrupt"))?
-                .trimmed(),
-            None => end,
-        };
-        let mut builder = LogPage::begin(request, trimmed, end);
-        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
-        let first = log::entry_key(bucket, builder.page.next.saturating_add(1));
-        entries.seek(first);
-        while builder.wants_more() {
-            check(&entries)?;
-            let entry = entry_at(&entries, bucket)
-                .ok_or_else(|| corrupt(&first, "a change log entry is corrupt or missing"))?;
-            let position = entry.appended.position;
-            builder.visit(position, entry.key, || LogEntry {
-                position,
-                version_micros: entry.version_micros,
-                record_len: entry.record_len,
-                key: Blob(arena.copy(entry.key)),
-            });
-            entries.next();
-        }
-        Ok(builder.page)
     }
 }

@@ -28,107 +28,107 @@ pub(crate) enum CompactError {
     Rocks(#[from] rocksdb::Error),
 }
 
-impl Inner {
-    /// Flushes, and compacts `scope` down to the last level. `rewrite` includes files that are there already.
-    pub(crate) fn compact(&self, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
-        let Properties {
-            memtable_bytes: needed,
-            free_bytes: free,
-            ..
-        } = Properties::of(self);
-        // A flush that runs out of space stops all writes, votes and deletes included.
-        if free < needed {
-            return Err(CompactError::NoSpace { needed, free });
-        }
-        let usual = tune::compaction_bytes_max(&self.options);
-        let tight = free / 2 < usual || self.space.free_and_full().1;
-        if !tight {
-            return self.flush_and_compact(scope, rewrite);
-        }
-        // A manual flush waits while level 0 is crowded, which on a full disk only this flush can end.
-        let result = self
-            .set_limits(i32::MAX as u64, usual.min(free / 2))
-            .and_then(|()| self.flush_and_compact(scope, rewrite));
-        self.set_limits(TABLES_SLOW, usual).and(result)
+/// Flushes, and compacts `scope` down to the last level. `rewrite` includes files that are there already.
+pub(crate) fn compact(inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
+    let Properties {
+        memtable_bytes: needed,
+        free_bytes: free,
+        ..
+    } = Properties::of(inner);
+    // A flush that runs out of space stops all writes, votes and deletes included.
+    if free < needed {
+        return Err(CompactError::NoSpace { needed, free });
     }
-
-    fn set_limits(&self, slowdown_files: u64, compaction_bytes: u64) -> Result<(), CompactError> {
-        let (files, bytes) = (slowdown_files.to_string(), compaction_bytes.to_string());
-        let options = [
-            ("level0_slowdown_writes_trigger", files.as_str()),
-            ("max_compaction_bytes", bytes.as_str()),
-        ];
-        let results = FAMILIES.map(|name| self.db.set_options_cf(self.family(name), &options));
-        Ok(results.into_iter().collect::<Result<(), _>>()?)
+    let usual = tune::compaction_bytes_max(&inner.options);
+    let tight = free / 2 < usual || inner.space.free_and_full().1;
+    if !tight {
+        return flush_and_compact(inner, scope, rewrite);
     }
+    // A manual flush waits while level 0 is crowded, which on a full disk only this flush can end.
+    let result = set_limits(inner, i32::MAX as u64, usual.min(free / 2))
+        .and_then(|()| flush_and_compact(inner, scope, rewrite));
+    set_limits(inner, TABLES_SLOW, usual).and(result)
+}
 
-    fn flush_and_compact(&self, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
-        self.flush_all()?;
-        // The binding discards a compaction's status.
-        let errors = || self.db.property_int_value(properties::BACKGROUND_ERRORS);
-        let before = errors()?;
-        self.compact_range(scope, rewrite);
-        if errors()? == before {
-            return Ok(());
-        }
-        // After running out of space, RocksDB rejects large compactions, however small their output, until the input
-        // of the last one that it admitted would fit (`free_space_trigger_` in sst_file_manager_impl.cc). A tiny one
-        // lowers that threshold, and RocksDB resumes at its next check, within 5 s.
-        self.compact_range(Scope::Family(STATE), true);
-        Err(CompactError::Aborted)
+fn set_limits(
+    inner: &Inner,
+    slowdown_files: u64,
+    compaction_bytes: u64,
+) -> Result<(), CompactError> {
+    let (files, bytes) = (slowdown_files.to_string(), compaction_bytes.to_string());
+    let options = [
+        ("level0_slowdown_writes_trigger", files.as_str()),
+        ("max_compaction_bytes", bytes.as_str()),
+    ];
+    let results = FAMILIES.map(|name| inner.db.set_options_cf(inner.db.family(name), &options));
+    Ok(results.into_iter().collect::<Result<(), _>>()?)
+}
+
+fn flush_and_compact(inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
+    inner.db.flush_all()?;
+    // The binding discards a compaction's status.
+    let errors = || inner.db.property_int_value(properties::BACKGROUND_ERRORS);
+    let before = errors()?;
+    compact_range(inner, scope, rewrite);
+    if errors()? == before {
+        return Ok(());
     }
+    // After running out of space, RocksDB rejects large compactions, however small their output, until the input
+    // of the last one that it admitted would fit (`free_space_trigger_` in sst_file_manager_impl.cc). A tiny one
+    // lowers that threshold, and RocksDB resumes at its next check, within 5 s.
+    compact_range(inner, Scope::Family(STATE), true);
+    Err(CompactError::Aborted)
+}
 
-    fn compact_range(&self, scope: Scope, rewrite: bool) {
-        let mut options = CompactOptions::default();
-        options.set_exclusive_manual_compaction(false);
-        if rewrite {
-            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        }
-        let ([first, last], family) = (scope.bounds(), self.family(scope.family()));
-        self.db
-            .compact_range_cf_opt(family, Some(first), Some(last), &options);
+fn compact_range(inner: &Inner, scope: Scope, rewrite: bool) {
+    let mut options = CompactOptions::default();
+    options.set_exclusive_manual_compaction(false);
+    if rewrite {
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     }
+    let ([first, last], family) = (scope.bounds(), inner.db.family(scope.family()));
+    inner
+        .db
+        .compact_range_cf_opt(family, Some(first), Some(last), &options);
+}
 
-    /// If `batch` only drops ranges, deletes the SST files inside them, which needs no free space.
-    ///
-    /// The committer calls this just before it writes the batch, so no newer record can be in those files. The range
-    /// tombstones are synced first, because deleting a file can expose older versions below it. The batch then writes
-    /// them again, in case a compaction had moved them into a deleted file.
-    pub(crate) fn delete_dropped_files(&self, batch: &Batch, synced: &WriteOptions) {
-        let bounds = |write: &Write| match write {
-            Write::Drop(range) => {
-                Some(schema::record_bounds(range.bucket, range.first, range.last))
-            }
-            _ => None,
-        };
-        let ranges: Option<Vec<_>> = batch.writes.iter().map(bounds).collect();
-        let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) else {
+/// If `batch` only drops ranges, deletes the SST files inside them, which needs no free space.
+///
+/// The committer calls this just before it writes the batch, so no newer record can be in those files. The range
+/// tombstones are synced first, because deleting a file can expose older versions below it. The batch then writes
+/// them again, in case a compaction had moved them into a deleted file.
+pub(crate) fn delete_dropped_files(inner: &Inner, batch: &Batch, synced: &WriteOptions) {
+    let bounds = |write: &Write| match write {
+        Write::Drop(range) => Some(schema::record_bounds(range.bucket, range.first, range.last)),
+        _ => None,
+    };
+    let ranges: Option<Vec<_>> = batch.writes.iter().map(bounds).collect();
+    let Some(ranges) = ranges.filter(|ranges| !ranges.is_empty()) else {
+        return;
+    };
+    // Deleting an SST file hides from RocksDB which blobs became garbage. A compaction counts them.
+    let sizes = ranges
+        .iter()
+        .map(|[first, last]| inner.db.sst_bytes(RECORDS, first, last));
+    if sizes.sum::<u64>() < inner.db.blob_bytes().total {
+        return;
+    }
+    let (records, mut tombstones) = (inner.db.family(RECORDS), WriteBatch::default());
+    for [first, last] in &ranges {
+        tombstones.delete_range_cf(records, first, last);
+    }
+    if inner.write(tombstones, synced, true).is_err() {
+        return;
+    }
+    // Deleting files ignores snapshots. One that is taken from now on sees the tombstones.
+    if inner.db.oldest_pin().is_some() {
+        return;
+    }
+    inner.reclaimer.note_uncounted_blobs();
+    for [first, last] in &ranges {
+        if let Err(error) = inner.db.delete_file_in_range_cf(records, first, last) {
+            tracing::warn!(%error, "failed to delete the SST files of a dropped range");
             return;
-        };
-        // Deleting an SST file hides from RocksDB which blobs became garbage. A compaction counts them.
-        let sizes = ranges
-            .iter()
-            .map(|[first, last]| self.sst_bytes(RECORDS, first, last));
-        if sizes.sum::<u64>() < self.blob_bytes().total {
-            return;
-        }
-        let (records, mut tombstones) = (self.family(RECORDS), WriteBatch::default());
-        for [first, last] in &ranges {
-            tombstones.delete_range_cf(records, first, last);
-        }
-        if self.write(tombstones, synced, true).is_err() {
-            return;
-        }
-        // Deleting files ignores snapshots. One that is taken from now on sees the tombstones.
-        if self.oldest_pin().is_some() {
-            return;
-        }
-        self.reclaimer.note_uncounted_blobs();
-        for [first, last] in &ranges {
-            if let Err(error) = self.db.delete_file_in_range_cf(records, first, last) {
-                tracing::warn!(%error, "failed to delete the SST files of a dropped range");
-                return;
-            }
         }
     }
 }

@@ -6,9 +6,9 @@
 use torc_protocol::store::Write;
 
 use crate::blobs::BLOB_BYTES_MIN;
+use crate::database::Database;
 use crate::merge::merge_all;
 use crate::read::uncached_options;
-use crate::rocks::Inner;
 use crate::schema::{self, RECORDS};
 
 /// Returns whether a write would be a large operand.
@@ -16,34 +16,31 @@ pub(crate) fn is_large_operand(write: &Write) -> bool {
     matches!(write, Write::Merge { record, newest: false, .. } if record.len() >= BLOB_BYTES_MIN)
 }
 
-impl Inner {
-    /// Returns the RocksDB key and the value that replace a large operand. Only the writer may call it, with the `earlier`
-    /// writes of its batch. Returns `None` if the key's state is unknown. May block.
-    pub(crate) fn fold<'a>(
-        &self,
-        write: &Write,
-        mut earlier: impl Iterator<Item = &'a Write>,
-    ) -> Option<(Vec<u8>, Vec<u8>)> {
-        let Write::Merge { key, record, .. } = write else {
-            return None;
-        };
-        let changes_key = |write: &Write| match write {
-            Write::Merge { key: other, .. } | Write::Remove { key: other } => other == key,
-            Write::Drop(range) => range.bucket == key.bucket,
-            _ => false,
-        };
-        if !is_large_operand(write) || earlier.any(changes_key) {
-            return None;
-        }
-        let at = schema::record_key(key.bucket, key.token, &key.key);
-        let stored = self
-            .db
-            .get_pinned_cf_opt(self.family(RECORDS), &at, &uncached_options())
-            .ok()?;
-        let operands = stored.as_deref().into_iter();
-        let merged = merge_all(&at, operands.chain([record.as_bytes().as_ref()]));
-        Some((at, merged))
+/// Returns the RocksDB key and the value that replace a large operand. Only the writer may call it, with the `earlier`
+/// writes of its batch. Returns `None` if the key's state is unknown. May block.
+pub(crate) fn fold<'a>(
+    db: &Database,
+    write: &Write,
+    mut earlier: impl Iterator<Item = &'a Write>,
+) -> Option<(Vec<u8>, Vec<u8>)> {
+    let Write::Merge { key, record, .. } = write else {
+        return None;
+    };
+    let changes_key = |write: &Write| match write {
+        Write::Merge { key: other, .. } | Write::Remove { key: other } => other == key,
+        Write::Drop(range) => range.bucket == key.bucket,
+        _ => false,
+    };
+    if !is_large_operand(write) || earlier.any(changes_key) {
+        return None;
     }
+    let at = schema::record_key(key.bucket, key.token, &key.key);
+    let stored = db
+        .get_pinned_cf_opt(db.family(RECORDS), &at, &uncached_options())
+        .ok()?;
+    let operands = stored.as_deref().into_iter();
+    let merged = merge_all(&at, operands.chain([record.as_bytes().as_ref()]));
+    Some((at, merged))
 }
 
 #[cfg(test)]
@@ -81,15 +78,15 @@ mod tests {
     fn large_records_reach_blob_files_whatever_their_order() {
         let folder = tempfile::tempdir().unwrap();
         let store = open(&folder);
-        store.inner().enable_blobs();
+        store.inner().db.enable_blobs();
         let (mut writer, mut blob_bytes) = (Writer::new(&store), 0);
         for (version, newest) in [(2, 2), (1, 2), (3, 3)] {
             let write = Write::merge(key(), large(version));
             writer.commit(vec![write]).unwrap();
             let inner = store.inner();
-            inner.flush_all().unwrap();
-            assert!(inner.blob_bytes().total > blob_bytes);
-            blob_bytes = inner.blob_bytes().total;
+            inner.db.flush_all().unwrap();
+            assert!(inner.db.blob_bytes().total > blob_bytes);
+            blob_bytes = inner.db.blob_bytes().total;
             let found = store.query(&Query::Record(key()));
             assert_eq!(found, Ok(Found::Record(Some(large(newest)))));
         }

@@ -23,7 +23,7 @@ impl Store {
         let before = self.format();
         self.inner().place.raise_format(format)?;
         if before < Feature::BlobFiles.version() && format >= Feature::BlobFiles.version() {
-            self.inner().enable_blobs();
+            self.inner().db.enable_blobs();
         }
         Ok(())
     }

@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use rocksdb::Range;
 use torc_protocol::store::{StateKey, Write};
 use torc_ring::{BucketId, Token};
 
@@ -72,7 +71,7 @@ impl Scope {
     /// Estimates this scope's size in SST files, including removed data.
     pub(crate) fn size(self, inner: &Inner) -> Size {
         let [first, last] = self.bounds();
-        let bytes = inner.sst_bytes(self.family(), &first, &last);
+        let bytes = inner.db.sst_bytes(self.family(), &first, &last);
         let (mut file_bytes, mut file_entries) = (1, 0);
         for file in inner.db.live_files().unwrap_or_default() {
             // RocksDB loads entry counts lazily, and reports 0 until then.
@@ -90,17 +89,6 @@ impl Scope {
             _ => (u128::from(bytes) * file_entries / file_bytes) as u64,
         };
         Size { bytes, entries }
-    }
-}
-
-impl Inner {
-    /// Returns the approximate bytes that SST files hold between two keys.
-    pub(crate) fn sst_bytes(&self, family: &str, first: &[u8], last: &[u8]) -> u64 {
-        let ranges = [Range::new(first, last)];
-        let sizes = self
-            .db
-            .get_approximate_sizes_cf(self.family(family), &ranges);
-        sizes.iter().sum()
     }
 }
 
@@ -179,7 +167,7 @@ impl Size {
     /// Adds the most that the scope can hold in blob files, which mix all buckets.
     pub(crate) fn with_blobs(mut self, scope: Scope, inner: &Inner) -> Self {
         if scope.family() == RECORDS {
-            self.bytes += inner.blob_bytes().total;
+            self.bytes += inner.db.blob_bytes().total;
         }
         self
     }

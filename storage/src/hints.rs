@@ -40,5 +40,5 @@ pub(crate) fn count(db: &DB, path: &Path) -> Result<Vec<HintTotal>, StorageError
 /// Whether the hints' SST files are so large that the core may be dropping hints to make space for client writes.
 pub(crate) fn crowd_the_disk(inner: &Inner) -> bool {
     let [first, last] = Scope::Family(HINTS).bounds();
-    inner.sst_bytes(HINTS, &first, &last) > inner.space.spare() / 4
+    inner.db.sst_bytes(HINTS, &first, &last) > inner.space.spare() / 4
 }

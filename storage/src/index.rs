@@ -32,7 +32,7 @@ pub(crate) fn current_entry(
             Ok(()) => Ok(None),
             // A short scan has met too many deletion markers.
             Err(error) if error.kind() == ErrorKind::Incomplete => Err(StoreError::Failed),
-            Err(error) => Err(ReadFailure::Rocks(error).classify(inner)),
+            Err(error) => Err(ReadFailure::Rocks(error).classify(&inner.db)),
         };
     };
     match schema::parse_index_entry(key, value, arena) {
@@ -41,52 +41,50 @@ pub(crate) fn current_entry(
     }
 }
 
-impl Inner {
-    pub(crate) fn scan(&self, request: &ScanRequest) -> Result<Found, StoreError> {
-        Reader::new(self, request).scan(request)
-    }
+pub(crate) fn scan(inner: &Inner, request: &ScanRequest) -> Result<Found, StoreError> {
+    Reader::new(inner, request).scan(request)
+}
 
-    /// Scans on a thread that should not block, which saves two thread switches. Returns `None` if the scan is long,
-    /// or the disk is slow or fails; [`Inner::scan`] then repeats it.
-    pub(crate) fn short_scan(&self, request: &ScanRequest) -> Option<Found> {
-        self.pace.read(|| {
-            let is_short = request.limit <= SHORT_LIMIT || self.has_few_entries(request);
-            is_short.then(|| Reader::short(self, request).scan(request).ok())?
-        })?
-    }
+/// Scans on a thread that should not block, which saves two thread switches. Returns `None` if the scan is long,
+/// or the disk is slow or fails; [`scan`] then repeats it.
+pub(crate) fn short_scan(inner: &Inner, request: &ScanRequest) -> Option<Found> {
+    inner.lookups.pace.read(|| {
+        let is_short = request.limit <= SHORT_LIMIT || has_few_entries(inner, request);
+        is_short.then(|| Reader::short(inner, request).scan(request).ok())?
+    })?
+}
 
-    /// Counts index entries only, which is cheap beside reading their records twice.
-    fn has_few_entries(&self, request: &ScanRequest) -> bool {
-        let mut reader = Reader::short(self, request);
-        let mut entry = reader.seek(&request.range);
-        for _ in 0..SHORT_LIMIT {
-            if let Ok(Some(_)) = entry {
-                entry = reader.next(request.range.reverse);
-            }
+/// Counts index entries only, which is cheap beside reading their records twice.
+fn has_few_entries(inner: &Inner, request: &ScanRequest) -> bool {
+    let mut reader = Reader::short(inner, request);
+    let mut entry = reader.seek(&request.range);
+    for _ in 0..SHORT_LIMIT {
+        if let Ok(Some(_)) = entry {
+            entry = reader.next(request.range.reverse);
         }
-        matches!(entry, Ok(None))
     }
+    matches!(entry, Ok(None))
+}
 
-    pub(crate) fn index_keys(
-        &self,
-        bucket: BucketId,
-        start: &Bytes,
-        limit: usize,
-    ) -> Result<Found, StoreError> {
-        let family = self.family(INDEX);
-        let mut entries = self.db.raw_iterator_cf_opt(family, uncached_options());
-        entries.seek(schema::index_key(bucket, start));
-        let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
-        let mut keys: Vec<RecordKey> = Vec::new();
-        while keys.len() < limit.min(QUERY_KEYS_MAX)
-            && let Some(key) = current_entry(self, &entries, &mut arena)?
-            && keys.first().is_none_or(|first| first.bucket == key.bucket)
-        {
-            keys.push(key);
-            entries.next();
-        }
-        Ok(Found::IndexKeys(keys))
+pub(crate) fn index_keys(
+    inner: &Inner,
+    bucket: BucketId,
+    start: &Bytes,
+    limit: usize,
+) -> Result<Found, StoreError> {
+    let family = inner.db.family(INDEX);
+    let mut entries = inner.db.raw_iterator_cf_opt(family, uncached_options());
+    entries.seek(schema::index_key(bucket, start));
+    let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
+    let mut keys: Vec<RecordKey> = Vec::new();
+    while keys.len() < limit.min(QUERY_KEYS_MAX)
+        && let Some(key) = current_entry(inner, &entries, &mut arena)?
+        && keys.first().is_none_or(|first| first.bucket == key.bucket)
+    {
+        keys.push(key);
+        entries.next();
     }
+    Ok(Found::IndexKeys(keys))
 }
 
 #[cfg(test)]

@@ -10,8 +10,8 @@ use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::store::{Found, StoreError};
 
+use crate::database::Database;
 use crate::read::{parse, uncached_options};
-use crate::rocks::Inner;
 use crate::schema::{self, RECORDS};
 
 /// A shorter list does not repay the iterator's seek.
@@ -21,40 +21,42 @@ const STEPS_MAX: usize = 4;
 /// The most deleted or overwritten entries that one step passes.
 const SKIPPED_MAX: u64 = 256;
 
-impl Inner {
-    /// Reads the keys in their order, until their records reach `bytes`.
-    pub(crate) fn records_of(&self, keys: &[RecordKey], bytes: usize) -> Result<Found, StoreError> {
-        let mut iterator = self.iterator_over(keys);
-        let (mut entries, mut sum, mut reached) = (Vec::with_capacity(keys.len()), 0, None);
-        for (at, key) in keys.iter().enumerate() {
-            let found = if let Some(found) = iterator.as_mut().and_then(|it| advance(it, key)) {
-                found?
-            } else {
-                iterator = None;
-                self.stored(key).map_err(|miss| miss.classify(self))?
-            };
-            if let Some(record) = found {
-                sum += record.len();
-                entries.push((key.clone(), record));
-            }
-            if sum >= bytes && at + 1 < keys.len() {
-                reached = Some((key.token, key.key.clone()));
-                break;
-            }
+/// Reads the keys in their order, until their records reach `bytes`.
+pub(crate) fn records_of(
+    db: &Database,
+    keys: &[RecordKey],
+    bytes: usize,
+) -> Result<Found, StoreError> {
+    let mut iterator = iterator_over(db, keys);
+    let (mut entries, mut sum, mut reached) = (Vec::with_capacity(keys.len()), 0, None);
+    for (at, key) in keys.iter().enumerate() {
+        let found = if let Some(found) = iterator.as_mut().and_then(|it| advance(it, key)) {
+            found?
+        } else {
+            iterator = None;
+            db.stored(key).map_err(|miss| miss.classify(db))?
+        };
+        if let Some(record) = found {
+            sum += record.len();
+            entries.push((key.clone(), record));
         }
-        Ok(Found::Records { entries, reached })
+        if sum >= bytes && at + 1 < keys.len() {
+            reached = Some((key.token, key.key.clone()));
+            break;
+        }
     }
+    Ok(Found::Records { entries, reached })
+}
 
-    /// Returns an iterator at the first key, if the list is long and sorted.
-    fn iterator_over(&self, keys: &[RecordKey]) -> Option<DBRawIterator<'_>> {
-        let is_suitable = keys.len() >= KEYS_MIN && keys.is_sorted();
-        let first = keys.first().filter(|_| is_suitable)?;
-        let mut options = uncached_options();
-        options.set_max_skippable_internal_keys(SKIPPED_MAX);
-        let mut iterator = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
-        iterator.seek(schema::record_key(first.bucket, first.token, &first.key));
-        Some(iterator)
-    }
+/// Returns an iterator at the first key, if the list is long and sorted.
+fn iterator_over<'a>(db: &'a Database, keys: &[RecordKey]) -> Option<DBRawIterator<'a>> {
+    let is_suitable = keys.len() >= KEYS_MIN && keys.is_sorted();
+    let first = keys.first().filter(|_| is_suitable)?;
+    let mut options = uncached_options();
+    options.set_max_skippable_internal_keys(SKIPPED_MAX);
+    let mut iterator = db.raw_iterator_cf_opt(db.family(RECORDS), options);
+    iterator.seek(schema::record_key(first.bucket, first.token, &first.key));
+    Some(iterator)
 }
 
 /// Moves the iterator forward to `key`, and returns its record. Returns `None` if the key is far ahead or the iterator
@@ -122,7 +124,7 @@ mod tests {
         for list in lists {
             let keys: Vec<RecordKey> = list.into_iter().map(key).collect();
             let look_up = |key: &RecordKey| {
-                let found = store.inner().stored(key).ok().unwrap();
+                let found = store.inner().db.stored(key).ok().unwrap();
                 Some((key.clone(), found?))
             };
             let entries: Vec<_> = keys.iter().filter_map(look_up).collect();

@@ -113,7 +113,9 @@ fn grow_write_buffer(inner: &Inner, current: &mut u64) {
         *current = size;
         let changes =
             tune::for_write_buffer(options, size).map(|(name, it)| (name, it.to_string()));
-        inner.set_record_options(&changes.each_ref().map(|(name, it)| (*name, it.as_str())));
+        inner
+            .db
+            .set_record_options(&changes.each_ref().map(|(name, it)| (*name, it.as_str())));
     }
 }
 

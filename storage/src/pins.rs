@@ -5,10 +5,9 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use parking_lot::Mutex;
-use rocksdb::{DBRawIterator, ReadOptions, Snapshot, properties};
+use rocksdb::{DBRawIterator, ReadOptions, Snapshot};
 use torc_protocol::io::index::{self, IndexReader};
 use torc_protocol::io::memory_store::{QUERY_BYTES_MAX, QUERY_KEYS_MAX};
 use torc_protocol::io::pinned::{PinQuery, Pinned};
@@ -83,15 +82,6 @@ impl Pins {
     }
 }
 
-impl Inner {
-    /// Returns when the oldest pin was taken, rounded down to a second.
-    pub(crate) fn oldest_pin(&self) -> Option<SystemTime> {
-        let seconds = self.db.property_int_value(properties::OLDEST_SNAPSHOT_TIME);
-        let seconds = seconds.ok().flatten().filter(|&seconds| seconds > 0)?;
-        Some(UNIX_EPOCH + Duration::from_secs(seconds))
-    }
-}
-
 impl Pin {
     fn options(&self) -> ReadOptions {
         let mut options = ReadOptions::default();
@@ -123,7 +113,9 @@ impl Pin {
         let records = records.get_or_insert_with(|| {
             let mut options = self.options();
             options.fill_cache(false);
-            inner.db.raw_iterator_cf_opt(inner.family(RECORDS), options)
+            inner
+                .db
+                .raw_iterator_cf_opt(inner.db.family(RECORDS), options)
         });
         records.seek(schema::record_key(bucket, first, &[]));
         let end = schema::record_key_after(bucket, last)?;
@@ -148,22 +140,23 @@ impl Pin {
         let (inner, mut options) = (self.borrow_owner(), self.options());
         match query {
             Query::Record(key) => {
-                let record = inner.record(key, &options);
-                record.map(Found::Record).map_err(|it| it.classify(inner))
+                let record = inner.db.record(key, &options);
+                record
+                    .map(Found::Record)
+                    .map_err(|it| it.classify(&inner.db))
             }
-            Query::State(key) => {
-                inner
-                    .state_with(*key, &options)
-                    .map(Found::State)
-                    .map_err(|error| {
-                        tracing::error!(%error, "failed to read node state");
-                        StoreError::Failed
-                    })
-            }
+            Query::State(key) => inner
+                .db
+                .state_with(*key, &options)
+                .map(Found::State)
+                .map_err(|error| {
+                    tracing::error!(%error, "failed to read node state");
+                    StoreError::Failed
+                }),
             Query::Scan(request) => self.scan(request),
             _ => {
                 options.fill_cache(false);
-                inner.record_page(query, options)
+                inner.db.record_page(query, options)
             }
         }
     }
@@ -177,7 +170,9 @@ impl Pin {
             inner,
             bucket,
             options: self.options(),
-            entries: inner.db.raw_iterator_cf_opt(inner.family(INDEX), bounded),
+            entries: inner
+                .db
+                .raw_iterator_cf_opt(inner.db.family(INDEX), bounded),
             arena: Arena::with_chunk_size(KEYS_CHUNK),
         };
         index::scan(&mut reader, request, QUERY_KEYS_MAX)
@@ -211,7 +206,7 @@ impl IndexReader for Reader<'_> {
     }
 
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
-        let record = self.inner.record(key, &self.options);
-        record.map_err(|failure| failure.classify(self.inner))
+        let record = self.inner.db.record(key, &self.options);
+        record.map_err(|failure| failure.classify(&self.inner.db))
     }
 }

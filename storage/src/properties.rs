@@ -48,14 +48,14 @@ pub struct Properties {
 impl Properties {
     pub(crate) fn disk_bytes(inner: &Inner) -> u64 {
         let tables = FAMILIES.map(|family| property(inner, names::TOTAL_SST_FILES_SIZE, family));
-        tables.iter().sum::<u64>() + inner.blob_bytes().total
+        tables.iter().sum::<u64>() + inner.db.blob_bytes().total
     }
 
     pub(crate) fn of(inner: &Inner) -> Self {
         let of_family = |name, family| property(inner, name, family);
         let sum = |name| FAMILIES.iter().map(|family| of_family(name, family)).sum();
         let (free_bytes, disk_full) = inner.space.free_and_full();
-        let (record_cache_hits, record_cache_misses) = inner.recent.hits_and_misses();
+        let (record_cache_hits, record_cache_misses) = inner.lookups.recent.hits_and_misses();
         Self {
             memtable_bytes: sum(names::SIZE_ALL_MEM_TABLES),
             compaction_debt_bytes: sum(names::ESTIMATE_PENDING_COMPACTION_BYTES),
@@ -70,7 +70,7 @@ impl Properties {
             block_cache_bytes: inner.cache.get_usage() as u64,
             record_cache_hits,
             record_cache_misses,
-            record_cache_bytes: inner.recent.bytes(),
+            record_cache_bytes: inner.lookups.recent.bytes(),
             disk_bytes: Self::disk_bytes(inner),
             free_bytes,
             disk_full,
@@ -81,6 +81,8 @@ impl Properties {
 }
 
 fn property(inner: &Inner, name: &names::PropName, family: &str) -> u64 {
-    let value = inner.db.property_int_value_cf(inner.family(family), name);
+    let value = inner
+        .db
+        .property_int_value_cf(inner.db.family(family), name);
     value.ok().flatten().unwrap_or(0)
 }

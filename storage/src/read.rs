@@ -12,10 +12,11 @@ use torc_protocol::store::{
 use torc_protocol::version::Digest;
 use torc_ring::{BucketId, NodeId, PartitionId, Token};
 
+use crate::database::Database;
 use crate::error::StorageError;
-use crate::recent::Lookup;
 use crate::rocks::{ChangeTotal, Inner};
 use crate::schema::{self, Arena, CHANGES, HINTS, RECORDS, States};
+use crate::{index, key_list};
 
 /// Sizes of the shared buffers that keys, and records with their keys, are copied into.
 pub(crate) const KEYS_CHUNK: usize = 4 << 10;
@@ -131,70 +132,71 @@ impl<T> Page<T> {
     }
 }
 
-impl Inner {
-    pub(crate) fn query(&self, query: &Query) -> Result<Found, StoreError> {
-        match query {
-            Query::Record(key) => self.cached_record(key).map(Found::Record),
-            Query::Scan(request) => self.scan(request),
-            // `Store` owns the pins.
-            Query::Pinned(..) => Err(StoreError::Failed),
-            Query::Log(request) => self.log_page(request).map(Found::Log),
-            Query::IndexKeys {
-                bucket,
-                start,
-                limit,
-            } => self.index_keys(*bucket, start, *limit),
-            Query::State(key) => self.state(*key).map(Found::State).map_err(|error| {
-                tracing::error!(%error, "failed to read node state");
-                StoreError::Failed
-            }),
-            Query::List {
-                bucket,
-                first,
-                last,
-                after,
-                prefix,
-                limit,
-            } => {
-                let listing = Listing {
-                    bucket: *bucket,
-                    first: *first,
-                    last: *last,
-                    after: after.as_ref(),
-                    prefix,
-                    limit: *limit,
-                    bytes: QUERY_BYTES_MAX,
-                };
-                let options = ReadOptions::default();
-                let (entries, reached) = self.page(&listing, options, KEYS_CHUNK, |_, value| {
-                    record::check_outline(value)
-                })?;
-                Ok(Found::List { entries, reached })
-            }
-            Query::Page { .. } => self.record_page(query, uncached_options()),
-            Query::Digests {
-                bucket,
-                first,
-                last,
-                after,
-                limit,
-            } => self.digests(&Scan {
+pub(crate) fn query(inner: &Inner, query: &Query) -> Result<Found, StoreError> {
+    let db = &inner.db;
+    match query {
+        Query::Record(key) => inner.lookups.cached_record(db, key).map(Found::Record),
+        Query::Scan(request) => index::scan(inner, request),
+        // `Store` owns the pins.
+        Query::Pinned(..) => Err(StoreError::Failed),
+        Query::Log(request) => inner.logs.page(db, request).map(Found::Log),
+        Query::IndexKeys {
+            bucket,
+            start,
+            limit,
+        } => index::index_keys(inner, *bucket, start, *limit),
+        Query::State(key) => db.state(*key).map(Found::State).map_err(|error| {
+            tracing::error!(%error, "failed to read node state");
+            StoreError::Failed
+        }),
+        Query::List {
+            bucket,
+            first,
+            last,
+            after,
+            prefix,
+            limit,
+        } => {
+            let listing = Listing {
                 bucket: *bucket,
                 first: *first,
                 last: *last,
                 after: after.as_ref(),
+                prefix,
                 limit: *limit,
-            }),
-            Query::Keys { keys, bytes } => self.records_of(keys, *bytes),
-            Query::Hints {
-                target,
-                slot,
-                after,
-                limit,
-            } => self.hints(*target, *slot, *after, *limit),
+                bytes: QUERY_BYTES_MAX,
+            };
+            let options = ReadOptions::default();
+            let (entries, reached) = db.page(&listing, options, KEYS_CHUNK, |_, value| {
+                record::check_outline(value)
+            })?;
+            Ok(Found::List { entries, reached })
         }
+        Query::Page { .. } => db.record_page(query, uncached_options()),
+        Query::Digests {
+            bucket,
+            first,
+            last,
+            after,
+            limit,
+        } => db.digests(&Scan {
+            bucket: *bucket,
+            first: *first,
+            last: *last,
+            after: after.as_ref(),
+            limit: *limit,
+        }),
+        Query::Keys { keys, bytes } => key_list::records_of(db, keys, *bytes),
+        Query::Hints {
+            target,
+            slot,
+            after,
+            limit,
+        } => db.hints(*target, *slot, *after, *limit),
     }
+}
 
+impl Database {
     /// Runs a [`Query::Page`].
     pub(crate) fn record_page(
         &self,
@@ -226,63 +228,9 @@ impl Inner {
         Ok(Found::Records { entries, reached })
     }
 
-    /// Reads a record through the record cache.
-    pub(crate) fn cached_record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
-        self.recent_or(key, || self.record(key, &self.anywhere))
-            .map_err(|miss| miss.classify(self))
-    }
-
     /// Reads a record past the record cache; `Err` if it cannot be read.
     pub(crate) fn stored(&self, key: &RecordKey) -> Result<Option<Record>, ReadFailure> {
         self.record(key, &self.anywhere)
-    }
-
-    /// Reads a record from memory only. Returns `None` if that would need disk I/O.
-    pub(crate) fn record_in_memory(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
-        self.unless_incomplete(self.recent_or(key, || self.record(key, &self.from_memory)))
-    }
-
-    /// Reads a record for a thread that should not block. Returns `None` if that needs the disk, and the disk is slow.
-    ///
-    /// A failed attempt in memory searches the memtables, filters and indexes twice, and watching a disk read costs a
-    /// system call. The filters in memory rule out an absent key, so memory comes first only after such a key.
-    pub(crate) fn record_here(&self, key: &RecordKey) -> Option<Result<Found, StoreError>> {
-        let in_memory = || self.record(key, &self.from_memory);
-        let anywhere = || self.pace.read(|| self.record(key, &self.anywhere));
-        self.unless_incomplete(self.recent_or(key, || {
-            if !self.recent.was_absent() {
-                return anywhere().unwrap_or_else(in_memory);
-            }
-            match in_memory() {
-                Err(miss) if miss.is_incomplete() => anywhere().unwrap_or(Err(miss)),
-                found => found,
-            }
-        }))
-    }
-
-    fn unless_incomplete(
-        &self,
-        found: Result<Option<Record>, ReadFailure>,
-    ) -> Option<Result<Found, StoreError>> {
-        match found {
-            Err(miss) if miss.is_incomplete() => None,
-            other => Some(other.map(Found::Record).map_err(|miss| miss.classify(self))),
-        }
-    }
-
-    /// Reads from the record cache, or on a miss with `read`, and caches the result.
-    fn recent_or(
-        &self,
-        key: &RecordKey,
-        read: impl FnOnce() -> Result<Option<Record>, ReadFailure>,
-    ) -> Result<Option<Record>, ReadFailure> {
-        let ticket = match self.recent.look(key) {
-            Lookup::Hit(record) => return Ok(Some(record)),
-            Lookup::Miss(ticket) => ticket,
-        };
-        let found = read()?;
-        self.recent.keep(key, found.as_ref(), ticket);
-        Ok(found)
     }
 
     pub(crate) fn record(
@@ -292,7 +240,6 @@ impl Inner {
     ) -> Result<Option<Record>, ReadFailure> {
         let at = schema::inline_record_key(key.bucket, key.token, &key.key);
         let found = self
-            .db
             .get_pinned_cf_opt(self.family(RECORDS), &at, options)
             .map_err(ReadFailure::Rocks)?;
         found
@@ -321,7 +268,7 @@ impl Inner {
             Some(end) => options.set_iterate_upper_bound(end),
             None => {}
         }
-        let mut records = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
+        let mut records = self.raw_iterator_cf_opt(self.family(RECORDS), options);
         records.seek(&start);
         Some(records)
     }
@@ -395,9 +342,7 @@ impl Inner {
         limit: usize,
         keeps: impl Fn(BucketId, PartitionId) -> bool,
     ) -> Result<Vec<Leftover>, StoreError> {
-        let mut records = self
-            .db
-            .raw_iterator_cf_opt(self.family(RECORDS), ReadOptions::default());
+        let mut records = self.raw_iterator_cf_opt(self.family(RECORDS), ReadOptions::default());
         let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
         leftovers(bits, limit, keeps, |bucket, token| {
             records.seek(schema::record_key(bucket, token, &[]));
@@ -433,7 +378,7 @@ impl Inner {
         .to_vec();
         end.push(0);
         options.set_iterate_upper_bound(end);
-        let mut hints = self.db.raw_iterator_cf_opt(self.family(HINTS), options);
+        let mut hints = self.raw_iterator_cf_opt(self.family(HINTS), options);
         hints.seek(schema::hint_key(HintKey {
             target,
             slot,
@@ -472,9 +417,8 @@ impl Inner {
     ) -> Result<Option<Bytes>, StorageError> {
         let (family, at) = schema::state_key(key);
         let found = self
-            .db
             .get_pinned_cf_opt(self.family(family), &at, options)
-            .map_err(StorageError::rocks("read node state", &self.options.path))?;
+            .map_err(StorageError::rocks("read node state", &self.path))?;
         found
             .map(|bytes| {
                 schema::parse_state_value(&at, &bytes).ok_or(StorageError::CorruptState { key })
@@ -486,7 +430,7 @@ impl Inner {
         let (family, tag) = which.family_and_tag();
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound([tag + 1]);
-        let mut states = self.db.raw_iterator_cf_opt(self.family(family), options);
+        let mut states = self.raw_iterator_cf_opt(self.family(family), options);
         states.seek([tag]);
         let mut found = Vec::new();
         while let Some((at, value)) = states.item() {
@@ -498,7 +442,7 @@ impl Inner {
         }
         states
             .status()
-            .map_err(StorageError::rocks("read node state", &self.options.path))?;
+            .map_err(StorageError::rocks("read node state", &self.path))?;
         Ok(found)
     }
 
@@ -514,7 +458,7 @@ impl Inner {
         };
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound([schema::lane_tag(lane) + 1]);
-        let mut notes = self.db.raw_iterator_cf_opt(self.family(CHANGES), options);
+        let mut notes = self.raw_iterator_cf_opt(self.family(CHANGES), options);
         let (_, start) = schema::state_key(StateKey::Change(lane, first));
         notes.seek(start);
         while found.len() < limit
@@ -528,10 +472,9 @@ impl Inner {
             }
             notes.next();
         }
-        notes.status().map_err(StorageError::rocks(
-            "read change feed entries",
-            &self.options.path,
-        ))?;
+        notes
+            .status()
+            .map_err(StorageError::rocks("read change feed entries", &self.path))?;
         Ok(found)
     }
 
@@ -539,7 +482,7 @@ impl Inner {
         let mut options = ReadOptions::default();
         options.set_iterate_upper_bound([schema::lane_tag(lane) + 1]);
         options.fill_cache(false);
-        let mut notes = self.db.raw_iterator_cf_opt(self.family(CHANGES), options);
+        let mut notes = self.raw_iterator_cf_opt(self.family(CHANGES), options);
         let mut total = ChangeTotal::default();
         notes.seek([schema::lane_tag(lane)]);
         while let Some(at) = notes.key() {
@@ -550,23 +493,22 @@ impl Inner {
             }
             notes.next();
         }
-        notes.status().map_err(StorageError::rocks(
-            "count change feed entries",
-            &self.options.path,
-        ))?;
+        notes
+            .status()
+            .map_err(StorageError::rocks("count change feed entries", &self.path))?;
         Ok(total)
     }
 
     pub(crate) fn is_empty(&self) -> Result<bool, StorageError> {
         for family in [RECORDS, HINTS] {
-            let mut entries = self.db.raw_iterator_cf(self.family(family));
+            let mut entries = self.raw_iterator_cf(self.family(family));
             entries.seek_to_first();
             if entries.valid() {
                 return Ok(false);
             }
             entries
                 .status()
-                .map_err(StorageError::rocks("scan for records", &self.options.path))?;
+                .map_err(StorageError::rocks("scan for records", &self.path))?;
         }
         Ok(true)
     }
@@ -586,15 +528,15 @@ pub(crate) enum ReadFailure {
 
 impl ReadFailure {
     /// Returns whether a read from memory would have needed the disk.
-    fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         matches!(self, Self::Rocks(error) if error.kind() == ErrorKind::Incomplete)
     }
 
-    pub(crate) fn classify(self, inner: &Inner) -> StoreError {
+    pub(crate) fn classify(self, db: &Database) -> StoreError {
         match self {
             Self::Store(error) => error,
             Self::Rocks(error) => {
-                let path = inner.options.path.display();
+                let path = db.path.display();
                 tracing::error!(%path, %error, "cannot read the database; if it is corrupt, move the data directory aside and join as a replacement");
                 match error.kind() {
                     ErrorKind::Corruption => StoreError::Corrupt,

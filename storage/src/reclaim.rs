@@ -119,7 +119,7 @@ impl Reclaimer {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
-            let (mut due, oldest_pin) = (Vec::new(), inner.oldest_pin());
+            let (mut due, oldest_pin) = (Vec::new(), inner.db.oldest_pin());
             for (scope, garbage) in &mut self.state.lock().garbage {
                 let is_urgent = hints_crowd && *scope == Scope::Family(HINTS);
                 if garbage.take_due(now) || retry || is_urgent || pinned.contains_key(scope) {
@@ -167,12 +167,12 @@ impl Reclaimer {
             }
         }
         self.erase_wals(inner)?;
-        inner.erase_info_logs()
+        crate::erase::erase_info_logs(inner)
     }
 
     fn erase_wals(&self, inner: &Inner) -> Result<(), CompactError> {
         // Compacting this small family flushes, on a nearly full disk too, and leaves no tiny SST files behind.
-        inner.erase_wals(|| self.compact(inner, Scope::Family(STATE), false))
+        crate::erase::erase_wals(inner, || self.compact(inner, Scope::Family(STATE), false))
     }
 
     /// Sleeps. Returns false when the store is closing.
@@ -238,7 +238,7 @@ impl Reclaimer {
             self.collect_blobs(inner, |_| has_other_work())?;
             let is_interrupted = has_other_work();
             self.state.lock().has_uncounted_blobs = is_interrupted;
-        } else if exceeds(inner.blob_bytes(), start) {
+        } else if exceeds(inner.db.blob_bytes(), start) {
             self.collect_blobs(inner, |blobs| !exceeds(blobs, stop) || has_other_work())?;
         }
         Ok(())
@@ -249,7 +249,7 @@ impl Reclaimer {
         inner: &Inner,
         is_done: impl Fn(BlobBytes) -> bool,
     ) -> Result<(), CompactError> {
-        inner.collect_blobs(is_done, || self.pause(BLOB_POLL))
+        crate::blobs::collect_blobs(inner, is_done, || self.pause(BLOB_POLL))
     }
 
     fn compact(&self, inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
@@ -261,7 +261,7 @@ impl Reclaimer {
             }
             state.compacting = true;
             drop(state);
-            let result = inner.compact(scope, rewrite);
+            let result = crate::compact::compact(inner, scope, rewrite);
             if self.state.lock().stopping {
                 return Err(CompactError::Closing);
             }

@@ -8,10 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{
-    Cache, ColumnFamily, DB, ErrorKind, FlushOptions, ReadOptions, ReadTier, WriteBatch,
-    WriteOptions, properties,
-};
+use rocksdb::{Cache, ErrorKind, WriteBatch, WriteOptions, properties};
 use torc_protocol::changes::Lane;
 use torc_protocol::io::change_log::LogSize;
 use torc_protocol::message::RecordKey;
@@ -22,13 +19,14 @@ use torc_ring::{BucketId, PartitionId, Token};
 use crate::backlog;
 use crate::change_log::LogHeads;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
+use crate::database::Database;
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::index::Gaps;
+use crate::lookup::Lookups;
 use crate::maintenance::MaintenanceThread;
 use crate::mark::{self, Mark, Progress};
 use crate::open;
 use crate::options::{Durability, Options};
-use crate::pace::Pace;
 use crate::pending::PendingWrites;
 use crate::pins::Pins;
 use crate::place::DataDir;
@@ -36,7 +34,7 @@ use crate::properties::Properties;
 use crate::recent::{Lookup, RecordCache};
 use crate::reclaim::{Compaction, Reclaimer};
 use crate::recovery;
-use crate::schema::{FAMILIES, RECORDS, States};
+use crate::schema::{RECORDS, States};
 use crate::space::{Space, WritesAllowed};
 use crate::stall::Stall;
 use crate::tune::{self, TABLES_SLOW};
@@ -77,15 +75,12 @@ pub struct ChangeTotal {
 
 pub(crate) struct Inner {
     // Fields are in drop order: the database before the directory's lock.
-    pub(crate) db: DB,
+    pub(crate) db: Database,
     pub(crate) rocks: rocksdb::Options,
     pub(crate) cache: Cache,
-    pub(crate) recent: RecordCache,
+    pub(crate) lookups: Lookups,
     pub(crate) gaps: Gaps,
     pub(crate) logs: LogHeads,
-    pub(crate) from_memory: ReadOptions,
-    pub(crate) anywhere: ReadOptions,
-    pub(crate) pace: Pace,
     pub(crate) pending: PendingWrites,
     pub(crate) mark: Mark,
     pub(crate) space: Space,
@@ -159,18 +154,13 @@ impl Store {
             created: !place.used,
             clean: prior.is_none_or(|state| state.clean),
         };
-        let mut from_memory = ReadOptions::default();
-        from_memory.set_read_tier(ReadTier::BlockCache);
         let inner = Arc::new(Inner {
             logs: LogHeads::load(&db, place.path())?,
-            db,
+            db: Database::new(db, options.path.clone()),
             rocks,
             cache,
-            recent: RecordCache::new(options.record_cache),
+            lookups: Lookups::new(RecordCache::new(options.record_cache)),
             gaps: Gaps::default(),
-            from_memory,
-            anywhere: ReadOptions::default(),
-            pace: Pace::new(),
             pending: PendingWrites::new(),
             stall: Stall::default(),
             reclaimer: Reclaimer::default(),
@@ -248,7 +238,7 @@ impl Store {
     /// # Errors
     /// When it is corrupt or cannot be read.
     pub fn state(&self, key: StateKey) -> Result<Option<Bytes>, StorageError> {
-        self.inner.state(key)
+        self.inner.db.state(key)
     }
 
     /// Reads a group of node state entries, in order. May block; meant for startup.
@@ -256,7 +246,7 @@ impl Store {
     /// # Errors
     /// When one is corrupt or cannot be read.
     pub fn states(&self, which: States) -> Result<Vec<(StateKey, Bytes)>, StorageError> {
-        self.inner.states(which)
+        self.inner.db.states(which)
     }
 
     /// Reads up to `limit` of a lane's change feed entries numbered above `after`, in order. May block.
@@ -269,7 +259,7 @@ impl Store {
         after: Option<u64>,
         limit: usize,
     ) -> Result<Vec<(u64, Bytes)>, StorageError> {
-        self.inner.changes(lane, after, limit)
+        self.inner.db.changes(lane, after, limit)
     }
 
     /// Counts a lane's change feed entries. Reads all their keys; meant for startup.
@@ -277,7 +267,7 @@ impl Store {
     /// # Errors
     /// When that cannot be read.
     pub fn count_changes(&self, lane: Lane) -> Result<ChangeTotal, StorageError> {
-        self.inner.count_changes(lane)
+        self.inner.db.count_changes(lane)
     }
 
     /// Returns the size and age of each stored change log. Never blocks on the disk.
@@ -290,7 +280,7 @@ impl Store {
     /// # Errors
     /// When that cannot be read.
     pub fn is_empty(&self) -> Result<bool, StorageError> {
-        self.inner.is_empty()
+        self.inner.db.is_empty()
     }
 
     /// Returns the first `limit` token ranges, in order, that hold records although `keeps` rejects their
@@ -305,13 +295,13 @@ impl Store {
         limit: usize,
         keeps: impl Fn(BucketId, PartitionId) -> bool,
     ) -> Result<Vec<Leftover>, StoreError> {
-        self.inner.leftovers(bits, limit, keeps)
+        self.inner.db.leftovers(bits, limit, keeps)
     }
 
     /// Runs a query if memory alone can serve it: [`Query::Record`], [`Query::Log`] at the log's end, or a change of pins.
     pub fn query_cached(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
-            Query::Record(key) => self.inner.record_in_memory(key),
+            Query::Record(key) => self.inner.lookups.record_in_memory(&self.inner.db, key),
             Query::Log(request) => self.inner.logs.empty_page(request).map(Found::Log).map(Ok),
             Query::Pinned(id, query) => self.pins.change(*id, query).map(Ok),
             Query::List { .. }
@@ -327,7 +317,7 @@ impl Store {
 
     /// Returns a record if the record cache has it, which holds no large ones. Copies nothing.
     pub fn small_cached_record(&self, key: &RecordKey) -> Option<Record> {
-        match self.inner.recent.look(key) {
+        match self.inner.lookups.recent.look(key) {
             Lookup::Hit(record) => Some(record),
             Lookup::Miss(_) => None,
         }
@@ -337,10 +327,12 @@ impl Store {
     /// blocked. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
-            Query::Scan(request) => self.inner.short_scan(request).map(Ok),
-            Query::Record(key) => self.inner.record_here(key),
+            Query::Scan(request) => crate::index::short_scan(&self.inner, request).map(Ok),
+            Query::Record(key) => self.inner.lookups.record_here(&self.inner.db, key),
             _ => match self.query_cached(query) {
-                None if query.is_for_one_record() => self.inner.pace.read(|| self.query(query)),
+                None if query.is_for_one_record() => {
+                    self.inner.lookups.pace.read(|| self.query(query))
+                }
                 cached => cached,
             },
         }
@@ -353,7 +345,7 @@ impl Store {
     pub fn query(&self, query: &Query) -> Result<Found, StoreError> {
         match query {
             Query::Pinned(id, query) => self.pins.query(*id, query),
-            _ => self.inner.query(query),
+            _ => crate::read::query(&self.inner, query),
         }
     }
 
@@ -402,7 +394,7 @@ impl Store {
         budget: usize,
         share_up_to: impl Fn(Token) -> f64,
     ) -> Result<Usage, StorageError> {
-        self.inner.usage(bucket, now_micros, budget, share_up_to)
+        crate::usage::usage(&self.inner.db, bucket, now_micros, budget, share_up_to)
     }
 
     /// Continues a count of this store's part of a bucket, by reading about `budget` bytes. May block.
@@ -416,7 +408,7 @@ impl Store {
         budget: usize,
         count: crate::Count,
     ) -> Result<crate::Count, StorageError> {
-        self.inner.count(bucket, now_micros, budget, count)
+        crate::usage::count(&self.inner.db, bucket, now_micros, budget, count)
     }
 
     /// Returns statistics for metrics; cheap enough to call once a second.
@@ -496,24 +488,12 @@ pub(crate) fn join(thread: JoinHandle<()>) {
 }
 
 impl Inner {
-    pub(crate) fn family(&self, name: &str) -> &ColumnFamily {
-        self.db
-            .cf_handle(name)
-            .expect("every family is opened with the database")
-    }
-
-    /// Flushes all memtables and waits for the result.
-    pub(crate) fn flush_all(&self) -> Result<(), rocksdb::Error> {
-        let families = FAMILIES.map(|name| self.family(name));
-        self.db.flush_cfs_opt(&families, &FlushOptions::default())
-    }
-
     fn flush(&self) {
         // RocksDB would block until compactions make room for another level 0 file.
         if backlog::tables(self) >= TABLES_SLOW - 1 {
             return;
         }
-        if let Err(error) = self.flush_all() {
+        if let Err(error) = self.db.flush_all() {
             // Nothing is lost: the next start replays the WAL instead.
             tracing::warn!(path = %self.options.path.display(), %error, "failed to flush the memtables on close");
         }
@@ -619,7 +599,7 @@ impl Inner {
         }
         let stopped = self
             .db
-            .property_int_value_cf(self.family(RECORDS), properties::IS_WRITE_STOPPED);
+            .property_int_value_cf(self.db.family(RECORDS), properties::IS_WRITE_STOPPED);
         if matches!(stopped, Ok(Some(1..))) {
             self.space.note_refused();
             return None;

@@ -10,8 +10,9 @@ use std::time::{Duration, Instant};
 
 use rocksdb::properties::{BACKGROUND_ERRORS, NUM_IMMUTABLE_MEM_TABLE, NUM_RUNNING_FLUSHES};
 
-use crate::rocks::Inner;
+use crate::database::Database;
 use crate::schema::FAMILIES;
+use crate::space::Space;
 
 /// Writes wait while a column family has this many full memtables.
 const FULL_MEMTABLES_MAX: u64 = 2;
@@ -28,38 +29,35 @@ pub(crate) struct Stall {
     pub(crate) waited_micros: AtomicU64,
 }
 
-impl Inner {
-    pub(crate) fn memtables_are_full(&self) -> bool {
-        if self.stall.unchecked.load(Relaxed) < CHECK_EVERY {
+impl Stall {
+    pub(crate) fn memtables_are_full(&self, db: &Database) -> bool {
+        if self.unchecked.load(Relaxed) < CHECK_EVERY {
             return false;
         }
         let full = FAMILIES.iter().any(|name| {
-            let count = self
-                .db
-                .property_int_value_cf(self.family(name), NUM_IMMUTABLE_MEM_TABLE);
+            let count = db.property_int_value_cf(db.family(name), NUM_IMMUTABLE_MEM_TABLE);
             matches!(count, Ok(Some(FULL_MEMTABLES_MAX..)))
         });
         if !full {
-            self.stall.unchecked.store(0, Relaxed);
+            self.unchecked.store(0, Relaxed);
         }
         full
     }
 
     /// Blocks until a memtable is free or flushing has failed. The next write then reports that failure.
-    pub(crate) fn wait_for_memtable(&self) {
-        let any = |name| matches!(self.db.property_int_value(name), Ok(Some(1..)));
-        while self.memtables_are_full() {
-            self.stall.waiting.store(true, Relaxed);
+    pub(crate) fn wait_for_memtable(&self, db: &Database, space: &Space) {
+        let any = |name| matches!(db.property_int_value(name), Ok(Some(1..)));
+        while self.memtables_are_full(db) {
+            self.waiting.store(true, Relaxed);
             let started = Instant::now();
             std::thread::sleep(Duration::from_millis(1));
-            self.stall
-                .waited_micros
+            self.waited_micros
                 .fetch_add(started.elapsed().as_micros() as u64, Relaxed);
-            let failed = any(BACKGROUND_ERRORS) || self.space.has_refused();
+            let failed = any(BACKGROUND_ERRORS) || space.has_refused();
             if failed && !any(NUM_RUNNING_FLUSHES) {
                 break;
             }
         }
-        self.stall.waiting.store(false, Relaxed);
+        self.waiting.store(false, Relaxed);
     }
 }

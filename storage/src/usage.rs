@@ -6,8 +6,8 @@ use torc_protocol::types::hidden::is_hidden;
 use torc_ring::{BucketId, Token};
 
 use crate::blobs::BLOB_BYTES_MIN;
+use crate::database::Database;
 use crate::error::StorageError;
-use crate::rocks::Inner;
 use crate::schema::{self, Arena, RECORDS};
 
 /// The position of the key in a stored key, after its bucket and token.
@@ -48,75 +48,73 @@ impl Count {
     }
 }
 
-impl Inner {
-    pub(crate) fn count(
-        &self,
-        bucket: BucketId,
-        now_micros: u64,
-        mut budget: usize,
-        mut count: Count,
-    ) -> Result<Count, StorageError> {
-        let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
-        let mut options = ReadOptions::default();
-        options.fill_cache(false);
-        options.set_iterate_upper_bound(last);
-        let mut records = self.db.raw_iterator_cf_opt(self.family(RECORDS), options);
-        records.seek(count.next.as_deref().unwrap_or(&first));
-        while budget > 0
-            && let Some((key, value)) = records.item()
-        {
-            budget = budget.saturating_sub(value.len().max(RECORD_COST_MIN));
-            if value.len() >= BLOB_BYTES_MIN {
-                count.large_bytes += value.len() as u64;
-            }
-            let outline = record::check_outline(value);
-            if outline.is_ok_and(|it| {
-                record::holds_value(value) && it.last_expiry.is_none_or(|at| at > now_micros)
-            }) {
-                count.keys += u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
-                count.bytes += (key.len() + value.len()) as u64;
-            }
-            records.next();
+pub(crate) fn count(
+    db: &Database,
+    bucket: BucketId,
+    now_micros: u64,
+    mut budget: usize,
+    mut count: Count,
+) -> Result<Count, StorageError> {
+    let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
+    let mut options = ReadOptions::default();
+    options.fill_cache(false);
+    options.set_iterate_upper_bound(last);
+    let mut records = db.raw_iterator_cf_opt(db.family(RECORDS), options);
+    records.seek(count.next.as_deref().unwrap_or(&first));
+    while budget > 0
+        && let Some((key, value)) = records.item()
+    {
+        budget = budget.saturating_sub(value.len().max(RECORD_COST_MIN));
+        if value.len() >= BLOB_BYTES_MIN {
+            count.large_bytes += value.len() as u64;
         }
-        records
-            .status()
-            .map_err(StorageError::rocks("sample a bucket", &self.options.path))?;
-        count.next = records.key().map(<[u8]>::to_vec);
-        Ok(count)
+        let outline = record::check_outline(value);
+        if outline.is_ok_and(|it| {
+            record::holds_value(value) && it.last_expiry.is_none_or(|at| at > now_micros)
+        }) {
+            count.keys += u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
+            count.bytes += (key.len() + value.len()) as u64;
+        }
+        records.next();
     }
+    records
+        .status()
+        .map_err(StorageError::rocks("sample a bucket", &db.path))?;
+    count.next = records.key().map(<[u8]>::to_vec);
+    Ok(count)
+}
 
-    pub(crate) fn usage(
-        &self,
-        bucket: BucketId,
-        now_micros: u64,
-        budget: usize,
-        share_up_to: impl Fn(Token) -> f64,
-    ) -> Result<Usage, StorageError> {
-        let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
-        let count = self.count(bucket, now_micros, budget, Count::default())?;
-        let mut usage = Usage {
-            keys: count.keys,
-            bytes: count.bytes,
-            disk_bytes: self.sst_bytes(RECORDS, &first, &last),
+pub(crate) fn usage(
+    db: &Database,
+    bucket: BucketId,
+    now_micros: u64,
+    budget: usize,
+    share_up_to: impl Fn(Token) -> f64,
+) -> Result<Usage, StorageError> {
+    let [first, last] = schema::record_bounds(bucket, Token(0), Token(u64::MAX));
+    let count = count(db, bucket, now_micros, budget, Count::default())?;
+    let mut usage = Usage {
+        keys: count.keys,
+        bytes: count.bytes,
+        disk_bytes: db.sst_bytes(RECORDS, &first, &last),
+    };
+    let mut large_bytes = count.large_bytes;
+    if let Some(next) = &count.next {
+        // File sizes stay accurate for unevenly filled partitions; tokens also work for data in memtables.
+        let share = match db.sst_bytes(RECORDS, &first, next) {
+            sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
+            _ => schema::parse_record_key(next, &mut Arena::with_chunk_size(0))
+                .map_or(1.0, |key| share_up_to(key.token)),
         };
-        let mut large_bytes = count.large_bytes;
-        if let Some(next) = &count.next {
-            // File sizes stay accurate for unevenly filled partitions; tokens also work for data in memtables.
-            let share = match self.sst_bytes(RECORDS, &first, next) {
-                sampled @ SST_SAMPLE_MIN.. => sampled as f64 / usage.disk_bytes as f64,
-                _ => schema::parse_record_key(next, &mut Arena::with_chunk_size(0))
-                    .map_or(1.0, |key| share_up_to(key.token)),
-            };
-            if share > 0.0 && share < 1.0 {
-                usage.keys = (usage.keys as f64 / share) as u64;
-                usage.bytes = (usage.bytes as f64 / share) as u64;
-                large_bytes = (large_bytes as f64 / share) as u64;
-            }
+        if share > 0.0 && share < 1.0 {
+            usage.keys = (usage.keys as f64 / share) as u64;
+            usage.bytes = (usage.bytes as f64 / share) as u64;
+            large_bytes = (large_bytes as f64 / share) as u64;
         }
-        // Blob files mix all buckets, so a bucket's part is estimated from its large records.
-        usage.disk_bytes += large_bytes.min(self.blob_bytes().total);
-        Ok(usage)
     }
+    // Blob files mix all buckets, so a bucket's part is estimated from its large records.
+    usage.disk_bytes += large_bytes.min(db.blob_bytes().total);
+    Ok(usage)
 }
 
 #[cfg(test)]
@@ -211,7 +209,7 @@ mod tests {
             }
             assert_eq!(count.keys, 20_000, "{place}");
             assert_eq!(usage(BucketId(0), 1 << 20), Usage::default());
-            store.inner().flush_all().unwrap();
+            store.inner().db.flush_all().unwrap();
         }
     }
 }

@@ -57,15 +57,15 @@ impl Writer {
         for write in writes.clone() {
             if let Some(key) = self.swept(write) {
                 batch.delete_cf(
-                    self.inner.family(INDEX),
+                    self.inner.db.family(INDEX),
                     schema::index_key(key.bucket, &key.key),
                 );
             }
         }
         let mut logs = StagedLogs::default();
         for (index, write) in writes.clone().enumerate() {
-            match self.inner.fold(write, writes.clone().take(index)) {
-                Some((at, value)) => batch.put_cf(self.inner.family(RECORDS), at, value),
+            match crate::fold::fold(&self.inner.db, write, writes.clone().take(index)) {
+                Some((at, value)) => batch.put_cf(self.inner.db.family(RECORDS), at, value),
                 None => self.encode(write, &mut logs, &mut batch),
             }
         }
@@ -77,11 +77,11 @@ impl Writer {
     fn swept<'a>(&self, write: &'a Write) -> Option<&'a RecordKey> {
         match write {
             Write::IndexSweep { key } => {
-                let record = self.inner.stored(key).ok()?;
+                let record = self.inner.db.stored(key).ok()?;
                 (!record.as_ref().is_some_and(needs_entry)).then_some(key)
             }
             Write::IndexRetire { key, deletion } => {
-                holds_deletion(&self.inner.stored(key).ok()??, *deletion).then_some(key)
+                holds_deletion(&self.inner.db.stored(key).ok()??, *deletion).then_some(key)
             }
             _ => None,
         }
@@ -97,7 +97,7 @@ impl Writer {
     ) {
         let writes = group.iter().filter(|waiting| takes(waiting));
         for write in writes.flat_map(|waiting| &waiting.batch.writes) {
-            self.inner.recent.written(write, taken);
+            self.inner.lookups.recent.written(write, taken);
             if taken {
                 self.inner.reclaimer.written(write);
             }
@@ -119,52 +119,57 @@ impl Writer {
             } => {
                 let at = schema::inline_record_key(key.bucket, key.token, &key.key);
                 if *newest {
-                    out.put_cf(inner.family(RECORDS), at, record.as_bytes());
+                    out.put_cf(inner.db.family(RECORDS), at, record.as_bytes());
                 } else {
-                    out.merge_cf(inner.family(RECORDS), at, record.as_bytes());
+                    out.merge_cf(inner.db.family(RECORDS), at, record.as_bytes());
                 }
             }
             Write::Drop(range) => {
                 let from = schema::record_key(range.bucket, range.first, &[]);
                 let to = schema::record_key_after(range.bucket, range.last)
                     .unwrap_or_else(schema::record_key_end);
-                out.delete_range_cf(inner.family(RECORDS), from, to);
+                out.delete_range_cf(inner.db.family(RECORDS), from, to);
             }
             Write::Remove { key } => {
                 let at = schema::record_key(key.bucket, key.token, &key.key);
-                out.delete_cf(inner.family(RECORDS), at);
+                out.delete_cf(inner.db.family(RECORDS), at);
             }
             Write::HintPut { at, hint } => {
                 out.put_cf(
-                    inner.family(HINTS),
+                    inner.db.family(HINTS),
                     schema::hint_key(*at),
                     schema::hint_value(*at, hint),
                 );
             }
-            Write::HintDelete { at } => out.delete_cf(inner.family(HINTS), schema::hint_key(*at)),
+            Write::HintDelete { at } => {
+                out.delete_cf(inner.db.family(HINTS), schema::hint_key(*at));
+            }
             Write::StatePut { key, value } => {
                 let (family, at) = schema::state_key(*key);
                 let value = schema::state_value(&at, value);
-                out.put_cf(inner.family(family), at, value);
+                out.put_cf(inner.db.family(family), at, value);
             }
             Write::StateDelete { key } => {
                 let (family, at) = schema::state_key(*key);
-                out.delete_cf(inner.family(family), at);
+                out.delete_cf(inner.db.family(family), at);
             }
             Write::IndexPut { key } => {
                 inner.gaps.begin_write(key.bucket, &key.key);
                 let at = schema::index_key(key.bucket, &key.key);
-                out.put_cf(inner.family(INDEX), at, key.token.0.to_be_bytes());
+                out.put_cf(inner.db.family(INDEX), at, key.token.0.to_be_bytes());
             }
             Write::IndexDelete { key } => {
-                out.delete_cf(inner.family(INDEX), schema::index_key(key.bucket, &key.key));
+                out.delete_cf(
+                    inner.db.family(INDEX),
+                    schema::index_key(key.bucket, &key.key),
+                );
             }
             Write::IndexSweep { .. } | Write::IndexRetire { .. } | Write::Garbage { .. } => {}
             Write::LogAppend(append) => logs.append(inner, append, out),
             Write::LogTrim { bucket, bytes_max } => logs.trim(inner, *bucket, *bytes_max, out),
             Write::IndexDrop { bucket } => {
                 let [first, last] = schema::index_bounds(*bucket);
-                out.delete_range_cf(inner.family(INDEX), first, last);
+                out.delete_range_cf(inner.db.family(INDEX), first, last);
             }
         }
     }
@@ -190,7 +195,7 @@ impl Backend for Writer {
             return;
         }
         let _pending = inner.pending.begin(Source::Commit);
-        inner.wait_for_memtable();
+        inner.stall.wait_for_memtable(&inner.db, &inner.space);
         let room = inner.room();
         if room.is_none() {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Full)));
@@ -198,7 +203,7 @@ impl Backend for Writer {
         }
         if room != Some(WritesAllowed::All) {
             for waiting in group {
-                inner.delete_dropped_files(&waiting.batch, &self.synced);
+                crate::compact::delete_dropped_files(inner, &waiting.batch, &self.synced);
             }
         }
         let fits = |waiting: &Waiting| Some(space::needs(&waiting.batch)) <= room;
@@ -255,7 +260,7 @@ impl Backend for Writer {
         let _pending = inner.pending.begin(Source::Commit);
         let mut writes = group.iter().flat_map(|waiting| &waiting.batch.writes);
         if inner.space.room() != WritesAllowed::All
-            || inner.memtables_are_full()
+            || inner.stall.memtables_are_full(&inner.db)
             || writes.any(is_large_operand)
         {
             return false;

@@ -107,7 +107,7 @@ impl Image {
         for run in history.split(|step| matches!(step, Restart)) {
             let (store, _) = open_with(root.path(), durability).unwrap();
             let mut writer = Writer::new(&store);
-            let (db, records) = (&store.inner().db, store.inner().family(RECORDS));
+            let (db, records) = (&store.inner().db, store.inner().db.family(RECORDS));
             marks.clear();
             for step in run {
                 marks.push(fs::read(store.inner().mark.path()).unwrap());
@@ -124,7 +124,7 @@ impl Image {
                         writes.extend([0, puts].map(|n| Write::merge(numbered(n), record(puts))));
                         writer.commit(writes).unwrap();
                     }
-                    Flush => store.inner().flush_all().unwrap(),
+                    Flush => store.inner().db.flush_all().unwrap(),
                     Compact => db.compact_range_cf(records, None::<&[u8]>, None::<&[u8]>),
                     Close => store.clone().close().unwrap(),
                     Restart => unreachable!("runs are split there"),

@@ -144,7 +144,7 @@ impl<'a> Reader<'a> {
             if self.budget.is_some() {
                 options.set_max_skippable_internal_keys(SHORT_SKIPS_MAX);
             }
-            let family = self.inner.family(INDEX);
+            let family = self.inner.db.family(INDEX);
             let mut entries = self.inner.db.raw_iterator_cf_opt(family, options);
             seek(&mut entries, self.bucket, &rest);
             (rest, entries)
@@ -218,7 +218,7 @@ impl IndexReader for Reader<'_> {
     }
 
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
-        let record = self.inner.cached_record(key)?;
+        let record = self.inner.lookups.cached_record(&self.inner.db, key)?;
         if let Some(budget) = &self.budget {
             let cost = record.as_ref().map_or(0, Record::len).max(READ_BYTES_MIN);
             budget.set(budget.get().checked_sub(cost).ok_or(StoreError::Failed)?);

@@ -107,7 +107,7 @@ fn only_short_scans_run_inline() {
     let scan = |prefix| {
         let (inner, request) = (store.inner(), request(prefix, 20));
         let short = Reader::short(inner, &request).scan(&request).ok();
-        let whole = inner.scan(&request).unwrap();
+        let whole = scan(inner, &request).unwrap();
         assert!(matches!(&whole, Found::Scan { page, .. } if page.entries.len() == 10));
         short.map(|short| short == whole)
     };
@@ -115,7 +115,7 @@ fn only_short_scans_run_inline() {
     assert_eq!(scan("large/"), None);
     assert_eq!(scan("worn/"), None);
     assert_eq!(scan("worn/"), Some(true), "the long scan has found the gap");
-    let has_few = |prefix| store.inner().has_few_entries(&request(prefix, 1_000));
+    let has_few = |prefix| has_few_entries(store.inner(), &request(prefix, 1_000));
     assert!(has_few("small/") && has_few("none/") && !has_few("many/"));
     let long = Query::Scan(Box::new(request("many/", 1_000)));
     assert_eq!(store.query_here(&long), None);

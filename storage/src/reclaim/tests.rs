@@ -77,7 +77,7 @@ fn frees_in(
     let store = open(&directory, format);
     let mut writer = Writer::new(&store);
     writer.commit((0..COUNT).map(&add).collect()).unwrap();
-    store.inner().flush_all().unwrap();
+    store.inner().db.flush_all().unwrap();
     let before = store.properties().disk_bytes;
     assert!(before >= 4 << 20);
     let removed = (0..COUNT).filter(|number| number % 8 != 0);
@@ -111,7 +111,7 @@ fn a_pin_keeps_dropped_records_until_it_ends() {
     let store = open(&directory, ClusterVersion::LATEST);
     let mut writer = Writer::new(&store);
     writer.commit((0..COUNT).map(put).collect()).unwrap();
-    store.inner().flush_all().unwrap();
+    store.inner().db.flush_all().unwrap();
     let before = store.properties().disk_bytes;
     let id = SnapshotId {
         micros: 1,
@@ -126,7 +126,7 @@ fn a_pin_keeps_dropped_records_until_it_ends() {
         last: Token(u64::MAX),
     };
     writer.commit(vec![Write::Drop(all)]).unwrap();
-    store.inner().flush_all().unwrap();
+    store.inner().db.flush_all().unwrap();
     let current = store.query(&Query::Record(numbered(7)));
     assert_eq!(current, Ok(Found::Record(None)));
     assert_eq!(
@@ -166,9 +166,9 @@ fn stubs_free_the_space_of_their_values_among_many_older_records() {
     let older = (COUNT..20 * COUNT).map(|n| Write::merge(numbered(n), record(1)));
     let values = (0..COUNT).map(|n| Write::merge(numbered(n), expiring(n)));
     writer.commit(older.chain(values).collect()).unwrap();
-    store.inner().flush_all().unwrap();
+    store.inner().db.flush_all().unwrap();
     let before = store.properties().disk_bytes;
-    assert!(store.inner().blob_bytes().total >= 4 << 20);
+    assert!(store.inner().db.blob_bytes().total >= 4 << 20);
 
     let (bucket, bytes) = (key().bucket, COUNT << 15);
     let stubs = (0..COUNT).map(|n| Write::merge(numbered(n), stub(n)));
@@ -233,8 +233,8 @@ fn blob_files_require_the_raised_format() {
     for (number, format) in (0..).zip([old, new, old]) {
         let store = open(&directory, format);
         Writer::new(&store).commit(vec![put(number)]).unwrap();
-        store.inner().flush_all().unwrap();
-        assert_eq!(store.inner().blob_bytes().total >> 15, number);
+        store.inner().db.flush_all().unwrap();
+        assert_eq!(store.inner().db.blob_bytes().total >> 15, number);
     }
 }
 
@@ -247,7 +247,7 @@ fn overwritten_blobs_are_collected() {
     for round in 0..8 {
         let writes = (round..COUNT).map(|key| replace(key, round * COUNT + key));
         writer.commit(writes.collect()).unwrap();
-        store.inner().flush_all().unwrap();
+        store.inner().db.flush_all().unwrap();
     }
     wait_until("space", || {
         store.properties().disk_bytes < 2 * (COUNT << 15)
@@ -269,17 +269,17 @@ fn blobs_are_rewritten_after_sst_deletion() {
     // Two SST files in the last level. The older blob file stays in use, which keeps the newer one too.
     for numbers in [0..1, 1..COUNT] {
         writer.commit(numbers.map(put).collect()).unwrap();
-        inner.compact(Scope::Family(RECORDS), false).unwrap();
+        crate::compact::compact(inner, Scope::Family(RECORDS), false).unwrap();
     }
     let [first, last] = crate::schema::record_bounds(key().bucket, Token(1), Token(COUNT));
     inner
         .db
-        .delete_file_in_range_cf(inner.family(RECORDS), first, last)
+        .delete_file_in_range_cf(inner.db.family(RECORDS), first, last)
         .unwrap();
-    let blobs = inner.blob_bytes();
+    let blobs = inner.db.blob_bytes();
     assert!(blobs.total > COUNT << 15 && blobs.garbage == 0, "{blobs:?}");
     inner.reclaimer.note_uncounted_blobs();
-    wait_until("space", || inner.blob_bytes().total < 2 << 15);
+    wait_until("space", || inner.db.blob_bytes().total < 2 << 15);
     assert_eq!(
         store.query(&Query::Record(numbered(0))),
         Ok(Found::Record(Some(large(0))))
@@ -327,7 +327,7 @@ fn a_requested_compaction_erases_removed_values_from_every_file() {
             let others = (0..if round == 2 { 70 } else { 2 }).map(put);
             let writes = others.chain([put(ERASED), Write::HintPut { at, hint }]);
             writer.commit(writes.collect()).unwrap();
-            store.inner().flush_all().unwrap();
+            store.inner().db.flush_all().unwrap();
         }
         let tombstone = Record::tombstone(crate::testing::record(2).version());
         let delete = Write::merge(numbered(ERASED), tombstone);
@@ -369,7 +369,7 @@ fn collected_key_is_erased_after_restart() {
     writer
         .commit(vec![Write::merge(key.clone(), record(1))])
         .unwrap();
-    store.inner().flush_all().unwrap();
+    store.inner().db.flush_all().unwrap();
     writer.commit(vec![Write::Remove { key }]).unwrap();
     compact_now(&store, None);
     let left = files_with(&directory, name);

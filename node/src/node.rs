@@ -211,9 +211,10 @@ pub async fn run(
     let certificate_watcher =
         tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     let (keys, (to_recorder, monitor_queries)) = (handle.keys(), mpsc::channel(1));
-    let queries = tokio::spawn(keys.clone().serve_queries(transport.queries(), to_recorder));
+    let queries =
+        tokio::spawn(Arc::clone(keys.channels()).serve_queries(transport.queries(), to_recorder));
     let recorder = tokio::spawn(monitor::record(handle.runtime(), monitor_queries));
-    let collector = tokio::spawn(keys.clone().collect_pages());
+    let collector = tokio::spawn(crate::service::keys::collect_pages(keys.clone()));
     let quotas = tokio::spawn(quotas::track(handle.clone()));
     let checks = tokio::spawn(checks::run(handle.clone()));
     let memory_limit = tokio::spawn(memory_limit::enforce(handle.runtime()));

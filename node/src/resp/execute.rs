@@ -220,7 +220,7 @@ impl Session {
         keys.compute(count * ITEM_WORK / 4, request.timeout, || add(&mut set))
             .await?;
         let request = keys
-            .pace(self.request_for(set.len()), set.len().saturating_sub(1))
+            .pace(self.request_for(set.count()), set.count().saturating_sub(1))
             .await?;
         Ok((set, request))
     }

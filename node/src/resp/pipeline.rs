@@ -148,7 +148,7 @@ impl Session {
         let (mut keys, mut ops) = (self.empty_key_set(), Vec::new());
         for op in batch.ops(self) {
             // More keys would be no faster, and other clients would wait longer for them.
-            if keys.len() + op.key_count() > NARROW_KEYS_MAX {
+            if keys.count() + op.key_count() > NARROW_KEYS_MAX {
                 break;
             }
             keys.add_op(&op);
@@ -156,7 +156,7 @@ impl Session {
         }
         let count = ops.len();
         let is_crowded = self.shared.pipelines.load(Ordering::Relaxed) > PIPELINES_MAX;
-        if count < 2 || (2 * keys.len() > count && (count < COMMANDS_MIN || is_crowded)) {
+        if count < 2 || (2 * keys.count() > count && (count < COMMANDS_MIN || is_crowded)) {
             batch.alone = count;
             return Vec::new();
         }

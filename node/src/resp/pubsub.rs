@@ -46,7 +46,7 @@ impl Session {
             return Err(KeyError::ValueTooLarge(limit).into());
         }
         let messages = vec![(args[0].clone(), args[1].clone())];
-        let counts = self.keys().broadcast_messages(self.bucket_name(), messages);
+        let counts = self.keys().channels().publish(self.bucket_name(), messages);
         Ok(Reply::count(counts.await[0]))
     }
 
@@ -56,8 +56,12 @@ impl Session {
         let (keys, all) = (self.keys(), Bytes::from_static(b"*"));
         Ok(match args {
             [name, channels @ ..] if is(name, "numsub") && channels.len() <= COUNTED_MAX => {
-                let counts =
-                    keys.count_subscribers(&self.caller, self.bucket_name(), channels, false);
+                let counts = keys.channels().count_subscribers(
+                    &self.caller,
+                    self.bucket_name(),
+                    channels,
+                    false,
+                );
                 let pairs = channels.iter().zip(counts.await?);
                 let pairs =
                     pairs.map(|(name, count)| [Reply::Bulk(name.clone()), Reply::count(count)]);
@@ -66,11 +70,18 @@ impl Session {
             [name, filter @ ..] if is(name, "channels") && filter.len() <= 1 => {
                 let filter = filter.first().cloned().unwrap_or(all);
                 torc_redis::args::glob(&filter)?;
-                Reply::bulks(keys.subscribed_names(&self.caller, false, filter).await?)
+                Reply::bulks(
+                    keys.channels()
+                        .subscribed_names(&self.caller, false, filter)
+                        .await?,
+                )
             }
-            [name] if is(name, "numpat") => {
-                Reply::count(keys.subscribed_names(&self.caller, true, all).await?.len())
-            }
+            [name] if is(name, "numpat") => Reply::count(
+                keys.channels()
+                    .subscribed_names(&self.caller, true, all)
+                    .await?
+                    .len(),
+            ),
             _ => {
                 return Err(Error::subcommand(
                     &args[0],
@@ -101,7 +112,8 @@ impl Session {
             }
         }
         let earlier = self.subscriber.take();
-        let subscriber = earlier.unwrap_or_else(|| self.keys().subscriber(self.id, &self.caller));
+        let subscriber =
+            earlier.unwrap_or_else(|| Subscriber::new(self.keys(), self.id, &self.caller));
         let subscriber = self.subscriber.insert(subscriber);
         for name in names {
             subscriber.add(name, is_pattern)?;

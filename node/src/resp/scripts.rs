@@ -23,9 +23,11 @@ impl Session {
         let (rest, keys) = (Eval::split(&args[1..])?, self.keys());
         self.bucket().await?.require_transactions()?;
         let script = if call.has_source {
-            keys.load_script(self.request(), &args[0], false).await?
+            keys.scripts()
+                .load(keys, self.request(), &args[0], false)
+                .await?
         } else {
-            let found = keys.find_script(self.request(), &args[0]).await?;
+            let found = keys.scripts().find(keys, self.request(), &args[0]).await?;
             found.ok_or(Error::fixed(
                 "NOSCRIPT No matching script. Please use EVAL.",
             ))?
@@ -41,7 +43,8 @@ impl Session {
     pub(super) fn parse_known_call(&self, call: Call, args: &[Bytes]) -> Option<Op> {
         let script = self
             .keys()
-            .cached_script(&args[0])
+            .scripts()
+            .cached(&args[0])
             .filter(|it| !it.is_slow())?;
         let rest = Eval::split(&args[1..]).ok()?;
         Some(Op::Eval(Eval::new(
@@ -61,14 +64,20 @@ impl Session {
         let (_slot, keys) = (self.admit(Access::Read)?, self.keys());
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
             (b"load", [source]) => {
-                let script = keys.load_script(self.request(), source, true).await?;
+                let script = keys
+                    .scripts()
+                    .load(keys, self.request(), source, true)
+                    .await?;
                 Ok(Reply::bulk(script.sha.clone()))
             }
             (b"exists", names @ [_, ..]) if names.len() <= NAMES_MAX => {
                 let mut flags = Vec::new();
                 for sha in names {
                     flags.push(Reply::count(
-                        keys.find_script(self.request(), sha).await?.is_some(),
+                        keys.scripts()
+                            .find(keys, self.request(), sha)
+                            .await?
+                            .is_some(),
                     ));
                 }
                 Ok(Reply::Array(flags))
@@ -76,7 +85,7 @@ impl Session {
             (b"flush", modes)
                 if modes.len() <= 1 && modes.iter().all(|it| is(it, "sync") || is(it, "async")) =>
             {
-                keys.flush_scripts(self.request()).await?;
+                keys.scripts().flush(keys, self.request()).await?;
                 self.audit_entry("script flush", 200).log_action();
                 Ok(Reply::OK)
             }

@@ -71,7 +71,7 @@ impl Transaction {
         is_wide.then(|| {
             let mut keys = KeySet::default();
             ops.for_each(|op| keys.add_op(op));
-            keys.access()
+            Access::of(keys.may_write())
         })
     }
 
@@ -203,7 +203,7 @@ impl Session {
         self.keys()
             .compute(work, timeout, || keys.add_op(&op))
             .await?;
-        keys.authorize(&self.caller, &bucket)?;
+        bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
         Ok(Queued::Op(op))
     }
@@ -280,11 +280,11 @@ impl Session {
                 keys.add_op(op);
             }
             for earlier in &watched {
-                keys.add(&earlier.key, Access::Read, Need::Metadata);
+                keys.add_read(&earlier.key, Need::Metadata);
             }
         };
         let (keys, request) = self.key_set(count, add).await?;
-        let _slot = self.admit(keys.access())?;
+        let _slot = self.admit(Access::of(keys.may_write()))?;
         let bucket = self.bucket().await?;
         let was_recreated = |(database, id)| database == self.database && id != bucket.id();
         if transaction.bucket.is_some_and(was_recreated) {

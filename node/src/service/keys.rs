@@ -16,7 +16,6 @@ mod collector;
 mod compute;
 mod error;
 mod fetch;
-mod key_set;
 mod many;
 mod program;
 mod queued;
@@ -48,6 +47,7 @@ use torc_protocol::scan::{Hide, RecentCursors};
 use torc_protocol::shard_io::View;
 use torc_protocol::time::Mono;
 use torc_protocol::version::{Digest, Version};
+pub(crate) use torc_redis::KeySet;
 use torc_ring::auth::Role;
 use torc_ring::{BucketId, PartitionId, Quorum};
 
@@ -57,9 +57,9 @@ pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
 pub(crate) use self::channels::{Subscriber, authorize as authorize_channel};
 pub(crate) use self::collections::shown;
+pub(crate) use self::collector::collect_pages;
 pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::error::{Access, KeyError, ModeError};
-pub(crate) use self::key_set::KeySet;
 pub(crate) use self::program::Observed;
 pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
@@ -100,11 +100,10 @@ struct Inner {
     range_watches: RangeWatches,
     sizes: Sizes,
     pages: collections::PageCache,
-    scripts: scripts::ScriptCache,
+    scripts: Arc<scripts::Scripts>,
     long_programs: program::LongPrograms,
-    /// The commands that wait to pop from each key.
-    waiters: turns::Turns<(BucketId, torc_redis::Kind, Bytes)>,
-    channels: channels::Channels,
+    waiters: blocking::Waiters,
+    channels: Arc<channels::Channels>,
     /// The earliest time for the next temporary snapshot. It is locked while one is taken.
     next_temporary: tokio::sync::Mutex<tokio::time::Instant>,
     /// Derived on first use from the secret of the bootstrap, which never changes.
@@ -187,13 +186,14 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
 impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         let tenant = Arc::clone(&runtime.tenants().common);
+        let scripts = Arc::new(scripts::Scripts::new());
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
             pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
-            scripts: scripts::script_cache(),
+            scripts: Arc::clone(&scripts),
             long_programs: program::LongPrograms::default(),
-            waiters: turns::Turns::default(),
-            channels: channels::Channels::default(),
+            waiters: blocking::Waiters::default(),
+            channels: Arc::new(channels::Channels::new(runtime.clone(), scripts)),
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
@@ -319,6 +319,18 @@ impl Keys {
     /// Writes a denial to the audit log, up to a rate.
     pub(crate) fn audit_denial<'a>(&self, entry: impl FnOnce() -> AuditEntry<'a>) {
         self.0.denials.log(self.runtime().now().mono, entry);
+    }
+
+    pub(crate) fn channels(&self) -> &Arc<channels::Channels> {
+        &self.0.channels
+    }
+
+    pub(crate) fn scripts(&self) -> &scripts::Scripts {
+        &self.0.scripts
+    }
+
+    pub(crate) fn waiters(&self) -> &blocking::Waiters {
+        &self.0.waiters
     }
 
     pub(super) fn logins(&self) -> &Logins {

@@ -58,7 +58,10 @@ impl Connection {
             Ok(bucket) => bucket,
             Err(error) => return Ok(error.into()),
         };
-        let mut wakes = match keys.wakes(request, &slot, &bucket, &blocked) {
+        let mut wakes = match keys
+            .waiters()
+            .wakes(&keys, request, &slot, &bucket, &blocked)
+        {
             Ok(wakes) => wakes,
             Err(error) => return Ok(Error::from(error).into()),
         };

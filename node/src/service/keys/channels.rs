@@ -17,8 +17,10 @@ use torc_redis::glob::Glob;
 use torc_ring::auth::{ApiToken, Role};
 
 use self::peers::{Item, Peers};
+use super::scripts::Scripts;
 use super::{Access, KeyError, Keys};
 use crate::memory_budget::{SMALL, Share};
+use crate::runtime::RuntimeHandle;
 use crate::service::auth::Caller;
 
 /// Maximum memory of the messages that wait for one subscriber, in bytes.
@@ -30,8 +32,11 @@ const ENTRY_BYTES: usize = 256;
 /// Maximum total length of the names that one node reports, in bytes.
 const NAMES_BYTES_MAX: usize = 512 << 10;
 
-#[derive(Debug, Default)]
-pub(super) struct Channels {
+#[derive(Debug)]
+pub(crate) struct Channels {
+    runtime: RuntimeHandle,
+    /// `SCRIPT FLUSH` reaches the members in the same way as a message.
+    scripts: Arc<Scripts>,
     /// By channel, and by pattern.
     tables: RwLock<[HashMap<Bytes, Topic>; 2]>,
     peers: Peers,
@@ -123,6 +128,81 @@ impl Inbox {
 }
 
 impl Channels {
+    pub(super) fn new(runtime: RuntimeHandle, scripts: Arc<Scripts>) -> Self {
+        Self {
+            runtime,
+            scripts,
+            tables: RwLock::default(),
+            peers: Peers::default(),
+        }
+    }
+
+    /// Sends messages that were authorized, and returns for each the number of subscribers that it has reached.
+    pub(crate) async fn publish(&self, bucket: &str, messages: Vec<(Bytes, Bytes)>) -> Vec<u64> {
+        let bucket = Arc::from(bucket);
+        let items = messages
+            .into_iter()
+            .map(|(channel, payload)| Item::Publish {
+                bucket: Arc::clone(&bucket),
+                channel: channel.into(),
+                payload: payload.into(),
+            });
+        let answers = self.broadcast(items.collect()).await;
+        answers.iter().map(|it| it.count).collect()
+    }
+
+    /// Returns the number of subscribers of each channel on all nodes, with or without those of patterns.
+    pub(crate) async fn count_subscribers(
+        &self,
+        caller: &Caller,
+        bucket: &str,
+        channels: &[Bytes],
+        has_patterns: bool,
+    ) -> Result<Vec<u64>, KeyError> {
+        let (bucket, mut items) = (Arc::from(bucket), Vec::new());
+        for channel in channels {
+            authorize(caller, Access::Read, &bucket, channel)?;
+            items.push(Item::Count {
+                bucket: Arc::clone(&bucket),
+                channel: channel.clone().into(),
+                has_patterns,
+            });
+        }
+        Ok(self
+            .broadcast(items)
+            .await
+            .iter()
+            .map(|it| it.count)
+            .collect())
+    }
+
+    /// Returns the channels or the patterns that have subscribers on any node, and match `filter`.
+    pub(crate) async fn subscribed_names(
+        &self,
+        caller: &Caller,
+        are_patterns: bool,
+        filter: Bytes,
+    ) -> Result<BTreeSet<Bytes>, KeyError> {
+        // Subscriptions belong to no bucket.
+        caller.require_on(Role::Read, "", Some(b""))?;
+        let filter = filter.into();
+        let answer = self
+            .broadcast(vec![Item::Names {
+                are_patterns,
+                filter,
+            }])
+            .await
+            .remove(0);
+        if answer.count > 0 {
+            return Err(Error::invalid("too many names match").into());
+        }
+        Ok(answer.names.into_iter().map(|name| name.0).collect())
+    }
+
+    pub(super) async fn broadcast_flush(&self) {
+        self.broadcast(vec![Item::FlushScripts]).await;
+    }
+
     /// Passes the subscribers of a channel to `visit`, with the pattern that has matched.
     fn visit(
         &self,
@@ -186,6 +266,23 @@ impl Channels {
 }
 
 impl Subscriber {
+    /// Returns a subscriber without subscriptions. `id` is that of its connection.
+    pub(crate) fn new(keys: &Keys, id: u64, caller: &Caller) -> Self {
+        let inbox = Inbox {
+            keys: keys.clone(),
+            scope: caller.token().filter(|_| caller.is_scoped()).cloned(),
+            queue: Mutex::default(),
+            arrival: Notify::new(),
+        };
+        Self {
+            id,
+            inbox: Arc::new(inbox),
+            names: Default::default(),
+            bytes: 0,
+            share: None,
+        }
+    }
+
     /// Returns the number of its channels and patterns.
     pub(crate) fn len(&self) -> usize {
         self.names.iter().map(HashMap::len).sum()
@@ -211,7 +308,7 @@ impl Subscriber {
         if self.bytes + bytes > SMALL {
             keys.widen(&mut self.share, self.bytes + bytes)?;
         }
-        let table = &mut keys.0.channels.tables.write()[usize::from(is_pattern)];
+        let table = &mut keys.channels().tables.write()[usize::from(is_pattern)];
         if is_pattern && table.len() >= PATTERNS_MAX && !table.contains_key(name) {
             let message = format!("a node takes at most {PATTERNS_MAX} distinct patterns");
             return Err(Error::invalid(message).into());
@@ -228,7 +325,7 @@ impl Subscriber {
         self.bytes -= self.names[usize::from(is_pattern)]
             .remove(name)
             .unwrap_or(0);
-        let table = &mut self.inbox.keys.0.channels.tables.write()[usize::from(is_pattern)];
+        let table = &mut self.inbox.keys.channels().tables.write()[usize::from(is_pattern)];
         if let Some(topic) = table.get_mut(name) {
             topic.inboxes.remove(&self.id);
             if topic.inboxes.is_empty() {
@@ -270,94 +367,5 @@ impl Drop for Subscriber {
                 self.remove(&name, is_pattern);
             }
         }
-    }
-}
-
-impl Keys {
-    /// Returns a subscriber without subscriptions. `id` is that of its connection.
-    pub(crate) fn subscriber(&self, id: u64, caller: &Caller) -> Subscriber {
-        let inbox = Inbox {
-            keys: self.clone(),
-            scope: caller.token().filter(|_| caller.is_scoped()).cloned(),
-            queue: Mutex::default(),
-            arrival: Notify::new(),
-        };
-        Subscriber {
-            id,
-            inbox: Arc::new(inbox),
-            names: Default::default(),
-            bytes: 0,
-            share: None,
-        }
-    }
-
-    /// Sends messages that were authorized, and returns for each the number of subscribers that it has reached.
-    pub(crate) async fn broadcast_messages(
-        &self,
-        bucket: &str,
-        messages: Vec<(Bytes, Bytes)>,
-    ) -> Vec<u64> {
-        let bucket = Arc::from(bucket);
-        let items = messages
-            .into_iter()
-            .map(|(channel, payload)| Item::Publish {
-                bucket: Arc::clone(&bucket),
-                channel: channel.into(),
-                payload: payload.into(),
-            });
-        let answers = self.broadcast(items.collect()).await;
-        answers.iter().map(|it| it.count).collect()
-    }
-
-    /// Returns the number of subscribers of each channel on all nodes, with or without those of patterns.
-    pub(crate) async fn count_subscribers(
-        &self,
-        caller: &Caller,
-        bucket: &str,
-        channels: &[Bytes],
-        has_patterns: bool,
-    ) -> Result<Vec<u64>, KeyError> {
-        let (bucket, mut items) = (Arc::from(bucket), Vec::new());
-        for channel in channels {
-            authorize(caller, Access::Read, &bucket, channel)?;
-            items.push(Item::Count {
-                bucket: Arc::clone(&bucket),
-                channel: channel.clone().into(),
-                has_patterns,
-            });
-        }
-        Ok(self
-            .broadcast(items)
-            .await
-            .iter()
-            .map(|it| it.count)
-            .collect())
-    }
-
-    /// Returns the channels or the patterns that have subscribers on any node, and match `filter`.
-    pub(crate) async fn subscribed_names(
-        &self,
-        caller: &Caller,
-        are_patterns: bool,
-        filter: Bytes,
-    ) -> Result<BTreeSet<Bytes>, KeyError> {
-        // Subscriptions belong to no bucket.
-        caller.require_on(Role::Read, "", Some(b""))?;
-        let filter = filter.into();
-        let answer = self
-            .broadcast(vec![Item::Names {
-                are_patterns,
-                filter,
-            }])
-            .await
-            .remove(0);
-        if answer.count > 0 {
-            return Err(Error::invalid("too many names match").into());
-        }
-        Ok(answer.names.into_iter().map(|name| name.0).collect())
-    }
-
-    pub(super) async fn broadcast_flush(&self) {
-        self.broadcast(vec![Item::FlushScripts]).await;
     }
 }

@@ -14,11 +14,11 @@ use torc_protocol::io::program::Draft;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::types::hidden::HEAD_CONTENT_TYPE;
 use torc_redis::document::{Cursor, Document, Part, Uploaded};
-use torc_redis::{Context, Db, Error, Host, Stop};
+use torc_redis::{Context, Db, Error, Host, Stop, pages};
 use torc_ring::Feature;
 
-use super::key_set::access_of;
 use super::{Access, Found, KeyError, KeySet, Keys, Need, OpenBucket, ReadFrom, Request};
+use crate::memory_budget::Share;
 use crate::service::auth::Caller;
 
 /// Maximum size of the document in a put, in bytes. It becomes a head, so larger ones need an upload.
@@ -45,28 +45,24 @@ pub(super) fn page_cache(bytes: u64) -> PageCache {
 }
 
 /// The node, as one request's commands see it.
+#[derive(Clone)]
 pub(super) struct NodeHost {
     pub(super) keys: Keys,
     caller: Caller,
     bucket: OpenBucket,
     /// The subscribers of the channels that an earlier run has named.
-    counts: Option<Arc<HashMap<Bytes, u64>>>,
+    pub(super) counts: Option<Arc<HashMap<Bytes, u64>>>,
     /// The keys of the patterns that an earlier run has named.
     pub(super) listings: HashMap<Bytes, Arc<[Bytes]>>,
 }
 
 impl NodeHost {
-    pub(super) fn new(
-        keys: &Keys,
-        caller: &Caller,
-        bucket: &OpenBucket,
-        counts: Option<Arc<HashMap<Bytes, u64>>>,
-    ) -> Self {
+    pub(super) fn new(keys: &Keys, caller: &Caller, bucket: &OpenBucket) -> Self {
         Self {
             keys: keys.clone(),
             caller: caller.clone(),
             bucket: bucket.clone(),
-            counts,
+            counts: None,
             listings: HashMap::new(),
         }
     }
@@ -76,14 +72,14 @@ impl Host for NodeHost {
     fn authorize(&self, key: &[u8], writes: bool) -> Result<(), Error> {
         Ok(self
             .bucket
-            .authorize_key(&self.caller, access_of(writes), key)?)
+            .authorize_key(&self.caller, Access::of(writes), key)?)
     }
 
     fn subscribers(&self, channel: &Bytes) -> Result<Option<u64>, Error> {
         let bucket = self.bucket.name();
         super::channels::authorize(&self.caller, Access::Write, bucket, channel)?;
         // A channel whose name differs in each run would never be known.
-        let local = || self.keys.0.channels.count(bucket, channel, true);
+        let local = || self.keys.channels().count(bucket, channel, true);
         let count =
             |counts: &Arc<HashMap<_, _>>| counts.get(channel).copied().unwrap_or_else(local);
         Ok(self.counts.as_ref().map(count))
@@ -102,6 +98,30 @@ impl Host for NodeHost {
         // A copy, because a page that was read may share a large network buffer.
         let page = Bytes::copy_from_slice(page);
         self.keys.0.pages.insert(key, (hash, page));
+    }
+}
+
+/// Reads pages within one request's time and memory.
+struct PageReader<'a> {
+    host: &'a NodeHost,
+    request: Request<'a>,
+    deadline: Instant,
+    share: Option<Share>,
+    bytes: usize,
+}
+
+impl pages::Source for PageReader<'_> {
+    type Error = KeyError;
+
+    async fn fetch(&mut self, pages: Vec<Bytes>, draft: &mut Draft) -> Result<(), KeyError> {
+        let (keys, request) = (&self.host.keys, self.request.until(self.deadline));
+        let fetched = keys.get_each(request, &self.host.bucket, pages, |key, found| {
+            let page = found.live().map(Record::value_bytes);
+            self.bytes += page.as_ref().map_or(0, Bytes::len);
+            draft.put_page(&key, page);
+            keys.widen(&mut self.share, self.bytes)
+        });
+        fetched.await
     }
 }
 
@@ -128,6 +148,12 @@ pub(crate) fn shown(record: &Record) -> Cow<'_, Record> {
 }
 
 impl OpenBucket {
+    /// Checks the length of each key, and the caller's permission for it.
+    pub(crate) fn authorize_all(&self, caller: &Caller, keys: &KeySet) -> Result<(), KeyError> {
+        let mut keys = keys.keys.iter();
+        keys.try_for_each(|(key, it)| self.authorize_key(caller, Access::of(it.writes), key))
+    }
+
     pub(crate) fn require_collections(&self) -> Result<(), KeyError> {
         let required = self.view.config.require(Feature::Collections);
         required.map_err(|error| KeyError::Failed {
@@ -169,6 +195,12 @@ impl Keys {
         (cursor, limit): (Option<&Cursor>, usize),
     ) -> Result<Option<Record>, KeyError> {
         let deadline = Instant::now() + request.timeout;
+        let caller = &Caller::internal();
+        let host = &NodeHost::new(self, caller, bucket);
+        let context = Context {
+            host,
+            ..self.context(true)
+        };
         for _ in 0..RESTARTS_MAX {
             let head = match found.live() {
                 Some(head) if is_head(head) => head,
@@ -176,58 +208,27 @@ impl Keys {
                 _ => return Ok(None),
             };
             let read = |db: &mut Db<'_>| Document::read(db, key, cursor, limit);
-            match self
-                .read_pages(request.until(deadline), bucket, (key, head), read)
-                .await?
-            {
-                Some(None) => return Err(KeyError::OtherType),
-                Some(document) => return Ok(Some(with_document(head, document.as_ref()))),
-                None => {
+            let source = &mut PageReader {
+                host,
+                request: Request { caller, ..request },
+                deadline,
+                share: None,
+                bytes: 0,
+            };
+            match pages::read(source, context, (key, head.value_bytes()), read).await? {
+                Ok(None) => return Err(KeyError::OtherType),
+                Ok(document) => return Ok(Some(with_document(head, document.as_ref()))),
+                Err(Stop::Stale) => {
                     let from = ReadFrom::Replicas(None);
                     *found = self
                         .get(request.until(deadline), bucket, key.clone(), from)
                         .await?;
                 }
+                Err(_) => return Err(self.out_of_memory()),
             }
         }
         let maybe_applied = false;
         Err(self.error(ClientError::Contended { maybe_applied }, Access::Read))
-    }
-
-    /// Repeats `read` until it has all its pages, also in a snapshot. Returns `None` if one has changed.
-    async fn read_pages<T>(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        (key, head): (&Bytes, &Record),
-        read: impl Fn(&mut Db<'_>) -> T,
-    ) -> Result<Option<T>, KeyError> {
-        let (caller, deadline) = (&Caller::internal(), Instant::now() + request.timeout);
-        let host = NodeHost::new(self, caller, bucket, None);
-        let (mut draft, mut share, mut bytes) = (Draft::empty(0, 0), None, 0);
-        draft.put_head(key, head.value_bytes());
-        loop {
-            let context = Context {
-                host: &host,
-                ..self.context(true)
-            };
-            let result = Db::run(&mut draft, context, &read);
-            let missing: Vec<_> = draft.take_missing().pages.into_iter().collect();
-            match result {
-                Err(Stop::Stale) => return Ok(None),
-                Err(_) => return Err(self.out_of_memory()),
-                Ok((output, _)) if missing.is_empty() => return Ok(Some(output)),
-                Ok(_) => {}
-            }
-            let request = Request { caller, ..request }.until(deadline);
-            let fetched = self.get_each(request, bucket, missing, |key, found| {
-                let page = found.live().map(Record::value_bytes);
-                bytes += page.as_ref().map_or(0, Bytes::len);
-                draft.put_page(&key, page);
-                self.widen(&mut share, bytes)
-            });
-            fetched.await?;
-        }
     }
 
     /// Stores one part of an upload. `bytes` is its size.
@@ -241,9 +242,9 @@ impl Keys {
         bucket.authorize_key(request.caller, Access::Write, &part.key)?;
         bucket.require_linearizable("a collection")?;
         let mut keys = KeySet::default();
-        keys.add(&part.staging_key(), Access::Write, Need::Value);
+        keys.add_write(&part.staging_key(), Need::Value);
         if part.commit.is_some() {
-            keys.add(&part.key, Access::Write, Need::Metadata);
+            keys.add_write(&part.key, Need::Metadata);
         }
         (keys.is_extended, keys.bytes, keys.is_slow) = (true, bytes, bytes > PUT_BYTES_MAX);
         let caller = &Caller::internal();

@@ -21,6 +21,10 @@ pub(crate) enum Access {
 }
 
 impl Access {
+    pub(crate) fn of(writes: bool) -> Self {
+        if writes { Self::Write } else { Self::Read }
+    }
+
     pub(crate) fn role(self) -> Role {
         match self {
             Self::Read => Role::Read,

@@ -4,9 +4,8 @@
 //! A function first runs within limits so low that it can share a commit and a thread with others. If it exceeds them, it
 //! has no effect, and runs again as a *long* one: alone, on a thread of its own, and until `deadline_max`.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,11 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
-use torc_protocol::io::program::{Draft, DraftError, Evaluation, Need, Program, ProgramOutput};
+use torc_protocol::io::program::{Draft, DraftError, Evaluation, Need};
 use torc_protocol::record::Record;
 use torc_protocol::transaction::{InvalidTransaction, TxnOutcome};
 use torc_protocol::version::Digest;
-use torc_redis::{Blocked, Clock, Context, Db, Effects, Error, Limits, Stop};
+use torc_redis::program::{self, Executor, Runs};
+use torc_redis::{Blocked, Context, Db, Effects, Error, Limits, Stop};
 
 use super::collections::NodeHost;
 use super::compute::on_own_thread;
@@ -34,10 +34,6 @@ use crate::service::auth::Caller;
 const SHORT_DATA_BYTES: usize = 4 << 20;
 const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(10);
 const SHORT_SCRIPT_BYTES: usize = 4 << 20;
-/// It may run this often to find its keys.
-const SHORT_RUNS_MAX: usize = 32;
-/// Later runs use a [`Clock`]. Most functions need fewer, and are spared its extra run.
-const PLAIN_RUNS_MAX: usize = 8;
 /// The limits of a long function. Its memory is also limited by `limits.bodies`.
 const LONG_DATA_BYTES: usize = 256 << 20;
 const LONG_SCRIPT_TIME: Duration = Duration::from_secs(5);
@@ -46,9 +42,6 @@ const LONG_SCRIPT_BYTES: usize = 64 << 20;
 const LONG_MAX: usize = 4;
 /// An element shares its page with others, and a register must hold two versions of a page.
 const ELEMENT_BYTES_MAX: usize = 8 << 20;
-/// A reader holds its keys once their pages have changed under it this often.
-const STALE_RUNS_MAX: usize = 2;
-const ATTEMPTS_MAX: usize = 16;
 /// As many as a transaction may use.
 const LISTED_KEYS_MAX: usize = 10_000;
 
@@ -74,18 +67,27 @@ struct Attempt<F> {
     function: Arc<F>,
     host: NodeHost,
     template: Context<'static>,
-    is_long: bool,
     full: Option<QuotaExceeded>,
-    runs: AtomicUsize,
-    clock: Mutex<Clock>,
-    /// When its last run ended, if it is long and that run asked for more keys.
-    incomplete_at: Mutex<Option<Instant>>,
+    runs: Mutex<Runs>,
+    /// The number of its runs and the end of the last, if there were many and that one asked for more keys.
+    search: Mutex<Option<(usize, Instant)>>,
     /// The memory of what its runs have read and put.
     share: Mutex<Option<Share>>,
 }
 
-/// The result of one run. Its caller takes it once.
-type Run<T> = Result<Result<(T, Effects), Stop>, KeyError>;
+/// One request's function, across its attempts.
+struct Execution<'a, F> {
+    keys: &'a Keys,
+    request: Request<'a>,
+    bucket: &'a OpenBucket,
+    host: NodeHost,
+    function: Arc<F>,
+    is_writer: bool,
+    began: Instant,
+    seed: u64,
+}
+
+type Run<T> = program::Run<(T, Effects), KeyError>;
 
 impl Default for LongPrograms {
     fn default() -> Self {
@@ -94,6 +96,18 @@ impl Default for LongPrograms {
             scripts: Semaphore::new(LONG_MAX),
             others: Semaphore::new(LONG_MAX),
         }
+    }
+}
+
+impl LongPrograms {
+    /// Waits until a function may run. It may until the result is dropped.
+    async fn admit(&self, keys: &KeySet) -> impl Sized + use<'_> {
+        let (threads, name) = match &keys.script {
+            Some(script) => (&self.scripts, Some(script.clone().into())),
+            None => (&self.others, keys.keys.keys().next().cloned()),
+        };
+        let turn = self.turns.take(name.unwrap_or_default()).await;
+        (turn, threads.acquire().await)
     }
 }
 
@@ -109,25 +123,15 @@ impl<F> Attempt<F> {
     where
         F: Fn(&mut Db<'_>) -> Result<T, KeyError>,
     {
-        let earlier_runs = self.runs.fetch_add(1, Ordering::Relaxed);
-        if earlier_runs >= SHORT_RUNS_MAX && !self.is_long {
-            return Ok(Err(Stop::TooMuchData));
-        }
         let context = || Context {
             host: &self.host,
             random: rand::random(),
             ..self.template
         };
-        let result = if earlier_runs < PLAIN_RUNS_MAX {
-            Db::run(draft, context(), &*self.function)
-        } else {
-            let value_bytes_max = self.host.keys.settings().limits.value_bytes;
-            let mut clock = self.clock.lock();
-            clock.run(draft, value_bytes_max, context, &*self.function)
-        };
-        if self.is_long {
-            *self.incomplete_at.lock() = draft.is_incomplete().then(Instant::now);
-        }
+        let mut runs = self.runs.lock();
+        let result = runs.run(draft, context, &*self.function);
+        let many = runs.count_if_many().filter(|_| draft.is_incomplete());
+        *self.search.lock() = many.map(|count| (count, Instant::now()));
         let (output, effects) = match result {
             Ok((output, effects)) => (output?, effects),
             Err(stop) => return Ok(Err(stop)),
@@ -145,10 +149,10 @@ impl<F> Attempt<F> {
 
     /// Names the cause of a timeout if the replicas kept responding and the function kept asking for more keys.
     fn explain(&self, error: KeyError, is_late: bool) -> KeyError {
-        let runs = self.runs.load(Ordering::Relaxed);
-        let is_recent = |at: Instant| at.elapsed() < self.host.keys.settings().deadline;
-        let was_searching =
-            runs > SHORT_RUNS_MAX && self.incomplete_at.lock().is_some_and(is_recent);
+        let recent = self.host.keys.settings().deadline;
+        let Some((runs, _)) = self.search.lock().filter(|(_, at)| at.elapsed() < recent) else {
+            return error;
+        };
         match error {
             KeyError::Failed {
                 error:
@@ -158,7 +162,7 @@ impl<F> Attempt<F> {
                     }
                     | ClientError::Overloaded,
                 ..
-            } if is_late && was_searching => {
+            } if is_late => {
                 let reason = format!(
                     "the deadline passed after {runs} rounds of reading undeclared keys; declare a script's keys, or read fewer"
                 );
@@ -261,205 +265,29 @@ impl Keys {
         mut keys: KeySet,
         function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
     ) -> Result<(T, Option<Blocked>), KeyError> {
-        keys.authorize(request.caller, bucket)?;
+        bucket.authorize_all(request.caller, &keys)?;
         bucket.require_transactions()?;
         if keys.is_extended {
             bucket.require_collections()?;
         }
-        keys.adopt_script_keys(request.caller, bucket, &BTreeMap::new());
-        let (began, function, access) = (Instant::now(), Arc::new(function), keys.access());
-        let (mut is_long, mut stale_runs, mut counts) = (keys.is_slow, 0, None);
-        let (mut channels, mut listings) = (std::mem::take(&mut keys.channels), HashMap::new());
-        let seed = rand::random();
-        for attempts in 1.. {
-            if !channels.is_empty() {
-                let counted = Box::pin(self.count_subscribers(
-                    request.caller,
-                    bucket.name(),
-                    &channels,
-                    true,
-                ))
-                .await?;
-                counts = Some(Arc::new(
-                    channels.drain(..).zip(counted).collect::<HashMap<_, _>>(),
-                ));
-            }
-            let mut host = NodeHost::new(self, request.caller, bucket, counts.clone());
-            host.listings.clone_from(&listings);
-            let attempt = Arc::new(Attempt {
-                function: Arc::clone(&function),
-                host,
-                template: Context {
-                    protocol: keys.protocol,
-                    database: keys.database,
-                    seed,
-                    may_write: keys.declares_write() && access == Access::Write,
-                    ..self.context(is_long)
-                },
-                is_long,
-                full: (access == Access::Write)
-                    .then(|| self.exceeded_quota(bucket))
-                    .flatten(),
-                runs: AtomicUsize::new(0),
-                clock: Mutex::default(),
-                incomplete_at: Mutex::default(),
-                share: Mutex::default(),
-            });
-            let limits = attempt.template.limits;
-            let mut request = request;
-            if is_long {
-                request.timeout = request.timeout.max(self.settings().deadline_max);
-            }
-            let late = request.timeout / 2;
-            let request = request.until(began + request.timeout);
-            let run = self
-                .submit_attempt(request, bucket, &mut keys, Arc::clone(&attempt))
-                .await;
-            match run.map_err(move |error| attempt.explain(error, began.elapsed() > late))? {
-                Ok((output, effects)) => {
-                    if !effects.published.is_empty() {
-                        Box::pin(self.broadcast_messages(bucket.name(), effects.published)).await;
-                    }
-                    return Ok((output, effects.blocked));
-                }
-                Err(stop) if attempts >= ATTEMPTS_MAX => return Err(refusal(stop, limits)),
-                Err(Stop::TooMuchData | Stop::ScriptTime | Stop::ScriptMemory) if !is_long => {
-                    is_long = true;
-                }
-                Err(Stop::Incomplete) => {}
-                Err(Stop::NeedsWrite(key)) => keys.add(&key, Access::Write, Need::Value),
-                Err(Stop::NeedsSubscribers(unknown)) => channels = unknown,
-                Err(Stop::NeedsListing(pattern)) => {
-                    let listed = Box::pin(self.list_matching(request, bucket, &pattern)).await?;
-                    listings.insert(pattern, listed.into());
-                    // Listing has used some of the time.
-                    is_long = true;
-                }
-                Err(Stop::Stale) => {
-                    stale_runs += 1;
-                    for key_use in keys.keys.values_mut() {
-                        key_use.writes |= stale_runs >= STALE_RUNS_MAX;
-                    }
-                }
-                Err(stop) => return Err(refusal(stop, limits)),
-            }
-        }
-        Err(KeyError::Internal)
-    }
-
-    /// Lists the keys for a script, which must be able to read them all.
-    async fn list_matching(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        pattern: &[u8],
-    ) -> Result<Vec<Bytes>, KeyError> {
-        let (glob, mut found) = (torc_redis::args::glob(pattern)?, Vec::new());
-        let mut walk = self.walk(request, bucket, &glob.prefix())?;
-        while let Some(mut keys) = walk.next().await.map_err(Error::from)? {
-            let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
-            let filter = || keys.retain(|key| glob.matches(key));
-            self.compute(work, self.settings().deadline, filter).await?;
-            // Copies, because a key may share the buffer of its page.
-            found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
-            if found.len() > LISTED_KEYS_MAX {
-                let message = format!(
-                    "nothing was written: a script may list {LISTED_KEYS_MAX} keys; use SCAN outside it"
-                );
-                return Err(Error::new(413, "ERR", message).into());
-            }
-        }
-        Ok(found)
-    }
-
-    async fn submit_attempt<T: Send + 'static, F>(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        keys: &mut KeySet,
-        attempt: Arc<Attempt<F>>,
-    ) -> Run<T>
-    where
-        F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
-    {
-        let (long, deadline) = (&self.0.long_programs, Instant::now() + request.timeout);
-        let admit = async {
-            let script = keys.script.clone().map(Bytes::from);
-            let threads = if script.is_some() {
-                &long.scripts
-            } else {
-                &long.others
-            };
-            let name = script.or_else(|| keys.keys.keys().next().cloned());
-            (
-                long.turns.take(name.unwrap_or_default()).await,
-                threads.acquire().await,
-            )
+        let mut execution = Execution {
+            keys: self,
+            request,
+            bucket,
+            host: NodeHost::new(self, request.caller, bucket),
+            function: Arc::new(function),
+            is_writer: keys.may_write(),
+            began: Instant::now(),
+            seed: rand::random(),
         };
-        let _admitted = if attempt.is_long {
-            let admitted = Box::pin(timeout(request.timeout / 2, admit)).await;
-            Some(admitted.map_err(|_| self.busy("computations"))?)
-        } else {
-            drop(admit);
-            None
-        };
-        let value_bytes_max = self.settings().limits.value_bytes;
-        if keys.keys.is_empty() {
-            // The core needs a key, so a script without any runs here until it names one.
-            let mut draft = Draft::empty(self.now_ms(), value_bytes_max);
-            let mut run = || attempt.run(&mut draft);
-            let result = if attempt.is_long {
-                on_own_thread(run)
-            } else {
-                run()
-            };
-            if !draft.is_incomplete() {
-                return result;
-            }
-            keys.adopt_script_keys(request.caller, bucket, &draft.take_missing().keys);
-            return Ok(Err(Stop::Incomplete));
+        keys.adopt_script_keys(&execution.host, &BTreeMap::new());
+        let result = program::execute(&mut execution, &mut keys).await?;
+        let (output, effects) =
+            result.map_err(|stop| refusal(stop, self.context(keys.is_slow).limits))?;
+        if !effects.published.is_empty() {
+            Box::pin(self.channels().publish(bucket.name(), effects.published)).await;
         }
-        let mut uses = keys.keys.clone();
-        for key_use in uses.values_mut().filter(|_| attempt.full.is_some()) {
-            key_use.need = key_use.need.max(Need::Metadata);
-        }
-        let values = uses.values().filter(|it| it.need == Need::Value).count();
-        let _read = self.reserve_for_values(values.saturating_sub(1))?;
-        let program = Program {
-            keys: uses,
-            steps: keys.steps,
-            bytes: keys.bytes,
-            value_bytes_max,
-            is_long: attempt.is_long,
-            function: Box::new(move |draft: &mut Draft| {
-                let run = attempt.run(draft);
-                let is_ok = matches!(run, Ok(Ok(_)));
-                let output = ProgramOutput::new(Mutex::new(Some(run)));
-                if is_ok { Ok(output) } else { Err(output) }
-            }),
-        };
-        let (op, access) = (ClientOp::Execute(Arc::new(program)), keys.access());
-        match self
-            .run_atomic(request.until(deadline), bucket.id(), op)
-            .await?
-        {
-            ClientReply::Executed(output) => {
-                let run = output.get::<Mutex<Option<Run<T>>>>();
-                run.and_then(|run| run.lock().take())
-                    .ok_or(KeyError::Internal)?
-            }
-            ClientReply::Transacted(TxnOutcome::Failed { failure, replayed }) => {
-                Err(KeyError::TransactionFailed { failure, replayed })
-            }
-            ClientReply::Failed(ClientError::InvalidTransaction(error)) => {
-                Err(KeyError::InvalidTransaction(error))
-            }
-            ClientReply::Failed(error @ ClientError::Contended { .. }) => {
-                self.runtime().metrics().on_shed_count("contended", 1);
-                Err(self.error(error, access))
-            }
-            other => Err(self.failure(&other, access)),
-        }
+        Ok((output, effects.blocked))
     }
 
     /// Returns the function with which shards run programs that may take long.
@@ -478,5 +306,139 @@ impl Keys {
                 evaluation
             })
         })
+    }
+}
+
+impl<T: Send + 'static, F> Executor for Execution<'_, F>
+where
+    F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+{
+    type Output = (T, Effects);
+    type Error = KeyError;
+
+    async fn attempt(&mut self, keys: &mut KeySet, may_write: bool) -> Run<T> {
+        let (node, settings) = (self.keys, self.keys.settings());
+        if keys.is_slow {
+            self.request.timeout = self.request.timeout.max(settings.deadline_max);
+        }
+        let full = self.is_writer.then(|| node.exceeded_quota(self.bucket));
+        let attempt = Arc::new(Attempt {
+            function: Arc::clone(&self.function),
+            host: self.host.clone(),
+            template: Context {
+                protocol: keys.protocol,
+                database: keys.database,
+                seed: self.seed,
+                may_write,
+                ..node.context(keys.is_slow)
+            },
+            full: full.flatten(),
+            runs: Runs::new(keys, settings.limits.value_bytes).into(),
+            search: Mutex::default(),
+            share: Mutex::default(),
+        });
+        let run = self.submit(keys, Arc::clone(&attempt)).await;
+        run.map_err(|error| attempt.explain(error, self.began.elapsed() > self.request.timeout / 2))
+    }
+
+    async fn count_subscribers(&mut self, channels: Vec<Bytes>) -> Result<(), KeyError> {
+        let (all, caller) = (self.keys.channels(), self.request.caller);
+        let counts =
+            Box::pin(all.count_subscribers(caller, self.bucket.name(), &channels, true)).await?;
+        self.host.counts = Some(Arc::new(channels.into_iter().zip(counts).collect()));
+        Ok(())
+    }
+
+    /// A script must be able to read all the keys that it lists.
+    async fn list_keys(&mut self, pattern: Bytes) -> Result<(), KeyError> {
+        let (node, request) = (self.keys, self.remaining());
+        let (glob, mut found) = (torc_redis::args::glob(&pattern)?, Vec::new());
+        let mut walk = node.walk(request, self.bucket, &glob.prefix())?;
+        while let Some(mut keys) = Box::pin(walk.next()).await.map_err(Error::from)? {
+            let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
+            let filter = || keys.retain(|key| glob.matches(key));
+            node.compute(work, node.settings().deadline, filter).await?;
+            // Copies, because a key may share the buffer of its page.
+            found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
+            if found.len() > LISTED_KEYS_MAX {
+                let message = format!(
+                    "nothing was written: a script may list {LISTED_KEYS_MAX} keys; use SCAN outside it"
+                );
+                return Err(Error::new(413, "ERR", message).into());
+            }
+        }
+        self.host.listings.insert(pattern, found.into());
+        Ok(())
+    }
+}
+
+impl<'a, F> Execution<'a, F> {
+    fn remaining(&self) -> Request<'a> {
+        self.request.until(self.began + self.request.timeout)
+    }
+
+    async fn submit<T: Send + 'static>(&self, keys: &mut KeySet, attempt: Arc<Attempt<F>>) -> Run<T>
+    where
+        F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+    {
+        let node = self.keys;
+        let _admitted = if keys.is_slow {
+            let admit = node.0.long_programs.admit(keys);
+            let admitted = Box::pin(timeout(self.remaining().timeout / 2, admit)).await;
+            Some(admitted.map_err(|_| node.busy("computations"))?)
+        } else {
+            None
+        };
+        let value_bytes_max = node.settings().limits.value_bytes;
+        if keys.keys.is_empty() {
+            // The core needs a key, so a script without any runs here until it names one.
+            let mut draft = Draft::empty(node.now_ms(), value_bytes_max);
+            let mut run = || attempt.run(&mut draft);
+            let result = if keys.is_slow {
+                on_own_thread(run)
+            } else {
+                run()
+            };
+            if !draft.is_incomplete() {
+                return result;
+            }
+            keys.adopt_script_keys(&self.host, &draft.take_missing().keys);
+            return Ok(Err(Stop::Incomplete));
+        }
+
+        let is_full = attempt.full.is_some();
+        let mut program = program::program(keys, value_bytes_max, move |it| attempt.run(it));
+        for key_use in program.keys.values_mut().filter(|_| is_full) {
+            key_use.need = key_use.need.max(Need::Metadata);
+        }
+        let values = program
+            .keys
+            .values()
+            .filter(|it| it.need == Need::Value)
+            .count();
+        let _read = node.reserve_for_values(values.saturating_sub(1))?;
+        let (op, access) = (
+            ClientOp::Execute(program.into()),
+            Access::of(keys.may_write()),
+        );
+        match node
+            .run_atomic(self.remaining(), self.bucket.id(), op)
+            .await?
+        {
+            ClientReply::Executed(output) => {
+                program::take_run(&output).ok_or(KeyError::Internal)?
+            }
+            ClientReply::Transacted(TxnOutcome::Failed { failure, replayed }) => {
+                Err(KeyError::TransactionFailed { failure, replayed })
+            }
+            ClientReply::Failed(ClientError::InvalidTransaction(error)) => {
+                Err(KeyError::InvalidTransaction(error))
+            }
+            ClientReply::Failed(error @ ClientError::Contended { .. }) => {
+                node.runtime().metrics().on_shed_count("contended", 1);
+                Err(node.error(error, access))
+            }
+            other => Err(node.failure(&other, access)),
+        }
     }
 }

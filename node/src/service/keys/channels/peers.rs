@@ -20,7 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 use torc_ring::NodeId;
 
-use crate::service::keys::Keys;
+use super::Channels;
 use crate::transport::{Activity, Query, QueryError, Transport};
 
 /// The first byte of a batch. Other queries are JSON.
@@ -246,31 +246,31 @@ impl Peers {
     }
 }
 
-impl Keys {
+impl Channels {
     fn answer(&self, item: &Item) -> Answer {
-        let (channels, mut answer) = (&self.0.channels, Answer::default());
+        let mut answer = Answer::default();
         match item {
             Item::Publish {
                 bucket,
                 channel,
                 payload,
-            } => answer.count = channels.deliver(bucket, &channel.0, &payload.0),
+            } => answer.count = self.deliver(bucket, &channel.0, &payload.0),
             Item::Count {
                 bucket,
                 channel,
                 has_patterns,
-            } => answer.count = channels.count(bucket, &channel.0, *has_patterns),
+            } => answer.count = self.count(bucket, &channel.0, *has_patterns),
             Item::Names {
                 are_patterns,
                 filter,
             } => {
                 let filter = torc_redis::args::glob(&filter.0).ok();
-                match filter.and_then(|filter| channels.names(*are_patterns, &filter)) {
+                match filter.and_then(|filter| self.names(*are_patterns, &filter)) {
                     Some(names) => answer.names.extend(names.into_iter().map(Blob)),
                     None => answer.count = 1,
                 }
             }
-            Item::FlushScripts => self.0.scripts.clear(),
+            Item::FlushScripts => self.scripts.clear(),
         }
         answer
     }
@@ -279,10 +279,10 @@ impl Keys {
     pub(super) async fn broadcast(&self, items: Vec<Item>) -> Vec<Answer> {
         let items: Vec<_> = items.into_iter().map(Arc::new).collect();
         let mut answers: Vec<_> = items.iter().map(|item| self.answer(item)).collect();
-        let Some(transport) = self.runtime().parts().map(|it| &it.transport) else {
+        let Some(transport) = self.runtime.parts().map(|it| &it.transport) else {
             return answers;
         };
-        let deadline = Instant::now() + WAIT + self.runtime().wan_round_trip();
+        let deadline = Instant::now() + WAIT + self.runtime.wan_round_trip();
         for awaited in self.enqueue_items(transport, &items) {
             let collect = async {
                 for (at, reply) in awaited.answers {
@@ -304,7 +304,7 @@ impl Keys {
 
     /// Queues items for the other members, and returns the answers to wait for.
     fn enqueue_items(&self, transport: &Transport, items: &[Arc<Item>]) -> Vec<Awaited> {
-        let (runtime, peers, mut awaited) = (self.runtime(), &self.0.channels.peers, Vec::new());
+        let (runtime, peers, mut awaited) = (&self.runtime, &self.peers, Vec::new());
         let Some(view) = runtime.view() else {
             return awaited;
         };
@@ -344,7 +344,7 @@ impl Keys {
 
     /// Answers the members' batches, and passes other queries on. Runs until it is aborted.
     pub(crate) async fn serve_queries(
-        self,
+        self: Arc<Self>,
         mut queries: mpsc::Receiver<Query>,
         others: mpsc::Sender<Query>,
     ) {
@@ -358,8 +358,8 @@ impl Keys {
     }
 
     fn on_batch(&self, text: &[u8]) -> Option<Bytes> {
-        let (batch, view): (Batch, _) = (serde_json::from_slice(text).ok()?, self.view().ok()?);
-        let mut received = self.0.channels.peers.received.lock();
+        let (batch, view): (Batch, _) = (serde_json::from_slice(text).ok()?, self.runtime.view()?);
+        let mut received = self.peers.received.lock();
         received.retain(|id, _| view.config.member(*id).is_some());
         if received
             .get(&batch.from)

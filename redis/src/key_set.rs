@@ -5,35 +5,36 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_protocol::io::program::{KeyUse, Need};
 use torc_protocol::transaction::TXN_KEYS_MAX;
-use torc_redis::{Op, Protocol};
 
-use super::{Access, KeyError, OpenBucket};
-use crate::service::auth::Caller;
+use crate::{Host, Op, Protocol};
 
 /// A command on a collection counts as this many steps, and a script as twice as many.
 const CALL_STEPS: usize = 4;
 
 /// The keys of an operation, and how it uses each.
 #[derive(Debug, Default)]
-pub(crate) struct KeySet {
+pub struct KeySet {
     /// It stops growing once it exceeds the limit of a transaction.
-    pub(super) keys: BTreeMap<Bytes, KeyUse>,
+    pub keys: BTreeMap<Bytes, KeyUse>,
     /// The `KEYS` of scripts. A script need not use them, so they need not be valid or allowed.
     script_keys: BTreeMap<Bytes, KeyUse>,
     /// An estimate of its work.
-    pub(super) steps: usize,
+    pub(crate) steps: usize,
     /// The size of the operation's values, in bytes.
-    pub(super) bytes: usize,
+    pub bytes: usize,
     /// The name of one of its scripts, preferably a slow one.
-    pub(super) script: Option<String>,
-    pub(super) is_slow: bool,
-    pub(super) has_writing_script: bool,
+    pub script: Option<String>,
+    /// Whether it runs alone, with the limits of a long program.
+    pub is_slow: bool,
+    has_writing_script: bool,
     /// The channels to which it is known to publish.
-    pub(super) channels: Vec<Bytes>,
-    /// Whether it needs [`torc_ring::Feature::Collections`].
-    pub(super) is_extended: bool,
-    pub(crate) protocol: Protocol,
-    pub(crate) database: usize,
+    pub(crate) channels: Vec<Bytes>,
+    /// Whether it needs a cluster version that has collections.
+    pub is_extended: bool,
+    /// The protocol for which replies are shaped.
+    pub protocol: Protocol,
+    /// The number of the selected database.
+    pub database: usize,
 }
 
 fn merge(keys: &mut BTreeMap<Bytes, KeyUse>, key: &Bytes, key_use: KeyUse) {
@@ -42,18 +43,24 @@ fn merge(keys: &mut BTreeMap<Bytes, KeyUse>, key: &Bytes, key_use: KeyUse) {
     }
 }
 
-pub(super) fn access_of(writes: bool) -> Access {
-    if writes { Access::Write } else { Access::Read }
-}
-
 impl KeySet {
-    pub(crate) fn add(&mut self, key: &Bytes, access: Access, need: Need) {
-        let writes = access == Access::Write;
+    /// Declares a key that is only read.
+    pub fn add_read(&mut self, key: &Bytes, need: Need) {
+        self.add(key, need, false);
+    }
+
+    /// Declares a key that may be written.
+    pub fn add_write(&mut self, key: &Bytes, need: Need) {
+        self.add(key, need, true);
+    }
+
+    fn add(&mut self, key: &Bytes, need: Need, writes: bool) {
         self.steps += 1;
         merge(&mut self.keys, key, KeyUse { need, writes });
     }
 
-    pub(crate) fn add_op(&mut self, op: &Op) {
+    /// Declares the keys of a command.
+    pub fn add_op(&mut self, op: &Op) {
         match op {
             Op::Eval(eval) => {
                 if self.script.is_none() || eval.script.is_slow() {
@@ -84,42 +91,29 @@ impl KeySet {
         self.bytes += op.value_bytes();
     }
 
-    pub(crate) fn access(&self) -> Access {
-        access_of(self.has_writing_script || self.declares_write())
+    /// Returns whether the operation may write.
+    pub fn may_write(&self) -> bool {
+        self.has_writing_script || self.declares_write()
     }
 
-    pub(super) fn declares_write(&self) -> bool {
+    pub(crate) fn declares_write(&self) -> bool {
         self.keys.values().any(|it| it.writes)
     }
 
     /// Returns the number of distinct keys.
-    pub(crate) fn len(&self) -> usize {
+    pub fn count(&self) -> usize {
         self.keys.len() + self.script_keys.len()
     }
 
-    /// Checks the length of each key, and the caller's permission for it.
-    pub(crate) fn authorize(&self, caller: &Caller, bucket: &OpenBucket) -> Result<(), KeyError> {
-        let mut keys = self.keys.iter();
-        keys.try_for_each(|(key, it)| bucket.authorize_key(caller, access_of(it.writes), key))
-    }
-
     /// Declares the keys of scripts, and those that they have `found`, as far as the caller may use them.
-    pub(super) fn adopt_script_keys(
-        &mut self,
-        caller: &Caller,
-        bucket: &OpenBucket,
-        found: &BTreeMap<Bytes, KeyUse>,
-    ) {
+    pub fn adopt_script_keys(&mut self, host: &dyn Host, found: &BTreeMap<Bytes, KeyUse>) {
         for key in std::mem::take(&mut self.script_keys)
             .keys()
             .chain(found.keys())
         {
-            let allows = |access| bucket.authorize_key(caller, access, key).is_ok();
-            if allows(Access::Read) {
-                let (need, writes) = (
-                    Need::Value,
-                    self.has_writing_script && allows(Access::Write),
-                );
+            let allows = |writes| host.authorize(key, writes).is_ok();
+            if allows(false) {
+                let (need, writes) = (Need::Value, self.has_writing_script && allows(true));
                 merge(&mut self.keys, key, KeyUse { need, writes });
             }
         }

@@ -93,7 +93,7 @@ mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's 
 reference: deps ## regenerate docs/reference from the code
 	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli manual::reference
 
-lint: deps $(PARTS) ## check formatting, file sizes, core purity, scripts, licences and advisories, clippy, docs
+lint: deps $(PARTS) ## check formatting, function sizes, core purity, scripts, licences and advisories, clippy, docs
 
 # The parts of lint in this order, also under `make -j`: what is quick to fail comes first.
 .NOTPARALLEL:

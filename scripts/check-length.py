@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Fails when a Rust file or function of this repository has grown past what a reader can hold.
+"""Reports the size of the production code and its longest files, and fails when a Rust function is too long.
 
-Limits (lines, tests not counted): a file 700, a function 120. From 500 and 70 on, which CONTRIBUTING.md
-asks for, a file or function is named when VERBOSE=1 is set, and nothing more. A function that is long for a
-reason says so in a comment right above it: `// size: one match, each arm a leaf`.
+A function may have 120 lines, unless a comment right above it gives a reason: `// size: one match, each arm a leaf`.
+Files have no limit, because one would split files instead of types. Those over 700 lines are listed, and with
+VERBOSE=1 also those over 500 and functions over 70.
 
 Only counted: `src/`. Not counted there: blocks under `#[cfg(test)]`, files named tests.rs, folders named tests.
 """
@@ -13,7 +13,7 @@ import re
 import subprocess
 import sys
 
-FILE_MAX, FILE_AIM = 700, 500
+FILE_LISTED, FILE_AIM = 700, 500
 FUNCTION_MAX, FUNCTION_AIM = 120, 70
 
 # A string, raw string, char or comment: blanked out, so that braces in it are not counted.
@@ -77,7 +77,7 @@ def excused(lines: list[str], index: int) -> bool:
     return False
 
 
-def check(path: str) -> tuple[list[str], list[str]]:
+def check(path: str) -> tuple[int, list[str], list[str]]:
     with open(path, encoding="utf-8") as file:
         source = file.read()
     lines = source.splitlines()
@@ -85,9 +85,6 @@ def check(path: str) -> tuple[list[str], list[str]]:
     tests = test_lines(code)
     without_tests = len(lines) - len(tests)
     faults, notes = [], []
-    if without_tests > FILE_AIM:
-        message = f"{path}: {without_tests} lines without tests"
-        (faults if without_tests > FILE_MAX else notes).append(f"{message} (limit {FILE_MAX}, aim {FILE_AIM})")
     for match in FUNCTION.finditer(code):
         first = code.count("\n", 0, match.start())
         end = block_end(code, match.end() - 1)
@@ -97,7 +94,7 @@ def check(path: str) -> tuple[list[str], list[str]]:
         if length > FUNCTION_AIM and not excused(lines, first):
             message = f"{path}:{first + 1}: fn {match.group(1)} has {length} lines"
             (faults if length > FUNCTION_MAX else notes).append(f"{message} (limit {FUNCTION_MAX}, aim {FUNCTION_AIM})")
-    return faults, notes
+    return without_tests, faults, notes
 
 
 def main() -> int:
@@ -112,11 +109,13 @@ def main() -> int:
         for path in sorted(set(listing))
         if re.search(r"(^|/)src/", path) and not re.search(r"/tests(/|\.rs$)", path) and os.path.exists(path)
     ]
-    faults, notes = [], []
+    sizes, faults, notes = {}, [], []
     for path in paths:
-        new_faults, new_notes = check(path)
+        sizes[path], new_faults, new_notes = check(path)
         faults += new_faults
         notes += new_notes
+        if sizes[path] > (FILE_AIM if os.environ.get("VERBOSE") else FILE_LISTED):
+            print(f"length: note: {path}: {sizes[path]} lines without tests")
     for note in notes if os.environ.get("VERBOSE") else []:
         print(f"length: note: {note}")
     for fault in faults:
@@ -124,7 +123,8 @@ def main() -> int:
     if faults:
         print("length: split by purpose; or, above a function, say why: `// size: REASON`", file=sys.stderr)
         return 1
-    print(f"length: {len(paths)} files within their limits, {len(notes)} above the aim (VERBOSE=1 names them)")
+    production = [size for path, size in sizes.items() if not path.startswith("tests/")]
+    print(f"length: {sum(production):,} production lines in {len(production)} files")
     return 0
 
 

@@ -170,6 +170,8 @@ pub fn is_garbage(draft: &mut Draft, key: &Bytes) -> Option<bool> {
         draft.get(key).cloned()
     };
     let anchor = read(&anchor_key(generation), Need::Value);
+    // If only its metadata was read, its value is empty until the next run.
+    let anchor = anchor.filter(|anchor| !anchor.value.is_empty());
     let head = anchor.and_then(|anchor| read(&anchor.value, Need::Value));
     read(key, Need::Metadata)?;
     let Some(head) = head.filter(Entry::is_head) else {

@@ -23,6 +23,7 @@ use crate::world::{BUCKET, Ev, Place, Slot, World, bucket_of, number_in, number_
 
 mod answers;
 mod bank;
+mod collections;
 mod consumers;
 mod iterations;
 mod local;
@@ -78,6 +79,8 @@ pub(crate) struct Clients {
     pub(crate) is_rehearsing: bool,
     /// By key and version: when each value with a time to live expires, and 0 for each tombstone.
     collectable: BTreeMap<(u64, Version), u64>,
+    /// When a request last went to a node whose cluster version replays transactions without their results.
+    pub(crate) without_results_at: Option<u64>,
     frozen: Option<read_only::Frozen>,
     registers: registers::Registers,
     siblings: siblings::Siblings,
@@ -86,6 +89,7 @@ pub(crate) struct Clients {
     iterations: iterations::Iterations,
     multi_steps: multi_step::MultiSteps,
     transactions: transactions::Transactions,
+    collections: collections::Collections,
     consumers: Vec<consumers::Consumer>,
 }
 
@@ -140,6 +144,8 @@ enum OpKind {
     Bank(bank::BankRequest),
     Snapshot(snapshots::SnapshotRequest),
     Consume(consumers::ConsumerRequest),
+    /// A request of a procedure on collections, for the shard of this partition.
+    Collection(u16),
 }
 
 /// A write and the options that its client chose.
@@ -243,6 +249,10 @@ impl World {
             return;
         }
         self.clients.issued += 1;
+        self.upgrade_turn(node);
+        if self.plan.has_collections() {
+            return self.collection_turn(client, node);
+        }
         if self.read_only_turn(client, node) || self.snapshot_turn(client, node) {
             return;
         }
@@ -472,6 +482,7 @@ impl World {
             | OpKind::Snapshot(_)
             | OpKind::Transaction(_)
             | OpKind::Bank(_) => (id.0 as u16, BUCKET, Vec::new()),
+            OpKind::Collection(partition) => (*partition, BUCKET, Vec::new()),
             OpKind::Consume(_) => {
                 let known = self.clients.floors.range(..self.plan.keys);
                 let floors = known.map(|(key, floor)| (*key, Arc::clone(floor)));
@@ -591,6 +602,9 @@ impl World {
             }
             (OpKind::Read { key, r }, ClientReply::Found { record, .. }) if self.has_siblings() => {
                 self.on_siblings_found(at, &op, *key, *r, record.as_ref());
+            }
+            (OpKind::Collection(_), _) => {
+                return self.resume_collection(op.client, at.node, Some(reply.clone()));
             }
             (OpKind::Consume(asked), _) => self.on_consumed(at, &op, asked, reply),
             (OpKind::Snapshot(request), _) => {

@@ -52,6 +52,7 @@ impl World {
         self.wait_until_formed();
         self.check_settled();
         self.check_buckets();
+        self.finish_upgrade();
         self.change_config();
         if self.plan.toggles_read_only() || self.plan.regions.is_some() {
             self.end_read_only(FORM_MAX);
@@ -101,6 +102,7 @@ impl World {
                 }
             }
         }
+        self.check_collections();
         self.rehearse_regions();
         self.pass(5 * SECOND);
         if self.has_siblings() {
@@ -125,7 +127,7 @@ impl World {
     pub(crate) fn check_settled(&mut self) {
         let end = self.now + SETTLE_MAX;
         while self.should_continue()
-            && self.plan.has_transactions()
+            && (self.plan.has_transactions() || self.plan.has_collections())
             && let Some(what) = self.unsettled()
         {
             if self.now > end {

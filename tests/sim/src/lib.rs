@@ -27,6 +27,7 @@ mod rehearsal;
 pub mod rng;
 pub mod swarm;
 mod tally;
+mod upgrade;
 mod world;
 
 pub use plan::Plan;

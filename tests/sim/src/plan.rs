@@ -13,6 +13,7 @@ use crate::rng::Rng;
 
 mod absence;
 mod changes;
+mod collections;
 mod read_only;
 mod regions;
 mod registers;
@@ -21,10 +22,12 @@ mod siblings;
 mod snapshots;
 mod themes;
 mod transactions;
+mod upgrades;
 
 pub use self::absence::LARGE_SEEDS;
 pub use self::changes::CHANGES_SEEDS;
 pub(crate) use self::changes::LARGE_LOG;
+pub use self::collections::COLLECTION_SEEDS;
 pub use self::read_only::READ_ONLY_SEEDS;
 pub(crate) use self::regions::PerRegion;
 pub use self::regions::{REGION_SEEDS, REGIONS, Region, Regions};
@@ -33,6 +36,7 @@ pub use self::scans::{MULTI_STEP_SEEDS, SCAN_SEEDS};
 pub use self::siblings::SIBLINGS_SEEDS;
 pub use self::snapshots::SNAPSHOT_SEEDS;
 pub use self::transactions::TRANSACTION_SEEDS;
+pub use self::upgrades::{RELEASED_VERSIONS, UPGRADE_SEEDS, Upgrade};
 
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.
 pub const CLOCK_SEEDS: std::ops::Range<u64> = 3_000_000_000_000..4_000_000_000_000;
@@ -114,6 +118,8 @@ pub struct Plan {
     pub skip: BTreeSet<u64>,
     /// The regions, if there are several.
     pub regions: Option<Regions>,
+    /// The upgrade, if the world has one.
+    pub upgrade: Option<Upgrade>,
     /// Set during a run, once a majority of the members is destroyed.
     pub majority_lost: bool,
 }
@@ -305,6 +311,11 @@ impl Plan {
     }
 
     fn draw_world(seed: u64, ops: u64, floors: bool) -> Self {
+        if UPGRADE_SEEDS.contains(&seed) {
+            let mut plan = Self::draw_world(seed - UPGRADE_SEEDS.start, ops, floors);
+            plan.draw_upgrade();
+            return plan;
+        }
         let mut plan = Self::draw_family(seed, ops, floors);
         if plan.is_large() {
             plan.draw_large();
@@ -351,6 +362,9 @@ impl Plan {
         }
         if READ_ONLY_SEEDS.contains(&seed) {
             plan.draw_read_only();
+        }
+        if plan.has_collections() {
+            plan.draw_collections();
         }
         if plan.archives_receipts() {
             plan.draw_receipts();
@@ -446,6 +460,7 @@ impl Plan {
             run: 0,
             skip: BTreeSet::new(),
             regions: None,
+            upgrade: None,
             majority_lost: false,
         };
         if gentle {

@@ -523,6 +523,12 @@ impl World {
         known.unwrap_or_else(|| record_key(self.token_seed, number))
     }
 
+    /// Returns the key with these bytes in the permanent bucket.
+    pub(crate) fn key_of_bytes(&self, key: Bytes) -> RecordKey {
+        let (bucket, token) = (BUCKET, Token::of(self.token_seed, BUCKET, &key));
+        RecordKey { bucket, token, key }
+    }
+
     /// Returns the partition of a key.
     pub(crate) fn partition_of(&self, number: u64) -> u16 {
         let known = self.keys.get(number as usize).map(|key| key.token);
@@ -588,5 +594,7 @@ pub(crate) fn bucket_of(number: u64) -> BucketId {
 }
 
 pub(crate) fn number_of_bytes(key: &[u8]) -> u64 {
-    key.try_into().map_or(u64::MAX, u64::from_be_bytes)
+    // The keys of collections and their pages are no numbers. Theirs lie above those of all other keys in the bucket.
+    let hashed = |_| Token::of(0, BUCKET, key).0 >> 32 | 1 << 31;
+    key.try_into().map_or_else(hashed, u64::from_be_bytes)
 }

@@ -1,10 +1,11 @@
-//! I8: a current replica commits each record together with its change feed entry.
+//! I8: a current replica commits each record together with its change feed entry. The pages of collections have none.
 
 use bytes::Bytes;
 use torc_protocol::changes::{Change, Lane};
 use torc_protocol::register::is_promise;
 use torc_protocol::shard_io::View;
 use torc_protocol::store::{StateKey, Write};
+use torc_protocol::types::hidden::is_hidden;
 use torc_ring::NodeId;
 
 use super::{Invariant, Violation};
@@ -37,7 +38,7 @@ pub fn batch(view: &View, node: NodeId, writes: &[Write]) -> Result<(), Violatio
         let rank = owners.iter().position(|&owner| owner == node)?;
         let digest = record
             .client_digest()
-            .filter(|_| !is_promise(key, record))?;
+            .filter(|_| !is_promise(key, record) && !is_hidden(&key.key))?;
         Some((rank == 0, Some((key.clone(), digest))))
     });
     let found = writes.iter().filter_map(entry).map(|(lane, bytes)| {

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use torc_ring::{BucketId, Config, ConflictMode, Member, NodeId, Quorum, Replicas};
+use torc_ring::{BucketId, Config, ConflictMode, Feature, Member, NodeId, Quorum, Replicas};
 
 /// The reason why a consumer may have missed a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,7 +35,19 @@ impl History<'_> {
     /// Returns the cause, if there is one.
     #[must_use]
     pub fn cause(&self) -> Option<Cause> {
-        let scopes = self.scopes();
+        let mut scopes = self.scopes();
+        if !self.configs[0].supports(Feature::LogHistory) {
+            if self.exceeds_counts() {
+                return Some(Cause::Lost);
+            }
+            // Such a cursor does not tell which regions it has read.
+            let members = self.configs.iter().flat_map(|it| it.all_members());
+            scopes.extend(
+                members
+                    .map(|it| Some(it.region.clone()))
+                    .filter(|it| !self.members(it).is_empty()),
+            );
+        }
         let is_trimmed = |scope| self.members(scope).into_iter().any(self.is_trimmed);
         if scopes.iter().any(is_trimmed) {
             return Some(Cause::Trimmed);
@@ -43,6 +55,24 @@ impl History<'_> {
         let mut configs = self.configs.iter();
         let is_reset = configs.any(|it| it.change_log(self.bucket).is_none());
         (is_reset || scopes.iter().any(|it| self.has_lost(it))).then_some(Cause::Lost)
+    }
+
+    /// Applies the stricter rule of 0.3.0, whose cursors only count: no replica count may fall, and fewer members than a
+    /// majority of the smallest region may be lost or begin to leave.
+    fn exceeds_counts(&self) -> bool {
+        let (mut lost, mut smallest) = (self.unreached.len(), u8::MAX);
+        for config in &self.configs {
+            let [current, target] = self.placed(config);
+            if current.iter().any(|(region, n)| target.get(region) < n) {
+                return true;
+            }
+            smallest = current
+                .iter()
+                .chain(target.iter())
+                .fold(smallest, |least, (_, n)| least.min(n));
+            lost += config.departing().count() + config.abandoned.len() + config.recovering.len();
+        }
+        lost > usize::from(smallest) / 2
     }
 
     fn placed(&self, config: &Config) -> [Replicas; 2] {

@@ -5,6 +5,7 @@ pub mod ballots;
 pub mod books;
 pub mod causal;
 pub mod clocks;
+pub(crate) mod collections;
 pub mod converge;
 pub mod covered;
 pub mod deleted;
@@ -83,6 +84,10 @@ pub enum Invariant {
     Lag,
     /// A snapshot is the state at one instant, and all its reads agree.
     Snapshot,
+    /// No node sends a message that the cluster version lacks.
+    Compatible,
+    /// Collections behave like their model, and the collector deletes exactly their dead pages.
+    Collections,
 }
 
 /// A broken invariant.

@@ -264,6 +264,8 @@ pub(super) fn outcome(what: &OpKind, reply: &ClientReply) -> &'static str {
         (OpKind::MultiStep(_), false) => "op: multi-step failed",
         (OpKind::Transaction(_) | OpKind::Bank(_), true) => "op: transaction ok",
         (OpKind::Transaction(_) | OpKind::Bank(_), false) => "op: transaction failed",
+        (OpKind::Collection(_), true) => "op: collection ok",
+        (OpKind::Collection(_), false) => "op: collection failed",
         (OpKind::Scan(_), true) => "op: scan ok",
         (OpKind::Scan(_), false) => "op: scan failed",
         (OpKind::Consume(_), true) => "op: consumer ok",

@@ -329,13 +329,20 @@ impl World {
     }
 
     fn on_transferred(&mut self, client: usize, reply: &ClientReply) -> bool {
+        let without_results_at = self.clients.without_results_at;
         let customer = self.customer(client);
+        let first_sent = customer.transfer.as_ref().and_then(|it| it.first_sent);
         let is_retried = customer.transfer.as_ref().is_some_and(|it| it.is_retried);
         let (has_committed, count) = match reply {
             _ if not_written(reply).is_some() => (false, None),
             ClientReply::Failed(error) if is_retried || error.may_have_applied() => return true,
             ClientReply::Failed(_) | ClientReply::Transacted(TxnOutcome::Failed { .. }) => {
                 (false, None)
+            }
+            ClientReply::Transacted(TxnOutcome::Replayed(None))
+                if is_retried && first_sent <= without_results_at =>
+            {
+                (true, None)
             }
             ClientReply::Transacted(TxnOutcome::Replayed(Some(results))) if is_retried => {
                 (true, results.iter().find_map(|result| result.number))

@@ -238,6 +238,13 @@ impl World {
                 self.on_transaction_error(*error);
                 (Status::Refused, false)
             }
+            ClientReply::Transacted(TxnOutcome::Replayed(None))
+                if is_retried
+                    && matches!(status, Status::Unknown | Status::Committed)
+                    && Some(state.sent[index].at) <= self.clients.without_results_at =>
+            {
+                return self.count("rare: replay without results");
+            }
             _ => (Status::Unknown, true),
         };
         let is_expected = match status {

@@ -312,6 +312,9 @@ impl World {
         {
             config.cluster_version = torc_ring::ClusterVersion::LATEST;
         }
+        if let Some(upgrade) = self.plan.upgrade {
+            config.cluster_version = upgrade.from;
+        }
         config.set_initial_layout(super::BUCKET, None, 0);
         config.set_initial_change_log(super::BUCKET, self.plan.change_log_bytes());
         let value = wire::encode_config(&config).expect("a small config");

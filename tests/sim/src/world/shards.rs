@@ -133,6 +133,7 @@ impl World {
                 self.schedule(after, Ev::Mail { at, input });
             }
             Output::Send(to, message) => {
+                self.check_compatible(&message.body);
                 self.observe_sent(at, to, &message);
                 self.send(at.node, to, &message);
             }
@@ -273,7 +274,7 @@ impl World {
         match event {
             Event::HintDelivered { .. } | Event::HintReplaced { .. } => books.delivered += 1,
             Event::HintsDropped {
-                reason: "bytes" | "full" | "residency" | "region",
+                reason: "bytes" | "full" | "storage" | "residency" | "region",
                 count,
                 ..
             } => books.refused += count,

@@ -9,8 +9,8 @@ use torc_protocol::version::Version;
 use torc_protocol::wire::scan::ScanPage;
 use torc_ring::NodeId;
 
+use super::World;
 use super::node::{Place, Slot};
-use super::{World, number_of_bytes};
 use crate::check::{Invariant, Violation};
 
 impl World {
@@ -120,7 +120,7 @@ impl World {
         entries
             .filter(|entry| entry.is_vote && self.has_registers())
             .map(|entry| {
-                let key = self.record_key(number_of_bytes(&entry.key.0));
+                let key = self.key_of_bytes(entry.key.0.clone());
                 (key, entry.digest.version)
             })
             .collect()

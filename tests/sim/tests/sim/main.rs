@@ -4,6 +4,7 @@ mod absences;
 mod calm;
 mod changes;
 mod clocks;
+mod collections;
 mod disasters;
 mod manual;
 mod minimise;
@@ -19,6 +20,7 @@ mod snapshots;
 mod stubs;
 mod swarm;
 mod transactions;
+mod upgrades;
 
 use std::ops::Range;
 

@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 35] = [
+const SEEDS: [(u64, u64, &str); 36] = [
+    (
+        50_000_000_024_647,
+        500,
+        "an orderly world made members of nodes that had not started",
+    ),
     (
         2_000_008_200_195,
         1_000,

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use torc_ring::{Feature, NodeId};
 
 use super::leases::LeaseId;
-use crate::conflict::register::{Attempt, State, TxnReply};
+use crate::conflict::register::{Attempt, State, TxnReply, TxnRequest};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::mutant::Mutant;
@@ -28,6 +28,8 @@ const HOLD_BYTES: usize = 1 << 10;
 const WRITE_WAIT: u64 = 100 * MS;
 /// The same for a read, which can then pass an undecided intent.
 const READ_WAIT: u64 = 10 * MS;
+/// A Forget waits this many microseconds for a round that it can share.
+const FORGET_WAIT: u64 = 10 * MS;
 
 /// A forwarded request.
 #[derive(Debug)]
@@ -104,6 +106,10 @@ impl Waiter {
             ProposerRequest::Hold { kind, .. } => kind == HoldKind::Exclusive,
             _ => self.claim().is_some_and(|(_, writes)| writes),
         }
+    }
+
+    pub(super) fn is_forget(&self) -> bool {
+        matches!(&self.request, ProposerRequest::Transaction(it) if matches!(**it, TxnRequest::Forget(_)))
     }
 
     /// Returns the priority of a request that needs the key for itself, and whether it writes.
@@ -194,7 +200,8 @@ impl Holds {
         state: Option<&State>,
     ) -> Option<Mono> {
         let holder = state.and_then(State::holder);
-        let is_free = self.is_empty() && holder.is_none() && !waiter.is_hold();
+        let is_free =
+            self.is_empty() && holder.is_none() && !waiter.is_hold() && !waiter.is_forget();
         if is_free || !cx.topo.supports(Feature::BusyKeys) {
             return None;
         }
@@ -202,6 +209,7 @@ impl Holds {
         match waiter.request {
             ProposerRequest::Read => return holder.and(briefly(READ_WAIT)),
             ProposerRequest::Hold { .. } => return Some(waiter.deadline),
+            _ if waiter.is_forget() => return briefly(FORGET_WAIT),
             _ => {}
         }
         let (priority, writes) = waiter.claim()?;

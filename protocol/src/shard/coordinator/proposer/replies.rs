@@ -54,7 +54,7 @@ pub(super) fn apply_all(
     for waiter in waiters.iter_mut() {
         let lacks_receipt = (waiter.idempotency_key().zip(inline_max))
             .is_some_and(|(key, max)| !state.can_apply(key, max));
-        let waits = holds.delay(cx, waiter, Some(state)).is_some();
+        let waits = !waiter.is_forget() && holds.delay(cx, waiter, Some(state)).is_some();
         waiter.reply = if lacks_receipt || waits {
             None
         } else if waiter.request.is_read() {

@@ -250,6 +250,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.note(format_args!("faults end"));
         self.faults.calm();
+        self.is_healed = true;
         self.cuts.clear();
         self.wan.heal();
         self.lags.clear();

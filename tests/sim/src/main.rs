@@ -160,7 +160,7 @@ fn main() -> ExitCode {
 
 fn run_one(seed: u64, args: &Args) -> bool {
     let plan = args.plan(seed);
-    println!("{plan:#?}");
+    println!("seed {seed} draws {plan:#?}");
     let outcome = run(&plan, args.trace);
     for line in &outcome.trace {
         println!("{line}");

@@ -47,7 +47,7 @@ const MAJORITIES: (Quorum, Quorum) = (Quorum::Quorum, Quorum::Quorum);
 /// Everything that is drawn before a run begins.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed that everything else is derived from.
+    /// The seed that everything else is derived from. With an upgrade, it is the offset in [`UPGRADE_SEEDS`].
     pub seed: u64,
     /// The number of client operations.
     pub ops: u64,

@@ -269,6 +269,8 @@ pub(crate) struct World {
     pub(crate) ahead_max: u64,
     pub(crate) credible: CredibleClocks,
     hash: u64,
+    /// The faults have ended.
+    pub(crate) is_healed: bool,
     /// The buffer that messages are encoded into, one after another.
     buffer: BytesMut,
     /// The most recently seen encoded configs.
@@ -331,6 +333,7 @@ impl World {
             ahead_max: 0,
             credible: CredibleClocks::new(plan.nodes + plan.spares, plan.drift_max),
             hash: 0,
+            is_healed: false,
             buffer: BytesMut::with_capacity(BUFFER),
             heard: VecDeque::new(),
             messages: 0,

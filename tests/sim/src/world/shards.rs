@@ -5,7 +5,7 @@ use torc_protocol::cluster_io::ClusterInput;
 use torc_protocol::message::RecordKey;
 use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
 use torc_protocol::store::{Query, StateKey, Write};
-use torc_protocol::time::{MS, Mono};
+use torc_protocol::time::{MS, Mono, SECOND};
 use torc_protocol::transaction::TxnEvent;
 use torc_ring::RingVersion;
 
@@ -45,7 +45,9 @@ impl World {
         let life = self.nodes[node].life;
         for shard in 0..self.nodes[node].slots.len() {
             let after = if !self.plan.orderly && self.rng.chance(100) {
-                self.rng.tailed(MS)
+                // A shard that hears nothing from its own node for seconds is a fault, and ends with the others.
+                let limit = if self.is_healed { SECOND } else { u64::MAX };
+                self.rng.tailed(MS).min(limit)
             } else {
                 self.rng.below(20)
             };

@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 36] = [
+const SEEDS: [(u64, u64, &str); 37] = [
+    (
+        3_000_004_500_059,
+        500,
+        "the simulator stalled a shard's mailbox after the faults had ended",
+    ),
     (
         50_000_000_024_647,
         500,

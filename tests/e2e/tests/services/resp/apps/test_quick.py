@@ -67,7 +67,7 @@ def test_lock_times_out(client, other):
 
 @pytest.mark.parametrize("strategy", ["fixed-window", "moving-window"])
 def test_flask_limiter_allows_exactly_the_limit(strategy):
-    def serve(number):
+    def create_app(number):
         app = Flask(__name__)
         limiter = Limiter(lambda: name(strategy), app=app, storage_uri=url(number), strategy=strategy)
 
@@ -76,10 +76,15 @@ def test_flask_limiter_allows_exactly_the_limit(strategy):
         def index():
             return "ok"
 
+        return app
+
+    def serve(app):
         return [app.test_client().get("/").status_code for _ in range(10)]
 
+    # Adding a route calls `ast.parse`, which is not thread-safe in Python 3.11.7.
+    apps = [create_app(number) for number in range(4)]
     with ThreadPoolExecutor(4) as pool:
-        statuses = Counter(status for batch in pool.map(serve, range(4)) for status in batch)
+        statuses = Counter(status for batch in pool.map(serve, apps) for status in batch)
     assert statuses == {200: 15, 429: 25}
 
 

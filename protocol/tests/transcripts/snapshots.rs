@@ -178,6 +178,30 @@ fn restarted_node_reads_through_the_others() {
 }
 
 #[test]
+fn renewal_fails_once_most_nodes_have_lost_the_snapshot() {
+    let mut cluster = cluster();
+    let id = take(&mut cluster, None);
+    let renew = || SnapshotOp::Renew(id, 30 * SECOND).into();
+    cluster.restart(C);
+    for node in [A, C] {
+        assert!(finish(&mut cluster, node, renew()).is_ok());
+    }
+    // A silent node may still hold it.
+    cluster.isolate(B);
+    assert!(finish(&mut cluster, A, renew()).is_ok());
+    cluster.heal();
+
+    cluster.restart(B);
+    for node in [A, B, C] {
+        assert_eq!(finish(&mut cluster, node, renew()), Err(GONE));
+    }
+    assert_eq!(
+        result(&mut cluster, SnapshotOp::List.into()),
+        Ok(SnapshotResult::Listed(Vec::new()))
+    );
+}
+
+#[test]
 fn silent_node_does_not_delay_writes() {
     let mut cluster = cluster();
     cluster.isolate(C);

@@ -25,9 +25,19 @@ const RESEND: u64 = 500 * MS;
 
 const GONE: ClientError = ClientError::Snapshot(SnapshotError::Gone);
 
-/// Sends a request to all members.
-pub(super) async fn update(request: RequestCx, query: SnapshotRequest) -> Answer {
-    let survey = ask_members(&request, query, |_| false).await?;
+/// Fails for a snapshot that [`list`] no longer shows.
+pub(super) async fn renew(request: &RequestCx, snapshot: &Descriptor, ttl_us: u64) -> Answer {
+    let query = SnapshotRequest::Renew(snapshot.id, ttl_us);
+    let poll = ask_members(request, query, |_| false).await?.poll;
+    let lost = snapshot.nodes.iter().filter(|&&it| poll.is_ruled_out(it));
+    if poll.confirmed.is_empty() || 2 * lost.count() >= snapshot.nodes.len() {
+        return Err(GONE);
+    }
+    Ok(reply_with(SnapshotResult::Done))
+}
+
+pub(super) async fn delete(request: RequestCx, id: SnapshotId) -> Answer {
+    let survey = ask_members(&request, SnapshotRequest::Delete(id), |_| false).await?;
     if survey.poll.confirmed.is_empty() {
         return Err(GONE);
     }

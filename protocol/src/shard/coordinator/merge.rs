@@ -78,7 +78,7 @@ struct Candidate {
     state: State,
 }
 
-/// The candidates from `merged` to `started` that some node has reported as live.
+/// The candidates from `merged` to `started` that a node or a read has found live.
 #[derive(Debug, Default)]
 struct Ahead {
     keys: usize,
@@ -333,6 +333,15 @@ impl Merge {
                     self.deletions_left -= 1;
                     self.deletions
                         .push((candidate.key.clone(), record.digest()));
+                }
+                // A value that no node has reported takes memory like the others.
+                if let Some(live) = summary.filter(|_| !candidate.holds_value && at >= self.merged)
+                {
+                    let len = live.value_len as usize;
+                    (candidate.value_len, candidate.holds_value) = (Some(len), true);
+                    self.ahead.keys += 1;
+                    self.ahead.reads += 1;
+                    self.ahead.read_bytes += len;
                 }
                 let record = self.values.then_some(record);
                 summary.map_or(State::Absent, |summary| State::Live(summary, record))

@@ -97,15 +97,14 @@ struct Inner {
     limiter: Option<Limiter>,
     denials: DenialLog,
     cursors: Mutex<RecentCursors>,
-    range_watches: RangeWatches,
+    range_watches: Arc<RangeWatches>,
     sizes: Sizes,
     pages: collections::PageCache,
     scripts: Arc<scripts::Scripts>,
     long_programs: program::LongPrograms,
     waiters: blocking::Waiters,
     channels: Arc<channels::Channels>,
-    /// The earliest time for the next temporary snapshot. It is locked while one is taken.
-    next_temporary: tokio::sync::Mutex<tokio::time::Instant>,
+    temporary_snapshots: snapshots::Pacer,
     /// Derived on first use from the secret of the bootstrap, which never changes.
     context_key: OnceLock<ContextKey>,
     logins: Logins,
@@ -198,9 +197,9 @@ impl Keys {
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
             cursors: Mutex::default(),
-            range_watches: RangeWatches::default(),
+            range_watches: Arc::default(),
             sizes: Sizes::default(),
-            next_temporary: tokio::time::Instant::now().into(),
+            temporary_snapshots: snapshots::Pacer::new(),
             context_key: OnceLock::new(),
             logins: Logins::default(),
         };
@@ -327,6 +326,10 @@ impl Keys {
 
     pub(crate) fn scripts(&self) -> &scripts::Scripts {
         &self.0.scripts
+    }
+
+    pub(crate) fn range_watches(&self) -> &Arc<RangeWatches> {
+        &self.0.range_watches
     }
 
     pub(crate) fn waiters(&self) -> &blocking::Waiters {

@@ -23,8 +23,9 @@ type Latest = (u64, Result<Arc<Page>, ClientError>);
 /// Identifies a watched page.
 type PageKey = (BucketId, ScanOp, EtagKind);
 
+/// The pages that this node's clients watch.
 #[derive(Debug, Default)]
-pub(super) struct RangeWatches {
+pub(crate) struct RangeWatches {
     pages: Mutex<HashMap<PageKey, Arc<Shared>>>,
 }
 
@@ -38,11 +39,12 @@ struct Shared {
     arrival: Notify,
 }
 
-impl Keys {
+impl RangeWatches {
     /// Returns the page once `is_known` rejects its ETag, or unchanged at the timeout. The request's slot becomes a
     /// watch slot.
-    pub(crate) async fn watch_page(
-        &self,
+    pub(crate) async fn watch(
+        self: &Arc<Self>,
+        node: &Keys,
         request: Request<'_>,
         slot: &Slot,
         bucket: &OpenBucket,
@@ -51,19 +53,21 @@ impl Keys {
     ) -> Result<Arc<Page>, KeyError> {
         query.check(request, bucket, Access::Read)?;
         slot.start_watch()?;
-        let page = self.await_change(Scan::new(request, bucket, query), is_known, request.timeout);
-        page.await.map_err(|error| self.error(error, Access::Read))
+        let scan = Scan::new(request, bucket, query);
+        let page = self.await_change(node, scan, is_known, request.timeout);
+        page.await.map_err(|error| node.error(error, Access::Read))
     }
 
     async fn await_change(
-        &self,
+        self: &Arc<Self>,
+        node: &Keys,
         query: Scan,
         is_known: impl Fn(&str) -> bool,
         wait: Duration,
     ) -> Result<Arc<Page>, ClientError> {
-        let (mut latest, scans_begun) = self.subscribe(query)?;
+        let (mut latest, scans_begun) = self.subscribe(node, query)?;
         let (mut watcher, began) = (Watcher::new(scans_begun), Instant::now());
-        let first_scan_end = began + wait.max(self.settings().deadline_max);
+        let first_scan_end = began + wait.max(node.settings().deadline_max);
         loop {
             let changed = if watcher.may_time_out() {
                 timeout_at(began + wait, latest.changed()).await.ok()
@@ -81,8 +85,12 @@ impl Keys {
         }
     }
 
-    fn subscribe(&self, query: Scan) -> Result<(watch::Receiver<Latest>, u64), ClientError> {
-        let mut pages = self.0.range_watches.pages.lock();
+    fn subscribe(
+        self: &Arc<Self>,
+        node: &Keys,
+        query: Scan,
+    ) -> Result<(watch::Receiver<Latest>, u64), ClientError> {
+        let mut pages = self.pages.lock();
         let key = page_key(&query);
         if let Some(shared) = pages.get(&key) {
             let joined = (
@@ -92,8 +100,8 @@ impl Keys {
             shared.arrival.notify_one();
             return Ok(joined);
         }
-        if !self.tenant().watched_pages.take(1) {
-            self.runtime().metrics().on_shed_count("range_watches", 1);
+        if !node.tenant().watched_pages.take(1) {
+            node.runtime().metrics().on_shed_count("range_watches", 1);
             return Err(ClientError::Overloaded);
         }
         let (latest, receiver) = watch::channel((0, Err(ClientError::NotReady)));
@@ -108,24 +116,24 @@ impl Keys {
             arrival: Notify::new(),
         });
         pages.insert(key, Arc::clone(&shared));
-        tokio::spawn(self.clone().run_watch(query, shared));
+        tokio::spawn(Arc::clone(self).run(node.clone(), query, shared));
         Ok((receiver, 0))
     }
 
-    async fn run_watch(self, query: Scan, shared: Arc<Shared>) {
-        let runtime = self.runtime();
+    async fn run(self: Arc<Self>, node: Keys, query: Scan, shared: Arc<Shared>) {
+        let runtime = node.runtime();
         let has_siblings = runtime.conflict_mode(query.bucket) == Some(ConflictMode::Siblings);
         let mut state = PageWatch::new(query.op.clone(), has_siblings);
         let (mut previous, mut is_stopping) = (None, false);
         loop {
             {
-                let mut pages = self.0.range_watches.pages.lock();
+                let mut pages = self.pages.lock();
                 if is_stopping
                     || shared.latest.is_closed()
                     || runtime.ready() == Err(NotReady::Stopping)
                 {
                     pages.remove(&page_key(&query));
-                    self.tenant().watched_pages.give_back(1);
+                    node.tenant().watched_pages.give_back(1);
                     return;
                 }
             }
@@ -133,7 +141,7 @@ impl Keys {
                 runtime.watch_range(query.bucket, state.range(), shared.id, REGISTRATION_TTL);
             let started = Instant::now();
             let number = shared.begun.fetch_add(1, Ordering::SeqCst) + 1;
-            let result = self.rescan(&query, state.probe(), previous.as_ref()).await;
+            let result = rescan(&node, &query, state.probe(), previous.as_ref()).await;
             _ = shared.latest.send_replace((number, result.clone()));
             previous = result.ok();
             let page = previous.as_deref().map(|page| &**page);
@@ -155,23 +163,23 @@ impl Keys {
             }
         }
     }
+}
 
-    /// Scans again, unless the probe shows that the previous page is current.
-    async fn rescan(
-        &self,
-        query: &Scan,
-        probe: Option<ScanOp>,
-        previous: Option<&Arc<Page>>,
-    ) -> Result<Arc<Page>, ClientError> {
-        if let Some((op, previous)) = probe.zip(previous) {
-            let mut probe = query.clone();
-            (probe.op, probe.etag) = (op, EtagKind::Version);
-            if self.scan_fully(&probe).await?.version_etag == previous.version_etag {
-                return Ok(Arc::clone(previous));
-            }
+/// Scans again, unless the probe shows that the previous page is current.
+async fn rescan(
+    node: &Keys,
+    query: &Scan,
+    probe: Option<ScanOp>,
+    previous: Option<&Arc<Page>>,
+) -> Result<Arc<Page>, ClientError> {
+    if let Some((op, previous)) = probe.zip(previous) {
+        let mut probe = query.clone();
+        (probe.op, probe.etag) = (op, EtagKind::Version);
+        if node.scan_fully(&probe).await?.version_etag == previous.version_etag {
+            return Ok(Arc::clone(previous));
         }
-        self.scan_fully(query).await.map(Arc::new)
     }
+    node.scan_fully(query).await.map(Arc::new)
 }
 
 fn page_key(query: &Scan) -> PageKey {

@@ -37,6 +37,30 @@ pub(crate) struct NewSnapshot {
     pub(crate) tracking: Option<Tracking>,
 }
 
+/// Spaces out temporary snapshots. It holds the earliest time for the next, and is locked while one is taken.
+#[derive(Debug)]
+pub(super) struct Pacer(tokio::sync::Mutex<Instant>);
+
+impl Pacer {
+    pub(super) fn new() -> Self {
+        Self(Instant::now().into())
+    }
+
+    async fn run<F: Future>(&self, deadline: Instant, take: F) -> Result<F::Output, KeyError> {
+        let turn = timeout_at(deadline, async {
+            let next = self.0.lock().await;
+            sleep_until(*next).await;
+            next
+        });
+        let (mut next, began) = (turn.await.map_err(|_| KeyError::Busy)?, Instant::now());
+        // This stands if the caller leaves.
+        *next = began + TEMPORARY_REST_MAX;
+        let result = take.await;
+        *next = Instant::now() + (began.elapsed() * TEMPORARY_REST_FACTOR).min(TEMPORARY_REST_MAX);
+        Ok(result)
+    }
+}
+
 impl Keys {
     pub(crate) async fn create_snapshot(
         &self,
@@ -82,17 +106,8 @@ impl Keys {
             tracking: None,
         };
         let deadline = Instant::now() + request.timeout;
-        let turn = timeout_at(deadline, async {
-            let next = self.0.next_temporary.lock().await;
-            sleep_until(*next).await;
-            next
-        });
-        let (mut next, began) = (turn.await.map_err(|_| KeyError::Busy)?, Instant::now());
-        // This stands if the caller leaves.
-        *next = began + TEMPORARY_REST_MAX;
-        let result = self.take_snapshot(request.until(deadline), op).await;
-        *next = Instant::now() + (began.elapsed() * TEMPORARY_REST_FACTOR).min(TEMPORARY_REST_MAX);
-        result
+        let take = async { self.take_snapshot(request.until(deadline), op).await };
+        self.0.temporary_snapshots.run(deadline, take).await?
     }
 
     /// Renews or ends a temporary snapshot. The caller must have checked that the id is of that kind.

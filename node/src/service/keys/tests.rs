@@ -80,7 +80,8 @@ async fn every_operation_checks_the_token_scope() {
             .err(),
         keys.write(request, bucket, delete(key())).await.err(),
         keys.scan(request, bucket, &query()).await.err(),
-        keys.watch_page(request, slot, bucket, query(), |_| true)
+        keys.range_watches()
+            .watch(keys, request, slot, bucket, query(), |_| true)
             .await
             .err(),
         keys.delete_prefix(request, bucket, query()).await.err(),

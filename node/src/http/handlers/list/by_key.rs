@@ -33,7 +33,9 @@ pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
         Some(_) if call.heads.if_none_match.is_none() => return Err(Problem::bad_wait()),
         Some(wait) => {
             let request = call.request(listing.options.deadline.map_or(wait, |it| it.min(wait)));
-            keys.watch_page(request, &call.guard.slot, bucket, scan.clone(), is_known)
+            let (watches, slot) = (keys.range_watches(), &call.guard.slot);
+            watches
+                .watch(keys, request, slot, bucket, scan.clone(), is_known)
                 .await?
         }
         None => Arc::new(

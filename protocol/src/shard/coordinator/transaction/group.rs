@@ -39,6 +39,7 @@ pub(super) struct Group<'a> {
     pub(super) jobs: Vec<Job>,
     pub(super) is_read_only: bool,
     /// See [`Batch`].
+    pub(super) is_doubtful: bool,
     pub(super) uses_all_time: bool,
     pub(super) reads: Reads,
     pub(super) deadlines: Deadlines,
@@ -74,6 +75,7 @@ impl<'a> Group<'a> {
         Self {
             task,
             is_read_only,
+            is_doubtful: batch.is_doubtful,
             uses_all_time: batch.uses_all_time,
             reads: Reads::new(uses_of(&jobs)),
             deadlines,

@@ -18,7 +18,10 @@ const DEADLINE_SLACK: u64 = 100 * MS;
 
 /// Answers the first members, and returns the others.
 pub(super) fn succeed(mut group: Group<'_>, replies: Vec<ClientReply>) -> Batch {
-    assert!(!replies.is_empty(), "each round answers a member");
+    assert!(
+        !replies.is_empty() || group.jobs.is_empty(),
+        "each round answers a member"
+    );
     group.release();
     for (job, reply) in group.jobs.drain(..replies.len()).zip(replies) {
         let event = match reply {
@@ -58,7 +61,7 @@ pub(super) async fn fail(group: &mut Group<'_>, halt: Halt) {
 }
 
 /// Starts members as a new group.
-fn restart(task: &TaskCx, batch: Batch) {
+pub(super) fn restart(task: &TaskCx, batch: Batch) {
     if !batch.jobs.is_empty() {
         task.with(|_, task| task.actions.groups.push(batch));
     }

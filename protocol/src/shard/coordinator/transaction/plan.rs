@@ -10,6 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::reads::Reads;
+use super::work::Work;
 use crate::conflict::register::{
     Action, Condition, Current, FailureCause, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
 };
@@ -74,6 +75,23 @@ impl Plan {
             }),
             parts,
         }
+    }
+
+    /// Returns the operation of a transaction that fails on the value of its own key, as that was read.
+    pub(super) fn failure_of(work: &Work, reads: &Reads) -> Option<TxnFailure> {
+        let Work::Transaction(transaction) = work else {
+            return None;
+        };
+        let failure = predict(transaction, reads, &Overlay::new()).err()?;
+        let key = &transaction.ops[usize::from(failure.index)].key;
+        let cause = match failure.cause {
+            FailureCause::TooLarge => return None,
+            FailureCause::ConditionFailed(_) => {
+                FailureCause::ConditionFailed(reads.stored(key)?.live_digest())
+            }
+            cause => cause,
+        };
+        Some(TxnFailure { cause, ..failure })
     }
 
     /// Returns the plan of a transaction that only the registers evaluate.

@@ -10,15 +10,15 @@ use std::sync::Arc;
 
 use torc_ring::Feature;
 
-use super::commit::{Method, commit};
+use super::commit::{Method, commit, failed};
 use super::group::{Group, Halt, PASSES_MAX};
 use super::holder::{Holder, reader_lease, wait_for_slot};
 use super::outcome;
 use super::plan::Plan;
 use super::reads::{Pass, Reads};
 use super::task::{TaskCx, Wake};
-use super::work::{Batch, Work};
-use crate::conflict::register::FailureCause;
+use super::work::{Batch, Job, Work, uses_of};
+use crate::conflict::register::{FailureCause, TxnFailure};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need};
 use crate::io::shard::Output;
@@ -52,6 +52,18 @@ pub(crate) async fn run(task: TaskCx, mut batch: Batch) {
 
 impl Group<'_> {
     async fn write(&mut self) -> Replies {
+        if self.is_doubtful && self.reads.needs_any() {
+            // A transaction that fails on a value that its key had during the request fails at that moment.
+            self.read_missing().await?;
+            for (job, failure) in self.take_failing() {
+                let (event, reply) = failed(failure);
+                self.task.answer(job.member, event, reply);
+            }
+            if self.jobs.is_empty() {
+                return Ok(Vec::new());
+            }
+            self.reads = Reads::new(uses_of(&self.jobs));
+        }
         loop {
             match self.try_write().await {
                 Err(Halt::Conflict) => self.check_withdrawn()?,
@@ -79,6 +91,12 @@ impl Group<'_> {
             self.hold(self.deadlines.prepare).await?;
         }
         self.read_missing().await?;
+        if !self.is_doubtful && self.keyed_transaction().is_none() {
+            self.split_off_failing();
+            if self.jobs.is_empty() {
+                return Ok(Vec::new());
+            }
+        }
         let plan = self.evaluate().await?;
         if plan.transaction.is_read_only() {
             self.confirm_plan(plan).await
@@ -114,6 +132,31 @@ impl Group<'_> {
                         cx.now.mono,
                     )
                 }))
+    }
+
+    /// Removes and returns the transactions that fail on the values that were read, whatever the others do.
+    fn take_failing(&mut self) -> Vec<(Job, TxnFailure)> {
+        let mut failing = Vec::new();
+        for job in std::mem::take(&mut self.jobs) {
+            match Plan::failure_of(&job.work, &self.reads) {
+                Some(failure) => failing.push((job, failure)),
+                None => self.jobs.push(job),
+            }
+        }
+        failing
+    }
+
+    /// Splits off the transactions whose conditions fail, so that the commit need not validate their keys, and no other
+    /// request waits while they are confirmed.
+    fn split_off_failing(&mut self) {
+        let failing = self.take_failing().into_iter();
+        let mut batch = Batch::from(failing.map(|(job, _)| job).collect::<Vec<_>>());
+        for job in batch.jobs.iter_mut().filter(|_| !self.jobs.is_empty()) {
+            // Proposers take two groups with one priority for the same.
+            job.priority.take_if(|it| Some(*it) == self.priority);
+        }
+        batch.is_doubtful = true;
+        outcome::restart(self.task, batch);
     }
 
     async fn commit_plan(&mut self, plan: Plan) -> Replies {
@@ -174,6 +217,15 @@ impl Group<'_> {
     async fn read(&mut self) -> Replies {
         let now = self.task.with(|cx, _| cx.fx.clock.peek(cx.now.wall));
         self.read_priority = self.is_narrow().then_some(now);
+        let known = self.task.with(|cx, task| {
+            task.shared
+                .changing
+                .pass_time(task.header.bucket, self.reads.key(0), cx.now.mono)
+        });
+        if let Some(pass_time) = known.filter(|_| self.reads.len() > FEW_KEYS) {
+            self.pass_time = pass_time;
+            self.hold_for_reading().await?;
+        }
         self.read_snapshot().await?;
         let plan = self.evaluate().await?;
         let results = plan.read_results(&self.reads);
@@ -197,6 +249,12 @@ impl Group<'_> {
             if is_promising && self.failed_passes <= PASSES_MAX {
                 is_same = self.pass(0..count).await? == Pass::Same;
             } else {
+                if self.retries == 0 && count > FEW_KEYS {
+                    self.task.with(|cx, task| {
+                        let (changing, key) = (&mut task.shared.changing, self.reads.key(0));
+                        changing.insert(task.header.bucket, key, cx.now.mono, self.pass_time);
+                    });
+                }
                 self.hold_for_reading().await?;
                 is_same = self.confirm((0..count).collect()).await?;
             }

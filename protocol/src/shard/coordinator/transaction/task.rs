@@ -27,10 +27,6 @@ use crate::types::time::{Mono, SECOND};
 use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
-/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
-const CONTENDED_FOR: u64 = 2 * SECOND;
-const CONTENDED_SLOTS: usize = 1_024;
-
 pub(crate) type TaskCx = Handle<Task>;
 
 #[derive(Debug)]
@@ -57,6 +53,7 @@ pub(super) enum IdSpace {
 pub(crate) struct Shared {
     /// The attempts whose coordinator may still send a Lock or a Decide.
     pub(super) open_attempts: BTreeSet<(IdSpace, Hlc)>,
+    pub(super) changing: ChangingKeys,
     pub(super) contended: ContendedKeys,
 }
 
@@ -186,6 +183,32 @@ impl TaskCx {
                 .map_err(|_| cx.fx.notify(Notice::ClockBoundNeeded))
                 .ok()
         })
+    }
+}
+
+/// How long a snapshot's keys count as changing, in microseconds.
+const CHANGING_FOR: u64 = SECOND;
+
+/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
+const CONTENDED_FOR: u64 = 2 * SECOND;
+
+const CONTENDED_SLOTS: usize = 1_024;
+
+/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
+/// identified by their lowest key, and have the duration of a pass in microseconds.
+#[derive(Debug, Default)]
+pub(super) struct ChangingKeys(BTreeMap<(BucketId, Bytes), (Mono, u64)>);
+
+impl ChangingKeys {
+    pub(super) fn insert(&mut self, bucket: BucketId, key: &Bytes, now: Mono, pass: u64) {
+        self.0.retain(|_, (at, _)| now.since(*at) < CHANGING_FOR);
+        self.0
+            .insert((bucket, Bytes::copy_from_slice(key)), (now, pass));
+    }
+
+    pub(super) fn pass_time(&self, bucket: BucketId, key: &Bytes, now: Mono) -> Option<u64> {
+        let &(at, pass) = self.0.get(&(bucket, key.clone()))?;
+        (now.since(at) < CHANGING_FOR).then_some(pass)
     }
 }
 

@@ -33,9 +33,11 @@ pub(crate) struct Job {
 }
 
 /// The members with which a group starts.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
+    /// They have been split off from another group, because their conditions seemed to fail.
+    pub(crate) is_doubtful: bool,
     /// They all use a key that has failed before, so the group keeps no time for running them apart.
     pub(crate) uses_all_time: bool,
 }
@@ -44,7 +46,7 @@ impl From<Vec<Job>> for Batch {
     fn from(jobs: Vec<Job>) -> Self {
         Self {
             jobs,
-            uses_all_time: false,
+            ..Self::default()
         }
     }
 }

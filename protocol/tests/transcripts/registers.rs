@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::message::{PeerBody, RequestKind};
 use torc_protocol::register::{Action, Expiry, Outcome, Tags, Update, revision};
 use torc_protocol::shard_io::{Event, Input, View};
 use torc_protocol::time::{MS, SECOND};
@@ -130,6 +131,34 @@ fn rival_completes_a_half_accepted_update() {
         Some(ClientReply::Updated(Outcome::Counted(_, 1)))
     ));
     assert_eq!(read(&mut cluster, second), Some("1".into()));
+}
+
+#[test]
+fn replaced_proposer_does_not_compete_with_its_successor() {
+    let (mut cluster, [first, second, third]) = cluster();
+    run(&mut cluster, third, incr());
+    cluster.timeout = 5 * SECOND;
+    cluster.lose = Some((
+        first,
+        |message| matches!(&message.body, PeerBody::Request(it) if matches!(it.kind, RequestKind::Acceptor { .. })),
+    ));
+    let request = cluster.client(third, incr());
+    cluster.advance(1_200 * MS);
+    assert!(matches!(
+        cluster.reply(request),
+        Some(ClientReply::Updated(Outcome::Counted(_, 2)))
+    ));
+    assert_eq!(steps(&cluster, second, "accept"), 1);
+
+    let rounds = |cluster: &Cluster| {
+        ["quick_prepare", "prepare", "accept"].map(|it| steps(cluster, first, it))
+    };
+    let before = rounds(&cluster);
+    cluster.lose = None;
+    cluster.advance(SECOND);
+    assert_eq!(steps(&cluster, first, "conflict"), 1);
+    assert_eq!(rounds(&cluster), before);
+    assert_eq!(read(&mut cluster, first), Some("2".into()));
 }
 
 #[test]

@@ -84,6 +84,9 @@ impl Proposer {
         };
         let is_known = cx.topo.has_registers(key.bucket);
         let current = self.by_key.get(&key).copied();
+        if let Some(proposal) = current.and_then(|id| self.proposals.get_mut(&id)) {
+            proposal.set_abandoned(node, op, remaining_us == 0);
+        }
         let serving = current
             .and_then(|id| self.proposals.get(&id))
             .and_then(|proposal| Some((proposal, proposal.waiter(node, op)?)));

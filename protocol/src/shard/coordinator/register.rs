@@ -260,8 +260,9 @@ impl RegisterOp {
         }
         let now = cx.now.mono;
         if let Some(to) = responsive.or(silent) {
-            if !self.tried.is_empty() {
+            if let Some(&previous) = self.tried.last() {
                 cx.fx.event(Event::Consensus { step: "failover" });
+                self.abandon(cx, previous);
             }
             self.tried.push(to);
             self.send(cx, to, self.request.clone());
@@ -278,6 +279,15 @@ impl RegisterOp {
             self.arm(cx, now.plus(RETRY_OLDER));
         }
         WAIT
+    }
+
+    /// Tells a proposer to give way to the next one, by a probe without remaining time.
+    fn abandon(&self, cx: &mut OpCx<'_>, proposer: NodeId) {
+        let mut header = self.header.request.clone();
+        header.deadline = cx.now.mono;
+        let (key, request) = (self.key.clone(), ProposerRequest::Probe);
+        let probe = RequestKind::Proposer { key, request };
+        cx.fx.request(cx.now, proposer, &header, probe);
     }
 
     fn send(&self, cx: &mut OpCx<'_>, to: NodeId, request: ProposerRequest) {

@@ -173,6 +173,17 @@ impl Proposal {
             .find(|waiter| waiter.op == op && waiter.node == node)
     }
 
+    /// An abandoned request is still answered if its round succeeds, but it neither competes with a rival nor takes a turn.
+    pub(super) fn set_abandoned(&mut self, node: NodeId, op: OpId, is_abandoned: bool) {
+        if let Some(waiter) = self
+            .waiters
+            .iter_mut()
+            .find(|it| it.op == op && it.node == node)
+        {
+            waiter.is_abandoned = is_abandoned;
+        }
+    }
+
     /// Returns whether a request waits for an intent or a hold, and not for a round that may be stuck.
     pub(super) fn is_queued(&self, waiter: &Waiter, now: Mono) -> bool {
         let is_current = |at| matches!(self.phase, Phase::Parked) || now.since(at) < QUEUED_FOR;
@@ -248,9 +259,11 @@ impl Proposal {
             .then(|| (std::mem::take(&mut self.turn_bytes), !self.has_turn))
     }
 
-    /// Drops the requests whose deadline has passed. Returns whether any are left, and goes idle if not.
+    /// Drops the requests that are late or give way. Returns whether any are left, and goes idle if not.
     fn has_waiters(&mut self, cx: &mut OpCx<'_>) -> bool {
-        self.waiters.retain(|waiter| waiter.deadline > cx.now.mono);
+        let yields = self.conflicts > 0 || self.is_deferred();
+        self.waiters
+            .retain(|it| it.deadline > cx.now.mono && !(it.is_abandoned && yields));
         self.queued_bytes = self.waiters.iter().map(Waiter::weight).sum();
         if self.waiters.is_empty() && self.holds.is_empty() {
             self.phase = Phase::Idle;

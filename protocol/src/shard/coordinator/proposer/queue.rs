@@ -43,6 +43,8 @@ pub(super) struct Waiter {
     /// When it was last found to wait for an intent or a hold.
     pub(super) queued_at: Option<Mono>,
     pub(super) priority: Option<Hlc>,
+    /// Its coordinator has turned to another proposer.
+    pub(super) is_abandoned: bool,
     arrived: Mono,
     /// The last intent that it has waited for, and since when.
     blocker: Option<(Version, Mono)>,
@@ -73,6 +75,7 @@ impl Waiter {
             reply: None,
             queued_at: None,
             priority,
+            is_abandoned: false,
             arrived: now,
             blocker: None,
         }

@@ -26,6 +26,8 @@ from clusters import BUCKET, HOST, BenchError, Server, Torc
 Client = Generator[tuple[bytes, int] | int, bytes, None]
 VALUE = "v" * 100
 PIPELINE = 100
+# The reply to a blocking command that got no element.
+TIMED_OUT = b"*-1\r\n"
 
 
 @dataclass(frozen=True)
@@ -74,7 +76,7 @@ class Connection:
         if self.lines:
             if error := re.search(rb"(?:^|\n)-.*", text):
                 raise BenchError(f"a command failed: {error[0].decode().strip()}")
-            return text.count(b"\n") == self.lines
+            return text.count(b"\n") == self.lines or text == TIMED_OUT
         headers, end, body = text.partition(b"\r\n\r\n")
         if b"chunked" in headers:
             is_complete = text.endswith(b"\r\n0\r\n\r\n")
@@ -220,6 +222,8 @@ LIMITER = repeating(lambda: commands(6, ["MULTI"], ["INCR", "hits"], ["EXPIRE", 
 SNAPSHOTS = Crowd(repeating(lambda: transaction(*({"op": "get", "key": f"k{n}"} for n in range(200))), variants=1), 32)
 TWO_INCREMENTS = Crowd(repeating(two_increments), 64)
 WIDE = Crowd(repeating(lambda: wide(1000), variants=1), 1)
+PUSHER = Crowd(repeating(lambda: commands(1, ["LPUSH", "jobs", VALUE]), variants=1), 1, is_resp=True)
+POP = repeating(lambda: commands(5, ["BLPOP", "jobs", "1"]), variants=1)
 ROWS = {
     "transfers-10": Row([Crowd(transfers, 64)], "single writes", [increments(10, 64)]),
     "keyed-transfers-10": Row([Crowd(partial(transfers, True), 64)], "without keys", [Crowd(transfers, 64)]),
@@ -240,6 +244,7 @@ ROWS = {
     ),
     "1000-keys-beside-writes": Row([WIDE, increments(1000, 8)], "alone", [WIDE]),
     "limiter-script": Row([Crowd(LIMITER_SCRIPT, 50, is_resp=True)], "INCR", [INCR]),
+    "blocked-pops": Row([PUSHER, Crowd(POP, 300, is_resp=True)], "3 workers", [PUSHER, Crowd(POP, 3, is_resp=True)]),
     "queue": Row([Crowd(queue, 50, is_resp=True)], "INCR", [INCR]),
     **{
         f"{command.lower()}-million-{clients}": Row(

@@ -442,3 +442,24 @@ impl<'a, F> Execution<'a, F> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn crowd_of_one_long_script_leaves_room_for_another() {
+        let [endless, other] = ["endless", "other"].map(|name| {
+            let mut keys = KeySet::default();
+            keys.script = Some(name.to_owned());
+            keys
+        });
+        let programs = LongPrograms::default();
+        let admit = |keys| programs.admit(keys).now_or_never();
+        let running: Vec<_> = (0..LONG_MAX).filter_map(|_| admit(&endless)).collect();
+        assert_eq!(running.len(), 1);
+        assert!(admit(&other).is_some());
+    }
+}

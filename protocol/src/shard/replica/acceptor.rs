@@ -19,6 +19,7 @@ use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::copies::Quiet;
+use crate::shard::local::promises::last_ballot;
 use crate::shard::local::{LocalCx, trees};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
@@ -187,6 +188,8 @@ impl Acceptor {
                     continue;
                 }
                 Some(accepted) if accepted >= ballot => RegisterReply::Rejected(accepted),
+                // A higher ballot may have been accepted and collected since the promise.
+                _ if ballot.hlc <= load.floor => RegisterReply::Rejected(last_ballot(load.floor)),
                 _ => RegisterReply::Promised(found.clone()),
             };
             accept_at(cx, &from, tree, "promise", ReplyKind::Register(reply));

@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 37] = [
+const SEEDS: [(u64, u64, &str); 38] = [
+    (
+        20_000_000_000_004,
+        500,
+        "a promise was sent after the higher ballot that followed it had been collected",
+    ),
     (
         3_000_004_500_059,
         500,

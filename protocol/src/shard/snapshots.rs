@@ -18,7 +18,7 @@ use crate::shard::coordinator::{OpCx, OpHeader};
 use crate::types::rng::Rng;
 use crate::types::snapshot_id::SnapshotId;
 use crate::types::time::{Mono, SECOND};
-use crate::wire::snapshot::SnapshotError;
+use crate::wire::snapshot::{SnapshotError, SnapshotRequest};
 
 mod holder;
 mod key;
@@ -43,15 +43,9 @@ impl Learned {
         self.0.try_lock().expect("only its shard uses it")
     }
 
-    /// `own` is the snapshot, if this node holds it.
-    async fn find(
-        &self,
-        request: &RequestCx,
-        id: SnapshotId,
-        own: Option<Snapshot>,
-    ) -> Result<Snapshot, ClientError> {
-        if let Some(known) = own.or_else(|| Some(self.entries().get(&id)?.0.clone())) {
-            return Ok(known);
+    async fn find(&self, request: &RequestCx, id: SnapshotId) -> Result<Snapshot, ClientError> {
+        if let Some((known, _)) = self.entries().get(&id) {
+            return Ok(known.clone());
         }
         let snapshot = survey::look_up(request, id).await?;
         request.renew_id();
@@ -121,17 +115,18 @@ impl Snapshots {
             }
             SnapshotOp::List => Procedure::new(cx, state, survey::list),
             SnapshotOp::Renew(id, ttl_us) => {
-                let (own, learned) = (holder.snapshot(id), self.learned.clone());
-                Procedure::new(cx, state, |request| async move {
-                    let snapshot = learned.find(&request, id, own).await?;
-                    survey::renew(&request, &snapshot.descriptor, ttl_us).await
-                })
+                Procedure::new(cx, state, |request| survey::renew(request, id, ttl_us))
             }
-            SnapshotOp::Delete(id) => Procedure::new(cx, state, |it| survey::delete(it, id)),
+            SnapshotOp::Delete(id) => Procedure::new(cx, state, |request| {
+                survey::update(request, SnapshotRequest::Delete(id))
+            }),
             SnapshotOp::Read(id, query) => {
                 let (own, learned) = (holder.snapshot(id), self.learned.clone());
                 Procedure::new(cx, state, |request| async move {
-                    let snapshot = learned.find(&request, id, own).await?;
+                    let snapshot = match own {
+                        Some(snapshot) => snapshot,
+                        None => learned.find(&request, id).await?,
+                    };
                     read(request, snapshot, query).await
                 })
             }

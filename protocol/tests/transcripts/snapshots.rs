@@ -65,7 +65,7 @@ fn result(cluster: &mut Cluster, op: ClientOp) -> Result<SnapshotResult, ClientE
     }
 }
 
-fn take(cluster: &mut Cluster, since: Option<SnapshotId>) -> SnapshotId {
+pub(crate) fn take(cluster: &mut Cluster, since: Option<SnapshotId>) -> SnapshotId {
     match result(cluster, create(since)) {
         Ok(SnapshotResult::Created(info, _)) => info.id,
         other => panic!("unexpected result: {other:?}"),
@@ -192,12 +192,19 @@ fn renewal_fails_once_most_nodes_have_lost_the_snapshot() {
     cluster.heal();
 
     cluster.restart(B);
+    cluster.advance(20 * SECOND);
     for node in [A, B, C] {
         assert_eq!(finish(&mut cluster, node, renew()), Err(GONE));
     }
     assert_eq!(
         result(&mut cluster, SnapshotOp::List.into()),
         Ok(SnapshotResult::Listed(Vec::new()))
+    );
+    // The refused renewals have not extended the last part.
+    cluster.advance(11 * SECOND);
+    assert_eq!(
+        result(&mut cluster, SnapshotOp::Delete(id).into()),
+        Err(GONE)
     );
 }
 

@@ -87,14 +87,6 @@ impl Poll {
         self.confirmed.contains(&node) || self.refused.contains_key(&node)
     }
 
-    /// Returns whether a node has refused for a lasting reason, or was not asked.
-    pub(super) fn is_ruled_out(&self, node: NodeId) -> bool {
-        match self.refused.get(&node) {
-            Some(reason) => reason.is_some(),
-            None => !self.confirmed.contains(&node) && !self.pending.contains(&node),
-        }
-    }
-
     /// Returns the responses of the confirmed nodes' shards.
     pub(super) fn acks(&self) -> impl Iterator<Item = (NodeId, &ShardAck)> {
         let acks = self.acks.iter().map(|(&(node, ..), ack)| (node, ack));

@@ -12,6 +12,7 @@ use crate::io::shard::View;
 use crate::io::snapshot::{SnapshotInfo, SnapshotResult};
 use crate::shard::coordinator::fanout::no_quorum;
 use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
+use crate::shard::topology::placement_groups;
 use crate::types::snapshot_id::SnapshotId;
 use crate::types::time::{MS, Mono};
 use crate::wire::decode_config;
@@ -25,41 +26,34 @@ const RESEND: u64 = 500 * MS;
 
 const GONE: ClientError = ClientError::Snapshot(SnapshotError::Gone);
 
-/// Fails for a snapshot that [`list`] no longer shows.
-pub(super) async fn renew(request: &RequestCx, snapshot: &Descriptor, ttl_us: u64) -> Answer {
-    let query = SnapshotRequest::Renew(snapshot.id, ttl_us);
-    let poll = ask_members(request, query, |_| false).await?.poll;
-    let lost = snapshot.nodes.iter().filter(|&&it| poll.is_ruled_out(it));
-    if poll.confirmed.is_empty() || 2 * lost.count() >= snapshot.nodes.len() {
+/// Fails without any effect for a snapshot that [`list`] no longer shows.
+pub(super) async fn renew(request: RequestCx, id: SnapshotId, ttl_us: u64) -> Answer {
+    let has_majority = |survey: &Survey| {
+        let found = survey.found.get(&id);
+        found.is_some_and(|(it, holders)| 2 * holders.len() > it.descriptor.nodes.len())
+    };
+    let survey = ask_members(&request, SnapshotRequest::Describe(None), has_majority).await?;
+    if !survey.found.contains_key(&id) {
+        return Err(survey.not_found(&request));
+    } else if survey.held().all(|info| info.id != id) {
         return Err(GONE);
     }
-    Ok(reply_with(SnapshotResult::Done))
+    request.renew_id();
+    update(request, SnapshotRequest::Renew(id, ttl_us)).await
 }
 
-pub(super) async fn delete(request: RequestCx, id: SnapshotId) -> Answer {
-    let survey = ask_members(&request, SnapshotRequest::Delete(id), |_| false).await?;
+/// Sends a request to all members.
+pub(super) async fn update(request: RequestCx, query: SnapshotRequest) -> Answer {
+    let survey = ask_members(&request, query, |_| false).await?;
     if survey.poll.confirmed.is_empty() {
-        return Err(GONE);
+        return Err(survey.not_found(&request));
     }
     Ok(reply_with(SnapshotResult::Done))
 }
 
-/// Lists the snapshots that most of their nodes may still hold.
 pub(super) async fn list(request: RequestCx) -> Answer {
     let survey = ask_members(&request, SnapshotRequest::Describe(None), |_| false).await?;
-    let infos = survey.found.values().map(|(description, holders)| {
-        let descriptor = &description.descriptor;
-        let has_lost = |it: &NodeId| !holders.contains(it) && !survey.poll.pending.contains(it);
-        SnapshotInfo {
-            id: descriptor.id,
-            buckets: descriptor.buckets.iter().map(|&(id, _)| id).collect(),
-            nodes: descriptor.nodes.clone(),
-            lost: descriptor.nodes.iter().copied().filter(has_lost).collect(),
-            remaining_us: description.remaining_us,
-        }
-    });
-    let held = infos.filter(|info| 2 * info.lost.len() < info.nodes.len());
-    Ok(reply_with(SnapshotResult::Listed(held.collect())))
+    Ok(reply_with(SnapshotResult::Listed(survey.held().collect())))
 }
 
 pub(super) async fn look_up(request: &RequestCx, id: SnapshotId) -> Result<Snapshot, ClientError> {
@@ -121,7 +115,7 @@ pub(super) async fn changed_slots(
 async fn ask_members(
     request: &RequestCx,
     query: SnapshotRequest,
-    is_done: fn(&Survey) -> bool,
+    is_done: impl Fn(&Survey) -> bool,
 ) -> Result<Survey, ClientError> {
     let members = request.with(|cx, _| {
         let members = cx.topo.view.iter().flat_map(|it| it.config.all_members());
@@ -165,6 +159,36 @@ impl Survey {
 
     fn answers(&self) -> usize {
         self.poll.confirmed.len() + self.poll.refused.len()
+    }
+
+    /// Returns the snapshots that most of their nodes may still hold.
+    fn held(&self) -> impl Iterator<Item = SnapshotInfo> {
+        let infos = self.found.values().map(|(description, holders)| {
+            let descriptor = &description.descriptor;
+            let has_lost = |it: &NodeId| !holders.contains(it) && !self.poll.pending.contains(it);
+            SnapshotInfo {
+                id: descriptor.id,
+                buckets: descriptor.buckets.iter().map(|&(id, _)| id).collect(),
+                nodes: descriptor.nodes.clone(),
+                lost: descriptor.nodes.iter().copied().filter(has_lost).collect(),
+                remaining_us: description.remaining_us,
+            }
+        });
+        infos.filter(|info| 2 * info.lost.len() < info.nodes.len())
+    }
+
+    /// Returns the error for a snapshot that no responding node holds. It may exist if the silent ones suffice for a bucket.
+    fn not_found(&self, request: &RequestCx) -> ClientError {
+        let silent = &self.poll.pending;
+        let view = request.with(|cx, _| cx.topo.view.clone());
+        let Some(view) = view.filter(|_| !silent.is_empty()) else {
+            return GONE;
+        };
+        let placements = placement_groups(&view.config).into_iter();
+        placements
+            .filter_map(|alike| Some(Groups::majorities(&view, alike.first()?)))
+            .find(|groups| groups.is_met(|node| silent.contains(&node)))
+            .map_or(GONE, |it| it.timeout(|node| self.poll.has_answered(node)))
     }
 
     /// Asks the silent nodes if that is due, and waits for one response.

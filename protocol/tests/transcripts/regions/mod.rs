@@ -4,6 +4,7 @@ mod changes;
 mod lag;
 mod quorums;
 mod resends;
+mod snapshots;
 mod transfer;
 
 use std::collections::BTreeMap;

@@ -154,6 +154,13 @@ impl World {
             return vec![(first, increment), (1 - first, increment)];
         }
         let (put, delete) = (Some(Action::Put), Some(Action::Delete));
+        if self.plan.races_validation() && self.rng.chance(900) {
+            return match client % 3 {
+                0 => vec![(0, None), (1, put)],
+                1 => vec![(0, put)],
+                _ => vec![(1, None)],
+            };
+        }
         let choices: &[_] = match self.rng.below(5) {
             0 => &[None],
             1 => &[increment],

@@ -20,6 +20,10 @@ impl Plan {
         self.mix[2] = self.mix[2].max(rng.pick(&[1, 4]));
         self.ttl |= rng.chance(200);
         self.faults.late_steps = rng.pick(&[0, 0, 50, 400]);
+        if self.races_validation() {
+            // A validated key changes only if its hold is lost.
+            self.faults.late_steps = 400;
+        }
         if self.is_contended() {
             self.faults = Faults {
                 every: 100 * SECOND,
@@ -49,6 +53,12 @@ impl Plan {
     pub fn has_accounts(&self) -> bool {
         self.has_transactions()
             && (self.seed % 8 < 3 || (self.is_contended() && self.seed % 16 == 15))
+    }
+
+    /// Returns whether most transactions read one key and write another, overwrite the first, or read the second.
+    #[must_use]
+    pub fn races_validation(&self) -> bool {
+        TRANSACTION_SEEDS.contains(&self.seed) && self.seed % 16 == 13
     }
 
     /// Returns whether some requests are withdrawn while they run, as after the revocation of a token.

@@ -46,6 +46,7 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::ShardsShareIds => plan.is_contended(),
         Mutant::WithdrawalIgnoresDecide => plan.withdraws(),
         Mutant::LockAppliedTwice => plan.faults.late_steps > 0,
+        Mutant::ReadPassesValidation => plan.races_validation(),
         Mutant::StreamReadUnrepaired => {
             plan.conflict == ConflictMode::Lww && plan.repair != ReadRepair::Blocking
         }

@@ -523,6 +523,7 @@ class TestClient:
         relay.state = "down"
         pool.submit(relay.outage, lambda: atomic.put(key, "2"))
         assert next(lists)[0].values[0].text == "2"
+        relay.state = "down"
         pool.submit(relay.outage, lambda: atomic.delete(key))
         with do.within(keys.lock(key, ttl=30, wait=100)) as lease:
             assert lease.held

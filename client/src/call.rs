@@ -4,6 +4,7 @@
 //! more. Source of hedging: Dean and Barroso, "The Tail at Scale" (2013).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
@@ -177,6 +178,28 @@ impl Operation {
     }
 
     async fn attempt(&self, transport: &Transport, node: Arc<Node>, began: Instant) -> Attempt {
+        let mut may_repeat = true;
+        loop {
+            let result = self.send(transport, &node, began).await;
+            match result.as_ref().map(exceeded_deadline_max_ms) {
+                Ok(Some(limit)) if std::mem::take(&mut may_repeat) => {
+                    node.deadline_max_ms.store(limit, Ordering::Relaxed);
+                    continue;
+                }
+                // It may restart with another limit.
+                Err(_) => node.deadline_max_ms.store(u64::MAX, Ordering::Relaxed),
+                Ok(_) => {}
+            }
+            return (node, result);
+        }
+    }
+
+    async fn send(
+        &self,
+        transport: &Transport,
+        node: &Arc<Node>,
+        began: Instant,
+    ) -> Result<Response, SendError> {
         let left = self.deadline.saturating_sub(began.elapsed());
         let mut query = self.query.write_with(self.parameters.as_deref());
         if self.on_trace.is_some() {
@@ -192,16 +215,17 @@ impl Operation {
             headers: self.call.headers.clone(),
             body: self.call.body.clone(),
         };
-        if let Ok(deadline) = HeaderValue::try_from(millis(left)) {
+        let limit = Duration::from_millis(node.deadline_max_ms.load(Ordering::Relaxed));
+        if let Ok(deadline) = HeaderValue::try_from(millis(left.min(limit))) {
             call.headers.insert(DEADLINE, deadline);
         }
         let result = transport
-            .send(&node, call, left + self.long_poll + GRACE)
+            .send(node, call, left + self.long_poll + GRACE)
             .await;
         if let (Some(handler), Ok(response)) = (&self.on_trace, &result) {
             handler.on_response(response);
         }
-        (node, result)
+        result
     }
 
     fn classify(&self, node: &Node, result: Result<Response, SendError>, tried: usize) -> Decision {
@@ -261,6 +285,16 @@ impl Operation {
             Decision::Final(error)
         }
     }
+}
+
+/// Returns a node's `deadline_max` in milliseconds, if it has refused the request for a longer deadline.
+fn exceeded_deadline_max_ms(response: &Response) -> Option<u64> {
+    let body = (response.status == StatusCode::BAD_REQUEST).then_some(&response.body)?;
+    let problem: serde_json::Value = serde_json::from_slice(body).ok()?;
+    problem["type"]
+        .as_str()?
+        .ends_with(":deadline")
+        .then(|| problem["limit_ms"].as_u64())?
 }
 
 /// Returns whether the caller interprets this status itself, instead of receiving a refusal.

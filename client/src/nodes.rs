@@ -4,7 +4,7 @@
 //! the client itself may be the one that is cut off.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,8 @@ pub(crate) struct Node {
     health: Mutex<Health>,
     /// From its first response, or from the ring. Never set in a cluster without regions.
     region: OnceLock<String>,
+    /// Its `deadline_max` in milliseconds, once it has refused a longer deadline.
+    pub(crate) deadline_max_ms: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -39,6 +41,7 @@ impl Node {
             authority: parse(address)?,
             health: Mutex::default(),
             region: OnceLock::new(),
+            deadline_max_ms: u64::MAX.into(),
         })
     }
 

@@ -1,83 +1,156 @@
 //! Reads and writes the collections of the Redis protocol as JSON documents. `docs/collections.md` has the format.
 
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+mod reader;
+mod upload;
+
+use std::io::{self, Write};
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bytes::Bytes;
-use http::header::CONTENT_TYPE as CONTENT_TYPE_HEADER;
-use http::{HeaderValue, Method};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::bulk::{Entry, EntryValue, Expiry, Stored, problem};
-use crate::call::Retry;
-use crate::client::{Client, Value, read, require_found};
+pub use self::reader::{Chunk, Page, Reader};
+pub use self::upload::{Edit, Upload};
+use crate::bulk::{Entry, Stored, problem};
+use crate::client::Client;
 use crate::error::Error;
-use crate::options::ReadOptions;
 use crate::problem::Problem;
-use crate::text::{Text, encode};
-use crate::transport::Call;
 
 /// The content type of a collection's document.
 pub const CONTENT_TYPE: &str = "application/vnd.torc.collection+json";
 
 /// A longer document is uploaded in parts.
 const BATCH_LINE_BYTES_MAX: usize = 32 << 10;
-/// A part of an upload ends with the item at which it reaches this many bytes.
-const PART_BYTES: usize = 256 << 10;
 /// The maximum number of items in a part of an upload, and in a page.
 const PART_ITEMS: usize = 10_000;
 /// A smaller collection is uploaded in its own order, which Redis commands may show.
 const SORTED_ITEMS_MIN: usize = 1_000;
-/// A temporary snapshot lasts 30 s.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// How often an upload starts again because its earlier parts are gone.
 const RESTARTS_MAX: usize = 3;
+/// The shortest and the longest pause before a request is repeated.
+const RETRY_PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(2));
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Document<Items> {
     #[serde(rename = "type")]
     kind: String,
     #[serde(default)]
     length: Option<u64>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     last_id: Option<String>,
     items: Items,
     #[serde(default)]
     cursor: Option<String>,
 }
 
-impl<Items> Document<Items> {
-    fn with_items<Other>(&self, items: Other) -> Document<Other> {
-        Document {
-            kind: self.kind.clone(),
-            length: self.length,
-            last_id: self.last_id.clone(),
-            items,
-            cursor: self.cursor.clone(),
+/// An item as JSON: an array of strings, some of which may be `{"base64":"…"}`.
+pub type Item = Box<RawValue>;
+
+/// The fields of a document besides its items.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Header {
+    /// `hash`, `set`, `zset`, `list` or `stream`.
+    #[serde(rename = "type")]
+    pub kind: String,
+    /// The number of items.
+    pub length: u64,
+    /// The highest ID that a stream has had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_id: Option<String>,
+}
+
+impl Header {
+    /// Returns the length that a node compares with `limits.value_bytes`: that of the item's longest string, or of a whole
+    /// stream entry.
+    pub fn element_bytes(&self, item: &RawValue) -> usize {
+        let lengths = strings(item).into_iter().flatten().map(|it| it.len());
+        if self.kind == "stream" {
+            lengths.skip(1).sum()
+        } else {
+            lengths.max().unwrap_or(0)
         }
     }
 }
 
-#[derive(Serialize)]
-struct Part<'a> {
-    key: &'a str,
-    encoding: &'static str,
-    upload: &'a str,
-    offset: usize,
-    collection: Document<&'a [&'a RawValue]>,
-    commit: bool,
-    expires_ms: Option<u64>,
-    if_absent: bool,
+impl Document<Vec<&RawValue>> {
+    fn header(&self) -> Header {
+        Header {
+            kind: self.kind.clone(),
+            length: self.length.unwrap_or(self.items.len() as u64),
+            last_id: self.last_id.clone(),
+        }
+    }
 }
 
-fn to_json(value: &impl Serialize) -> Bytes {
-    let json = serde_json::to_vec(value);
-    json.expect("strings and numbers serialize").into()
+/// Writes the document of a whole collection, some items at a time, with the same text as a node.
+#[derive(Debug)]
+pub struct DocumentWriter<W> {
+    out: W,
+    has_header: bool,
+    has_items: bool,
+}
+
+impl<W: Write> DocumentWriter<W> {
+    /// Writes nothing yet.
+    pub fn new(out: W) -> Self {
+        Self {
+            out,
+            has_header: false,
+            has_items: false,
+        }
+    }
+
+    /// Writes the next items, and in the first call the header. It must be called at least once.
+    ///
+    /// # Errors
+    /// Those of the output.
+    pub fn write(&mut self, header: &Header, items: &[Item]) -> io::Result<()> {
+        if !std::mem::replace(&mut self.has_header, true) {
+            write!(
+                self.out,
+                r#"{},"items":["#,
+                serde_json::to_string(header)?.trim_end_matches('}')
+            )?;
+        }
+        for item in items {
+            if std::mem::replace(&mut self.has_items, true) {
+                self.out.write_all(b",")?;
+            }
+            self.out.write_all(item.get().as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Ends the document, and returns the output.
+    ///
+    /// # Errors
+    /// Those of the output.
+    pub fn finish(mut self) -> io::Result<W> {
+        self.out.write_all(br#"],"cursor":null}"#)?;
+        Ok(self.out)
+    }
+}
+
+/// Repeats a request for this long while the cluster is unavailable.
+async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    time: Duration,
+    request: impl Fn() -> F,
+) -> Result<T, Error> {
+    let is_transient = |error: &Error| {
+        error.is_clusters_fault() && error.problem().is_none_or(|it| it.status != 507)
+    };
+    let began = Instant::now();
+    loop {
+        match request().await {
+            Err(error) if is_transient(&error) && began.elapsed() < time => {}
+            result => return result,
+        }
+        tokio::time::sleep(began.elapsed().clamp(RETRY_PAUSES.0, RETRY_PAUSES.1)).await;
+    }
 }
 
 /// Decodes an item.
@@ -100,10 +173,18 @@ fn in_storage_order(mut document: Document<Vec<&RawValue>>) -> Document<Vec<&Raw
     document
 }
 
-fn has_changed(error: &Error) -> bool {
-    error
-        .problem()
-        .is_some_and(|it| it.is("collection-changed"))
+impl Error {
+    /// Returns whether a collection has changed between two of its pages, or an upload has lost its earlier parts.
+    #[must_use]
+    pub fn is_collection_changed(&self) -> bool {
+        self.problem().is_some_and(|it| it.is("collection-changed"))
+    }
+
+    /// Returns whether a collection has lost pages. It stays unreadable until it is deleted or replaced.
+    #[must_use]
+    pub fn is_collection_damaged(&self) -> bool {
+        self.problem().is_some_and(|it| it.is("collection-damaged"))
+    }
 }
 
 impl Entry {
@@ -134,15 +215,8 @@ impl Entry {
         else {
             return 0;
         };
-        let sizes = document.items.iter().filter_map(|item| {
-            let strings = strings(item)?;
-            let lengths = strings.iter().map(Vec::len);
-            if document.kind == "stream" {
-                Some(lengths.skip(1).sum())
-            } else {
-                lengths.max()
-            }
-        });
+        let header = document.header();
+        let sizes = document.items.iter().map(|item| header.element_bytes(item));
         sizes.max().unwrap_or(0)
     }
 
@@ -156,77 +230,16 @@ impl Client {
     /// and changes. The entry then has the key's present value, which may be another or none.
     ///
     /// The items are of one moment. If the collection changes between two pages, they come from a temporary snapshot.
+    /// A [`Reader`] does not hold them all in memory.
     ///
     /// # Errors
     /// When no node responds, or a request is refused. The entry is then unchanged.
     pub async fn complete_entry(&self, bucket: &str, entry: &mut Entry) -> Result<(), Error> {
-        if !entry.is_partial() {
-            return Ok(());
-        }
-        let value = match self.read_pages(bucket, &entry.key, None).await {
-            Err(error) if has_changed(&error) => {
-                let id = self.create_temporary_snapshot(bucket).await?.id;
-                let client = self.at_snapshot(&id);
-                let value = client.read_pages(bucket, &entry.key, Some(&id)).await;
-                // Otherwise it expires.
-                let _ = self.delete_temporary_snapshot(&id).await;
-                value?
-            }
-            value => value?,
-        };
-        entry.values = value.into_iter().collect();
+        let mut reader = Reader::new(self, bucket, entry.clone(), Duration::ZERO);
+        let result = reader.read_whole().await;
+        reader.close().await;
+        *entry = result?;
         Ok(())
-    }
-
-    /// Fails with `collection-changed` unless all pages have one ETag. Renews the `temporary` snapshot meanwhile.
-    async fn read_pages(
-        &self,
-        bucket: &str,
-        key: &[u8],
-        temporary: Option<&str>,
-    ) -> Result<Option<EntryValue>, Error> {
-        let (mut items, mut cursor) = (Vec::<Box<RawValue>>::new(), None::<String>);
-        let (mut etag, mut renewed) = (None, Instant::now());
-        loop {
-            if let Some(id) = temporary.filter(|_| renewed.elapsed() > RENEWAL_INTERVAL) {
-                self.renew_temporary_snapshot(id).await?;
-                renewed = Instant::now();
-            }
-            let mut operation =
-                self.read_operation(Method::GET, bucket, key, &ReadOptions::default());
-            operation.parameters = operation.parameters.map(|it| Arc::new(it.only("snapshot")));
-            operation.hedge_after = None;
-            operation.query.push_some("cursor", cursor.take());
-            operation.query.push("limit", PART_ITEMS.to_string());
-            let response = self.run(&operation, Some((bucket, key))).await?;
-            let node = response.node.clone();
-            let Some(Value { mut bytes, meta }) = read(response)?.value else {
-                return Ok(None);
-            };
-            if *etag.get_or_insert_with(|| meta.etag.clone()) != meta.etag {
-                let mut problem = problem(409, "the collection has changed between two pages");
-                problem.kind = "urn:torc:collection-changed".into();
-                return Err(Error::Refused { node, problem });
-            }
-            let content_type = meta.content_type.unwrap_or_default();
-            if content_type == CONTENT_TYPE {
-                let what = "a page of a collection";
-                let mut page: Document<Vec<_>> =
-                    serde_json::from_slice(&bytes).map_err(|_| Error::Malformed { node, what })?;
-                items.append(&mut page.items);
-                cursor = page.cursor.take();
-                if cursor.is_some() {
-                    continue;
-                }
-                page.length = Some(items.len() as u64);
-                bytes = to_json(&page.with_items(items));
-            }
-            return Ok(Some(EntryValue {
-                bytes,
-                content_type,
-                expiry: meta.expires_ms.map_or(Expiry::Never, Expiry::At),
-            }));
-        }
     }
 
     /// Uploads the collections that were too large for a batch, and records their results.
@@ -243,6 +256,15 @@ impl Client {
                 continue;
             }
             let document = match serde_json::from_slice(&entry.values[0].bytes) {
+                Ok(Document {
+                    cursor: Some(_), ..
+                }) => {
+                    *result = Err(problem(
+                        400,
+                        "the document is only a part of its collection",
+                    ));
+                    continue;
+                }
                 Ok(document) => in_storage_order(document),
                 Err(error) => {
                     *result = Err(problem(400, &format!("invalid collection: {error}")));
@@ -253,7 +275,9 @@ impl Client {
             *result = loop {
                 match self.upload(bucket, entry, &document, if_absent).await {
                     Ok(()) => break Ok(Stored::default()),
-                    Err(error) if has_changed(&error) && restarts < RESTARTS_MAX => restarts += 1,
+                    Err(error) if error.is_collection_changed() && restarts < RESTARTS_MAX => {
+                        restarts += 1;
+                    }
                     Err(error) => match error.problem() {
                         Some(problem) => break Err(Box::new(problem.clone())),
                         None => return Err(error.after_possible_write()),
@@ -271,67 +295,11 @@ impl Client {
         document: &Document<Vec<&RawValue>>,
         if_absent: bool,
     ) -> Result<(), Error> {
-        let (key, upload) = (
-            Text::base64(&entry.key).text,
-            rand::random::<u128>().to_string(),
-        );
-        let mut offset = 0;
-        loop {
-            let (rest, mut bytes) = (&document.items[offset..], 0);
-            let fitting = rest.iter().take(PART_ITEMS).take_while(|item| {
-                let has_room = bytes < PART_BYTES;
-                bytes += item.get().len();
-                has_room
-            });
-            let items = &rest[..fitting.count()];
-            let commit = items.len() == rest.len();
-            let mut call = Call {
-                method: Method::POST,
-                body: to_json(&Part {
-                    key: &key,
-                    encoding: "base64",
-                    upload: &upload,
-                    offset,
-                    collection: document.with_items(items),
-                    commit,
-                    expires_ms: expires_ms(entry.values[0].expiry),
-                    if_absent,
-                }),
-                ..Call::get(format!("/kv/{}/_upload", encode(bucket.as_bytes())))
-            };
-            call.headers.insert(
-                CONTENT_TYPE_HEADER,
-                HeaderValue::from_static("application/json"),
-            );
-            // A node ignores a part that it has already added.
-            let retry = if commit {
-                Retry::IfNotWritten
-            } else {
-                Retry::EvenIfUnknown
-            };
-            let mut operation = self.operation(call, retry);
-            operation.parameters = operation
-                .parameters
-                .map(|it| Arc::new(it.only("bucket_id")));
-            require_found(self.run(&operation, Some((bucket, &entry.key))).await?)?;
-            if commit {
-                return Ok(());
-            }
-            offset += items.len();
+        let mut upload = Upload::new(self, bucket, entry, document.header());
+        upload.if_absent = if_absent;
+        for &item in &document.items {
+            upload.push(item.to_owned()).await?;
         }
-    }
-}
-
-fn expires_ms(expiry: Expiry) -> Option<u64> {
-    match expiry {
-        Expiry::BucketDefault => None,
-        Expiry::Never => Some(0),
-        Expiry::At(at) => Some(at.max(1)),
-        Expiry::After(ttl) => {
-            let now = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
-            Some(u64::try_from(now.saturating_add(ttl).as_millis()).unwrap_or(u64::MAX))
-        }
+        upload.commit().await
     }
 }

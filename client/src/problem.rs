@@ -94,10 +94,10 @@ impl Problem {
         }
     }
 
-    /// Returns whether the cause lies with the cluster and not with the request.
+    /// Returns whether the cause lies with the cluster and not with the request, so that a retry may succeed.
     #[must_use]
     pub fn is_clusters_fault(&self) -> bool {
-        self.status >= 500 || self.status == 429
+        (self.status >= 500 && !self.is("collection-damaged")) || self.status == 429
     }
 }
 

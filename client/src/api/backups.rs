@@ -48,4 +48,7 @@ pub struct RestoreReport {
 pub struct Limits {
     /// Maximum size of a value in bytes: the setting `limits.value_bytes`.
     pub value_bytes: u64,
+    /// The time by which keys expire, in milliseconds since 1970; omitted while the node distrusts its clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
 }

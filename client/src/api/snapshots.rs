@@ -84,4 +84,7 @@ pub struct PointReport {
     /// The interval of a continuous backup, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every_ms: Option<u64>,
+    /// The time of the newest point all of whose files a continuous backup has read back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub verified_ms: Option<u64>,
 }

@@ -105,7 +105,7 @@ pub(crate) async fn list(call: &Call<'_>) -> Reply {
     responses(
         (status = 204, description = "Changed"),
         (status = 410, description = "The snapshot has ended"),
-        (status = 503, description = "Most members do not respond"),
+        (status = 503, description = "Most members, or most of the snapshot's replicas, do not respond"),
     ),
 )]
 pub(crate) async fn renew(call: &Call<'_>, body: Incoming) -> Reply {
@@ -212,7 +212,7 @@ pub(crate) async fn create_temporary(call: &Call<'_>) -> Reply {
     responses(
         (status = 204, description = "Renewed"),
         (status = 410, description = "The snapshot has ended"),
-        (status = 503, description = "Most members do not respond"),
+        (status = 503, description = "Most members, or most of the snapshot's replicas, do not respond"),
     ),
 )]
 pub(crate) async fn renew_temporary(call: &Call<'_>) -> Reply {

@@ -119,18 +119,33 @@ impl Keys {
     ) -> Result<(), KeyError> {
         request.caller.require(Role::Read)?;
         if request.caller.is_scoped() {
-            let (all, id) = (self.snapshots(request).await?.snapshots, id.to_string());
-            let gone = ClientReply::Failed(ClientError::Snapshot(SnapshotError::Gone));
-            let snapshot = all.iter().find(|it| it.id == id);
-            for bucket in &snapshot
-                .ok_or_else(|| self.failure(&gone, Access::Read))?
-                .buckets
-            {
+            let (all, name) = (self.snapshots(request).await?.snapshots, id.to_string());
+            let Some(snapshot) = all.iter().find(|it| it.id == name) else {
+                return Err(self.unlisted_snapshot(request, id).await);
+            };
+            for bucket in &snapshot.buckets {
                 request.caller.require_on(Role::Read, bucket, None)?;
             }
         }
         self.change_ttl(request, id, is_kept.then_some(TEMPORARY_TTL))
             .await
+    }
+
+    /// Returns the error for a snapshot that no responding member holds. Only a read tells unreachable from gone.
+    async fn unlisted_snapshot(&self, request: Request<'_>, id: SnapshotId) -> KeyError {
+        let name = request.caller.token().and_then(|it| it.bucket.as_deref());
+        let op = SnapshotOp::Read(id, SnapshotRead::Changes(Slot::MAX));
+        if let Some(Ok(bucket)) = name.map(|name| self.bucket(name))
+            && let Err(
+                error @ KeyError::Failed {
+                    error: ClientError::Quorum { .. } | ClientError::Unavailable { .. },
+                    ..
+                },
+            ) = self.run_snapshot(request, Some(&bucket), op).await
+        {
+            return error;
+        }
+        self.error(ClientError::Snapshot(SnapshotError::Gone), Access::Read)
     }
 
     async fn take_snapshot(

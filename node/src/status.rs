@@ -21,6 +21,7 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "certificate-invalid",
     "clock-ahead",
     "clock-untrusted",
+    COLLECTION_DAMAGED,
     "disk-slow",
     Finding::DISK_STALLED,
     "identity-conflict",
@@ -54,10 +55,19 @@ pub(crate) const INTENTS_STUCK: &str = "intents-stuck";
 /// Begins the last part of an [`INTENTS_STUCK`] message, which names keys.
 pub(crate) const KEYS_HEADING: &str = " Oldest keys: ";
 
+pub(crate) const COLLECTION_DAMAGED: &str = "collection-damaged";
+/// Likewise for [`COLLECTION_DAMAGED`].
+pub(crate) const DAMAGED_HEADING: &str = " Keys: ";
+
 /// Removes the names of keys from findings, for a caller that may not read every key.
 pub(crate) fn hide_keys(findings: &mut [Finding]) {
-    for finding in findings.iter_mut().filter(|it| it.kind == INTENTS_STUCK) {
-        if let Some(at) = finding.message.find(KEYS_HEADING) {
+    for finding in findings {
+        let heading = match &*finding.kind {
+            INTENTS_STUCK => KEYS_HEADING,
+            COLLECTION_DAMAGED => DAMAGED_HEADING,
+            _ => continue,
+        };
+        if let Some(at) = finding.message.find(heading) {
             finding.message.truncate(at);
         }
     }
@@ -188,6 +198,8 @@ pub struct State {
     pub queue_faults: Vec<QueueFault>,
     /// The names of the buckets that are read-only and empty.
     pub lost_buckets: Vec<String>,
+    /// The collections that are known to have lost pages, by bucket.
+    pub damaged_keys: std::sync::Arc<BTreeMap<String, Vec<bytes::Bytes>>>,
 }
 
 /// A node counts as just returned for this long. Any write that it still withholds then is old enough to be reported as lag.

@@ -2,11 +2,12 @@
 //!
 //! A collection gets a random *generation* with its first page. The hidden key of that generation, its *anchor*, names
 //! the collection's key. Invariant: pages and anchors are written only together with their head. So once the key that an
-//! anchor names has lost that generation, its pages are garbage for good.
+//! anchor names has lost that generation, its pages are garbage for good. A forced recovery can break this; see
+//! [`crate::upkeep`].
 
 use bytes::{Buf as _, BufMut as _, Bytes};
 use serde::{Deserialize, Serialize};
-use torc_protocol::io::program::{Draft, Entry, KeyUse, Need};
+use torc_protocol::io::program::Entry;
 use torc_protocol::types::hidden::PREFIX;
 
 use crate::tree::{Node, Tree, put_number, take_number};
@@ -140,6 +141,12 @@ pub fn page_prefix() -> Bytes {
     [PREFIX, b"p"].concat().into()
 }
 
+/// Returns the start of the keys under which uploads build their collections.
+pub(crate) fn upload_prefix() -> Bytes {
+    [PREFIX, b"u"].concat().into()
+}
+
+/// Returns the key of an anchor, which is also the start of the keys of its pages.
 pub(crate) fn anchor_key(generation: u128) -> Bytes {
     [PREFIX, b"p", &generation.to_be_bytes()].concat().into()
 }
@@ -152,30 +159,4 @@ pub(crate) fn page_key(generation: u128, number: u64) -> Bytes {
         &number.to_be_bytes(),
     ];
     parts.concat().into()
-}
-
-/// Returns the generation in the key of an anchor or a page.
-pub fn generation_of(key: &[u8]) -> Option<u128> {
-    let rest = key.strip_prefix(PREFIX)?.strip_prefix(b"p")?;
-    Some(u128::from_be_bytes(*rest.first_chunk()?))
-}
-
-/// Returns whether the generation of an anchor or a page has ended. The result is `None` if that key does not exist: its
-/// commit may be under way.
-pub fn is_garbage(draft: &mut Draft, key: &Bytes) -> Option<bool> {
-    let generation = generation_of(key)?;
-    let mut read = |key: &Bytes, need| {
-        let writes = false;
-        draft.require(key, KeyUse { need, writes });
-        draft.get(key).cloned()
-    };
-    let anchor = read(&anchor_key(generation), Need::Value);
-    // If only its metadata was read, its value is empty until the next run.
-    let anchor = anchor.filter(|anchor| !anchor.value.is_empty());
-    let head = anchor.and_then(|anchor| read(&anchor.value, Need::Value));
-    read(key, Need::Metadata)?;
-    let Some(head) = head.filter(Entry::is_head) else {
-        return Some(true);
-    };
-    Some(Collection::decode(&head.value)?.paging.generation != generation)
 }

@@ -79,8 +79,8 @@ pub enum Stop {
     ScriptTime,
     /// It exceeds [`Limits::script_bytes`].
     ScriptMemory,
-    /// A page has changed since its head was read.
-    Stale,
+    /// A page of the collection with this key has changed since its head was read, or is lost.
+    Stale(Bytes),
     /// It writes this key, although [`Context::may_write`] is false.
     NeedsWrite(Bytes),
     /// It needs the number of subscribers of these channels.
@@ -133,6 +133,8 @@ pub struct Db<'a> {
     /// The reply of `TIME`, in milliseconds since 1970. A [`Clock`](crate::Clock) may set it back.
     pub(crate) time_ms: u64,
     pub(crate) has_read_time: bool,
+    /// Whether it has removed a key, or an item of a collection.
+    has_removed: bool,
     stop: Option<Stop>,
     unknown_channels: Vec<Bytes>,
     /// The keys that it may have created, for `KEYS` in a script.
@@ -159,6 +161,7 @@ impl<'a> Db<'a> {
             random: Rng::new(context.seed),
             generations: 0,
             script_time: Duration::ZERO,
+            has_removed: false,
             stop: None,
             unknown_channels: Vec::new(),
             written: BTreeSet::new(),
@@ -168,6 +171,9 @@ impl<'a> Db<'a> {
             && let Some((key, collection)) = db.open.pop_first()
         {
             db.write_back(&key, collection);
+        }
+        if db.has_removed && db.effects.growth <= 0 && !db.draft.has_grown(open::NUMBER_BYTES) {
+            db.draft.declare_shrinking();
         }
         match db.stop {
             Some(stop) => Err(stop),
@@ -273,7 +279,9 @@ impl<'a> Db<'a> {
     /// Deletes a key, and returns whether it existed. The pages of a collection are freed later.
     pub(crate) fn delete(&mut self, key: &Bytes) -> bool {
         self.open.remove(key);
-        self.draft.delete(key).is_some()
+        let existed = self.draft.delete(key).is_some();
+        self.has_removed |= existed;
+        existed
     }
 
     /// Moves a key whose value was read.
@@ -283,12 +291,9 @@ impl<'a> Db<'a> {
             self.write_back(from, collection);
         }
         self.draft.rename(from, to);
-        let head = self.get(to).filter(|entry| entry.is_head());
-        if let Some(Collection { paging, .. }) = head.and_then(|it| Collection::decode(&it.value))
-            && paging.last_page > 0
-        {
-            let anchor = anchor_key(paging.generation);
-            self.draft.put_page(&anchor, Some(to.clone()));
+        if let Some(generation) = self.get(to).and_then(Entry::generation) {
+            self.draft
+                .put_page(&anchor_key(generation), Some(to.clone()));
         }
     }
 

@@ -1,14 +1,16 @@
 //! Collections as JSON documents, for HTTP. `docs/collections.md` has the format.
 
+mod edit;
+mod upload;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use torc_protocol::io::program::Draft;
-use torc_protocol::register::Expiry;
-use torc_protocol::types::hidden::PREFIX;
-use xxhash_rust::xxh3::xxh3_128;
 
+pub use self::edit::Edit;
+pub use self::upload::{Commit, Part, Uploaded};
 use crate::args::{double, format_double};
 use crate::commands::list::End;
 use crate::commands::stream::{self, Id};
@@ -19,8 +21,11 @@ use crate::{Context, Db, Error, Kind};
 
 /// A page ends with the item at which it reaches this many bytes.
 const PAGE_BYTES: usize = 512 << 10;
-/// An upload is dropped after this many milliseconds without a part.
-const UPLOAD_TTL_MS: u64 = 600_000;
+/// The number of leaves from which the length of a page is estimated.
+const PAGE_LEAVES: usize = 128;
+/// Maximum number of chunks in a document.
+const CHUNKS_MAX: usize = 2_000;
+const WRONG_STRINGS: Error = Error::fixed("ERR an item has the wrong number of strings");
 
 /// A collection, or consecutive items of one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -38,6 +43,18 @@ pub struct Document {
     /// The position of the next items, if there are any.
     #[serde(default)]
     cursor: Option<String>,
+    /// In place of the items, if they were requested.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    chunks: Option<Vec<Chunk>>,
+}
+
+/// Consecutive items. Two chunks with the same digest have the same cursor and items.
+#[derive(Clone, Debug, Serialize)]
+struct Chunk {
+    cursor: String,
+    length: u64,
+    bytes: usize,
+    digest: String,
 }
 
 /// A string, or `{"base64": …}` for bytes that JSON cannot carry compactly.
@@ -103,6 +120,45 @@ fn item(kind: Kind, entry: Entry) -> Vec<Bytes> {
     }
 }
 
+/// Opens a collection of the cursor's type, and returns the cursor's position.
+fn open_at<'o, 'a, 'c>(
+    db: &'o mut Db<'a>,
+    key: &Bytes,
+    cursor: Option<&'c Cursor>,
+) -> Option<(Open<'o, 'a>, &'c [u8])> {
+    let kind = Kind::of(db.get(key)?)?;
+    let from = cursor.map_or(Some(&[][..]), |it| it.0.strip_prefix(&[kind as u8]))?;
+    Some((db.open(key, kind).ok()?, from))
+}
+
+/// Returns how many items a page reads at first, and how many it may have, judging by the sizes of the leaves.
+fn page_length(open: &mut Open<'_, '_>, from: &[u8], limit: usize) -> (usize, usize) {
+    let (mut count, mut bytes) = (0, 0);
+    for leaf in open.leaves(from, limit.min(PAGE_LEAVES)).found {
+        (count, bytes) = (limit.min(count + leaf.count as usize), bytes + leaf.bytes());
+        if bytes >= PAGE_BYTES && count > 0 {
+            return (count, count);
+        }
+    }
+    (count, limit)
+}
+
+/// Adds an item that has been [decoded](Document::decoded_items).
+fn add_item(open: &mut Open<'_, '_>, item: &[Bytes]) -> Result<(), Error> {
+    match (open.kind(), item) {
+        (Kind::Hash, [name, value]) => drop(open.set_member(name, value)),
+        (Kind::Set, [name]) => drop(open.set_member(name, b"")),
+        (Kind::Zset, [name, score]) => open.set_score(name, double(score)?),
+        (Kind::List, [element]) => open.push(End::Right, element.clone()),
+        (Kind::Stream, [id, fields @ ..]) if fields.len() % 2 == 0 && !fields.is_empty() => {
+            let unordered = |_| Error::invalid("the IDs of a stream must ascend from 0-1");
+            open.append(Id::parse(id, 0)?, fields).map_err(unordered)?;
+        }
+        _ => return Err(WRONG_STRINGS),
+    }
+    Ok(())
+}
+
 impl Document {
     /// Returns a document without items, whose cursor is at the start.
     fn outline(open: &Open<'_, '_>) -> Self {
@@ -113,6 +169,7 @@ impl Document {
             last_id: (kind == Kind::Stream).then(|| open.last_id().to_string()),
             items: Vec::new(),
             cursor: Some(Cursor::text(kind, b"")),
+            chunks: None,
         }
     }
 
@@ -123,13 +180,12 @@ impl Document {
         cursor: Option<&Cursor>,
         limit: usize,
     ) -> Option<Self> {
-        let kind = Kind::of(db.get(key)?)?;
-        let from = cursor.map_or(Some(&[][..]), |it| it.0.strip_prefix(&[kind as u8]))?;
-        let mut open = db.open(key, kind).ok()?;
+        let (mut open, from) = open_at(db, key, cursor)?;
+        let (kind, (step, limit)) = (open.kind(), page_length(&mut open, from, limit));
         let (mut document, mut bytes, mut last) = (Self::outline(&open), 0, Bytes::new());
         document.cursor = None;
         let ranks = open.rank(from)..open.len();
-        open.search(ranks, false, |_, entry| {
+        open.search_in_steps(step as u64 + 1, ranks, false, |_, entry| {
             if document.items.len() >= limit || bytes >= PAGE_BYTES {
                 // The shortest position after the last item.
                 let common = last
@@ -150,6 +206,58 @@ impl Document {
             true
         });
         Some(document)
+    }
+
+    /// Like [`Self::read`], and also reads as much of a sorted set's index, so that the loss of any page shows.
+    pub fn read_checked(
+        db: &mut Db<'_>,
+        key: &Bytes,
+        cursor: Option<&Cursor>,
+        limit: usize,
+    ) -> Option<Self> {
+        let document = Self::read(db, key, cursor, limit)?;
+        let (mut open, from) = open_at(db, key, cursor)?;
+        // Other types have no entries beyond their length.
+        let first = open.len() + open.rank(from);
+        open.range(first..first + document.items.len() as u64);
+        Some(document)
+    }
+
+    /// Like [`Self::read`], but describes up to `limit` chunks instead of items, if the collection has pages.
+    pub fn read_chunks(
+        db: &mut Db<'_>,
+        key: &Bytes,
+        cursor: Option<&Cursor>,
+        limit: usize,
+    ) -> Option<Self> {
+        let (mut open, from) = open_at(db, key, cursor)?;
+        if !open.has_pages() {
+            drop(open);
+            return Self::read(db, key, cursor, limit);
+        }
+        let (kind, leaves) = (open.kind(), open.leaves(from, limit.min(CHUNKS_MAX)));
+        // The index of a sorted set follows its items.
+        let before = leaves
+            .found
+            .first()
+            .map_or(0, |first| open.rank(&first.low));
+        let (mut remaining, mut chunks) = (open.len().saturating_sub(before), Vec::new());
+        for leaf in leaves.found {
+            let length = leaf.count.min(remaining);
+            remaining -= length;
+            chunks.extend((length > 0).then(|| Chunk {
+                cursor: Cursor::text(kind, &leaf.low),
+                length,
+                bytes: leaf.bytes(),
+                digest: URL_SAFE_NO_PAD.encode(leaf.digest(kind as u8).to_be_bytes()),
+            }));
+        }
+        let next = leaves.next.filter(|_| remaining > 0);
+        Some(Self {
+            chunks: Some(chunks),
+            cursor: next.map(|low| Cursor::text(kind, &low)),
+            ..Self::outline(&open)
+        })
     }
 
     /// Returns all items of a collection without pages, and none of a larger one. Returns `None` for a damaged head.
@@ -183,30 +291,23 @@ impl Document {
         Ok(draft.get(&key).ok_or(Error::NO_KEY)?.value.clone())
     }
 
+    /// Returns the strings of each item, and stops the run if one is too long.
+    fn decoded_items(&self, db: &mut Db<'_>) -> Result<Vec<Vec<Bytes>>, Error> {
+        let items = self
+            .items
+            .iter()
+            .map(|item| item.iter().map(Text::bytes).collect());
+        let items: Vec<Vec<Bytes>> = items.collect::<Result<_, _>>()?;
+        db.check_element(items.iter().flatten().map(Bytes::len).max().unwrap_or(0));
+        Ok(items)
+    }
+
     fn add_items(&self, db: &mut Db<'_>, key: &Bytes) -> Result<(), Error> {
         let mut open = db.open(key, self.kind)?;
         let expected = open.len() + self.items.len() as u64;
         open.set_counters(open.counters());
-        for item in &self.items {
-            let item = item
-                .iter()
-                .map(Text::bytes)
-                .collect::<Result<Vec<_>, _>>()?;
-            open.db
-                .check_element(item.iter().map(Bytes::len).max().unwrap_or(0));
-            match (self.kind, &item[..]) {
-                (Kind::Hash, [name, value]) => drop(open.set_member(name, value)),
-                (Kind::Set, [name]) => drop(open.set_member(name, b"")),
-                (Kind::Zset, [name, score]) => open.set_score(name, double(score)?),
-                (Kind::List, [element]) => open.push(End::Right, element.clone()),
-                (Kind::Stream, [id, fields @ ..])
-                    if fields.len() % 2 == 0 && !fields.is_empty() =>
-                {
-                    let unordered = |_| Error::invalid("the IDs of a stream must ascend from 0-1");
-                    open.append(Id::parse(id, 0)?, fields).map_err(unordered)?;
-                }
-                _ => return Err(Error::invalid("an item has the wrong number of strings")),
-            }
+        for item in self.decoded_items(open.db)? {
+            add_item(&mut open, &item)?;
         }
         (open.len() == expected)
             .then_some(())
@@ -230,73 +331,5 @@ impl Document {
             open.set_counters(counters);
         }
         Ok(())
-    }
-}
-
-/// One request of an upload, which builds a collection under a hidden key and then moves it to its own.
-#[derive(Debug)]
-pub struct Part {
-    /// The key of the collection.
-    pub key: Bytes,
-    /// Chosen by the client, and the same in all parts.
-    pub upload: String,
-    /// The number of items in the earlier parts.
-    pub offset: u64,
-    /// The items.
-    pub document: Document,
-    /// Set in the last part.
-    pub commit: Option<Commit>,
-}
-
-/// The end of an upload.
-#[derive(Clone, Copy, Debug)]
-pub struct Commit {
-    /// That of the collection.
-    pub expiry: Expiry,
-    /// Whether an existing key stays as it is.
-    pub if_absent: bool,
-}
-
-/// The result of a valid [`Part`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Uploaded {
-    /// It has taken effect.
-    Stored,
-    /// The upload lacks earlier parts, for example because it has expired or ended.
-    Lost,
-    /// The key exists, and the upload is dropped.
-    KeyExists,
-}
-
-impl Part {
-    /// Returns the hidden key. Only a client that may write [`Self::key`] can reach it.
-    pub fn staging_key(&self) -> Bytes {
-        let hashes = [&self.key, self.upload.as_bytes()].map(|it| xxh3_128(it).to_be_bytes());
-        [PREFIX, b"u", hashes.as_flattened()].concat().into()
-    }
-
-    /// Adds the items, unless they were added already.
-    ///
-    /// # Errors
-    /// If the document is invalid. The caller must undo the changes.
-    pub fn apply(&self, db: &mut Db<'_>) -> Result<Uploaded, Error> {
-        let (staging, document) = (self.staging_key(), &self.document);
-        match db.open(&staging, document.kind).map(|open| open.len())? {
-            len if len == self.offset => document.add_items(db, &staging)?,
-            len if len.checked_sub(self.offset) == Some(document.items.len() as u64) => {}
-            _ => return Ok(Uploaded::Lost),
-        }
-        let Some(Commit { expiry, if_absent }) = self.commit else {
-            db.set_expiry(&staging, Expiry::After(UPLOAD_TTL_MS));
-            return Ok(Uploaded::Stored);
-        };
-        document.finish(db, &staging)?;
-        if if_absent && db.get(&self.key).is_some() {
-            db.delete(&staging);
-            return Ok(Uploaded::KeyExists);
-        }
-        db.rename(&staging, &self.key);
-        db.set_expiry(&self.key, expiry);
-        Ok(Uploaded::Stored)
     }
 }

@@ -54,7 +54,7 @@ impl KeySet {
         self.add(key, need, true);
     }
 
-    fn add(&mut self, key: &Bytes, need: Need, writes: bool) {
+    pub(crate) fn add(&mut self, key: &Bytes, need: Need, writes: bool) {
         self.steps += 1;
         merge(&mut self.keys, key, KeyUse { need, writes });
     }

@@ -20,9 +20,12 @@ pub mod program;
 mod reply;
 mod script;
 mod tree;
+pub mod upkeep;
+
+pub use torc_protocol::types::hidden::generation_of;
 
 pub use self::clock::Clock;
-pub use self::collection::{Kind, generation_of, is_garbage, page_prefix};
+pub use self::collection::{Kind, page_prefix};
 pub use self::commands::{Command, Keys, Names};
 pub use self::db::{Blocked, Context, Db, Effects, Host, Limits, Stop};
 pub use self::error::{Error, quoted};
@@ -31,3 +34,4 @@ pub use self::op::{ExpireIf, Guard, Op, Query, Returns, Set, TimeFormat};
 pub use self::reply::{Output, Protocol, Reply};
 pub use self::script::{Eval, SCRIPT_BYTES_MAX, Script, registry};
 pub use self::tree::PageSizes;
+pub use self::upkeep::is_garbage;

@@ -1,6 +1,6 @@
 //! Runs a function on a [`Db`] as a program of the core, and submits it again until it has what it needs.
 //!
-//! The procedures here and in [`crate::pages`] need no runtime, so a node and the simulator run the same code.
+//! The procedures here, in [`crate::pages`] and in [`crate::upkeep`] need no runtime, so a node and the simulator run the same code.
 //!
 //! Invariant: an attempt is repeated only after a [`Stop`], and so after it has had no effect.
 
@@ -73,7 +73,7 @@ pub async fn execute<E: Executor>(executor: &mut E, keys: &mut KeySet) -> Run<E:
                 // Listing has used some of the time.
                 keys.is_slow = true;
             }
-            Err(Stop::Stale) => {
+            Err(Stop::Stale(_)) => {
                 stale_runs += 1;
                 for key_use in keys.keys.values_mut() {
                     key_use.writes |= stale_runs >= STALE_RUNS_MAX;

@@ -94,6 +94,7 @@ features! {
     LostBuckets => "making a bucket read-only when all of its regions are removed",
     AbsentMembers => "ring changes and tombstone collection while members are down",
     ExpiredStubs => "freeing the space of expired values while replicas are down",
+    CollectionUpkeep => "copying collections in parts, and removing from them on a full disk",
 }
 
 impl Feature {

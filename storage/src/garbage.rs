@@ -131,6 +131,11 @@ impl Garbage {
         self.has_drops() && self.burst.is_some()
     }
 
+    /// Returns whether enough is known to be removed to assess it before its burst has ended.
+    pub(crate) fn is_large(&self) -> bool {
+        self.known_bytes >= BYTES_MIN
+    }
+
     /// Schedules another assessment.
     pub(crate) fn postpone(&mut self, now: Instant) {
         self.burst.get_or_insert([now; 2]);

@@ -99,7 +99,7 @@ impl MemStore {
     /// Sets whether commits behave as on a full disk.
     pub fn set_full(&self, full: bool) {
         self.shared.data.lock().room = if full {
-            WritesAllowed::Deletes
+            WritesAllowed::Intents
         } else {
             WritesAllowed::All
         };

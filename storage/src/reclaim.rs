@@ -119,9 +119,13 @@ impl Reclaimer {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
+            // Removals from collections have used up their part of the reserve, and their retries never pause.
+            let stops_removals =
+                retry_at.is_none() && inner.space.room() == crate::space::WritesAllowed::Deletes;
             let (mut due, oldest_pin) = (Vec::new(), inner.db.oldest_pin());
             for (scope, garbage) in &mut self.state.lock().garbage {
-                let is_urgent = hints_crowd && *scope == Scope::Family(HINTS);
+                let is_urgent = (hints_crowd && *scope == Scope::Family(HINTS))
+                    || (stops_removals && garbage.is_large());
                 if garbage.take_due(now) || retry || is_urgent || pinned.contains_key(scope) {
                     let since = *pinned.entry(*scope).or_insert_with(SystemTime::now);
                     if oldest_pin.is_none_or(|pin| pin > since) {

@@ -18,14 +18,24 @@ const FRESH: Duration = Duration::from_millis(100);
 pub(crate) enum WritesAllowed {
     /// Only node state, which the protocol must not lose, and removals, which free space.
     State,
-    /// Tombstones too.
+    /// Tombstones too, and the rewrites of registers that a removal needs.
     Deletes,
+    /// The intents of removals too. They stop earlier, which leaves space to resolve them, to delete keys and to compact.
+    Intents,
     /// Everything.
     All,
 }
 
 /// Returns the lowest level that allows every write of a batch. A batch is refused as a whole.
 pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
+    if batch.may_use_reserve() {
+        let stages = |it: &Write| matches!(it, Write::Merge { record, .. } if record.has_staged());
+        return if batch.writes.iter().any(stages) {
+            WritesAllowed::Intents
+        } else {
+            WritesAllowed::Deletes
+        };
+    }
     let has_record = batch
         .writes
         .iter()
@@ -118,6 +128,7 @@ impl Space {
         let room = match free {
             _ if sample.stuck => WritesAllowed::State,
             _ if free >= needed => WritesAllowed::All,
+            _ if free >= self.reserve / 2 => WritesAllowed::Intents,
             _ if free >= self.reserve / 4 => WritesAllowed::Deletes,
             _ => WritesAllowed::State,
         };

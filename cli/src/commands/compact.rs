@@ -76,6 +76,14 @@ async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
         CompactionState::Idle => {
             bail!("{node} restarted during the compaction; run the command again")
         }
+        CompactionState::Failed
+            if status
+                .error
+                .as_ref()
+                .is_some_and(|it| it.contains("removed items")) =>
+        {
+            bail!("{node}: {}", status.error.unwrap_or_default())
+        }
         CompactionState::Failed => bail!(
             "compaction failed on {node}: {}. The disk has {free} free; to free more, enlarge it or run `torc bucket delete`",
             status.error.unwrap_or_default()

@@ -1,4 +1,4 @@
-//! The time of each bucket's last backup, and the age of its newest restorable point.
+//! The time of each bucket's last backup, and the age of its newest point.
 
 use std::fmt;
 use std::time::UNIX_EPOCH;
@@ -17,6 +17,8 @@ pub(crate) struct Point {
     pub(crate) taken_ms: u64,
     /// The time of a continuous backup's last round, and its interval.
     pub(crate) followed: Option<(u64, u64)>,
+    /// The time of the newest point whose files were read back.
+    pub(crate) verified_ms: Option<u64>,
 }
 
 impl Scrape {
@@ -35,8 +37,13 @@ impl Scrape {
         };
         gauge(
             "torc_backup_point_age_seconds",
-            "Age of the bucket's newest restorable point that was reported to this node",
+            "Age of the bucket's newest point that was reported to this node",
             &|point| Some(now_ms.saturating_sub(point.taken_ms)),
+        )?;
+        gauge(
+            "torc_backup_verified_age_seconds",
+            "Age of the bucket's newest point all of whose files its continuous backup has read back",
+            &|point| Some(now_ms.saturating_sub(point.verified_ms?)),
         )?;
         gauge(
             "torc_backup_follow_interval_seconds",

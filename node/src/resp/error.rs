@@ -81,6 +81,7 @@ impl From<KeyError> for Error {
             ),
             KeyError::EmptyKey => Self::invalid("torc does not store the empty key"),
             KeyError::HiddenKey => Self::invalid("keys with this prefix are reserved for torc"),
+            KeyError::Damaged(key) => Self::new(500, "ERR", key),
             KeyError::Command(error) => *error,
             KeyError::KeyTooLong(len) => Self::invalid(format!(
                 "the key has {len} bytes; the limit is {KEY_LEN_MAX}"

@@ -15,7 +15,10 @@ use super::RuntimeHandle;
 use super::links::{LinkMonitor, PeerState};
 use super::published::STALLED_AFTER;
 use super::slow_disk::{self, SlowDisk};
-use crate::status::{INTENTS_STUCK, KEYS_HEADING, Load, QueueFault, Report, State};
+use crate::status::{
+    COLLECTION_DAMAGED, DAMAGED_HEADING, INTENTS_STUCK, KEYS_HEADING, Load, QueueFault, Report,
+    State,
+};
 use crate::transport::gossip::GossipView;
 use crate::transport::{Reason, Transport};
 use crate::{logs, regions, zones};
@@ -36,6 +39,8 @@ const UNREACHABLE_MAX: usize = 8;
 const BUCKETS_MAX: usize = 5;
 /// Stuck intents that one node names, likewise.
 const INTENTS_MAX: usize = 3;
+/// Damaged keys that one node names for a bucket, likewise.
+const DAMAGED_KEYS_MAX: usize = 10;
 /// Bytes of a key that a message shows.
 const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
@@ -205,6 +210,7 @@ fn local<'a>(
     overload(&mut found, &handle.tenants().overloaded_buckets());
     quotas(&mut found, &state.full_buckets);
     lost_buckets(&mut found, &state.lost_buckets);
+    damaged_keys(&mut found, &state);
     queue(&mut found, &state.queue_faults);
     region_findings(&mut found, &state, config, handle.node());
     writes(&mut found, &state, config);
@@ -235,6 +241,28 @@ fn lost_buckets(found: &mut Findings<'_>, names: &[String]) {
                 "Further buckets that are empty and read-only: {more}. See `torc bucket list`."
             ),
         );
+    }
+}
+
+fn shown(key: &[u8]) -> String {
+    match key.split_at_checked(KEY_SHOWN_MAX) {
+        Some((start, [_, ..])) => format!("`{}`…", start.escape_ascii()),
+        _ => format!("`{}`", key.escape_ascii()),
+    }
+}
+
+/// Only a note, because a restore may wait for a healthy cluster.
+fn damaged_keys(found: &mut Findings<'_>, state: &State) {
+    for (bucket, keys) in state.damaged_keys.iter().take(BUCKETS_MAX) {
+        let mut names: Vec<_> = keys
+            .iter()
+            .take(DAMAGED_KEYS_MAX)
+            .map(|key| shown(key))
+            .collect();
+        names.extend((keys.len() > names.len()).then(|| "and more in the nodes' logs".to_owned()));
+        let count = torc_client::plural(keys.len(), "damaged collection");
+        found.notice(COLLECTION_DAMAGED, format!("Bucket `{bucket}` has at least {count}, with lost pages: run `torc restore DEST -b {bucket} \
+            --only-missing`, or delete the keys.{DAMAGED_HEADING}{}.", names.join(", ")));
     }
 }
 
@@ -383,10 +411,6 @@ fn intents(found: &mut Findings<'_>, intents: &IntentStatus, config: &Config) {
     if intents.stuck == 0 {
         return;
     }
-    let shown = |key: &[u8]| match key.split_at_checked(KEY_SHOWN_MAX) {
-        Some((start, [_, ..])) => format!("`{}`…", start.escape_ascii()),
-        _ => format!("`{}`", key.escape_ascii()),
-    };
     let describe = |intent: &StuckIntent| {
         let bucket = config.buckets.iter().find(|it| it.id == intent.bucket);
         let bucket = bucket.map_or("?", |bucket| &bucket.name);

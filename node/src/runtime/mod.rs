@@ -5,6 +5,7 @@ mod backpressure;
 mod clock;
 pub(crate) mod cluster_task;
 mod findings;
+pub(crate) mod garbage;
 mod handle;
 pub(crate) mod identity;
 pub(crate) mod join;

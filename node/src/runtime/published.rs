@@ -18,6 +18,7 @@ use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId, Quorum, RingVersi
 
 use super::RuntimeHandle;
 use super::backpressure::Reach;
+use super::garbage::GarbageQueue;
 use super::lag::ShardLag;
 use super::tokens::TokenIndex;
 use crate::monitor::events::EventLog;
@@ -58,6 +59,9 @@ pub(super) struct Published {
     /// The running ring change: its joint ring version, and when this node first saw it.
     change: Mutex<Option<(RingVersion, Instant)>>,
     events: Mutex<EventLog>,
+    /// Whether any of `loads` reports a full disk.
+    has_full_disk: std::sync::atomic::AtomicBool,
+    garbage: Mutex<GarbageQueue>,
 }
 
 impl Published {
@@ -258,7 +262,15 @@ impl RuntimeHandle {
 
     /// Publishes the load of each member, including this node.
     pub fn set_loads(&self, loads: BTreeMap<NodeId, Load>) {
+        let is_full = loads.values().any(|load| load.disk_full);
         *self.published().loads.write() = loads;
+        self.published()
+            .has_full_disk
+            .store(is_full, Ordering::Relaxed);
+    }
+
+    pub(crate) fn garbage(&self) -> &Mutex<GarbageQueue> {
+        &self.published().garbage
     }
 
     /// Returns a member's last reported load; `None` before its first report.
@@ -271,8 +283,10 @@ impl RuntimeHandle {
     pub(crate) fn is_any_disk_full(&self) -> bool {
         let is_full =
             |member: &torc_ring::Member| self.load(member.id).is_some_and(|load| load.disk_full);
-        self.view()
-            .is_some_and(|view| view.config.all_members().any(is_full))
+        self.published().has_full_disk.load(Ordering::Relaxed)
+            && self
+                .view()
+                .is_some_and(|view| view.config.all_members().any(is_full))
     }
 
     /// Config and ring that are applied; `None` before the node has joined.

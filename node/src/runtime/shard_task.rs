@@ -511,6 +511,7 @@ impl Task {
                     self.commits.begin(id, apart);
                 }
             }
+            Output::Garbage(garbage) => self.tools.handle.garbage().lock().add(*garbage, false),
             Output::Drained(ring) => self.tell(ShardNotice::Drained(index, ring)),
             Output::Covered(ring) => self.tell(ShardNotice::Covered(index, ring)),
             Output::Obstacles(ring, it) => self.tell(ShardNotice::Obstacles(index, ring, it)),

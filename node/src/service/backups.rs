@@ -63,7 +63,7 @@ impl BackupTimes {
         config: &Config,
         buckets: &[BucketId],
         taken_ms: u64,
-        every_ms: Option<u64>,
+        report: &api::PointReport,
     ) {
         let _writing = self.reports.lock().await;
         let mut points = self.points();
@@ -72,7 +72,13 @@ impl BackupTimes {
             let point = points.entry(bucket.0).or_default();
             // A long backup can finish after a later one.
             point.taken_ms = point.taken_ms.max(taken_ms);
-            point.followed = every_ms.map(|every| (taken_ms, every)).or(point.followed);
+            point.verified_ms = point
+                .verified_ms
+                .max(report.verified_ms.min(Some(taken_ms)));
+            point.followed = report
+                .every_ms
+                .map(|every| (taken_ms, every))
+                .or(point.followed);
         }
         let (text, path) = (
             serde_json::json!(points).to_string(),
@@ -123,7 +129,7 @@ pub(crate) async fn record_backup(
         let taken_ms = taken_ms.min(handle.keys().now_ms());
         handle
             .backups()
-            .record_point(config, &ids, taken_ms, report.every_ms)
+            .record_point(config, &ids, taken_ms, report)
             .await;
     }
     let reports = handle.backups().record(config, &ids, now).await;

@@ -12,7 +12,6 @@ mod cache;
 mod changes;
 mod channels;
 mod collections;
-mod collector;
 mod compute;
 mod error;
 mod fetch;
@@ -30,6 +29,7 @@ mod tests;
 mod token_scan;
 mod transaction;
 mod turns;
+pub(crate) mod upkeep;
 mod walk;
 mod write;
 
@@ -57,7 +57,6 @@ pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
 pub(crate) use self::channels::{Subscriber, authorize as authorize_channel};
 pub(crate) use self::collections::shown;
-pub(crate) use self::collector::collect_pages;
 pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::error::{Access, KeyError, ModeError};
 pub(crate) use self::program::Observed;
@@ -100,6 +99,7 @@ struct Inner {
     range_watches: Arc<RangeWatches>,
     sizes: Sizes,
     pages: collections::PageCache,
+    damage: upkeep::Damage,
     scripts: Arc<scripts::Scripts>,
     long_programs: program::LongPrograms,
     waiters: blocking::Waiters,
@@ -189,6 +189,7 @@ impl Keys {
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
             pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
+            damage: upkeep::Damage::default(),
             scripts: Arc::clone(&scripts),
             long_programs: program::LongPrograms::default(),
             waiters: blocking::Waiters::default(),

@@ -6,6 +6,7 @@ pub(crate) mod auth;
 pub(crate) mod backups;
 mod bucket_update;
 pub(crate) mod checks;
+pub(crate) mod compaction;
 pub mod config_update;
 #[cfg(test)]
 pub(crate) mod fake;
@@ -61,6 +62,7 @@ pub struct Handle(Arc<Services>);
 #[derive(Debug)]
 struct Services {
     backups: BackupTimes,
+    erasure: compaction::Erasure,
     config_changes: ChangeQueue,
     keys: Keys,
     plans: Plans,
@@ -93,6 +95,7 @@ impl Handle {
     pub(crate) fn with_runtime(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         Self(Arc::new(Services {
             backups: BackupTimes::load(&runtime.settings().data),
+            erasure: compaction::Erasure::default(),
             config_changes: ChangeQueue::default(),
             keys: Keys::new(runtime, side),
             plans: Plans::default(),

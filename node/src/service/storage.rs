@@ -1,9 +1,9 @@
-//! Bucket sizes and the state of compaction.
+//! Bucket sizes.
 
-use torc_client::api::{self, CompactionState};
+use torc_client::api;
 use torc_protocol::shard_io::View;
 use torc_ring::{NodeId, PartitionId, Token};
-use torc_storage::{Compaction, StorageError, Store};
+use torc_storage::{StorageError, Store};
 
 use super::Handle;
 
@@ -13,12 +13,6 @@ const TOTAL_SAMPLE_BYTES: usize = 256 << 20;
 
 pub(crate) fn store(handle: &Handle) -> Option<Store> {
     handle.parts().map(|parts| parts.store.clone())
-}
-
-/// Starts a compaction, unless one is running. It ends this node's snapshots, which keep deleted values.
-pub(crate) fn compact(handle: &Handle, store: &Store, bucket: Option<torc_ring::BucketId>) -> bool {
-    handle.keys().runtime().end_snapshots();
-    store.compact(bucket)
 }
 
 /// Estimates each bucket's size in the cluster from the partitions that `node` owns. Blocks.
@@ -53,21 +47,4 @@ pub(crate) fn usage(
         });
     }
     Ok(api::Usage { buckets })
-}
-
-pub(crate) fn compaction(store: &Store, node: &str) -> api::Compaction {
-    let (state, error) = match store.compaction() {
-        Compaction::Idle => (CompactionState::Idle, None),
-        Compaction::Running => (CompactionState::Running, None),
-        Compaction::Done => (CompactionState::Done, None),
-        Compaction::Failed(error) => (CompactionState::Failed, Some(error)),
-    };
-    let properties = store.properties();
-    api::Compaction {
-        node: node.to_owned(),
-        state,
-        error,
-        disk_bytes: properties.disk_bytes + properties.memtable_bytes,
-        free_bytes: properties.free_bytes,
-    }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::conflict::register::{Action, Condition, Expiry, Tags, TxnAction, TxnResult, Update};
 use crate::io::program::{KeyUse, Need};
 use crate::io::transaction::{TXN_READ_BYTES_MAX, TxnOp};
-use crate::types::hidden::HEAD_CONTENT_TYPE;
+use crate::types::hidden::{HEAD_CONTENT_TYPE, Reference, generation_in, generation_of};
 use crate::types::record::{Kind, Record};
 use crate::types::version::Digest;
 
@@ -87,6 +87,8 @@ pub struct Draft {
     /// The pages that were read.
     pages: BTreeMap<Bytes, Option<Bytes>>,
     missing: Missing,
+    /// Whether the running program removes at least as much as it adds.
+    is_shrinking: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -154,6 +156,12 @@ impl Entry {
     pub fn is_head(&self) -> bool {
         self.content_type == HEAD_CONTENT_TYPE
     }
+
+    /// Returns the generation of its pages, if it is a head that has any.
+    #[must_use]
+    pub fn generation(&self) -> Option<u128> {
+        self.is_head().then(|| generation_in(&self.value))?
+    }
 }
 
 impl From<&Record> for Entry {
@@ -169,7 +177,7 @@ impl Slot {
         entry.map(|entry| &entry.value)
     }
 
-    fn into_op(self, key: Bytes, is_checked: bool) -> Option<TxnOp> {
+    fn into_op(self, key: Bytes, is_checked: bool, put: Action) -> Option<TxnOp> {
         let condition = self
             .stored
             .as_ref()
@@ -193,7 +201,7 @@ impl Slot {
                 value: entry.value,
                 content_type: entry.content_type,
                 expiry: entry.expiry,
-                ..Update::new(Action::Put)
+                ..Update::new(put)
             },
         };
         let condition = condition.unwrap_or_default();
@@ -240,6 +248,7 @@ impl Draft {
             written_pages: (0, 0),
             pages: BTreeMap::new(),
             missing: Missing::default(),
+            is_shrinking: false,
         }
     }
 
@@ -255,6 +264,7 @@ impl Draft {
     /// Begins the changes of the next program.
     pub fn begin(&mut self, value_bytes_max: usize) {
         self.undo.clear();
+        self.is_shrinking = false;
         (self.value_bytes_max, self.put_bytes) = (value_bytes_max, 0);
     }
 
@@ -361,14 +371,44 @@ impl Draft {
     }
 
     /// Returns the operations that commit the changes. With `is_checked`, they fail if a key that was read has changed.
-    pub(crate) fn into_ops(self, is_checked: bool) -> Vec<TxnOp> {
+    /// `put` is the action for new values.
+    pub(crate) fn into_ops(mut self, is_checked: bool, put: Action) -> Vec<TxnOp> {
+        if self.written_pages.0 > 0 {
+            self.drop_unreferenced_pages();
+        }
         let (written, read): (Vec<_>, Vec<_>) = self
             .slots
             .into_iter()
             .partition(|(_, slot)| slot.is_written);
         let all = written.into_iter().chain(read);
-        all.filter_map(|(key, slot)| slot.into_op(key, is_checked))
+        all.filter_map(|(key, slot)| slot.into_op(key, is_checked, put))
             .collect()
+    }
+
+    /// Drops the pages of collections that were created and deleted within this draft. No replica would see their heads,
+    /// and so none would report them as garbage.
+    fn drop_unreferenced_pages(&mut self) {
+        let mut referenced = BTreeSet::new();
+        for slot in self.slots.values() {
+            let stored = slot.stored.as_ref().and_then(|it| it.value.as_ref());
+            referenced.extend(stored.and_then(Reference::of).map(|it| it.generation));
+            referenced.extend(slot.entry.as_ref().and_then(Entry::generation));
+        }
+        self.slots.retain(|key, slot| {
+            !slot.is_page || generation_of(key).is_none_or(|it| referenced.contains(&it))
+        });
+    }
+
+    /// Declares that the running program removes at least as much as it adds, so that a nearly full disk takes its writes.
+    pub fn declare_shrinking(&mut self) {
+        self.is_shrinking = true;
+    }
+
+    /// Returns whether the running program has put a value, and is not [shrinking](Self::declare_shrinking).
+    #[must_use]
+    pub fn adds_data(&self) -> bool {
+        let mut changed = self.undo.keys().filter_map(|key| self.slots.get(key));
+        !self.is_shrinking && changed.any(|slot| slot.new_value().is_some())
     }
 
     /// Returns the time of the evaluation, in milliseconds since 1970.

@@ -91,6 +91,8 @@ pub struct Evaluation {
     pub(crate) programs: Vec<Arc<Program>>,
     /// One for each of the first programs. The others did not fit into the same commit.
     pub(crate) outputs: Vec<Result<ProgramOutput, InvalidTransaction>>,
+    /// Whether the commit may use the disk space that is reserved for deletions.
+    pub(crate) may_use_reserve: bool,
     /// A mutant.
     pub(crate) keeps_failed_writes: bool,
 }
@@ -209,6 +211,7 @@ impl Evaluation {
                 bytes: read_bytes,
                 ..output
             }));
+            self.may_use_reserve = self.may_use_reserve && !draft.adds_data();
             put_bytes += draft.put_bytes();
             if put_bytes > TXN_READ_BYTES_MAX || page_bytes > SHARED_PAGE_BYTES {
                 return;

@@ -15,6 +15,17 @@ use crate::io::transaction::{IntentStatus, TxnEvent};
 use crate::wire::message::{PeerMessage, RecordKey, WritePurpose};
 use crate::wire::register::is_internal_name;
 
+/// Pages that the collector should check. The write need not be chosen, and may only have renamed the collection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Garbage {
+    /// The key of their head.
+    pub key: RecordKey,
+    /// It names the pages.
+    pub generation: u128,
+    /// When the head expires, in microseconds since 1970; 0 if it is already deleted or replaced.
+    pub due: u64,
+}
+
 /// A config and its ring, computed once and shared by all shards of a node.
 #[derive(Debug)]
 pub struct View {
@@ -208,6 +219,8 @@ pub enum Output {
     HintsCleared(torc_ring::RingVersion),
     /// A peer knows a newer config than this shard; the cluster machine should fetch it.
     NewerConfig(NodeId, torc_ring::ConfigVersion),
+    /// A write that this replica has accepted may have left a collection's pages without a head.
+    Garbage(Box<Garbage>),
     /// For metrics and logs.
     Event(Event),
 }

@@ -37,6 +37,18 @@ pub struct Batch {
     pub sync: Sync,
 }
 
+impl Batch {
+    /// Returns whether it rewrites a register in order to free space. A nearly full disk takes it like a tombstone.
+    #[must_use]
+    pub fn may_use_reserve(&self) -> bool {
+        let is_register = |write: &Write| matches!(write, Write::Merge { record, .. } if record.kind() == crate::types::record::Kind::Register);
+        self.writes
+            .iter()
+            .any(|it| matches!(it, Write::Garbage { .. }))
+            && self.writes.iter().any(is_register)
+    }
+}
+
 /// When a batch counts as committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sync {
@@ -69,7 +81,8 @@ pub enum Write {
         /// The key.
         key: RecordKey,
     },
-    /// Changes nothing. Tells the store that the batch removes values, whose space a compaction can free.
+    /// Changes nothing. Tells the store that the batch removes values, whose space a compaction can free. See also
+    /// [`Batch::may_use_reserve`].
     Garbage {
         /// The bucket.
         bucket: BucketId,

@@ -107,6 +107,14 @@ pub enum AcceptorRequest {
         /// The proposer's time.
         clock: Hlc,
     },
+    /// [`Self::Accept`] that may use the disk space reserved for deletions, because its round adds no data. Needs
+    /// [`torc_ring::Feature::CollectionUpkeep`].
+    AcceptInReserve {
+        /// The register.
+        record: Record,
+        /// The proposer's time.
+        clock: Hlc,
+    },
 }
 
 /// A request from a coordinator to the replica that proposes for it.
@@ -214,7 +222,9 @@ impl AcceptorRequest {
     pub fn ballot(&self) -> Option<Version> {
         match self {
             Self::Read { .. } | Self::Deleted(_) => None,
-            Self::Accept { record, .. } => Some(record.version()),
+            Self::Accept { record, .. } | Self::AcceptInReserve { record, .. } => {
+                Some(record.version())
+            }
             Self::Confirm(ballot)
             | Self::Prepare { ballot, .. }
             | Self::QuickPrepare { ballot, .. }
@@ -226,7 +236,7 @@ impl AcceptorRequest {
     #[must_use]
     pub fn weight(&self) -> usize {
         match self {
-            Self::Accept { record, .. } => record.len(),
+            Self::Accept { record, .. } | Self::AcceptInReserve { record, .. } => record.len(),
             Self::Archive { request, .. } => {
                 let stored: usize = request.store.iter().map(KeyedReceipt::weight).sum();
                 stored + size_of_val(&request.find[..])

@@ -221,9 +221,31 @@ fn full_disks_leave_the_register_readable() {
     let refused = run(&mut cluster, owners[1], put(b"k", b"w"));
     assert!(matches!(
         refused,
-        Some(ClientReply::Failed(ClientError::DiskFull { .. }))
+        Some(ClientReply::Failed(ClientError::DiskFull {
+            maybe_applied: false,
+            ..
+        }))
     ));
     assert_eq!(read(&mut cluster, owners[2]), Some("v".into()));
+}
+
+#[test]
+fn full_disks_take_a_write_that_removes_data() {
+    let (mut cluster, owners) = cluster();
+    cluster.write(owners[0], b"k", b"long");
+    for node in owners {
+        cluster.fill_disk(node, true);
+    }
+    let reply = run(
+        &mut cluster,
+        owners[1],
+        update("k", Action::Shrink, |it| it.value = "s".into()),
+    );
+    assert!(
+        matches!(reply, Some(ClientReply::Stored { .. })),
+        "{reply:?}"
+    );
+    assert_eq!(read(&mut cluster, owners[2]), Some("s".into()));
 }
 
 #[test]

@@ -111,6 +111,25 @@ impl Open<'_, '_> {
         self.insert(Bytes::copy_from_slice(&number.to_be_bytes()), element);
     }
 
+    /// Inserts an element, and leaves room for more on the side of the `pivot`.
+    pub(crate) fn insert_at(&mut self, index: u64, element: Bytes, pivot: End) {
+        let len = self.len();
+        if index == 0 || index == len {
+            self.push(if index == 0 { End::Left } else { End::Right }, element);
+        } else if let [(low, _), (high, _)] = &self.range(index - 1..index + 1)[..] {
+            if let Some(key) = between(low, high, pivot) {
+                return self.insert(key, element);
+            }
+            let all = self.range(0..len).into_iter();
+            let mut elements: Vec<_> = all.map(|(_, element)| element).collect();
+            elements.insert((index as usize).min(elements.len()), element);
+            self.clear();
+            for element in elements {
+                self.push(End::Right, element);
+            }
+        }
+    }
+
     /// Removes up to `count` elements, and returns them in the order of removal.
     pub(crate) fn pop(&mut self, end: End, count: u64) -> Vec<Bytes> {
         let mut entries = self.range(end.positions(count, self.len()));
@@ -305,21 +324,7 @@ fn insert(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
     let Some((index, _)) = matches(&mut list, &args[2], (End::Left, u64::MAX), 1).pop() else {
         return Ok(Reply::Integer(-i64::from(list.exists())));
     };
-    let (index, len) = (index + u64::from(pivot == End::Left), list.len());
-    if index == 0 || index == len {
-        list.push(if index == 0 { End::Left } else { End::Right }, element);
-    } else if let [(low, _), (high, _)] = &list.range(index - 1..index + 1)[..] {
-        if let Some(key) = between(low, high, pivot) {
-            list.insert(key, element);
-        } else {
-            let all = list.range(0..len).into_iter();
-            let mut elements: Vec<_> = all.map(|(_, element)| element).collect();
-            elements.insert((index as usize).min(elements.len()), element);
-            list.clear();
-            for element in elements {
-                list.push(End::Right, element);
-            }
-        }
-    }
+    let len = list.len();
+    list.insert_at(index + u64::from(pivot == End::Left), element, pivot);
     Ok(Reply::count(len + 1))
 }

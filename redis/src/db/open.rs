@@ -8,15 +8,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Db, Stop};
 use crate::collection::{Collection, Counters, Kind, Paging, anchor_key, encode_head, page_key};
-use crate::tree::{Entry, Node, PageRef, Pages, Tree};
+use crate::tree::{Entry, Leaves, Node, PageRef, Pages, Tree};
 use crate::{Error, PageSizes};
 
 /// The memory of an entry that was read, and of its part in a reply, besides its key and value.
 const ENTRY_BYTES: usize = 64;
 /// A value may always grow to this length without counting as growth, so that counters work in a full bucket.
-const NUMBER_BYTES: usize = 32;
+pub(super) const NUMBER_BYTES: usize = 32;
 /// The number of entries in the first step of a search. It doubles with each step.
 const SEARCH_STEP: u64 = 32;
+/// A command that leaves a collection without pages deletes up to this many itself. The collector deletes more.
+const OWN_DELETES_MAX: usize = 64;
 
 /// An absent key is an empty collection. When this is dropped, the key is created or deleted as needed.
 pub(crate) struct Open<'o, 'a> {
@@ -55,7 +57,7 @@ impl Pages for Pager<'_, '_> {
         };
         let node = bytes.and_then(Node::decode);
         if node.is_none() {
-            self.db.stop(Stop::Stale);
+            self.db.stop(Stop::Stale(self.owner.clone()));
         }
         node
     }
@@ -130,8 +132,24 @@ impl<'a> Db<'a> {
         self.open(key, kind)
     }
 
+    /// Ends the generation of a collection that no longer has pages.
+    fn end_unused_generation(&mut self, collection: &mut Collection) {
+        if collection.paging.last_page == 0 || collection.tree.has_pages() {
+            return;
+        }
+        let generation = std::mem::take(&mut collection.paging).generation;
+        let freed = collection.tree.take_freed();
+        if freed.len() <= OWN_DELETES_MAX {
+            let pages = freed.into_iter().map(|number| page_key(generation, number));
+            for key in pages.chain([anchor_key(generation)]) {
+                self.draft.put_page(&key, None);
+            }
+        }
+    }
+
     pub(super) fn write_back(&mut self, key: &Bytes, mut collection: Collection) {
         if collection.is_dirty {
+            self.end_unused_generation(&mut collection);
             let mut tree = std::mem::take(&mut collection.tree);
             let root = tree.write(&mut Pager {
                 db: self,
@@ -146,9 +164,10 @@ impl<'a> Db<'a> {
 impl Drop for Open<'_, '_> {
     fn drop(&mut self) {
         let (db, kind) = (&mut *self.db, self.collection.kind);
-        let collection = std::mem::replace(&mut self.collection, Collection::new(kind));
+        let mut collection = std::mem::replace(&mut self.collection, Collection::new(kind));
         if collection.is_dirty && !db.has_stopped() {
             if kind != Kind::Stream && collection.tree.len() == 0 {
+                db.end_unused_generation(&mut collection);
                 db.draft.delete(&self.key);
             } else if db.get(&self.key).is_none() {
                 // This gives the key its type. The real head follows at the end of the run.
@@ -223,11 +242,21 @@ impl Open<'_, '_> {
     /// Passes the entries with these ranks to `visit`, with their ranks, until it returns false.
     pub(crate) fn search(
         &mut self,
+        ranks: Range<u64>,
+        is_reverse: bool,
+        visit: impl FnMut(u64, Entry) -> bool,
+    ) {
+        self.search_in_steps(SEARCH_STEP, ranks, is_reverse, visit);
+    }
+
+    /// Like [`Self::search`], with this many entries in the first step.
+    pub(crate) fn search_in_steps(
+        &mut self,
+        mut step: u64,
         mut ranks: Range<u64>,
         is_reverse: bool,
         mut visit: impl FnMut(u64, Entry) -> bool,
     ) {
-        let mut step = SEARCH_STEP;
         while !ranks.is_empty() && !self.db.has_stopped() {
             let count = step.min(ranks.end - ranks.start);
             let start = if is_reverse {
@@ -260,6 +289,7 @@ impl Open<'_, '_> {
             let bytes = len.map_or(0, |len| key.len() + len.max(NUMBER_BYTES));
             i64::try_from(bytes).unwrap_or(0)
         };
+        self.db.has_removed |= new.is_none();
         self.db.effects.growth += size(new_len) - size(old_len);
         self.db.charge(ENTRY_BYTES);
         self.collection.is_dirty = true;
@@ -280,7 +310,18 @@ impl Open<'_, '_> {
     pub(crate) fn clear(&mut self) {
         let collection = &mut self.collection;
         (collection.tree, collection.paging) = (Tree::default(), Paging::default());
-        collection.is_dirty = true;
+        (collection.is_dirty, self.db.has_removed) = (true, true);
+    }
+
+    /// Describes up to `count` leaves, from the one to which this key belongs.
+    pub(crate) fn leaves(&mut self, from: &[u8], count: usize) -> Leaves {
+        self.with_tree(|tree, pages| tree.leaves(pages, from, count))
+    }
+
+    /// See [`Tree::flush`].
+    pub(crate) fn flush(&mut self, key: &[u8], bound: Option<(&Bytes, &Bytes)>) {
+        (self.collection.is_dirty, self.db.has_removed) = (true, true);
+        self.with_tree(|tree, pages| tree.flush(pages, key, bound));
     }
 
     /// Removes the entries outside these ranks from a list or a stream. Its cost follows the smaller part.

@@ -37,6 +37,24 @@ pub(super) fn restore_root(root: &mut Node, pages: &mut dyn Pages, freed: &mut V
     }
 }
 
+/// See [`Tree::flush`](super::Tree::flush).
+pub(super) fn flush(
+    root: &mut Node,
+    pages: &mut dyn Pages,
+    freed: &mut Vec<u64>,
+    key: &[u8],
+    bound: Option<(&Bytes, &Bytes)>,
+) {
+    let sizes = pages.sizes();
+    Balancer {
+        pages,
+        sizes,
+        freed,
+    }
+    .flush(root, key, bound);
+    restore_root(root, pages, freed);
+}
+
 impl Child {
     fn bytes(&self) -> usize {
         let of_node = |node: &Node| node.children_bytes() + weight(&node.items);
@@ -57,18 +75,33 @@ impl Balancer<'_> {
             && !node.items.is_empty()
             && (weight(&node.items) > bytes_max || node.count() == 0)
         {
-            let parts = (0..node.children.len()).map(|at| (at, node.part(&node.items, at)));
-            let (at, part) = parts
-                .max_by_key(|(_, part)| weight(&node.items[part.clone()]))
-                .expect("it has children");
-            let moved: Vec<_> = node.items.drain(part).collect();
-            let child = &mut node.children[at];
-            child.count = child.count.saturating_add_signed(delta(&moved));
-            if let Some(below) = child.load(self.pages) {
-                below.items = merge(std::mem::take(&mut below.items), moved);
-                self.drain(below, self.sizes.page * 3 / 4);
-                self.rebuild_child(node, at);
-            }
+            let fullest = (0..node.children.len())
+                .max_by_key(|&at| weight(&node.items[node.part(&node.items, at)]));
+            self.pass_down(node, fullest.expect("it has children"), |_, _| {});
+        }
+    }
+
+    fn flush(&mut self, node: &mut Node, key: &[u8], bound: Option<(&Bytes, &Bytes)>) {
+        if node.is_leaf() {
+            return;
+        }
+        let at = node.child_of(key);
+        if let Some((_, new)) = bound.filter(|(old, _)| node.children[at].low == old) {
+            node.children[at].low = new.clone();
+        }
+        self.pass_down(node, at, |this, below| this.flush(below, key, bound));
+    }
+
+    /// Passes a child its changes, and calls `then` on it before it is brought within its size.
+    fn pass_down(&mut self, node: &mut Node, at: usize, then: impl FnOnce(&mut Self, &mut Node)) {
+        let moved: Vec<_> = node.items.drain(node.part(&node.items, at)).collect();
+        let child = &mut node.children[at];
+        child.count = child.count.saturating_add_signed(delta(&moved));
+        if let Some(below) = child.load(self.pages) {
+            below.items = merge(std::mem::take(&mut below.items), moved);
+            then(self, below);
+            self.drain(below, self.sizes.page * 3 / 4);
+            self.rebuild_child(node, at);
         }
     }
 

@@ -7,6 +7,7 @@
 //! the other pages that the next run needs.
 
 mod balance;
+mod leaves;
 mod node;
 #[cfg(test)]
 mod tests;
@@ -15,6 +16,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+pub(crate) use self::leaves::{Leaf, Leaves};
 use self::node::{Change, Child, Item, below, delta, merge};
 pub(crate) use self::node::{Node, PageRef, put_bytes, put_number, take_bytes, take_number};
 
@@ -116,6 +118,10 @@ impl Node {
 
     fn write_children(&mut self, pages: &mut dyn Pages) {
         assert!(self.is_sorted(), "a written node can be decoded");
+        // It is ignored, and may be part of a removed key.
+        if let Some(first) = self.children.first_mut() {
+            first.low.clear();
+        }
         for child in self.children.iter_mut().filter(|child| child.is_dirty) {
             let node = child.node.as_mut().expect("a changed child is loaded");
             assert_eq!(
@@ -208,10 +214,27 @@ impl Tree {
         balance::restore_root(&mut self.root, pages, &mut self.freed);
     }
 
+    /// Passes the changes of a key down to its leaf, so that no node keeps an older value of it.
+    ///
+    /// `bound` is the leaf's lower bound and a higher one to replace it. No entry or change may lie between the two.
+    pub(crate) fn flush(
+        &mut self,
+        pages: &mut dyn Pages,
+        key: &[u8],
+        bound: Option<(&Bytes, &Bytes)>,
+    ) {
+        balance::flush(&mut self.root, pages, &mut self.freed, key, bound);
+    }
+
+    /// Removes and returns the numbers of the pages to delete.
+    pub(crate) fn take_freed(&mut self) -> Vec<u64> {
+        self.freed.drain(..).filter(|number| *number > 0).collect()
+    }
+
     /// Writes the changed pages, and returns the root to store with them.
     pub(crate) fn write(&mut self, pages: &mut dyn Pages) -> &Node {
         self.root.write_children(pages);
-        for number in self.freed.drain(..).filter(|number| *number > 0) {
+        for number in self.take_freed() {
             pages.delete(number);
         }
         &self.root

@@ -86,6 +86,8 @@ pub(crate) struct Disk {
     /// Whether the committer waits for more commits before it begins the next group.
     pub(crate) gathers: bool,
     pub(crate) full: bool,
+    /// Whether it takes deletions while it is full.
+    pub(crate) has_reserve: bool,
     /// The number of commits refused for lack of disk space.
     pub(crate) refused: u64,
     /// The parity of the tokens whose keys can no longer be read.
@@ -108,6 +110,7 @@ impl Disk {
             group: Vec::new(),
             gathers: false,
             full: false,
+            has_reserve: false,
             refused: 0,
             corrupt_parity: None,
             lost: false,
@@ -165,7 +168,11 @@ impl Disk {
                 result,
                 awaits_fsync: !self.fsync && batch.sync == Sync::Fsync && result.is_ok(),
             };
-            if refuse() || (self.full && batch.writes.iter().any(needs_space)) {
+            let is_deletion =
+                |it: &Write| matches!(it, Write::Merge { record, .. } if record.is_deletion());
+            let in_reserve = self.has_reserve
+                && (batch.may_use_reserve() || batch.writes.iter().all(is_deletion));
+            if refuse() || (self.full && !in_reserve && batch.writes.iter().any(needs_space)) {
                 self.refused += 1;
                 done.outcomes.push(ended(Err(StoreError::Full)));
                 continue;

@@ -110,6 +110,14 @@ impl World {
         self.note(format_args!("n{node} disk full"));
         self.nodes[node].disk.full = true;
         let span = self.rng.tailed(500 * MS);
+        // The reserve is needed only if most replicas are full.
+        for other in 0..self.nodes.len() {
+            if self.plan.has_collections() && self.rng.chance(800) {
+                let disk = &mut self.nodes[other].disk;
+                (disk.full, disk.has_reserve) = (true, true);
+                self.schedule(span, Ev::EndFault(FaultEnd::Full(other)));
+            }
+        }
         if span.is_multiple_of(3) {
             // The node drops its hints. The disk itself refuses new ones.
             self.mail_all(node, || Input::SpareSpace(0));

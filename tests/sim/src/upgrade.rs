@@ -111,11 +111,17 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
             | AcceptorRequest::Prepare { .. }
             | AcceptorRequest::Accept { .. }
             | AcceptorRequest::Confirm { .. } => Feature::Linearizable,
+            AcceptorRequest::AcceptInReserve { .. } => Feature::CollectionUpkeep,
             AcceptorRequest::Deleted(_) => Feature::ChosenDeletions,
             AcceptorRequest::Archive { .. } => Feature::ReceiptArchive,
             AcceptorRequest::QuickPrepare { .. } => Feature::QuickPrepare,
         },
         RequestKind::Proposer { request, .. } => match request {
+            ProposerRequest::HeldUpdate(.., update)
+                if update.action == torc_protocol::register::Action::Shrink =>
+            {
+                Feature::CollectionUpkeep
+            }
             ProposerRequest::Read | ProposerRequest::Update(..) | ProposerRequest::Probe => {
                 Feature::Linearizable
             }

@@ -36,13 +36,15 @@ pub(crate) struct KeyQuery {
     pub(crate) bucket_id: Option<u32>,
     pub(crate) if_missing: bool,
     pub(crate) cursor: Option<Cursor>,
+    pub(crate) chunks: bool,
+    pub(crate) check: bool,
     pub(crate) limit: Option<usize>,
     pub(crate) trace: bool,
 }
 
 /// Parameters of `GET` and `HEAD`.
 pub(crate) const READ: &[&str] = &[
-    "r", "deadline", "wait", "snapshot", "cursor", "limit", "trace",
+    "r", "deadline", "wait", "snapshot", "cursor", "limit", "chunks", "check", "trace",
 ];
 /// Parameters of a batch.
 pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
@@ -113,6 +115,8 @@ impl KeyQuery {
                 "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
                 "if_missing" => parsed.if_missing = boolean(name, value)?,
                 "trace" => parsed.trace = boolean(name, value)?,
+                "check" => parsed.check = boolean(name, value)?,
+                "chunks" => parsed.chunks = boolean(name, value)?,
                 "cursor" => {
                     parsed.cursor = Some(Cursor::parse(value).ok_or_else(Problem::bad_cursor)?);
                 }

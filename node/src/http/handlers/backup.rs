@@ -55,7 +55,7 @@ pub(crate) async fn report_restore(call: &Call<'_>, body: Incoming) -> Reply {
     Ok(no_content())
 }
 
-/// Show this node's limits
+/// Show this node's limits and time
 #[utoipa::path(get, path = "/limits", tag = "cluster",
     responses((status = 200, description = "The limits", body = api::Limits)),
 )]
@@ -63,5 +63,10 @@ pub(crate) fn limits(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
     let mut limits = api::Limits::default();
     limits.value_bytes = call.handle().settings().limits.value_bytes as u64;
+    limits.time_ms = call
+        .handle()
+        .state()
+        .clock_trusted
+        .then(|| call.keys().now_ms());
     Ok(json_response(&limits))
 }

@@ -82,10 +82,13 @@ impl KeyRequest {
             return Ok(None);
         }
         let request = call.request(self.timeout);
-        Box::pin(
-            call.keys()
-                .read_items(request, &self.bucket, (&self.key, found), page),
-        )
+        Box::pin(call.keys().read_items(
+            request,
+            &self.bucket,
+            (&self.key, found),
+            page,
+            (self.query.chunks, self.query.check),
+        ))
         .await
     }
 
@@ -134,6 +137,7 @@ impl KeyRequest {
         (status = 409, description = "The key is not a collection of the cursor's type"),
         (status = 410, description = "The snapshot has ended"),
         (status = 416, description = "The range is outside the value"),
+        (status = 500, description = "The collection has lost pages"),
         (status = 503, description = "No quorum before the deadline"),
     ),
 )]

@@ -11,7 +11,7 @@ use crate::http::context::Call;
 use crate::http::extract::query::{self, no_parameters};
 use crate::http::render::problem::{Problem, Refused};
 use crate::http::render::response::{Reply, json_response, json_status};
-use crate::service::{quotas, storage};
+use crate::service::{compaction, quotas, storage};
 use crate::status::NotReady;
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -58,13 +58,15 @@ pub(crate) async fn usage(call: &Call<'_>) -> Reply {
 )]
 pub(crate) fn compaction(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
-    let name = &call.handle().settings().name;
-    Ok(json_response(&storage::compaction(&store(call)?, name)))
+    Ok(json_response(&compaction::status(
+        call.handle(),
+        &store(call)?,
+    )))
 }
 
 /// Compact this node's store
 ///
-/// Frees deleted and overwritten values. Expired values stay until they are collected (`floor.interval`). It ends
+/// Frees deleted and overwritten values, and the removed items of collections. Expired values stay until they are collected (`floor.interval`). It ends
 /// this node's snapshots.
 #[utoipa::path(post, path = "/compact", tag = "cluster",
     params(("bucket" = Option<String>, Query, description = "Compact only this bucket")),
@@ -90,9 +92,9 @@ pub(crate) fn compact(call: &Call<'_>) -> Reply {
     let started = api::Compaction {
         state: api::CompactionState::Running,
         error: None,
-        ..storage::compaction(&store, &call.handle().settings().name)
+        ..compaction::status(call.handle(), &store)
     };
-    if !storage::compact(call.handle(), &store, bucket) {
+    if !compaction::start(call.handle(), &store, bucket) {
         return Err(Problem::compaction_running());
     }
     Ok(json_status(StatusCode::ACCEPTED, &started))

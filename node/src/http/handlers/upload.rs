@@ -2,8 +2,9 @@
 
 use hyper::body::Incoming;
 use serde::Deserialize;
+use torc_protocol::context::parse_etag;
 use torc_protocol::register::{Expiry, Outcome};
-use torc_redis::document::{Commit, Document, Part, Uploaded};
+use torc_redis::document::{Commit, Document, Edit, Part, Uploaded};
 use torc_ring::auth::Role;
 
 use crate::http::context::Call;
@@ -32,12 +33,14 @@ struct Request {
     expires_ms: Option<u64>,
     #[serde(default)]
     if_absent: bool,
+    if_match: Option<String>,
+    edits: Option<Vec<Edit>>,
 }
 
 /// Upload a collection
 ///
 /// Send its items in consecutive parts, each with the same `key` and `upload`, and with the number of earlier items in
-/// `offset`. The part with `"commit":true` replaces the key atomically.
+/// `offset`. The part with `"commit":true` replaces the key atomically. With `edits`, one part replaces only some items.
 #[utoipa::path(post, path = "/kv/{bucket}/_upload", tag = "keys",
     params(params::Deadline),
     request_body(content = Object, content_type = "application/json"),
@@ -45,7 +48,7 @@ struct Request {
         (status = 204, description = "Stored"),
         (status = 404, description = "No such bucket"),
         (status = 409, description = "The earlier parts are gone; start again"),
-        (status = 412, description = "The key exists, and `if_absent` is set"),
+        (status = 412, description = "`if_absent` or `if_match` does not hold"),
         (status = 413, description = "The part or one of its items is too large"),
         (status = 503, description = "No quorum before the deadline; send the same part again"),
         (status = 423, description = "The bucket is read-only"),
@@ -75,7 +78,12 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
             "expires_ms must be before the year 10000",
         ));
     }
+    let parse_tag = |text: String| {
+        parse_etag(&text).ok_or_else(|| Problem::bad_json("if_match must be an ETag"))
+    };
+    let if_match = given.if_match.map(parse_tag).transpose()?;
     let part = Part {
+        edits: given.edits,
         key: operation::bytes(&text, given.key.into(), given.encoding)?,
         upload: given.upload,
         offset: given.offset,
@@ -83,6 +91,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
         commit: given.commit.then_some(Commit {
             expiry: given.expires_ms.map_or(Expiry::Default, Expiry::At),
             if_absent: given.if_absent,
+            if_match,
         }),
     };
     match keys

@@ -39,6 +39,10 @@ pub(crate) struct Items {
     /// For a collection: the maximum number of items; 1,000 by default.
     #[param(minimum = 1, maximum = 10_000)]
     limit: Option<usize>,
+    /// For a collection with pages: describe its chunks instead of returning its items.
+    chunks: Option<bool>,
+    /// For a sorted set: also read the pages that order it by score, to find damage.
+    check: Option<bool>,
 }
 
 #[derive(IntoParams)]

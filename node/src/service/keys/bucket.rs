@@ -84,6 +84,13 @@ impl OpenBucket {
         self.view.ring.token(self.id, key)
     }
 
+    /// Returns the replicas of a key in the current ring, in order of preference.
+    pub(super) fn replicas_of(&self, key: &[u8]) -> &[NodeId] {
+        let partition = self.token(key).partition(self.view.config.partition_bits);
+        let bucket = self.view.bucket(self.id);
+        bucket.map_or(&[], |it| self.view.ring.owners_of(it, partition).current)
+    }
+
     pub(crate) fn is_ordered(&self) -> bool {
         self.view.config.is_ordered(self.id)
     }

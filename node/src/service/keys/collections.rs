@@ -17,6 +17,7 @@ use torc_redis::document::{Cursor, Document, Part, Uploaded};
 use torc_redis::{Context, Db, Error, Host, Stop, pages};
 use torc_ring::Feature;
 
+use super::error::DamagedKey;
 use super::{Access, Found, KeyError, KeySet, Keys, Need, OpenBucket, ReadFrom, Request};
 use crate::memory_budget::Share;
 use crate::service::auth::Caller;
@@ -155,10 +156,14 @@ impl OpenBucket {
     }
 
     pub(crate) fn require_collections(&self) -> Result<(), KeyError> {
-        let required = self.view.config.require(Feature::Collections);
+        self.require_feature(Feature::Collections, Access::Write)
+    }
+
+    fn require_feature(&self, feature: Feature, access: Access) -> Result<(), KeyError> {
+        let required = self.view.config.require(feature);
         required.map_err(|error| KeyError::Failed {
             error: error.into(),
-            access: Access::Write,
+            access,
             readiness: Ok(()),
             lacking_regions: Box::default(),
         })
@@ -185,7 +190,7 @@ impl OpenBucket {
 }
 
 impl Keys {
-    /// Returns up to `limit` items of the collection that a read has `found`, as a value to show instead of its head. If
+    /// Returns up to `limit` items or chunks of the collection that a read has `found`, as a value to show instead of its head. If
     /// the collection changes meanwhile, `found` is read again.
     pub(crate) async fn read_items(
         &self,
@@ -193,7 +198,17 @@ impl Keys {
         bucket: &OpenBucket,
         (key, found): (&Bytes, &mut Found),
         (cursor, limit): (Option<&Cursor>, usize),
+        (wants_chunks, is_checked): (bool, bool),
     ) -> Result<Option<Record>, KeyError> {
+        let read = if wants_chunks {
+            // Backups store chunks in a format that earlier releases cannot restore.
+            bucket.require_feature(Feature::CollectionUpkeep, Access::Read)?;
+            Document::read_chunks
+        } else if is_checked {
+            Document::read_checked
+        } else {
+            Document::read
+        };
         let deadline = Instant::now() + request.timeout;
         let caller = &Caller::internal();
         let host = &NodeHost::new(self, caller, bucket);
@@ -207,7 +222,7 @@ impl Keys {
                 Some(_) if cursor.is_some() => return Err(KeyError::OtherType),
                 _ => return Ok(None),
             };
-            let read = |db: &mut Db<'_>| Document::read(db, key, cursor, limit);
+            let read = |db: &mut Db<'_>| read(db, key, cursor, limit);
             let source = &mut PageReader {
                 host,
                 request: Request { caller, ..request },
@@ -218,11 +233,16 @@ impl Keys {
             match pages::read(source, context, (key, head.value_bytes()), read).await? {
                 Ok(None) => return Err(KeyError::OtherType),
                 Ok(document) => return Ok(Some(with_document(head, document.as_ref()))),
-                Err(Stop::Stale) => {
-                    let from = ReadFrom::Replicas(None);
+                Err(Stop::Stale(_)) => {
+                    let (before, from) = (head.digest(), ReadFrom::Replicas(None));
                     *found = self
                         .get(request.until(deadline), bucket, key.clone(), from)
                         .await?;
+                    // Pages change only together with their head.
+                    if found.live().map(Record::digest) == Some(before) {
+                        self.0.damage.suspect(bucket.id(), key);
+                        return Err(KeyError::Damaged(DamagedKey(key.clone())));
+                    }
                 }
                 Err(_) => return Err(self.out_of_memory()),
             }
@@ -242,16 +262,50 @@ impl Keys {
         bucket.authorize_key(request.caller, Access::Write, &part.key)?;
         bucket.require_linearizable("a collection")?;
         let mut keys = KeySet::default();
-        keys.add_write(&part.staging_key(), Need::Value);
+        if part.edits.is_some() {
+            keys.add_write(&part.key, Need::Value);
+        } else {
+            keys.add_write(&part.staging_key(), Need::Value);
+        }
         if part.commit.is_some() {
             keys.add_write(&part.key, Need::Metadata);
         }
         (keys.is_extended, keys.bytes, keys.is_slow) = (true, bytes, bytes > PUT_BYTES_MAX);
         let caller = &Caller::internal();
+        // The pages of an interrupted or refused upload would keep a bucket at its quota.
+        let (key, deadline) = (part.key.clone(), Instant::now() + request.timeout);
+        let drop_uploads = || {
+            Box::pin(super::upkeep::drop_uploads(
+                self,
+                bucket.id(),
+                &key,
+                request.timeout / 4,
+            ))
+        };
+        if part.offset == 0
+            && part.commit.is_none()
+            && bucket
+                .view
+                .config
+                .extensions
+                .quotas
+                .of(bucket.id())
+                .is_some()
+        {
+            drop_uploads().await;
+        }
         let apply = move |db: &mut Db<'_>| Ok(part.apply(db)?);
-        Ok(self
-            .execute(Request { caller, ..request }, bucket, keys, apply)
-            .await?
-            .0)
+        let result = self
+            .execute(
+                Request { caller, ..request }.until(deadline),
+                bucket,
+                keys,
+                apply,
+            )
+            .await;
+        if matches!(result, Err(KeyError::QuotaExceeded(_))) {
+            drop_uploads().await;
+        }
+        Ok(result?.0)
     }
 }

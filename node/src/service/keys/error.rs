@@ -67,6 +67,8 @@ pub(crate) enum KeyError {
     HiddenKey,
     /// The key is not a collection of the type of the cursor.
     OtherType,
+    /// The collection with this key has lost a page.
+    Damaged(DamagedKey),
     /// A collection, a script or a channel is invalid, or exceeds a limit.
     Command(Box<torc_redis::Error>),
     /// The key's length in bytes.
@@ -119,6 +121,10 @@ pub(crate) enum KeyError {
     /// A bug. The outcome of a write is unknown.
     Internal,
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("the collection `{}` is damaged: some of its pages are lost; restore it with `torc restore --only-missing`, or delete it", .0.escape_ascii())]
+pub(crate) struct DamagedKey(pub(crate) bytes::Bytes);
 
 /// An operation or option that the bucket's conflict mode does not allow.
 #[derive(Clone, Copy, Debug)]

@@ -22,6 +22,7 @@ use torc_redis::{Blocked, Context, Db, Effects, Error, Limits, Stop};
 
 use super::collections::NodeHost;
 use super::compute::on_own_thread;
+use super::error::DamagedKey;
 use super::quota::NUMBER_BYTES_MAX;
 use super::turns::Turns;
 use super::{Access, KeyError, KeySet, Keys, OpenBucket, QuotaExceeded, Request};
@@ -68,6 +69,8 @@ struct Attempt<F> {
     host: NodeHost,
     template: Context<'static>,
     full: Option<QuotaExceeded>,
+    /// The refusal of new data, if the disks of a key's replicas are full.
+    full_disks: Option<ClientError>,
     runs: Mutex<Runs>,
     /// The number of its runs and the end of the last, if there were many and that one asked for more keys.
     search: Mutex<Option<(usize, Instant)>>,
@@ -140,6 +143,9 @@ impl<F> Attempt<F> {
         if let Some(full) = self.full.as_ref().filter(|_| has_grown()) {
             return Err(KeyError::QuotaExceeded(Box::new(full.clone())));
         }
+        if let Some(error) = self.full_disks.filter(|_| draft.adds_data()) {
+            return Err(self.host.keys.error(error, Access::Write));
+        }
         let bytes = draft.put_bytes() + effects.data_bytes;
         if bytes > SMALL {
             self.host.keys.widen(&mut self.share.lock(), bytes)?;
@@ -195,7 +201,7 @@ fn refusal(stop: Stop, limits: Limits) -> KeyError {
             "the script was stopped, because it needs more than {} of memory",
             size(limits.script_bytes)
         )),
-        Stop::Stale => Error::new(500, "ERR", "a page of the collection is lost or damaged").into(),
+        Stop::Stale(key) => KeyError::Damaged(DamagedKey(key)),
         Stop::Refused(error) => error.into(),
         Stop::NeedsListing(_) => {
             exceeded("the script lists keys with too many patterns".to_owned())
@@ -282,6 +288,9 @@ impl Keys {
         };
         keys.adopt_script_keys(&execution.host, &BTreeMap::new());
         let result = program::execute(&mut execution, &mut keys).await?;
+        if let Err(Stop::Stale(key)) = &result {
+            self.0.damage.suspect(bucket.id(), key);
+        }
         let (output, effects) =
             result.map_err(|stop| refusal(stop, self.context(keys.is_slow).limits))?;
         if !effects.published.is_empty() {
@@ -333,6 +342,11 @@ where
                 ..node.context(keys.is_slow)
             },
             full: full.flatten(),
+            full_disks: keys
+                .keys
+                .iter()
+                .filter(|(_, it)| it.writes)
+                .find_map(|(key, _)| node.full_disks(self.bucket, key)),
             runs: Runs::new(keys, settings.limits.value_bytes).into(),
             search: Mutex::default(),
             share: Mutex::default(),

@@ -1,14 +1,15 @@
-//! Refuses the writes that add data to a bucket over its quota.
+//! Refuses the writes that add data to a bucket over its quota, or to a register whose replicas have full disks.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use tokio::time::Instant;
+use torc_protocol::client::ClientError;
 use torc_ring::BucketId;
 
 use super::bulk::IN_FLIGHT;
-use super::{KeyError, Keys, OpenBucket, Request, Write};
+use super::{Access, KeyError, Keys, OpenBucket, Request, Write};
 
 /// A value may always grow to this length, because Redis commands write some counters as puts.
 pub(super) const NUMBER_BYTES_MAX: usize = 32;
@@ -99,13 +100,41 @@ impl Keys {
         })
     }
 
-    /// Checks writes against their bucket's quota, and returns the request with its remaining time.
+    /// Returns an error if full disks are known to leave a register without a majority. Sending its writes anyway would
+    /// use up the space that is reserved for removals, and fail the removals that share their rounds.
+    pub(super) fn full_disks(&self, bucket: &OpenBucket, key: &[u8]) -> Option<ClientError> {
+        let runtime = self.runtime();
+        if !runtime.is_any_disk_full() || !bucket.supports_conditions() {
+            return None;
+        }
+        let (replicas, dead) = (bucket.replicas_of(key), runtime.state().dead);
+        let live = replicas.iter().filter(|node| !dead.contains(node));
+        let has_space = |node: &&_| !runtime.load(**node).is_some_and(|load| load.disk_full);
+        let (required, received) = (
+            replicas.len() / 2 + 1,
+            live.clone().filter(has_space).count(),
+        );
+        (received < required && live.count() >= required).then_some(ClientError::DiskFull {
+            required: required as u8,
+            received: received as u8,
+            maybe_applied: false,
+        })
+    }
+
+    /// Checks writes against full disks and their bucket's quota, and returns the request with its remaining time.
     pub(super) async fn check_quota<'a, 'w>(
         &self,
         request: Request<'a>,
         bucket: &OpenBucket,
-        writes: impl IntoIterator<Item = &'w Write>,
+        writes: impl IntoIterator<Item = &'w Write> + Clone,
     ) -> Result<Request<'a>, KeyError> {
+        let refusal = |write: &Write| {
+            self.full_disks(bucket, &write.key)
+                .filter(|_| write.adds_data)
+        };
+        if let Some(error) = writes.clone().into_iter().find_map(refusal) {
+            return Err(self.error(error, Access::Write));
+        }
         let Some(exceeded) = self.exceeded_quota(bucket) else {
             return Ok(request);
         };

@@ -46,9 +46,11 @@ impl MemberReport {
     }
 }
 
-/// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.
-pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::ClusterDetails) {
-    let members: Vec<&Member> = config.all_members().collect();
+/// Returns the members' reports, and the members that are too old to give one.
+async fn gather_reports(
+    handle: &Handle,
+    members: &[&Member],
+) -> (BTreeMap<NodeId, MemberReport>, Vec<NodeId>) {
     let (mut reports, mut outdated) = (BTreeMap::new(), Vec::new());
     let take =
         |member: &Member, response: Result<Option<MemberReport>, &'static str>| match response {
@@ -58,7 +60,22 @@ pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::C
         };
     let wait = WAIT + handle.keys().runtime().wan_round_trip();
     // The members that have not responded by then count as silent.
-    let _ = tokio::time::timeout(wait, gather(handle, &members, MonitorQuery::Sync, take)).await;
+    let _ = tokio::time::timeout(wait, gather(handle, members, MonitorQuery::Sync, take)).await;
+    (reports, outdated)
+}
+
+/// Returns the age of the oldest write that a responding member has yet to get to this node.
+pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> Duration {
+    let members: Vec<&Member> = config.all_members().collect();
+    let reports = gather_reports(handle, &members).await.0.into_values();
+    let lag = LagReport::combine(config, reports.map(|report| Some(report.lag)));
+    Duration::from_micros(lag.of([handle.node()]).age_us)
+}
+
+/// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.
+pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::ClusterDetails) {
+    let members: Vec<&Member> = config.all_members().collect();
+    let (reports, outdated) = gather_reports(handle, &members).await;
 
     let state = handle.state();
     let lags = members

@@ -293,7 +293,9 @@ impl State {
             })
         };
         match update.action {
-            Action::Put => Outcome::Written(self.set(value(&update.content_type, &update.value))),
+            Action::Put | Action::Shrink => {
+                Outcome::Written(self.set(value(&update.content_type, &update.value)))
+            }
             Action::Delete => Outcome::Written(self.set(Record::tombstone(version))),
             Action::Increment(_) | Action::Add(_) => {
                 let content_type = self

@@ -322,6 +322,12 @@ impl TxnRequest {
             .any(|(_, action)| action.update().is_some())
     }
 
+    /// Returns whether the request runs an operation that [adds data](Update::adds_data).
+    pub(crate) fn adds_data(&self) -> bool {
+        let mut updates = self.ops().iter().filter_map(|(_, action)| action.update());
+        updates.any(Update::adds_data)
+    }
+
     /// Returns the Decide, in either form.
     #[must_use]
     pub fn decide(&self) -> Option<&Decide> {

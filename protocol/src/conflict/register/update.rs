@@ -39,6 +39,9 @@ pub enum Action {
     Expire,
     /// [`Self::Increment`] with options. Needs [`Feature::ValueConditions`].
     Add(Addition),
+    /// [`Self::Put`] in a commit that removes data, so that a nearly full disk takes it. Needs
+    /// [`Feature::CollectionUpkeep`].
+    Shrink,
 }
 
 /// An increment that has a condition on its sum, or a stricter syntax.
@@ -206,6 +209,14 @@ impl Update {
         addition.map(|addition| addition.sum(current)).transpose()
     }
 
+    /// Returns whether the update must not use the disk space that is reserved for deletions.
+    pub(crate) fn adds_data(&self) -> bool {
+        !matches!(
+            self.action,
+            Action::Delete | Action::Expire | Action::Shrink
+        )
+    }
+
     /// Returns whether the update fails for every absent key.
     #[must_use]
     pub fn requires_value(&self) -> bool {
@@ -249,7 +260,7 @@ impl Action {
                 ..Addition::default()
             }),
             Self::Add(addition) => Some(addition),
-            Self::Put | Self::Delete | Self::Expire => None,
+            Self::Put | Self::Shrink | Self::Delete | Self::Expire => None,
         }
     }
 }

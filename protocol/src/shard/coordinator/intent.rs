@@ -58,6 +58,8 @@ pub(crate) enum Verdict {
     Validating,
     /// The waiting update itself is aborted.
     Withdrawn,
+    /// The update has taken effect, or its abort has failed.
+    NotWithdrawn,
 }
 
 /// The first step of settling an attempt.

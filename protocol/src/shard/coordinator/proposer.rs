@@ -84,19 +84,17 @@ impl Proposer {
         };
         let is_known = cx.topo.has_registers(key.bucket);
         let current = self.by_key.get(&key).copied();
-        if let Some(proposal) = current.and_then(|id| self.proposals.get_mut(&id)) {
-            proposal.set_abandoned(node, op, remaining_us == 0);
-        }
-        let serving = current
-            .and_then(|id| self.proposals.get(&id))
-            .and_then(|proposal| Some((proposal, proposal.waiter(node, op)?)));
+        let proposal = current.and_then(|id| self.proposals.get_mut(&id));
+        let serving = proposal.and_then(|proposal| {
+            let is_queued = proposal.on_repeat((node, op), remaining_us == 0, cx.now.mono)?;
+            Some((is_queued, proposal.is_deferred()))
+        });
         let in_progress = serving.is_some();
         let reply = if ring != cx.topo.ring_version() || !cx.topo.serving || !is_known {
             ReplyKind::Refused(outdated(cx))
-        } else if serving.is_some_and(|(proposal, waiter)| proposal.is_queued(waiter, cx.now.mono))
-        {
+        } else if serving.is_some_and(|(is_queued, _)| is_queued) {
             ReplyKind::Register(RegisterReply::Queued)
-        } else if serving.is_some_and(|(proposal, _)| proposal.is_deferred())
+        } else if serving.is_some_and(|(_, is_deferred)| is_deferred)
             && self.turns.is_moving(key.bucket, cx.now.mono)
             && cx.topo.supports(Feature::ProposerTurns)
         {

@@ -107,6 +107,8 @@ enum Phase {
     Paused,
     /// The request has met an intent, and waits for the verdict of that transaction's primary.
     Settling,
+    /// Full disks have refused the update, which waits for its abort.
+    Aborting,
 }
 
 /// One read or update in flight.
@@ -226,7 +228,7 @@ impl RegisterOp {
     pub(super) fn restart(&mut self, cx: &mut OpCx<'_>) {
         self.header.request.ring = cx.topo.ring_version();
         self.acceptors = cx.acceptors(&self.key);
-        if !matches!(self.phase, Phase::Settling) {
+        if !matches!(self.phase, Phase::Settling | Phase::Aborting) {
             self.begin(cx);
         }
     }
@@ -272,6 +274,9 @@ impl RegisterOp {
                 probed: None,
             };
             self.arm(cx, now.plus(PROBE_AFTER + cx.latency.round_trip(to)));
+        } else if self.can_abort_refused(cx) {
+            (self.phase, self.due) = (Phase::Aborting, self.header.request.deadline);
+            return self.withdraw(cx);
         } else if self.failure.is_some() {
             return self.fail(cx);
         } else {
@@ -417,7 +422,9 @@ impl RegisterOp {
         match &self.phase {
             Phase::Voting(votes) => votes.awaited(),
             Phase::Forwarded { to, .. } if *to != own => vec![*to],
-            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling => Vec::new(),
+            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling | Phase::Aborting => {
+                Vec::new()
+            }
         }
     }
 
@@ -457,7 +464,7 @@ impl RegisterOp {
                 self.arm(cx, now.plus(timeout.max(cx.latency.hedge_after(to))));
             }
             Phase::Paused => self.begin(cx),
-            Phase::Settling => self.arm(cx, self.header.request.deadline),
+            Phase::Settling | Phase::Aborting => self.arm(cx, self.header.request.deadline),
         }
         WAIT
     }
@@ -478,7 +485,7 @@ impl RegisterOp {
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>) -> Progress {
         let received = match &self.phase {
             Phase::Voting(votes) => votes.received(),
-            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling => 0,
+            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling | Phase::Aborting => 0,
         };
         let error = match self.failure {
             Some(error) => error,

@@ -15,6 +15,7 @@ use torc_ring::{BucketId, RingVersion};
 use super::archive::{self, Archive};
 use super::batch::{Batch, Deferred};
 use super::{Requester, accept_at, refusal_of, refuse, stale};
+use crate::io::shard::Output;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
@@ -67,7 +68,9 @@ pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
         AcceptorRequest::Read { with_value: true } => "read",
         AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
         AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => "promise",
-        AcceptorRequest::Accept { .. } | AcceptorRequest::Deleted(_) => "accept",
+        AcceptorRequest::Accept { .. }
+        | AcceptorRequest::AcceptInReserve { .. }
+        | AcceptorRequest::Deleted(_) => "accept",
         AcceptorRequest::Archive { .. } => archive::NAME,
     }
 }
@@ -287,6 +290,8 @@ impl Acceptor {
             register,
             promised,
             new_register: false,
+            uses_reserve: false,
+            garbage: Vec::new(),
             new_promise: None,
             floor,
             was_drained,
@@ -297,7 +302,9 @@ impl Acceptor {
             let (writes, prepared) = match request {
                 AcceptorRequest::Prepare { ballot, .. }
                 | AcceptorRequest::QuickPrepare { ballot, .. } => (true, Some(ballot)),
-                AcceptorRequest::Accept { .. } => (true, None),
+                AcceptorRequest::Accept { .. } | AcceptorRequest::AcceptInReserve { .. } => {
+                    (true, None)
+                }
                 _ => (false, None),
             };
             let decided = if from.ring == ring {
@@ -339,10 +346,10 @@ impl Acceptor {
                 key,
             });
         }
-        if let Some(len) = value_len
-            && batch.register.as_ref().is_some_and(Record::is_deletion)
-        {
-            let (bucket, bytes) = (tree.0, len as u64);
+        let deletes =
+            value_len.is_some() && batch.register.as_ref().is_some_and(Record::is_deletion);
+        if deletes || batch.uses_reserve {
+            let (bucket, bytes) = (tree.0, value_len.unwrap_or(0) as u64);
             writes.push(Write::Garbage { bucket, bytes });
         }
         let id = if batch.client_digest() == before {
@@ -373,6 +380,9 @@ impl Acceptor {
                 Err(_) if key == batch.key => cx.known.promises.on_failed_accept(tree, ballot.hlc),
                 Err(_) => {}
             }
+        }
+        for garbage in batch.garbage.drain(..).filter(|_| result.is_ok()) {
+            cx.fx.emit(Output::Garbage(Box::new(garbage)));
         }
         let mut promises = Vec::new();
         for deferred in batch.replies.drain(..) {

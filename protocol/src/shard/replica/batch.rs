@@ -5,11 +5,13 @@ use torc_ring::RingVersion;
 
 use super::{Requester, admit_write};
 use crate::conflict::register;
+use crate::io::shard::Garbage;
 use crate::mutant::Mutant;
 use crate::shard::effects::Notice;
 use crate::shard::local::LocalCx;
 use crate::shard::local::promises::last_ballot;
 use crate::shard::topology::TreeId;
+use crate::types::hidden::Reference;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::types::version::{Digest, Version};
@@ -35,6 +37,10 @@ pub(super) struct Batch {
     /// The highest ballot that was accepted or durably promised.
     pub(super) promised: Option<Version>,
     pub(super) new_register: bool,
+    /// Whether the new register may use the disk space that is reserved for deletions.
+    pub(super) uses_reserve: bool,
+    /// To be reported once the new register is stored.
+    pub(super) garbage: Vec<Garbage>,
     pub(super) new_promise: Option<Record>,
     /// The floor at which the state was read.
     pub(super) floor: Hlc,
@@ -85,6 +91,7 @@ impl Batch {
         let forgotten = last_ballot(cx.known.promises.forgotten());
         let quick = cx.known.promises.quick(&self.key).unwrap_or(forgotten);
         let highest = stored.max(forgotten).max(quick);
+        let uses_reserve = matches!(request, AcceptorRequest::AcceptInReserve { .. });
         Ok(match request {
             AcceptorRequest::Confirm(ballot) if ballot >= highest => RegisterReply::Accepted,
             AcceptorRequest::Prepare {
@@ -102,10 +109,12 @@ impl Batch {
                 self.promise_quickly(cx, tree, ballot)
             }
             AcceptorRequest::Accept { record, clock }
+            | AcceptorRequest::AcceptInReserve { record, clock }
                 if record.version() >= highest && record.kind() == Kind::Register =>
             {
                 admit_round(cx, tree, clock)?;
-                self.promised = Some(record.version());
+                self.record_garbage(&record);
+                (self.promised, self.uses_reserve) = (Some(record.version()), uses_reserve);
                 (self.register, self.new_register, self.new_promise) = (Some(record), true, None);
                 RegisterReply::Accepted
             }
@@ -113,6 +122,28 @@ impl Batch {
             _ if highest == forgotten && !cx.topo.clock_orders => return Err(Refusal::ClockDrift),
             _ => RegisterReply::Rejected(highest),
         })
+    }
+
+    /// Records the pages that lose their head if `next` replaces the register, or when it expires.
+    fn record_garbage(&mut self, next: &Record) {
+        let (old, new) = (
+            self.register.as_ref().and_then(Reference::of),
+            Reference::of(next),
+        );
+        if old == new {
+            return;
+        }
+        let ended = old.filter(|old| new.is_none_or(|new| new.generation != old.generation));
+        let ended = ended.map(|old| (old.generation, 0));
+        let expiring = new.and_then(|new| Some((new.generation, new.expiry?)));
+        for (generation, due) in ended.into_iter().chain(expiring) {
+            let key = self.key.detached();
+            self.garbage.push(Garbage {
+                key,
+                generation,
+                due,
+            });
+        }
     }
 
     /// Returns the vote for the register, unless a read needs the proposer.

@@ -32,7 +32,9 @@ pub(super) fn action(kind: &RequestKind) -> Option<Action> {
             AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => {
                 Action::Prepare
             }
-            AcceptorRequest::Accept { .. } | AcceptorRequest::Confirm(_) => Action::Accept,
+            AcceptorRequest::Accept { .. }
+            | AcceptorRequest::AcceptInReserve { .. }
+            | AcceptorRequest::Confirm(_) => Action::Accept,
             AcceptorRequest::Deleted(_) | AcceptorRequest::Archive { .. } => return None,
         },
         RequestKind::List { .. } | RequestKind::Scan(_) => Action::Scan,

@@ -251,8 +251,10 @@ impl Node {
             Write::HintPut { .. } => true,
             _ => false,
         };
-        let next = self.commits.front().map(|(_, batch)| &batch.writes[..]);
-        if self.full && next.unwrap_or_default().iter().any(is_large) {
+        let next = self.commits.front().map(|(_, batch)| batch);
+        if self.full
+            && next.is_some_and(|it| !it.may_use_reserve() && it.writes.iter().any(is_large))
+        {
             Err(StoreError::Full)
         } else {
             Ok(())

@@ -501,6 +501,7 @@ impl Cluster {
                 Output::Covered(ring) => self.covered.push((id, ring)),
                 Output::Obstacles(_, obstacles) => _ = self.obstacles.insert(id, obstacles),
                 Output::HintsCleared(_) => _ = self.cleared.insert(id),
+                Output::Garbage(_) => panic!("these nodes store no collection"),
                 Output::ToShard(..) => panic!("these nodes have one shard"),
                 Output::NewerConfig(from, _) => {
                     self.newer.insert((id, from));

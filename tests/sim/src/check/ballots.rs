@@ -54,7 +54,8 @@ impl Ballots {
                 self.quick_requests.insert(exchange);
                 Some(*ballot)
             }
-            AcceptorRequest::Accept { record, .. } => {
+            AcceptorRequest::Accept { record, .. }
+            | AcceptorRequest::AcceptInReserve { record, .. } => {
                 let (ballot, ring) = (record.version(), exchange.3);
                 if self
                     .rings

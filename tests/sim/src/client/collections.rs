@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::shard_io::Garbage;
 use torc_redis::program::Run;
 use torc_redis::{Command, Eval, Kind, Op, Reply, Script, Stop};
 
@@ -37,6 +38,8 @@ pub(super) struct Collections {
     running: BTreeMap<Option<usize>, Running>,
     /// By node.
     caches: BTreeMap<usize, PageCache>,
+    /// The keys of the generations that replicas have reported.
+    garbage: BTreeMap<u128, Bytes>,
     /// The result of the checker's last job.
     result: Option<Run<Reply, ClientError>>,
 }
@@ -50,7 +53,11 @@ impl fmt::Debug for Collections {
 enum Job {
     Execute(Vec<Op>),
     ReadFromHead(Bytes, Op),
-    Collect,
+    /// Deletes reported garbage. If it fails, the reports are lost, as they are in a crash.
+    Collect(BTreeMap<u128, Bytes>),
+    /// Deletes all garbage, and erases removed items.
+    Audit,
+    CountHidden,
 }
 
 struct Running {
@@ -100,6 +107,15 @@ impl World {
         [Kind::List, Kind::Hash, Kind::Zset, Kind::Set][(self.plan.seed as usize + space) % 4]
     }
 
+    pub(crate) fn on_garbage(&mut self, garbage: &Garbage) {
+        let reports = &mut self.clients.collections.garbage;
+        reports.insert(garbage.generation, garbage.key.key.clone());
+    }
+
+    fn collector_job(&mut self) -> Job {
+        Job::Collect(std::mem::take(&mut self.clients.collections.garbage))
+    }
+
     pub(super) fn collection_turn(&mut self, client: usize, node: usize) {
         let spaces = &mut self.clients.collections.spaces;
         let is_unknown = |call: &Call| call.writes && call.outcome == Outcome::Unknown;
@@ -109,8 +125,13 @@ impl World {
             spaces.push(Vec::new());
         }
         let newest = spaces.len() - 1;
-        if self.rng.chance(30) {
-            return self.start_job(Some(client), node, Job::Collect, None);
+        if self.rng.chance(50) {
+            let job = if self.rng.chance(400) {
+                Job::Audit
+            } else {
+                self.collector_job()
+            };
+            return self.start_job(Some(client), node, job, None);
         }
         let writes = self.rng.chance(750);
         let space = if client == SOLE_WRITER || (!writes && self.rng.chance(300)) {
@@ -215,7 +236,9 @@ impl World {
                 match job {
                     Job::Execute(ops) => front.execute(ops).await,
                     Job::ReadFromHead(key, op) => front.read_from_head(key, op).await,
-                    Job::Collect => Ok(Ok(Reply::count(front.collect().await?))),
+                    Job::Collect(reports) => front.collect(reports).await.map(|()| Ok(Reply::OK)),
+                    Job::Audit => front.audit().await.map(|()| Ok(Reply::OK)),
+                    Job::CountHidden => Ok(Ok(Reply::count(front.count_hidden().await?))),
                 }
             }),
         };
@@ -269,7 +292,7 @@ impl World {
             Ok(Ok(reply)) => Outcome::Replied(flatten(reply)),
             Err(error) if error.may_have_applied() => return,
             Err(_) => Outcome::NoEffect,
-            Ok(Err(Stop::Stale)) if running.may_be_stale => Outcome::NoEffect,
+            Ok(Err(Stop::Stale(_))) if running.may_be_stale => Outcome::NoEffect,
             Ok(Err(stop)) => {
                 let what = format!("the call {:?} has stopped: {stop:?}", running.call);
                 return self.fail(Violation::new(Invariant::Collections, what));
@@ -301,13 +324,13 @@ impl World {
     }
 
     /// Checks that the collector spares live pages, that each space has a valid history, and that no page outlives its
-    /// collection.
+    /// collection. The audit must find what faults have left, and the replicas' reports must suffice without faults.
     pub(crate) fn check_collections(&mut self) {
         if !self.plan.has_collections() || !self.should_continue() {
             return;
         }
         let job = |text: &str| Job::Execute(vec![parse(&words(text))]);
-        self.finish_job(Job::Collect, None);
+        self.finish_job(Job::Audit, None);
         for space in 0..self.clients.collections.spaces.len() {
             for name in ['a', 'b'] {
                 let command = self.read_command(space, &format!("{name}{space}"));
@@ -330,10 +353,16 @@ impl World {
             self.check(collections::history(calls, &order));
             self.finish_job(job(&format!("DEL a{space} b{space}")), None);
         }
-        self.finish_job(Job::Collect, None);
-        let left = self.finish_job(Job::Collect, None);
+        // A key that a transaction has deleted is reported when its intent is resolved.
+        let resolved_by = self.now + 10 * torc_protocol::time::SECOND;
+        while self.should_continue() && self.now < resolved_by {
+            self.step();
+        }
+        let collect = self.collector_job();
+        self.finish_job(collect, None);
+        let left = self.finish_job(Job::CountHidden, None);
         if left != ["0"] {
-            let what = format!("{left:?} pages remain after all collections were deleted");
+            let what = format!("{left:?} hidden keys remain after all collections were deleted");
             self.fail(Violation::new(Invariant::Collections, what));
         }
         self.count("rare: collections checked");

@@ -126,6 +126,7 @@ impl World {
         match output {
             Output::Reply(request, reply) => self.on_reply(at, request, &reply),
             Output::Step(step, request) => self.start_step(at, step, *request),
+            Output::Garbage(garbage) => self.on_garbage(&garbage),
             Output::Evaluate(mut evaluation) => {
                 evaluation.run();
                 if evaluation.program_count() > 1 {

@@ -11,6 +11,7 @@ mod aside {
         let states = [
             "rare: collections checked",
             "rare: dead page deleted",
+            "rare: removed items erased",
             "rare: program met a changed page",
             "rare: program became long",
             "rare: programs grouped",

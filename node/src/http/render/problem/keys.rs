@@ -63,6 +63,14 @@ impl From<KeyError> for Refused {
             KeyError::OtherType => Problem::collection_changed(
                 "the key is not a collection of the cursor's type; start again without the cursor",
             ),
+            KeyError::Damaged(key) => Problem::new(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                "collection-damaged",
+                "Collection damaged",
+                key.to_string(),
+            )
+            .with("outcome", "not-written")
+            .boxed(),
             KeyError::Command(error) => {
                 let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
                 Problem::new(

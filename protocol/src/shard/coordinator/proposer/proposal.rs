@@ -4,7 +4,7 @@
 //! request arrived. A ballot carries one proposal; after any failure the next round prepares again.
 
 use bytes::Bytes;
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::cache::{Cached, Chosen};
 use super::leases::LeaseId;
@@ -167,27 +167,23 @@ impl Proposal {
         self.outbid = self.outbid.max(Some(rival));
     }
 
-    pub(super) fn waiter(&self, node: NodeId, op: OpId) -> Option<&Waiter> {
-        self.waiters
-            .iter()
-            .find(|waiter| waiter.op == op && waiter.node == node)
-    }
-
+    /// Handles a probe or a repeated request. Returns `None` if the request is unknown, and otherwise whether it waits
+    /// for an intent or a hold, and not for a round that may be stuck.
+    ///
     /// An abandoned request is still answered if its round succeeds, but it neither competes with a rival nor takes a turn.
-    pub(super) fn set_abandoned(&mut self, node: NodeId, op: OpId, is_abandoned: bool) {
-        if let Some(waiter) = self
+    pub(super) fn on_repeat(
+        &mut self,
+        (node, op): (NodeId, OpId),
+        is_abandoned: bool,
+        now: Mono,
+    ) -> Option<bool> {
+        let waiter = self
             .waiters
             .iter_mut()
-            .find(|it| it.op == op && it.node == node)
-        {
-            waiter.is_abandoned = is_abandoned;
-        }
-    }
-
-    /// Returns whether a request waits for an intent or a hold, and not for a round that may be stuck.
-    pub(super) fn is_queued(&self, waiter: &Waiter, now: Mono) -> bool {
+            .find(|it| it.op == op && it.node == node)?;
+        waiter.is_abandoned = is_abandoned;
         let is_current = |at| matches!(self.phase, Phase::Parked) || now.since(at) < QUEUED_FOR;
-        waiter.queued_at.is_some_and(is_current)
+        Some(waiter.queued_at.is_some_and(is_current))
     }
 
     /// Ends the hold of a lease, if it has one.
@@ -357,7 +353,7 @@ impl Proposal {
         let for_deletion = self
             .waiters
             .iter()
-            .all(|waiter| !replies::stores_value(&waiter.request));
+            .all(|waiter| !replies::adds_data(cx.topo, &waiter.request));
         self.broadcast(
             cx,
             "prepare",
@@ -502,7 +498,10 @@ impl Proposal {
         if reply.ring != self.header.ring || !self.tally.missing().any(|node| node == from) {
             return None;
         }
-        let is_accept = matches!(request, AcceptorRequest::Accept { .. });
+        let is_accept = matches!(
+            request,
+            AcceptorRequest::Accept { .. } | AcceptorRequest::AcceptInReserve { .. }
+        );
         match (
             reply.kind,
             matches!(
@@ -580,7 +579,10 @@ impl Proposal {
                 state.on_archived(&request, &found);
                 return self.propose(cx, ballot, state);
             }
-            Phase::Asking(AcceptorRequest::Accept { record, .. }) => {
+            Phase::Asking(
+                AcceptorRequest::Accept { record, .. }
+                | AcceptorRequest::AcceptInReserve { record, .. },
+            ) => {
                 if let Some(tombstone) = record.client_digest().filter(|_| record.is_deletion()) {
                     cx.announce_deletion(&self.key, tombstone);
                 }
@@ -655,6 +657,21 @@ impl Proposal {
     fn give_up(&mut self, cx: &mut OpCx<'_>) {
         if self.is_preparing_quickly() {
             return self.prepare(cx, false);
+        }
+        // The reserve is used only if there is no majority without it.
+        let adds_data =
+            |it: &Waiter| it.reply.is_some() && replies::adds_data(cx.topo, &it.request);
+        if let Phase::Asking(AcceptorRequest::Accept { record, clock }) = &self.phase
+            && self.disk_full
+            && cx.topo.supports(Feature::CollectionUpkeep)
+            && !self.waiters.iter().any(adds_data)
+        {
+            let (record, clock) = (record.clone(), *clock);
+            return self.broadcast(
+                cx,
+                "accept",
+                AcceptorRequest::AcceptInReserve { record, clock },
+            );
         }
         let reply = RegisterReply::NoQuorum {
             received: self.tally.received(),

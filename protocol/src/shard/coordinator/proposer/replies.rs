@@ -140,9 +140,12 @@ fn apply(
     }
 }
 
-/// Returns whether a request may store a value, and so must not use the disk space reserved for deletions.
-pub(super) fn stores_value(request: &ProposerRequest) -> bool {
+/// Returns whether a request must not use the disk space reserved for deletions.
+pub(super) fn adds_data(topo: &Topology, request: &ProposerRequest) -> bool {
+    let can_rewrite = topo.supports(Feature::CollectionUpkeep);
     match request {
+        ProposerRequest::Update(_, update) if can_rewrite => update.adds_data(),
+        ProposerRequest::Transaction(request) if can_rewrite => request.adds_data(),
         ProposerRequest::Update(_, update) => update.action != Action::Delete,
         ProposerRequest::Transaction(_) => !request.is_read(),
         _ => false,

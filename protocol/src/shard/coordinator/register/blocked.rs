@@ -101,8 +101,11 @@ impl RegisterOp {
         cx: &mut OpCx<'_>,
         verdict: Option<Verdict>,
     ) -> Progress {
-        if verdict == Some(Verdict::Withdrawn) {
-            return self.on_withdrawn(cx);
+        match (verdict, &self.phase) {
+            (Some(Verdict::Withdrawn), _) => return self.on_withdrawn(cx),
+            (Some(Verdict::NotWithdrawn), Phase::Aborting) => return self.fail(cx),
+            (Some(Verdict::NotWithdrawn), _) => return WAIT,
+            _ => {}
         }
         let (Phase::Settling, Some(wait)) = (&self.phase, &mut self.wait) else {
             return WAIT;

@@ -1,8 +1,10 @@
 //! Aborts a client's update that waits for a lock or a hold: when it is withdrawn, or near its deadline, so that its
-//! outcome is known.
+//! outcome is known. An update that full disks have refused is aborted for the same reason.
 //!
 //! Invariant: the client is told that this request wrote nothing only after the register has chosen a receipt for the abort.
 //! Until then the update goes on, and may still succeed.
+
+use torc_ring::Feature;
 
 use super::{Progress, RegisterOp, WAIT};
 use crate::conflict::register::{Decision, Outcome};
@@ -50,6 +52,15 @@ impl RegisterOp {
         WAIT
     }
 
+    /// Returns whether full disks have refused a client's update, and can still store its abort.
+    pub(super) fn can_abort_refused(&self, cx: &OpCx<'_>) -> bool {
+        matches!(self.failure, Some(ClientError::DiskFull { .. }))
+            && matches!(&self.request, ProposerRequest::Update(_, it) if it.idempotency_key.is_none() && it.adds_data())
+            && self.header.has_client()
+            && self.withdrawal != Withdrawal::Sent
+            && cx.topo.supports(Feature::CollectionUpkeep)
+    }
+
     pub(super) fn withdraw(&mut self, cx: &mut OpCx<'_>) -> Progress {
         if let ProposerRequest::Update(id, _) = self.request {
             self.settle = Some(Box::new(Settle::withdrawal(id, self.key.key.clone())));
@@ -61,7 +72,12 @@ impl RegisterOp {
 
     pub(super) fn on_withdrawn(&mut self, cx: &mut OpCx<'_>) -> Progress {
         let maybe_applied = false;
-        let error = ClientError::Contended { maybe_applied };
+        let error = match self.failure {
+            Some(ClientError::DiskFull {
+                required, received, ..
+            }) => ClientError::shortfall(required, received, maybe_applied, true),
+            _ => ClientError::Contended { maybe_applied },
+        };
         self.answer(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))
     }

@@ -105,9 +105,14 @@ impl Plan {
     }
 
     pub(super) fn of_programs(evaluation: Evaluation, is_checked: bool) -> Self {
+        let put = if evaluation.may_use_reserve {
+            Action::Shrink
+        } else {
+            Action::Put
+        };
         Self {
             transaction: Arc::new(Transaction {
-                ops: evaluation.draft.into_ops(is_checked),
+                ops: evaluation.draft.into_ops(is_checked, put),
                 idempotency_key: None,
             }),
             parts: evaluation.outputs.into_iter().map(Part::Output).collect(),

@@ -29,6 +29,8 @@ use crate::types::time::MS;
 
 /// Readers of up to this many keys repeat their pass before they hold any, because that is cheap and often succeeds.
 const FEW_KEYS: usize = 16;
+/// Those readers keep the time of this many passes for their holds, which wait for the commits of older writers.
+const HOLD_PASSES: u64 = 24;
 /// Maximum total length of the pages that a group keeps, in bytes. The front end sets lower limits for each program.
 const PAGE_BYTES_MAX: usize = 256 << 20;
 
@@ -244,7 +246,7 @@ impl Group<'_> {
             self.failed_passes += 1;
             let is_promising = match &self.holder {
                 Some(holder) => self.task.now() < holder.due,
-                None => count <= FEW_KEYS || is_same,
+                None => (count <= FEW_KEYS && self.spare_time() > 0) || is_same,
             };
             if is_promising && self.failed_passes <= PASSES_MAX {
                 is_same = self.pass(0..count).await? == Pass::Same;
@@ -263,6 +265,19 @@ impl Group<'_> {
         Ok(())
     }
 
+    /// Returns the time that readers have besides what they need under holds, in microseconds.
+    fn spare_time(&self) -> u64 {
+        let needed = if self.reads.len() <= FEW_KEYS {
+            HOLD_PASSES * self.pass_time
+        } else {
+            0
+        };
+        self.deadlines
+            .prepare
+            .since(self.task.now())
+            .saturating_sub(needed)
+    }
+
     /// Waits for the readers' next turn, and holds all keys for a new lease.
     async fn hold_for_reading(&mut self) -> Result<(), Halt> {
         self.release();
@@ -270,7 +285,7 @@ impl Group<'_> {
         let lease = reader_lease(self.pass_time, self.retries);
         (self.retries, self.failed_passes) = (self.retries + 1, 0);
         let wait = task.with(|cx, _| wait_for_slot(cx.topo.physical.0, lease));
-        self.pause(wait.min(deadline.since(task.now()) / 2)).await?;
+        self.pause(wait.min(self.spare_time() / 2)).await?;
         self.check_time()?;
         let members = self.jobs.iter().map(|job| job.member);
         task.with(|_, task| task.actions.resumed.extend(members));
@@ -347,6 +362,7 @@ impl Group<'_> {
                     draft: draft.with_pages(pages.all_stored()),
                     programs: programs.clone(),
                     outputs: Vec::new(),
+                    may_use_reserve: cx.topo.supports(Feature::CollectionUpkeep),
                     keeps_failed_writes: cx.topo.has(Mutant::FailedProgramWrites),
                 })));
             });

@@ -31,10 +31,10 @@ pub(crate) async fn run(task: TaskCx, waiter: Option<OpId>) {
         Start::Resolve { commit } => commit,
         Start::Withdraw => {
             call_primary(TxnRequest::Abort(id).into());
-            if let Some(TxnReply::Ended(Some(Decision::Aborted))) = next_reply(&task).await {
-                tell(Some(Verdict::Withdrawn));
-            }
-            return;
+            return tell(Some(match next_reply(&task).await {
+                Some(TxnReply::Ended(Some(Decision::Aborted))) => Verdict::Withdrawn,
+                _ => Verdict::NotWithdrawn,
+            }));
         }
         Start::Ask(abort) => {
             call_primary(match abort {

@@ -131,7 +131,7 @@ fn use_of(action: &TxnAction) -> KeyUse {
         TxnAction::Write(update) => match update.action {
             Action::Increment(_) | Action::Add(_) => Need::Value,
             Action::Expire => Need::Metadata,
-            Action::Put | Action::Delete => Need::Nothing,
+            Action::Put | Action::Shrink | Action::Delete => Need::Nothing,
         },
     };
     let of_condition = match action.condition() {

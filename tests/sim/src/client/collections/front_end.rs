@@ -8,13 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ScanOp};
-use torc_protocol::io::program::{Draft, Need};
+use torc_protocol::io::program::{Draft, Entry};
 use torc_protocol::key_range::KeyRange;
 use torc_protocol::register::{Action, Update};
+use torc_protocol::types::hidden::{PREFIX, is_hidden};
 use torc_redis::program::{self, Executor, Run, Runs};
-use torc_redis::{
-    Context, Db, Error, Host, KeySet, Op, PageSizes, Reply, Stop, is_garbage, page_prefix, pages,
-};
+use torc_redis::upkeep::{self, Bucket, Head, Listing};
+use torc_redis::{Context, Db, Error, Host, KeySet, Op, PageSizes, Reply, Stop, pages};
 
 use crate::rng::Rng;
 
@@ -83,10 +83,14 @@ impl FrontEnd {
     }
 
     async fn get(&self, key: Bytes) -> Result<Option<Bytes>, ClientError> {
+        Ok(self.entry(key).await?.map(|entry| entry.value))
+    }
+
+    async fn entry(&self, key: Bytes) -> Result<Option<Entry>, ClientError> {
         match self.send(ClientOp::Get { key, r: None }).await? {
             ClientReply::Found { record, now_micros } => Ok(record
                 .filter(|it| it.is_visible(now_micros))
-                .map(|it| it.value_bytes())),
+                .map(|it| Entry::from(&it))),
             other => panic!("a read got {other:?}"),
         }
     }
@@ -133,14 +137,24 @@ impl FrontEnd {
         pages::read(&mut self.clone(), context, (&key, head), |db| op.apply(db)).await
     }
 
-    /// Makes one pass of the collector. Returns the number of pages and anchors that it has listed.
-    pub(super) async fn collect(&self) -> Result<usize, ClientError> {
-        let mut pass = Pass {
-            front: self,
-            rest: Some(KeyRange::prefixed(page_prefix())),
-            listed: 0,
-        };
-        pages::collect(&mut pass).await.map(|()| pass.listed)
+    pub(super) async fn collect(&self, reports: BTreeMap<u128, Bytes>) -> Result<(), ClientError> {
+        let reports = reports
+            .into_iter()
+            .map(|(generation, key)| (key, generation));
+        upkeep::collect(&Upkeep(self), reports.collect()).await
+    }
+
+    pub(super) async fn audit(&self) -> Result<(), ClientError> {
+        let orphans = upkeep::survey(&Upkeep(self)).await?;
+        upkeep::sweep(&Upkeep(self), orphans).await
+    }
+
+    pub(super) async fn count_hidden(&self) -> Result<usize, ClientError> {
+        let (mut listing, mut count) = (Scan(self, Some(KeyRange::prefixed(PREFIX.into()))), 0);
+        while let Some(keys) = listing.next_keys().await? {
+            count += keys.len();
+        }
+        Ok(count)
     }
 }
 
@@ -199,7 +213,7 @@ where
             other => panic!("a program got {other:?}"),
         };
         self.0.mailbox().counts.extend(match run {
-            Ok(Err(Stop::Stale)) => Some("rare: program met a changed page"),
+            Ok(Err(Stop::Stale(_))) => Some("rare: program met a changed page"),
             Ok(Err(Stop::TooMuchData)) => Some("rare: program became long"),
             _ => None,
         });
@@ -215,17 +229,14 @@ where
     }
 }
 
-struct Pass<'a> {
-    front: &'a FrontEnd,
-    rest: Option<KeyRange>,
-    listed: usize,
-}
+struct Upkeep<'a>(&'a FrontEnd);
 
-impl pages::Sweep for Pass<'_> {
-    type Error = ClientError;
+/// The part of a range that is yet to be listed.
+struct Scan<'a>(&'a FrontEnd, Option<KeyRange>);
 
-    async fn list(&mut self) -> Result<Option<Vec<Bytes>>, ClientError> {
-        let Some(mut range) = self.rest.take() else {
+impl Listing<ClientError> for Scan<'_> {
+    async fn next_keys(&mut self) -> Result<Option<Vec<Bytes>>, ClientError> {
+        let Some(mut range) = self.1.take() else {
             return Ok(None);
         };
         let scan = ScanOp {
@@ -235,42 +246,66 @@ impl pages::Sweep for Pass<'_> {
             values: false,
             r: None,
         };
-        let reply = self.front.send(ClientOp::Scan(scan.into())).await?;
+        let reply = self.0.send(ClientOp::Scan(scan.into())).await?;
         let ClientReply::Scanned { items, next } = reply else {
             panic!("a scan got {reply:?}");
         };
+        let keys = items.iter().map(|it| it.key().clone());
+        let keys = keys
+            .filter(|key| is_hidden(key) == is_hidden(&range.prefix))
+            .collect();
         if let Some(position) = next {
             range.advance(&position);
-            self.rest = Some(range);
+            self.1 = Some(range);
         }
-        self.listed += items.len();
-        Ok(Some(items.iter().map(|it| it.key().clone()).collect()))
+        Ok(Some(keys))
+    }
+}
+
+impl Bucket for Upkeep<'_> {
+    type Error = ClientError;
+
+    fn list(&self, prefix: Bytes) -> Result<impl Listing<ClientError>, ClientError> {
+        Ok(Scan(self.0, Some(KeyRange::prefixed(prefix))))
     }
 
-    async fn check(&mut self, keys: Vec<Bytes>) -> Vec<Option<bool>> {
-        let mut verdicts = Vec::new();
+    async fn heads(&self, keys: Vec<Bytes>) -> Result<Vec<Head>, ClientError> {
+        let mut heads = Vec::new();
         for key in keys {
-            let mut set = KeySet::default();
-            set.add_read(&key, Need::Metadata);
-            let check = Arc::new(move |db: &mut Db<'_>| is_garbage(db.draft(), &key));
-            let run = program::execute(&mut Execution(self.front, check), &mut set).await;
-            verdicts.push(run.ok().and_then(Result::ok).flatten());
+            heads.extend(
+                self.0
+                    .entry(key.clone())
+                    .await?
+                    .and_then(|it| Head::of(&key, &it)),
+            );
         }
-        verdicts
+        Ok(heads)
     }
 
-    async fn delete(&mut self, keys: Vec<Bytes>) {
+    async fn execute<T: Send + 'static>(
+        &self,
+        mut keys: KeySet,
+        function: impl Fn(&mut Db<'_>) -> T + Send + Sync + 'static,
+    ) -> Run<T, ClientError> {
+        self.0
+            .mailbox()
+            .counts
+            .extend(keys.may_write().then_some("rare: removed items erased"));
+        program::execute(&mut Execution(self.0, Arc::new(function)), &mut keys).await
+    }
+
+    async fn delete(&self, keys: Vec<Bytes>) -> Result<(), ClientError> {
         for key in keys {
             let update = Box::new(Update::new(Action::Delete));
-            if self
-                .front
-                .send(ClientOp::Update { key, update })
-                .await
-                .is_err()
-            {
-                return;
-            }
-            self.front.mailbox().counts.push("rare: dead page deleted");
+            self.0.send(ClientOp::Update { key, update }).await?;
+            self.0.mailbox().counts.push("rare: dead page deleted");
         }
+        Ok(())
+    }
+
+    async fn on_live(&self, head: Head) -> Result<(), ClientError> {
+        upkeep::erase(self, &head).await?.expect("no page is lost");
+        assert!(!upkeep::is_damaged(self, &head).await?, "no page is lost");
+        Ok(())
     }
 }

@@ -24,13 +24,13 @@ pub(crate) enum BackupCommand {
     /// The backup is read from a snapshot, and holds every write acknowledged before it began. If no snapshot can be
     /// taken, it says that it is not consistent. Run the same command again to resume after an interruption.
     ///
-    /// If a bucket cannot be saved, the others still are: the backup is partial, and the exit code is 1.
+    /// If a bucket or a damaged collection cannot be saved, the rest still is: the backup is partial, and the exit code is 1.
     #[command(after_help = S3_HELP)]
     Create(CreateArgs),
     /// Keep backing up, for `torc restore --at`
     ///
-    /// Each round takes a snapshot and stores what has changed since the last. It runs until it is stopped, and goes on
-    /// after failures of nodes and of the destination.
+    /// Each round takes a snapshot and stores what has changed since the last. It also rereads some earlier files, and
+    /// stores the keys of damaged ones again. It runs until it is stopped, and goes on after failures of nodes and of the destination.
     #[command(after_help = S3_HELP)]
     Follow(follow::FollowArgs),
     /// List the backups in DEST
@@ -91,6 +91,9 @@ pub(crate) struct CreateArgs {
     /// Store every key again, sharing no file with earlier backups
     #[arg(long)]
     full: bool,
+    /// Reuse the files of earlier backups without reading them first
+    #[arg(long)]
+    no_verify: bool,
     #[command(flatten)]
     encryption: EncryptionArgs,
     /// Read current data from these replicas instead of a snapshot: one, all, local, each, or a number
@@ -171,6 +174,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let options = CreateOptions {
         buckets: transfer.bucket,
         full: args.full,
+        skips_verification: args.no_verify,
         recipients: Recipients::parse(args.encryption.recipient)?,
         rate: transfer.rate,
         r: args.r,
@@ -218,7 +222,7 @@ fn kind(backup: &Summary) -> String {
         "full"
     };
     let encrypted = if backup.encrypted { ",encrypted" } else { "" };
-    let partial = if backup.missing.is_empty() {
+    let partial = if backup.lacks().is_none() {
         ""
     } else {
         ",partial"

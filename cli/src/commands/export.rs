@@ -68,9 +68,17 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
         }
     };
     output::warnings(&exported.warnings);
-    Ok(writeln!(
-        io::stderr(),
-        "exported {}",
-        plural(exported.keys, "key")
-    )?)
+    let damaged = exported
+        .damaged_keys
+        .iter()
+        .map(|key| format!("the collection `{key}` is damaged, and is left out"));
+    output::warnings(&damaged.collect::<Vec<_>>());
+    writeln!(io::stderr(), "exported {}", plural(exported.keys, "key"))?;
+    let count = exported.damaged_keys.len();
+    anyhow::ensure!(
+        count == 0,
+        "the export lacks {}",
+        plural(count, "damaged collection")
+    );
+    Ok(())
 }

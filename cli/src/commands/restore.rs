@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::PathBuf;
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Context as _;
 use clap::Args;
@@ -37,9 +37,12 @@ pub(crate) struct RestoreArgs {
     /// Replace keys in buckets that are not empty; their settings and their other keys stay
     #[arg(long)]
     overwrite: bool,
-    /// Write only the keys that the buckets lack; their settings and all their keys stay
+    /// Write only the keys that the buckets lack, and damaged collections; their settings and other keys stay
     #[arg(long, conflicts_with = "overwrite")]
     only_missing: bool,
+    /// Restore what the intact files hold, even if others are damaged; --prefix implies it
+    #[arg(long)]
+    skip_damaged: bool,
     /// Give up an interrupted restore, so that backups of its buckets count as whole again
     #[arg(long, conflicts_with_all = ["overwrite", "only_missing"])]
     abandon: bool,
@@ -60,9 +63,20 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     let transfer = args.transfer;
     let cluster = transfer::cluster(&transfer)?;
+    let mut at = args.at;
+    if let Some(at) = &mut at
+        && let Some(ago) = time_ago(&at.text)
+    {
+        at.unix_ms = cluster
+            .clock()
+            .await?
+            .now_ms()
+            .saturating_sub(ago.as_millis() as u64);
+    }
     let options = RestoreOptions {
         backup: args.backup,
-        at: args.at,
+        at,
+        skip_damaged: args.skip_damaged,
         buckets: transfer.bucket,
         into: args.into,
         replicas: args.replicas,
@@ -122,6 +136,12 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
             .then(|| format!("resumed after {}", plural(restored.resumed, "key"))),
     );
     parts.extend((restored.kept > 0).then(|| format!("kept {} that existed", restored.kept)));
+    parts.extend((restored.repaired > 0).then(|| {
+        format!(
+            "replaced {}",
+            plural(restored.repaired, "damaged collection")
+        )
+    }));
     let printed = transfer.admin.output.print(&restored, parts.join("; "));
     let problems = restored.problems();
     anyhow::ensure!(
@@ -132,11 +152,14 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
     printed
 }
 
+fn time_ago(text: &str) -> Option<Duration> {
+    torc_node::config::parse_duration(text.trim().strip_suffix("ago")?.trim_end())
+}
+
 fn point_in_time(text: &str) -> Result<PointInTime, &'static str> {
     let expected =
         "expected a time such as 2030-01-31T09:30:00Z, 2030-01-31T10:30:00+01:00 or '10m ago'";
-    let unix_ms = if let Some(ago) = text.trim().strip_suffix("ago") {
-        let ago = torc_node::config::parse_duration(ago.trim_end()).ok_or(expected)?;
+    let unix_ms = if let Some(ago) = time_ago(text) {
         UNIX_EPOCH
             .elapsed()
             .unwrap_or_default()

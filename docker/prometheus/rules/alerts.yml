@@ -110,6 +110,15 @@ groups:
           description: "`torc status` names it. Restore it from a backup, make it writable, or delete it."
           runbook: "docs/runbook.md#torcbucketlost"
 
+      - alert: TorcCollectionDamaged
+        expr: max by (job) (torc_finding{kind="collection-damaged"}) == 1
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "a collection has lost pages"
+          description: "`torc status` names it. Restore it with `--only-missing`, or delete it."
+          runbook: "docs/runbook.md#torccollectiondamaged"
+
       - alert: TorcRegionLag
         expr: max by (job, region) (torc_region_lag_seconds) > 300
         for: 5m
@@ -383,6 +392,19 @@ groups:
           summary: "the newest restorable point of bucket {{ $labels.bucket }} is {{ $value | humanizeDuration }} old"
           description: "Check the log of `torc backup follow`."
           runbook: "docs/runbook.md#torcbackuppointold"
+
+      - alert: TorcBackupUnverified
+        # Reading a large destination takes 20 hours, so the age falls below a day at least once a day.
+        expr: >-
+          max by (job, bucket) (torc_backup_follow_interval_seconds)
+          unless min by (job, bucket) (torc_backup_verified_age_seconds)
+          < 86400 + 3 * max by (job, bucket) (torc_backup_follow_interval_seconds)
+        for: 1d
+        labels: {severity: ticket}
+        annotations:
+          summary: "no recent point of bucket {{ $labels.bucket }} was read back intact"
+          description: "Check the log of `torc backup follow`, and run `torc backup verify`."
+          runbook: "docs/runbook.md#torcbackupunverified"
 
       - alert: TorcBackupMissing
         # The offset gives a new bucket time for its first backup.

@@ -709,3 +709,18 @@ tests:
               summary: "a bucket is empty and read-only, as after the loss of its region"
               description: "`torc status` names it. Restore it from a backup, make it writable, or delete it."
               runbook: "docs/runbook.md#torcbucketlost"
+
+  - name: a collection is damaged
+    interval: 1m
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="collection-damaged"}', values: '0 1x15'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: TorcCollectionDamaged, exp_alerts: []}
+      - eval_time: 14m
+        alertname: TorcCollectionDamaged
+        exp_alerts:
+          - exp_labels: {job: torc, severity: ticket}
+            exp_annotations:
+              summary: "a collection has lost pages"
+              description: "`torc status` names it. Restore it with `--only-missing`, or delete it."
+              runbook: "docs/runbook.md#torccollectiondamaged"

@@ -52,3 +52,20 @@ tests:
               summary: "the newest restorable point of bucket stopped is 30m 0s old"
               description: "Check the log of `torc backup follow`."
               runbook: "docs/runbook.md#torcbackuppointold"
+
+  - name: a continuous backup verifies no point
+    interval: 5m
+    input_series:
+      - {series: 'torc_backup_follow_interval_seconds{job="torc", instance="node-1:9081", bucket="never"}', values: '60+0x310'}
+      - {series: 'torc_backup_follow_interval_seconds{job="torc", instance="node-1:9081", bucket="large"}', values: '60+0x310'}
+      - {series: 'torc_backup_verified_age_seconds{job="torc", instance="node-1:9081", bucket="large"}', values: '90000+300x180 72000+300x130'}
+    alert_rule_test:
+      - {eval_time: 23h, alertname: TorcBackupUnverified, exp_alerts: []}
+      - eval_time: 25h
+        alertname: TorcBackupUnverified
+        exp_alerts:
+          - exp_labels: {job: torc, bucket: never, severity: ticket}
+            exp_annotations:
+              summary: "no recent point of bucket never was read back intact"
+              description: "Check the log of `torc backup follow`, and run `torc backup verify`."
+              runbook: "docs/runbook.md#torcbackupunverified"

@@ -2,12 +2,16 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::{StreamExt as _, stream};
 use torc_client::plural;
 
 use crate::manifest::{Bucket, Manifest, rfc3339_millis};
-use crate::pace::now_ms;
 use crate::repository::{Listing, State, began_after};
-use crate::{Error, Repository};
+use crate::{Clock, Error, Repository, history};
+
+/// A point gets a warning if it is this many intervals older than the requested time, within these bounds in milliseconds.
+const GAP_INTERVALS: u64 = 3;
+const GAP_MS: (u64, u64) = (5_000, 300_000);
 
 /// Loads the `wanted` backup, or else the newest that holds a complete copy of each of `buckets`.
 pub(crate) async fn choose(
@@ -24,7 +28,7 @@ pub(crate) async fn choose(
     };
     let mut error = repository.no_backups();
     let mut skipped = None;
-    for (at, id) in ids.iter().enumerate().rev() {
+    for id in ids.iter().rev() {
         let mut manifest = repository.load(State::Complete, id).await?;
         let missing_files = listing.missing_manifests().chain(listing.missing_markers());
         manifest.warnings.extend(missing_files);
@@ -35,7 +39,14 @@ pub(crate) async fn choose(
         let Some(name) = buckets.iter().find(is_missing) else {
             let warning = skipped.map(|why| format!("{why}; using the older backup {id}"));
             manifest.warnings.extend(warning);
-            return check_choice(repository, manifest, &ids[..at], buckets).await;
+            if wanted.is_some() {
+                return Ok(manifest);
+            }
+            return check_choice(
+                manifest,
+                history::before(repository, listing, id).await?,
+                buckets,
+            );
         };
         if let Some(reason) = manifest.missing.get(name) {
             skipped.get_or_insert(format!("backup {id} is partial: bucket `{name}` {reason}"));
@@ -57,12 +68,24 @@ pub(crate) async fn choose_at(
     warnings: &mut Vec<String>,
 ) -> Result<String, Error> {
     let (mut range, mut inconsistent, mut lacking) = (None::<(u64, u64)>, None, None);
-    for (at, id) in listing.complete.iter().enumerate().rev() {
-        let manifest = match repository.load(State::Complete, id).await {
+    // The backups that began later are read only to explain a failure.
+    let (later, earlier): (Vec<_>, Vec<_>) = listing
+        .complete
+        .iter()
+        .rev()
+        .partition(|id| began_after(id, time_ms));
+    let loads = stream::iter(earlier.into_iter().chain(later))
+        .map(|id| async move { (id, repository.load(State::Complete, id).await) });
+    let mut loads = loads.buffered(history::READS_MAX);
+    while let Some((id, loaded)) = loads.next().await {
+        let manifest = match loaded {
             Err(Error::Damaged { .. }) if began_after(id, time_ms) => continue,
             other => other?,
         };
-        let has_copy = |name: &String| manifest.complete_buckets().any(|it| it == name);
+        let has_copy = |name: &String| {
+            manifest.buckets.iter().any(|it| it.name == *name)
+                && !manifest.missing.contains_key(name)
+        };
         let point = manifest.point_ms();
         if let Some(name) = buckets.iter().find(|name| !has_copy(name)) {
             let is_selected = manifest.selection.is_empty() || manifest.selection.contains(name);
@@ -73,24 +96,26 @@ pub(crate) async fn choose_at(
         }
         range = Some(range.map_or((point, point), |it| (it.0.min(point), it.1.max(point))));
         if point <= time_ms && manifest.snapshot.is_none() {
-            inconsistent.get_or_insert(id);
+            inconsistent.get_or_insert((id, gap_warning(&manifest, time_ms)));
         } else if point <= time_ms {
-            warnings.extend(inconsistent.map(|newer| {
+            warnings.extend(inconsistent.map(|(newer, _)| {
                 format!("backup {newer} is newer, but not consistent; --backup chooses it")
             }));
             warnings.extend(lacking.map(|(name, newer)| {
                 let newer = rfc3339_millis(newer);
                 format!("the newer point {newer} has no complete copy of bucket `{name}`, so an older one is used")
             }));
-            refuse_rebuilt(repository, &manifest, &listing.complete[..at], buckets).await?;
-            let others = left_out(repository, &manifest, &listing.complete[..at], buckets).await?;
-            warnings.extend(others.map(|(id, name)| {
+            warnings.extend(gap_warning(&manifest, time_ms));
+            let older = history::before(repository, listing, id).await?;
+            refuse_rebuilt(&manifest, older, buckets)?;
+            warnings.extend(left_out(&manifest, older, buckets).map(|(id, name)| {
                 format!("this point holds only some buckets; backup {id} has others, such as `{name}`, which --bucket restores")
             }));
             return Ok(id.clone());
         }
     }
-    if let Some(id) = inconsistent {
+    if let Some((id, gap)) = inconsistent {
+        warnings.extend(gap);
         warnings.push(format!(
             "backup {id} was not read from a snapshot, so it can hold half a transaction"
         ));
@@ -111,38 +136,44 @@ pub(crate) async fn choose_at(
     })
 }
 
+fn gap_warning(manifest: &Manifest, time_ms: u64) -> Option<String> {
+    let expected = manifest
+        .every_ms
+        .unwrap_or(u64::MAX)
+        .saturating_mul(GAP_INTERVALS);
+    let (point, gap) = (
+        rfc3339_millis(manifest.point_ms()),
+        time_ms - manifest.point_ms(),
+    );
+    (gap > expected.clamp(GAP_MS.0, GAP_MS.1)).then(|| {
+        let gap = humantime::format_duration(std::time::Duration::from_secs(gap / 1_000));
+        format!("the nearest point, {point}, is {gap} older than the requested time, and lacks the writes in between")
+    })
+}
+
 /// If all buckets are wanted and `chosen` has only some, returns the newest older backup with another, and that bucket.
-async fn left_out<'a>(
-    repository: &Repository,
+fn left_out<'a>(
     chosen: &Manifest,
-    older_ids: &'a [String],
+    older: &'a [Manifest],
     buckets: &[String],
-) -> Result<Option<(&'a String, String)>, Error> {
+) -> Option<(&'a String, &'a String)> {
     if !buckets.is_empty() || chosen.selection.is_empty() {
-        return Ok(None);
+        return None;
     }
-    for id in older_ids.iter().rev() {
-        let older = match repository.load(State::Complete, id).await {
-            Err(Error::Damaged { .. }) => continue,
-            other => other?,
-        };
-        let mut names = older.buckets.iter().map(|bucket| &bucket.name);
-        if let Some(name) = names.find(|name| !chosen.selection.contains(name)) {
-            return Ok(Some((id, name.clone())));
-        }
-    }
-    Ok(None)
+    let mut names = older
+        .iter()
+        .flat_map(|it| it.buckets.iter().map(|bucket| (&it.id, &bucket.name)));
+    names.find(|(_, name)| !chosen.selection.contains(name))
 }
 
 /// Refuses the empty backup of a rebuilt cluster, and warns if a backup of some buckets hides one of others.
-async fn check_choice(
-    repository: &Repository,
+fn check_choice(
     mut newest: Manifest,
-    older_ids: &[String],
+    older: &[Manifest],
     buckets: &[String],
 ) -> Result<Manifest, Error> {
-    refuse_rebuilt(repository, &newest, older_ids, buckets).await?;
-    if let Some((id, _)) = left_out(repository, &newest, older_ids, buckets).await? {
+    refuse_rebuilt(&newest, older, buckets)?;
+    if let Some((id, _)) = left_out(&newest, older, buckets) {
         newest.warnings.push(format!(
             "the newest backup holds only some buckets; backup {id} has others, which --bucket or --backup restores"
         ));
@@ -151,24 +182,14 @@ async fn check_choice(
 }
 
 /// Fails if `newest` has no keys, but an older backup of another cluster does.
-async fn refuse_rebuilt(
-    repository: &Repository,
-    newest: &Manifest,
-    older_ids: &[String],
-    buckets: &[String],
-) -> Result<(), Error> {
+fn refuse_rebuilt(newest: &Manifest, older: &[Manifest], buckets: &[String]) -> Result<(), Error> {
     let has_keys = |manifest: &Manifest| {
         manifest.buckets.iter().any(|bucket| {
             bucket.keys() > 0 && (buckets.is_empty() || buckets.contains(&bucket.name))
         })
     };
-    let compared = if has_keys(newest) { &[] } else { older_ids };
-    for id in compared.iter().rev() {
-        let older = match repository.load(State::Complete, id).await {
-            Err(Error::Damaged { .. }) => continue,
-            other => other?,
-        };
-        if older.cluster != newest.cluster && has_keys(&older) {
+    for older @ Manifest { id, .. } in older.iter().filter(|_| !has_keys(newest)) {
+        if older.cluster != newest.cluster && has_keys(older) {
             return Err(Error::Refused(format!(
                 "the newest backup has no keys, but backup {id} of an earlier cluster does; choose one with --backup"
             )));
@@ -198,16 +219,7 @@ pub(crate) async fn check_origin(
         .map(|it| (it.id, it))
         .collect();
     let (mut other_cluster, mut warnings) = (None, Vec::new());
-    let older_ids = listing
-        .complete
-        .iter()
-        .rev()
-        .skip_while(|id| **id != chosen.id);
-    for id in older_ids.skip(1) {
-        let older = match repository.load(State::Complete, id).await {
-            Err(Error::Damaged { .. }) => continue,
-            other => other?,
-        };
+    for older @ Manifest { id, .. } in history::before(repository, listing, &chosen.id).await? {
         let is_same = older.cluster == chosen.cluster;
         if !is_same && (other_cluster.is_none() || older.cluster == target) {
             other_cluster = Some(format!(
@@ -255,21 +267,18 @@ pub(crate) async fn raise_revisions(
     listing: &Listing,
     buckets: &mut [Bucket],
     into: Option<&String>,
+    clock: Clock,
 ) -> Result<(), Error> {
     if !buckets.iter().any(|it| it.settings.is_linearizable()) {
         return Ok(());
     }
     let mut highest: BTreeMap<String, u64> = BTreeMap::new();
-    for id in &listing.complete {
-        let manifest = match repository.load(State::Complete, id).await {
-            Err(Error::Damaged { .. }) => continue,
-            other => other?,
-        };
+    for manifest in history::of(repository, listing).await? {
         // Counting the time since the backup gives each later restore a higher floor.
-        let micros = now_ms().saturating_sub(manifest.written_ms) * 1_000;
-        for bucket in manifest.buckets {
+        let micros = clock.now_ms().saturating_sub(manifest.written_ms) * 1_000;
+        for bucket in &manifest.buckets {
             if bucket.settings.is_linearizable() {
-                let known = highest.entry(bucket.name).or_default();
+                let known = highest.entry(bucket.name.clone()).or_default();
                 *known = bucket.highest_revision.saturating_add(micros).max(*known);
             }
         }

@@ -9,36 +9,30 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::TryStreamExt as _;
+use torc_client::Quorum;
 use torc_client::api::{PointReport, UnfinishedRestore};
-use torc_client::bulk::{Entry, Fetched};
-use torc_client::{Quorum, plural};
 
-use crate::base::{Base, fingerprint};
+use crate::copy::{BucketJob, Draft, Listing};
+use crate::follow::Following;
+use crate::history::shape;
 use crate::inherit::{Inherited, inherit_segments};
+use crate::maintain::remove_unneeded;
 use crate::manifest::{Bucket, Manifest, Segment, describe_missing};
-use crate::pace::{Pacer, RETRY_TIMEOUT, has_status, now_ms, retry};
+use crate::pace::{Pacer, RETRY_TIMEOUT, has_status, retry};
 use crate::repository::{State, marker};
 use crate::settings::Settings;
 use crate::snapshot::{Snapshot, Taker, not_consistent};
-use crate::source::{Listed, Pages, Source};
-use crate::update::{Indexes, Update};
-use crate::writer::SegmentWriter;
-use crate::{Cluster, Error, Progress, Recipients, Repository, Round, Summary};
-
-/// Maximum time between two saves of the running manifest, which also tell `prune` that the backup is alive.
-const CHECKPOINT_INTERVAL_MAX: Duration = Duration::from_secs(300);
+use crate::source::Source;
+use crate::update::Indexes;
+use crate::{Cluster, Error, Progress, Recipients, Repository, Round, Summary, scrub};
 
 /// How long requests are retried once a bucket has failed, so that many unreadable ones do not take hours.
 const RETRY_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 /// The number of lost snapshots after which a backup goes on without one.
 const SNAPSHOTS_MAX: usize = 5;
-
-/// Allowance for clock skew in microseconds, or for writes to one key while the floor is ahead of the clock.
-const REVISION_MARGIN: u64 = 10_000_000;
 
 /// The options of a backup.
 #[derive(Default)]
@@ -47,6 +41,8 @@ pub struct CreateOptions {
     pub buckets: Vec<String>,
     /// Reuse nothing from completed backups.
     pub full: bool,
+    /// Reuse the files of earlier backups without reading them first.
+    pub skips_verification: bool,
     /// Keys to encrypt to.
     pub recipients: Recipients,
     /// Limit on the keys and values fetched, in bytes per second.
@@ -57,7 +53,7 @@ pub struct CreateOptions {
     pub retry_timeout: Option<Duration>,
 }
 
-/// Backs up a running cluster. The backup is partial unless [`Summary::missing`] is empty.
+/// Backs up a running cluster. The backup is partial if it [lacks](Summary::lacks) anything.
 ///
 /// # Errors
 /// When no bucket can be read or the destination fails. Earlier backups are unaffected.
@@ -89,8 +85,8 @@ pub(crate) enum Reading<'a> {
     /// From a snapshot if one can be taken.
     Snapshot,
     Live,
-    /// From a snapshot or not at all, as a round of a continuous backup with this interval.
-    Changes(Duration, &'a mut Indexes),
+    /// From a snapshot or not at all, as a round of a continuous backup.
+    Changes(&'a mut Following),
 }
 
 /// Makes one attempt at a backup.
@@ -101,8 +97,9 @@ pub(crate) async fn back_up(
     reading: Reading<'_>,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Round, Error> {
-    let started_ms = now_ms();
     let ring = cluster.ring().await?;
+    let clock = cluster.clock().await?;
+    let started_ms = clock.now_ms();
     let listing = repository.list().await?;
     let restores = cluster.restores().await?.unwrap_or_default();
     let mut manifest = Manifest {
@@ -121,6 +118,12 @@ pub(crate) async fn back_up(
     let is_round = matches!(reading, Reading::Changes(..));
     let mut inherited =
         inherit_segments(repository, &listing, &mut manifest, options.full, is_round).await?;
+    let damaged = match &reading {
+        Reading::Changes(following) => following.scrubber.damaged.clone(),
+        _ if options.skips_verification => BTreeMap::new(),
+        _ => scrub::find_damage(repository, &manifest, progress).await?,
+    };
+    inherited.drop_damaged(&mut manifest, &damaged);
     let names: Vec<String> = manifest.buckets.iter().map(|it| it.name.clone()).collect();
     let (snapshot, following) = match reading {
         Reading::Snapshot => (
@@ -131,26 +134,28 @@ pub(crate) async fn back_up(
             Err(format!("{SNAPSHOTS_MAX} snapshots in a row were lost")),
             None,
         ),
-        Reading::Changes(every, indexes) => {
-            let since = manifest.since.clone();
+        Reading::Changes(following) => {
+            let (since, every) = (manifest.since.clone(), following.every);
+            manifest.every_ms = Some(every.as_millis() as u64);
             let snapshot = Snapshot::take_tracked(cluster, names, since, every);
             (
                 Ok(snapshot.await.map_err(Error::NoSnapshot)?),
-                Some((every, indexes)),
+                Some(following),
             )
         }
     };
     let snapshot = snapshot
+        .map(|it| it.dated_by(clock))
         .map_err(|reason| manifest.warnings.push(not_consistent("backup", &reason)))
         .ok();
     manifest
         .warnings
         .extend(snapshot.iter().flat_map(Snapshot::warnings));
+    let update = manifest.since.is_some().then(|| manifest.id.clone());
     let backup = Backup {
         cluster,
-        repository,
         options,
-        manifest,
+        draft: Draft::new(repository, manifest, clock),
         snapshot: snapshot.as_ref(),
         following,
         exact: std::mem::take(&mut inherited.exact),
@@ -158,16 +163,37 @@ pub(crate) async fn back_up(
         compared: Vec::new(),
         token_seed: ring.token_seed,
         partition_bits: ring.partition_bits,
-        started: Instant::now(),
-        saved: Instant::now(),
-        has_unsaved_segments: false,
         retry_timeout: options.retry_timeout.unwrap_or(RETRY_TIMEOUT),
     };
     let result = complete(backup, restores, &inherited, progress).await;
     if let Some(snapshot) = snapshot {
         snapshot.delete().await;
     }
+    if let (Err(Error::Io { .. }), Some(id)) = (&result, update) {
+        // The first error is the one to report, and a prune removes what stays.
+        let _ = remove_failed_round(repository, &id, &inherited.superseded).await;
+    }
     result
+}
+
+/// Frees the files of a failed round and the manifests of those before it. No round reuses them, and they may be what fills
+/// the destination.
+async fn remove_failed_round(
+    repository: &Repository,
+    id: &String,
+    superseded: &[String],
+) -> Result<(), Error> {
+    let listing = repository.list().await?;
+    if listing.running.contains(id) && !listing.complete.contains(id) {
+        remove_unneeded(repository, &listing, &BTreeSet::new(), |origin| {
+            origin != id
+        })
+        .await?;
+        for id in superseded {
+            repository.delete(&State::Running.path(id)).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Copies the buckets, and writes the manifest.
@@ -177,15 +203,15 @@ async fn complete(
     inherited: &Inherited,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Round, Error> {
-    let (cluster, repository) = (backup.cluster, backup.repository);
+    let (cluster, repository) = (backup.cluster, backup.draft.repository);
     // A restore that was running at the snapshot's instant is recorded before or after it.
     restores.extend(cluster.restores().await?.unwrap_or_default());
-    backup.save(State::Running).await?;
+    backup.draft.save(State::Running).await?;
     // A deletion that listed the manifests before that one existed may be removing the inherited files.
     for id in &inherited.sources {
         let path = State::Complete.path(id);
         if !repository.exists(&path).await? {
-            let own = State::Running.path(&backup.manifest.id);
+            let own = State::Running.path(&backup.draft.manifest.id);
             repository.delete(&own).await?;
             let reason = "was removed while this backup began; run the command again";
             return Err(Error::damaged(&path, reason));
@@ -194,31 +220,41 @@ async fn complete(
     let failures = backup.copy_buckets(restores, progress).await?;
     backup.record_failures(failures).await?;
     backup.record_snapshot();
+    let previous = inherited
+        .previous
+        .as_ref()
+        .filter(|it| it.1 == shape(&backup.draft.manifest));
+    backup.draft.manifest.same_since = previous.map(|it| it.0.clone());
     // A prune that started before the running manifest existed may have removed a reused file.
     let listing = repository.list().await?;
     backup
+        .draft
         .manifest
         .segments()
         .flat_map(Segment::files)
         .try_for_each(|file| listing.check(file))?;
-    backup.save(State::Complete).await?;
+    backup.draft.save(State::Complete).await?;
 
-    let mut summary = backup.manifest.summary();
+    let mut summary = backup.draft.manifest.summary();
+    // An encrypted manifest lacks their names.
+    summary.damaged_keys = backup.draft.damaged_keys;
     if let Err(error) = repository.write(marker(&summary.id), Vec::new()).await {
         summary.warnings.push(error.to_string());
     }
-    for id in inherited.superseded.iter().chain([&backup.manifest.id]) {
+    for id in inherited
+        .superseded
+        .iter()
+        .chain([&backup.draft.manifest.id])
+    {
         if let Err(error) = repository.delete(&State::Running.path(id)).await {
             summary.warnings.push(error.to_string());
         }
     }
     let mut report = PointReport::default();
-    report.buckets = backup.manifest.complete_buckets().cloned().collect();
-    report.point_ms = backup.manifest.snapshot.as_ref().map(|it| it.time_ms);
-    report.every_ms = backup
-        .following
-        .as_ref()
-        .map(|(every, _)| every.as_millis() as u64);
+    report.buckets = backup.draft.manifest.complete_buckets().cloned().collect();
+    report.point_ms = backup.draft.manifest.snapshot.as_ref().map(|it| it.time_ms);
+    report.every_ms = backup.draft.manifest.every_ms;
+    report.verified_ms = backup.following.and_then(|it| it.scrubber.verified_ms);
     if let Err(error) = cluster.admin.record_point(&report).await {
         summary.warnings.push(format!(
             "the backup was saved, but the cluster did not record it: {error}"
@@ -252,7 +288,7 @@ async fn select_buckets(
         highest_revision: settings.number("revision_floor"),
         quota: Some(settings.text("quota").to_owned()).filter(|it| !it.is_empty()),
         settings: settings.for_backup(),
-        segments: Vec::new(),
+        ..Bucket::default()
     });
     manifest.buckets = buckets.filter(|bucket| is_selected(&bucket.name)).collect();
     if manifest.buckets.is_empty() && !manifest.is_whole() {
@@ -270,71 +306,19 @@ fn being_restored(restore: &UnfinishedRestore) -> String {
 
 struct Backup<'a> {
     cluster: &'a Cluster,
-    repository: &'a Repository,
     options: &'a CreateOptions,
-    manifest: Manifest,
+    draft: Draft<'a>,
     snapshot: Option<&'a Snapshot>,
-    /// The interval of a continuous backup, and the indexes that it has read.
-    following: Option<(Duration, &'a mut Indexes)>,
+    following: Option<&'a mut Following>,
     /// See [`Inherited::exact`].
-    exact: BTreeSet<u32>,
+    exact: BTreeMap<u32, Vec<u32>>,
     /// See [`Inherited::relocated`].
     relocated: BTreeSet<u32>,
     /// The buckets all of whose keys were compared.
     compared: Vec<String>,
     token_seed: u64,
     partition_bits: u8,
-    started: Instant,
-    saved: Instant,
-    has_unsaved_segments: bool,
     retry_timeout: Duration,
-}
-
-/// The keys whose replicas have merged to more siblings than a write may create.
-#[derive(Default)]
-struct Oversized {
-    keys: u64,
-    first: Option<String>,
-}
-
-impl Oversized {
-    const SIBLINGS_MAX: usize = 100;
-    const BYTES_MAX: usize = 8 << 20;
-
-    fn observe(&mut self, entry: &Entry) {
-        if entry.values.len() > Self::SIBLINGS_MAX
-            || entry.has_siblings() && entry.size() - entry.key.len() > Self::BYTES_MAX
-        {
-            self.keys += 1;
-            self.first
-                .get_or_insert_with(|| entry.key.escape_ascii().to_string());
-        }
-    }
-
-    fn warning(self, bucket: &str) -> Option<String> {
-        Some(format!(
-            "bucket `{bucket}` has {} with more siblings than a restore can write, such as `{}`; merge their values, and back up again",
-            plural(self.keys, "key"),
-            self.first?
-        ))
-    }
-}
-
-/// How the keys of a bucket are found.
-enum Plan {
-    /// All are listed.
-    Compare(Pages, Base),
-    /// Only some slots are listed.
-    Update(Update),
-}
-
-impl Plan {
-    async fn next(&mut self, source: &Arc<Source>) -> Result<Option<Vec<Listed>>, Error> {
-        match self {
-            Self::Compare(pages, _) => pages.next().await,
-            Self::Update(update) => update.next(source).await,
-        }
-    }
 }
 
 impl Backup<'_> {
@@ -344,15 +328,15 @@ impl Backup<'_> {
         mut restores: BTreeMap<String, UnfinishedRestore>,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<BTreeMap<u32, Error>, Error> {
-        let mut pacer = Pacer::new(self.options.rate);
+        let pacer = Pacer::new(self.options.rate);
         let mut failures = BTreeMap::new();
-        for at in 0..self.manifest.buckets.len() {
-            let copied = match self.copy_bucket(at, &mut pacer, progress).await {
+        for at in 0..self.draft.manifest.buckets.len() {
+            let copied = match self.copy_bucket(at, &pacer, progress).await {
                 Err(error @ (Error::Io { .. } | Error::SnapshotLost(_))) => return Err(error),
-                Ok(()) => self.check_not_lost(&self.manifest.buckets[at]),
+                Ok(()) => self.check_not_lost(&self.draft.manifest.buckets[at]),
                 other => other,
             };
-            let Bucket { name, id, .. } = &self.manifest.buckets[at];
+            let Bucket { name, id, .. } = &self.draft.manifest.buckets[at];
             // Requests address a bucket by name, so they may have reached its successor. Ids are never reused.
             let current = match retry(|| self.cluster.admin.bucket(name)).await {
                 Err(error) if has_status(&error, &[404]) => None,
@@ -369,7 +353,7 @@ impl Backup<'_> {
             restores = self.cluster.restores().await?.unwrap_or_default();
             if let Some(restore) = before.as_ref().or(restores.get(name)) {
                 let reason = being_restored(restore);
-                self.manifest.missing.insert(name.clone(), reason);
+                self.draft.manifest.missing.insert(name.clone(), reason);
             }
         }
         Ok(failures)
@@ -389,7 +373,7 @@ impl Backup<'_> {
     /// Removes unusable copies from the manifest, and records the buckets that exist without one.
     async fn record_failures(&mut self, mut failures: BTreeMap<u32, Error>) -> Result<(), Error> {
         let existing = Settings::of_all_buckets(&self.cluster.admin).await?;
-        let manifest = &mut self.manifest;
+        let manifest = &mut self.draft.manifest;
         let mut first_error = None;
         for bucket in std::mem::take(&mut manifest.buckets) {
             let name = bucket.name.clone();
@@ -438,7 +422,7 @@ impl Backup<'_> {
         let Some(snapshot) = self.snapshot else {
             return;
         };
-        let manifest = &mut self.manifest;
+        let manifest = &mut self.draft.manifest;
         match manifest.buckets.iter().find(|it| !snapshot.holds(&it.name)) {
             None => manifest.snapshot = Some(snapshot.point.clone()),
             Some(Bucket { name, .. }) => {
@@ -461,168 +445,35 @@ impl Backup<'_> {
         Ok(source)
     }
 
-    /// Returns the keys of a bucket that must be stored or compared, and the segments that hold the others.
-    async fn plan(&mut self, at: usize, source: &Arc<Source>) -> Result<Plan, Error> {
-        let bucket = &self.manifest.buckets[at];
-        let mut segments = bucket.segments.clone();
-        if let (Some((_, indexes)), Some(snapshot)) = (&mut self.following, self.snapshot)
-            && self.exact.contains(&bucket.id)
-            && let Some(slots) = snapshot
-                .changed_slots(&self.cluster.admin, &bucket.name)
-                .await?
-            && let Some(update) =
-                Update::plan(self.repository, indexes, &mut segments, slots).await?
-        {
-            return Ok(Plan::Update(update));
-        }
-        self.compared.push(bucket.name.clone());
-        Ok(Plan::Compare(source.pages(), Base::new(&segments)))
-    }
-
     async fn copy_bucket(
         &mut self,
         at: usize,
-        pacer: &mut Pacer,
+        pacer: &Pacer,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<(), Error> {
-        let repository = self.repository;
-        let source = Arc::new(self.source(&self.manifest.buckets[at])?);
-        let mut plan = self.plan(at, &source).await?;
-        let compares_listed = source.is_lww || source.is_snapshot;
-        let bucket = &self.manifest.buckets[at];
-        let step = format!(
-            "backing up {} ({} of {})",
-            bucket.name,
-            at + 1,
-            self.manifest.buckets.len()
-        );
-        let token = bucket.settings.tokens(self.token_seed, self.partition_bits);
-        let of_listed =
-            |listed: &Listed| fingerprint(token(&listed.key), &listed.key, &listed.etag);
-        let of_fetched =
-            |read: &Fetched| fingerprint(token(&read.entry.key), &read.entry.key, &read.etag);
-        // Tokens are uniform, so the position in token order is the fraction completed.
-        let fraction_at = |key: &[u8]| token(key) as f64 / u64::MAX as f64;
-        let mut writer = SegmentWriter::new(
-            repository,
-            &self.options.recipients,
-            &self.manifest.id,
-            bucket.id,
-        );
-        let inherited = bucket.segments.len();
-        let mut highest_revision = bucket.highest_revision;
-        let (mut keys, mut oversized) = (0, Oversized::default());
-        while let Some(mut page) = plan.next(&source).await? {
-            let (page_end, listed) = (page.last().map(|it| fraction_at(&it.key)), page.len());
-            match (&mut plan, &mut self.following) {
-                (Plan::Update(update), Some((_, indexes))) => {
-                    update
-                        .remove_stored(repository, indexes, &mut page, of_listed)
-                        .await?;
-                }
-                (Plan::Compare(_, base), _) if compares_listed => {
-                    base.remove_stored(repository, &mut page, of_listed).await?;
-                }
-                _ => {}
-            }
-            keys += (listed - page.len()) as u64;
-            let mut batches = source.values(page, pacer);
-            while let Some(mut batch) = batches.try_next().await? {
-                keys += batch.len() as u64;
-                let fraction = batch.last().map(|read| fraction_at(&read.entry.key));
-                highest_revision = batch
-                    .iter()
-                    .filter_map(|read| read.revision)
-                    .fold(highest_revision, u64::max);
-                if let (Plan::Compare(_, base), false) = (&mut plan, compares_listed) {
-                    base.remove_stored(repository, &mut batch, of_fetched)
-                        .await?;
-                }
-                for read in batch {
-                    oversized.observe(&read.entry);
-                    writer.push(&read, of_fetched(&read)).await?;
-                }
-                self.checkpoint(at, &mut writer).await?;
-                progress(Progress {
-                    step: &step,
-                    keys,
-                    fraction,
-                });
-            }
-            self.checkpoint(at, &mut writer).await?;
-            progress(Progress {
-                step: &step,
-                keys,
-                fraction: page_end,
-            });
+        let bucket = &self.draft.manifest.buckets[at];
+        let (name, source) = (bucket.name.clone(), Arc::new(self.source(bucket)?));
+        let mut changed = None;
+        if let Some((snapshot, damaged)) = self.snapshot.zip(self.exact.get(&bucket.id)) {
+            let slots = snapshot.changed_slots(&self.cluster.admin, &name).await?;
+            changed = slots.map(|slots| [&slots[..], damaged].concat());
         }
-        writer.flush(0).await?;
-        self.checkpoint(at, &mut writer).await?;
-
-        let reused = match plan {
-            Plan::Update(update) => update.into_segments()?,
-            Plan::Compare(_, mut base) => {
-                self.manifest.warnings.append(&mut base.warnings);
-                base.into_segments()?
-            }
+        let mut own_indexes = Indexes::default();
+        let job = BucketJob {
+            token: &bucket.settings.tokens(self.token_seed, self.partition_bits),
+            draft: &mut self.draft,
+            at,
+            source: &source,
+            pacer,
+            indexes: self
+                .following
+                .as_mut()
+                .map_or(&mut own_indexes, |it| &mut it.indexes),
+            progress,
         };
-        let bucket = &mut self.manifest.buckets[at];
-        if bucket.settings.is_linearizable() {
-            // A deleted key's revision cannot be read. It followed the clock in microseconds, or counted
-            // up from the floor if that was ahead.
-            let unseen = bucket.settings.current_revision() + REVISION_MARGIN;
-            bucket.highest_revision = highest_revision.max(unseen);
-        }
-        bucket.segments.splice(..inherited, reused);
-        debug_assert!(self.following.is_some() || bucket.keys() == keys);
-        self.manifest
-            .warnings
-            .extend(oversized.warning(&bucket.name));
-        self.manifest.warnings.extend(source.warnings());
-        Ok(())
-    }
-
-    /// Adds uploaded segments to the manifest and saves it, less often as the backup grows.
-    async fn checkpoint(&mut self, at: usize, writer: &mut SegmentWriter) -> Result<(), Error> {
-        let uploaded = writer.take_uploaded().await?;
-        self.has_unsaved_segments |= !uploaded.is_empty();
-        self.manifest.buckets[at].segments.extend(uploaded);
-        let age = self.saved.elapsed();
-        if age > CHECKPOINT_INTERVAL_MAX
-            || self.has_unsaved_segments && age > self.started.elapsed() / 20
-        {
-            self.save(State::Running).await?;
+        if job.run(&self.options.recipients, changed).await? == Listing::All {
+            self.compared.push(name);
         }
         Ok(())
-    }
-
-    async fn save(&mut self, state: State) -> Result<(), Error> {
-        self.manifest.written_ms = now_ms();
-        self.repository.save(state, &self.manifest).await?;
-        self.saved = Instant::now();
-        self.has_unsaved_segments = false;
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_with_too_many_siblings_are_named() {
-        let warning = |count: usize, bytes: usize| {
-            let mut entry = Entry::new("cart", vec![0; bytes]);
-            entry.values = vec![entry.values[0].clone(); count];
-            let mut oversized = Oversized::default();
-            oversized.observe(&entry);
-            oversized.warning("b")
-        };
-        for (count, bytes) in [(100, 1), (8, 1 << 20), (1, 9 << 20)] {
-            assert_eq!(warning(count, bytes), None);
-        }
-        for (count, bytes) in [(101, 1), (9, 1 << 20)] {
-            assert!(warning(count, bytes).unwrap().contains("`cart`"));
-        }
     }
 }

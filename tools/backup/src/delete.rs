@@ -54,7 +54,7 @@ impl<'a> Deletion<'a> {
             }
             if listing.running.contains(id) && !listing.complete.contains(id) {
                 match repository.load(State::Running, id).await {
-                    Ok(manifest) if !is_abandoned(&manifest) => {
+                    Ok(manifest) if !is_abandoned(&manifest, crate::Clock::local()) => {
                         return Err(Error::Refused(format!(
                             "backup {id} may still be running; if it was interrupted, the next `torc backup create` replaces it"
                         )));

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
-use std::io::{self, Write};
+use std::io::{self, Read as _, Seek as _, Write};
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -10,12 +10,13 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use serde::Serialize;
+use tempfile::SpooledTempFile;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 use torc_client::{Client, Quorum};
 
 use crate::pace::{Pacer, retry};
 use crate::snapshot::{Snapshot, Taker, not_consistent};
-use crate::source::Source;
+use crate::source::{Document, Source};
 use crate::{Error, Progress};
 
 /// Size above which a value is written as base64: JSON escapes can make text six times as long,
@@ -47,6 +48,8 @@ pub struct Exported {
     pub consistent: bool,
     /// Warnings about data that was not exported exactly.
     pub warnings: Vec<String>,
+    /// The collections that are left out because they are damaged, with escapes. Any makes the export incomplete.
+    pub damaged_keys: Vec<String>,
 }
 
 /// Writes a line for each key.
@@ -97,6 +100,7 @@ pub async fn export(
         keys: 0,
         cursor: None,
         written: HashSet::new(),
+        damaged_keys: Vec::new(),
     };
     let mut reader = source(snapshot);
     let mut result = writer.copy(&reader, progress).await;
@@ -122,6 +126,7 @@ pub async fn export(
     }
     Ok(Exported {
         keys: writer.keys,
+        damaged_keys: writer.damaged_keys,
         consistent,
         warnings,
     })
@@ -135,6 +140,7 @@ struct Writer<'a> {
     /// The start of the current page, and its keys that are written.
     cursor: Option<String>,
     written: HashSet<Bytes>,
+    damaged_keys: Vec<String>,
 }
 
 impl Writer<'_> {
@@ -147,12 +153,32 @@ impl Writer<'_> {
         let mut pages = source.pages_from(self.cursor.clone());
         while let Some(mut page) = pages.next().await? {
             page.retain(|listed| !earlier.contains(&listed.key));
-            let mut batches = source.values(page, &mut self.pacer);
+            let mut batches = source.values(page, &self.pacer);
             while let Some(batch) = batches.try_next().await? {
                 for read in batch {
-                    write_line(&mut self.out, &read.entry).map_err(Error::Output)?;
-                    self.written.insert(read.entry.key);
-                    self.keys += 1;
+                    let key = read.entry.key.clone();
+                    // A line is begun only once all of its collection has been read.
+                    let document = if read.entry.is_partial() {
+                        let buffer = || io::BufWriter::new(SpooledTempFile::new(TEXT_BYTES_MAX));
+                        source
+                            .document(source.reader(read.entry), &self.pacer, buffer)
+                            .await?
+                    } else {
+                        Document::Inline(read.entry)
+                    };
+                    let written = match document {
+                        Document::Inline(entry) if entry.values.is_empty() => Ok(0),
+                        Document::Inline(entry) => write_line(&mut self.out, &entry).map(|()| 1),
+                        Document::Written(entry, buffer) => {
+                            write_buffered(&mut self.out, entry, buffer).map(|()| 1)
+                        }
+                        Document::Damaged => {
+                            self.damaged_keys.push(key.escape_ascii().to_string());
+                            Ok(0)
+                        }
+                    };
+                    self.keys += written.map_err(Error::Output)?;
+                    self.written.insert(key);
                 }
                 self.out.flush().map_err(Error::Output)?;
                 progress(Progress {
@@ -185,6 +211,43 @@ struct Line<'a> {
     expires_ms: Option<u64>,
 }
 
+/// Returns 0 for never. Without it, an import would apply the bucket's TTL.
+fn expires_ms(value: &EntryValue) -> u64 {
+    if let Expiry::At(at) = value.expiry {
+        at
+    } else {
+        0
+    }
+}
+
+/// Writes the same line as [`write_line`], for an entry whose value is in a buffer.
+fn write_buffered(
+    out: &mut impl Write,
+    mut entry: Entry,
+    buffer: io::BufWriter<SpooledTempFile>,
+) -> io::Result<()> {
+    let (mut buffer, value) = (buffer.into_inner()?, &mut entry.values[0]);
+    buffer.rewind()?;
+    if !buffer.is_rolled() {
+        let mut bytes = Vec::new();
+        buffer.read_to_end(&mut bytes)?;
+        value.bytes = bytes.into();
+        return write_line(out, &entry);
+    }
+    write!(
+        out,
+        r#"{{"key":"{}","value":""#,
+        STANDARD.encode(&entry.key)
+    )?;
+    let mut encoder = base64::write::EncoderWriter::new(out, &STANDARD);
+    io::copy(&mut buffer, &mut encoder)?;
+    let (content_type, expires_ms) = (&value.content_type, expires_ms(value));
+    writeln!(
+        encoder.finish()?,
+        r#"","encoding":"base64","content_type":"{content_type}","expires_ms":{expires_ms}}}"#
+    )
+}
+
 fn write_line<'a>(out: &mut impl Write, entry: &'a Entry) -> io::Result<()> {
     let mut parts = entry
         .values
@@ -203,11 +266,7 @@ fn write_line<'a>(out: &mut impl Write, entry: &'a Entry) -> io::Result<()> {
     let of_value = |value: &'a EntryValue| Line {
         value: Some(text(&value.bytes)),
         content_type: &value.content_type,
-        expires_ms: match value.expiry {
-            Expiry::At(at) => Some(at),
-            // Without it, an import would apply the bucket's TTL.
-            _ => Some(0),
-        },
+        expires_ms: Some(expires_ms(value)),
         ..Line::default()
     };
     let mut line = Line::default();

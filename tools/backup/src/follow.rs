@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use crate::create::{Reading, back_up};
+use crate::scrub::Scrubber;
 use crate::update::Indexes;
 use crate::{Cluster, CreateOptions, Error, Progress, Repository, Summary};
 
@@ -21,8 +22,17 @@ pub struct Round {
 /// Runs the rounds of a continuous backup. The caller chooses when.
 pub struct Follower {
     options: CreateOptions,
-    every: Duration,
-    indexes: Indexes,
+    following: Following,
+    /// The id of its last point.
+    newest: Option<String>,
+}
+
+/// What the rounds share.
+#[derive(Default)]
+pub(crate) struct Following {
+    pub(crate) every: Duration,
+    pub(crate) indexes: Indexes,
+    pub(crate) scrubber: Scrubber,
 }
 
 impl Follower {
@@ -31,12 +41,15 @@ impl Follower {
     pub fn new(options: CreateOptions, every: Duration) -> Self {
         Self {
             options,
-            every,
-            indexes: Indexes::default(),
+            following: Following {
+                every,
+                ..Following::default()
+            },
+            newest: None,
         }
     }
 
-    /// Runs one round.
+    /// Runs one round. It first rereads some earlier files, and stores the keys of damaged ones again.
     ///
     /// # Errors
     /// Like [`crate::create`], and when no snapshot can be taken or it is lost. The next round then covers this one's changes.
@@ -46,9 +59,24 @@ impl Follower {
         repository: &Repository,
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<Round, Error> {
-        let reading = Reading::Changes(self.every, &mut self.indexes);
-        let round = back_up(cluster, repository, &self.options, reading, progress).await?;
-        self.indexes.sweep();
+        let Following {
+            every, scrubber, ..
+        } = &mut self.following;
+        let scrubbed = match &self.newest {
+            Some(newest) => scrubber.step(repository, newest, *every).await,
+            None => Ok(()),
+        };
+        let reading = Reading::Changes(&mut self.following);
+        let mut round = back_up(cluster, repository, &self.options, reading, progress).await?;
+        self.following.indexes.sweep();
+        self.newest = Some(round.backup.id.clone());
+        let warnings = &mut round.backup.warnings;
+        warnings.append(&mut self.following.scrubber.warnings);
+        warnings.extend(
+            scrubbed
+                .err()
+                .map(|error| format!("cannot verify earlier files: {error}")),
+        );
         Ok(round)
     }
 }

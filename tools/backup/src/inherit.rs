@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::manifest::{Bucket, Manifest};
+use crate::history::shape;
+use crate::manifest::{Bucket, Manifest, Segment};
 use crate::repository::{Listing, State};
 use crate::{Error, Repository};
 
@@ -12,10 +13,37 @@ pub(crate) struct Inherited {
     pub(crate) superseded: Vec<String>,
     /// The ids of the finished backups whose segments it reuses.
     pub(crate) sources: BTreeSet<String>,
-    /// The ids of the buckets whose segments are exactly their state in the snapshot [`Manifest::since`].
-    pub(crate) exact: BTreeSet<u32>,
+    /// The ids of the buckets whose segments are exactly their state in the snapshot [`Manifest::since`], each with the
+    /// slots of the damaged keys that it lacks.
+    pub(crate) exact: BTreeMap<u32, Vec<u32>>,
+    /// The shape of the backup just before the new one, after the id from which on all have it.
+    pub(crate) previous: Option<(String, serde_json::Value)>,
     /// The ids of the buckets whose newest complete copy has keys, and that have left all of its regions since.
     pub(crate) relocated: BTreeSet<u32>,
+}
+
+impl Inherited {
+    /// Drops the inherited segments with these files, which map to their problems.
+    pub(crate) fn drop_damaged(
+        &mut self,
+        manifest: &mut Manifest,
+        damaged: &BTreeMap<String, String>,
+    ) {
+        for bucket in &mut manifest.buckets {
+            let id = bucket.id;
+            bucket.retain_segments(|segment| {
+                let Some(problem) = segment.files().iter().find_map(|it| damaged.get(&it.path))
+                else {
+                    return true;
+                };
+                manifest
+                    .warnings
+                    .push(format!("{problem}; its keys were stored again"));
+                self.exact.remove(&id);
+                false
+            });
+        }
+    }
 }
 
 /// Gives each bucket the segments of its newest complete backup and of interrupted backups since.
@@ -60,6 +88,12 @@ pub(crate) async fn inherit_segments(
         if earlier.cluster != manifest.cluster {
             continue;
         }
+        if state == State::Complete && listing.is_sole_newest(id) {
+            inherited.previous = Some((
+                earlier.same_since.as_ref().unwrap_or(id).clone(),
+                shape(&earlier),
+            ));
+        }
         if state == State::Running && earlier.selection == manifest.selection {
             inherited.superseded.push(id.clone());
         }
@@ -84,26 +118,19 @@ pub(crate) async fn inherit_segments(
             };
             let bucket = &mut *open[at];
             bucket.highest_revision = bucket.highest_revision.max(old.highest_revision);
-            let count = old.segments.len();
-            for segment in old.segments.into_iter().filter(|_| is_reusable) {
-                manifest.full &= stays_full;
-                match listing
-                    .check(&segment.data)
-                    .and(listing.check(&segment.index))
-                {
-                    Ok(()) => bucket.segments.push(segment),
-                    Err(error) => manifest
-                        .warnings
-                        .push(format!("{error}; its keys were stored again")),
-                }
+            if is_reusable {
+                manifest.full &= stays_full || old.all_segments().next().is_none();
+                (bucket.segments, bucket.chunks) = (old.segments, old.chunks);
             }
-            if is_reusable && bucket.segments.len() == count && snapshot.is_some() {
+            if is_reusable && snapshot.is_some() {
                 manifest.since = manifest.since.take().or_else(|| snapshot.clone());
                 if manifest.since == snapshot {
-                    inherited.exact.insert(bucket.id);
+                    inherited
+                        .exact
+                        .insert(bucket.id, old.damaged.iter().map(|it| it.slot).collect());
                 }
             }
-            if state == State::Complete && !bucket.segments.is_empty() {
+            if state == State::Complete && bucket.all_segments().next().is_some() {
                 inherited.sources.insert(id.clone());
             }
             // A running manifest also names the segments that it had inherited.
@@ -112,5 +139,10 @@ pub(crate) async fn inherit_segments(
             }
         }
     }
+    let files = manifest.segments().flat_map(Segment::files);
+    let lost =
+        files.filter_map(|file| Some((file.path.clone(), listing.check(file).err()?.to_string())));
+    let lost = lost.collect();
+    inherited.drop_damaged(manifest, &lost);
     Ok(inherited)
 }

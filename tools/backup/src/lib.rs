@@ -8,11 +8,15 @@
 
 mod base;
 mod choice;
+mod chunks;
+mod clock;
 mod codec;
+mod copy;
 mod create;
 mod delete;
 mod export;
 mod follow;
+mod history;
 mod inherit;
 mod maintain;
 mod manifest;
@@ -23,6 +27,7 @@ mod repository;
 mod restore;
 mod resume;
 mod retention;
+mod scrub;
 mod settings;
 mod snapshot;
 mod source;
@@ -33,6 +38,7 @@ mod update;
 mod verify;
 mod writer;
 
+pub use clock::Clock;
 pub use codec::{Identities, Recipients};
 pub use create::{CreateOptions, create};
 pub use delete::{Deletion, Selection};
@@ -159,6 +165,14 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns whether the destination has no space left.
+    #[must_use]
+    pub fn is_destination_full(&self) -> bool {
+        // `object_store` has no kind for it. These are the names of `io::ErrorKind`, and part of the codes of S3 services.
+        let is_full = |text: String| text.contains("StorageFull") || text.contains("QuotaExceeded");
+        matches!(self, Self::Io { source, .. } if is_full(format!("{source:?}")))
+    }
+
     fn damaged(file: &str, reason: impl Into<String>) -> Self {
         Self::Damaged {
             file: file.to_owned(),

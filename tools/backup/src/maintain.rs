@@ -5,12 +5,11 @@ use std::num::NonZeroUsize;
 
 use serde::Serialize;
 
-use crate::manifest::{Manifest, Segment, origin};
-use crate::pace::now_ms;
+use crate::manifest::{Manifest, NEWER_FORMAT, Segment, origin};
 use crate::repository::{Listing, State, give_up, marker};
 use crate::retention::{Retention, Thinning};
 use crate::verify::Verifier;
-use crate::{Cluster, Error, Identities, Progress, Repository, Summary};
+use crate::{Clock, Cluster, Error, Identities, Progress, Repository, Summary};
 
 /// Time without progress after which `prune` treats an interrupted backup as abandoned.
 const ABANDONED_AFTER_MS: u64 = 24 * 3_600 * 1_000;
@@ -212,9 +211,7 @@ impl Series {
         {
             let mut manifest = repository.load(State::Complete, id).await?;
             for bucket in &mut manifest.buckets {
-                bucket
-                    .segments
-                    .retain(|segment| !shared.contains(&segment.data.path));
+                bucket.retain_segments(|segment| !shared.contains(&segment.data.path));
             }
             if let Some(found) = verifier.check(&manifest, progress).await?.damage.pop() {
                 problem = found;
@@ -253,7 +250,8 @@ pub async fn prune(
 }
 
 /// Like [`prune`], and also keeps the backups that `retention` selects by their time, and those that an unfinished
-/// restore into `cluster` reads.
+/// restore into `cluster` reads. With a cluster it runs unattended, so damage to an older backup does not stop it.
+/// One with an unreadable manifest is removed together with the next newer one.
 ///
 /// # Errors
 /// Like [`prune`].
@@ -268,6 +266,13 @@ pub async fn prune_with(
         return Err(repository.no_backups());
     }
     listing.check_newest_manifest()?;
+    let (clock, restores) = match cluster {
+        Some(cluster) => (
+            cluster.clock().await?,
+            cluster.restores().await?.unwrap_or_default(),
+        ),
+        None => (Clock::local(), BTreeMap::new()),
+    };
     let mut needed = BTreeSet::new();
     let (mut running, mut abandoned) = (Vec::new(), Vec::new());
     for id in &listing.running {
@@ -282,27 +287,42 @@ pub async fn prune_with(
             }
             other => other.map_err(|error| blocked_by(id, error))?,
         };
-        if listing.complete.contains(id) || is_abandoned(&manifest) {
+        if listing.complete.contains(id) || is_abandoned(&manifest, clock) {
             abandoned.push(id);
         } else {
             running.push(id.as_str());
             needed.extend(manifest.paths());
         }
     }
-    let restores = match cluster {
-        Some(cluster) => cluster.restores().await?.unwrap_or_default(),
-        None => BTreeMap::new(),
-    };
     let mut restoring = repository.restoring().await?;
     restoring.extend(restores.into_values().map(|restore| restore.backup));
     let mut pruned = Pruned::default();
     // A rebuilt cluster on the same schedule must not displace the backups of the lost one.
     let mut all_series: BTreeMap<_, Series> = BTreeMap::new();
     for id in listing.complete.iter().rev() {
-        let manifest = repository.load(State::Complete, id).await;
-        let manifest = manifest.map_err(|error| blocked_by(id, error))?;
+        let is_tolerant = cluster.is_some() && !pruned.kept.is_empty();
+        let manifest = match repository.load(State::Complete, id).await {
+            Err(Error::Damaged { reason, .. })
+                if is_tolerant && !reason.ends_with(NEWER_FORMAT) =>
+            {
+                if pruned
+                    .removed
+                    .first()
+                    .is_some_and(|it| *it < pruned.kept[0])
+                {
+                    pruned.removed.insert(0, id.clone());
+                } else {
+                    running.push(id);
+                }
+                continue;
+            }
+            other => other.map_err(|error| blocked_by(id, error))?,
+        };
         let name = (manifest.cluster.clone(), manifest.selection.clone());
         let series = all_series.entry(name).or_default();
+        if retention.is_within_now {
+            series.thinning.newest_ms = Some(clock.now_ms());
+        }
         if !series.thinning.keeps(retention, &manifest)
             && !series.needs(&manifest, retention.newest.get())
             && !restoring.contains(id)
@@ -311,11 +331,16 @@ pub async fn prune_with(
             pruned.removed.insert(0, id.clone());
             continue;
         }
-        for file in manifest.segments().flat_map(Segment::files) {
-            listing.check(file).map_err(|error| blocked_by(id, error))?;
-            needed.insert(file.path.clone());
+        needed.extend(manifest.paths());
+        match manifest
+            .segments()
+            .flat_map(Segment::files)
+            .try_for_each(|file| listing.check(file))
+        {
+            Ok(()) => series.keep(&manifest),
+            Err(_) if is_tolerant && series.whole > 0 => {}
+            Err(error) => return Err(blocked_by(id, error)),
         }
-        series.keep(&manifest);
         pruned.kept.insert(0, id.clone());
     }
     for series in all_series.into_values() {
@@ -346,8 +371,8 @@ pub async fn prune_with(
 }
 
 /// Returns whether a running manifest is so old that its backup must have been interrupted.
-pub(crate) fn is_abandoned(manifest: &Manifest) -> bool {
-    now_ms().saturating_sub(manifest.written_ms) > ABANDONED_AFTER_MS
+pub(crate) fn is_abandoned(manifest: &Manifest, clock: Clock) -> bool {
+    clock.now_ms().saturating_sub(manifest.written_ms) > ABANDONED_AFTER_MS
 }
 
 /// Adds the remedies if damage to backup `id` stops a prune.

@@ -15,7 +15,11 @@ use crate::settings::Settings;
 const FORMAT: u32 = 1;
 /// The format of a partial backup. Readers of format 1 would ignore `missing`, and treat the backup as whole.
 const FORMAT_PARTIAL: u32 = 2;
-/// Maximum size of a segment's records: a collection is one value, whose length has 32 bits.
+/// The format of a backup with chunks or damaged keys, which earlier readers would ignore.
+const FORMAT_CHUNKS: u32 = 3;
+/// Maximum number of keys that a message names.
+const EXAMPLES_MAX: usize = 10;
+/// Maximum size of a segment's records: a collection can be one value, whose length has 32 bits.
 pub(crate) const RAW_BYTES_MAX: u64 = u32::MAX as u64;
 
 #[derive(Serialize, Deserialize)]
@@ -48,6 +52,12 @@ pub(crate) struct Manifest {
     /// The snapshot of the backup that a round of a continuous backup builds on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) since: Option<String>,
+    /// The interval of its continuous backup, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) every_ms: Option<u64>,
+    /// The id from which on all backups up to this one have the same [shape](crate::history::shape).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) same_since: Option<String>,
     /// Buckets of which it has no complete copy, with the reason. Any makes the backup partial.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) missing: BTreeMap<String, String>,
@@ -58,7 +68,7 @@ pub(crate) struct Manifest {
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Point {
     pub(crate) id: String,
-    /// A time just after the snapshot's instant, by the later of the coordinator's and this machine's clocks.
+    /// A time just after the snapshot's instant, by the cluster's clock.
     pub(crate) time_ms: u64,
 }
 
@@ -72,6 +82,33 @@ pub(crate) struct Bucket {
     pub(crate) quota: Option<String>,
     pub(crate) highest_revision: u64,
     pub(crate) segments: Vec<Segment>,
+    /// The segments with the [chunks](crate::chunks) of its large collections.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) chunks: Vec<Segment>,
+    /// The keys that are left out, because they were damaged in the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) damaged: Vec<DamagedKey>,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct DamagedKey {
+    pub(crate) slot: u32,
+    /// With escapes. An encrypted backup does not name it.
+    pub(crate) name: Option<String>,
+}
+
+/// Counts damaged keys, and names the first few.
+pub(crate) fn describe_damaged(keys: &[String]) -> String {
+    let more = if keys.len() > EXAMPLES_MAX {
+        ", …"
+    } else {
+        ""
+    };
+    let names = keys[..keys.len().min(EXAMPLES_MAX)].join(", ");
+    format!(
+        "{} ({names}{more})",
+        torc_client::plural(keys.len(), "damaged collection")
+    )
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -87,6 +124,9 @@ pub(crate) struct Segment {
     /// Which ones, unless all: a bitmap, in zstd and base64.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) included: Option<String>,
+    /// The start of its lowest and of its highest key, in base64, unless it is encrypted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) range: Option<[String; 2]>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -127,6 +167,19 @@ impl Segment {
         [&self.data, &self.index]
     }
 
+    /// Returns false only if it has no key with this prefix.
+    pub(crate) fn may_have(&self, prefix: &[u8]) -> bool {
+        let range = self
+            .range
+            .as_ref()
+            .map(|it| it.each_ref().map(|key| STANDARD.decode(key)));
+        let Some([Ok(lowest), Ok(highest)]) = range else {
+            return true;
+        };
+        (*lowest <= *prefix || lowest.starts_with(prefix))
+            && (*prefix <= *highest || prefix.starts_with(&highest))
+    }
+
     /// Returns the included records, or `None` if the bitmap is malformed.
     pub(crate) fn included(&self) -> Option<Bitmap> {
         let len = self.records.div_ceil(8) as usize;
@@ -165,6 +218,15 @@ pub(crate) fn origin(path: &str) -> &str {
 }
 
 impl Bucket {
+    pub(crate) fn all_segments(&self) -> impl Iterator<Item = &Segment> {
+        self.segments.iter().chain(&self.chunks)
+    }
+
+    pub(crate) fn retain_segments(&mut self, mut keeps: impl FnMut(&Segment) -> bool) {
+        self.segments.retain(&mut keeps);
+        self.chunks.retain(keeps);
+    }
+
     pub(crate) fn keys(&self) -> u64 {
         self.segments.iter().map(|segment| segment.keys).sum()
     }
@@ -202,12 +264,20 @@ pub struct Summary {
     pub warnings: Vec<String>,
     /// Buckets of which it has no complete copy, with the reason. Any makes the backup partial.
     pub missing: BTreeMap<String, String>,
+    /// Keys that are left out because they were damaged in the cluster, as `bucket/key`. Any makes the backup partial.
+    pub damaged_keys: Vec<String>,
 }
 
 impl Summary {
     /// Describes what a partial backup lacks; `None` for a whole one.
     pub fn lacks(&self) -> Option<String> {
-        (!self.missing.is_empty()).then(|| describe_missing(&self.missing))
+        let buckets = (!self.missing.is_empty()).then(|| describe_missing(&self.missing));
+        let keys = (!self.damaged_keys.is_empty())
+            .then(|| format!("it lacks {}", describe_damaged(&self.damaged_keys)));
+        buckets
+            .into_iter()
+            .chain(keys)
+            .reduce(|first, second| format!("{first}; {second}"))
     }
 }
 
@@ -226,12 +296,41 @@ pub(crate) fn describe_missing(missing: &BTreeMap<String, String>) -> String {
 
 impl Manifest {
     pub(crate) fn is_whole(&self) -> bool {
-        self.missing.is_empty()
+        self.missing.is_empty() && self.buckets.iter().all(|it| it.damaged.is_empty())
+    }
+
+    fn format(&self) -> u32 {
+        if self
+            .buckets
+            .iter()
+            .any(|it| !it.chunks.is_empty() || !it.damaged.is_empty())
+        {
+            FORMAT_CHUNKS
+        } else if self.is_whole() {
+            FORMAT
+        } else {
+            FORMAT_PARTIAL
+        }
+    }
+
+    /// Returns the damaged keys that may have this prefix, as `bucket/key`.
+    pub(crate) fn damaged_keys(&self, prefix: &[u8]) -> Vec<String> {
+        let (prefix, mut keys) = (prefix.escape_ascii().to_string(), Vec::new());
+        for bucket in &self.buckets {
+            let names = bucket.damaged.iter().map(|key| key.name.as_deref());
+            let names = names.filter(|name| name.is_none_or(|it| it.starts_with(&prefix)));
+            keys.extend(names.map(|name| format!("{}/{}", bucket.name, name.unwrap_or("?"))));
+        }
+        keys
     }
 
     /// Returns the names of the buckets of which it has a complete copy.
     pub(crate) fn complete_buckets(&self) -> impl Iterator<Item = &String> {
-        let names = self.buckets.iter().map(|bucket| &bucket.name);
+        let names = self
+            .buckets
+            .iter()
+            .filter(|it| it.damaged.is_empty())
+            .map(|bucket| &bucket.name);
         names.filter(|name| !self.missing.contains_key(*name))
     }
 
@@ -243,7 +342,7 @@ impl Manifest {
     }
 
     pub(crate) fn segments(&self) -> impl Iterator<Item = &Segment> {
-        self.buckets.iter().flat_map(|bucket| &bucket.segments)
+        self.buckets.iter().flat_map(Bucket::all_segments)
     }
 
     /// Returns the paths of the files that it needs.
@@ -253,10 +352,8 @@ impl Manifest {
     }
 
     pub(crate) fn summary(&self) -> Summary {
-        let own = || {
-            self.segments()
-                .filter(|segment| segment.origin() == self.id)
-        };
+        let is_own = |segment: &&Segment| segment.origin() == self.id;
+        let of_keys = self.buckets.iter().flat_map(|bucket| &bucket.segments);
         let size = |segment: &Segment| segment.data.bytes + segment.index.bytes;
         Summary {
             id: self.id.clone(),
@@ -273,21 +370,18 @@ impl Manifest {
                 .collect(),
             keys: self.buckets.iter().map(Bucket::keys).sum(),
             bytes: self.segments().map(size).sum(),
-            new_keys: own().map(|segment| segment.keys).sum(),
-            new_bytes: own().map(size).sum(),
+            new_keys: of_keys.filter(is_own).map(|segment| segment.keys).sum(),
+            new_bytes: self.segments().filter(is_own).map(size).sum(),
             warnings: self.warnings.clone(),
             missing: self.missing.clone(),
+            damaged_keys: self.damaged_keys(b""),
         }
     }
 
     pub(crate) fn encode(&self) -> serde_json::Result<Vec<u8>> {
         let backup = serde_json::value::to_raw_value(self)?;
         serde_json::to_vec(&Envelope {
-            format: if self.is_whole() {
-                FORMAT
-            } else {
-                FORMAT_PARTIAL
-            },
+            format: self.format(),
             blake3: checksum(backup.get().as_bytes()),
             backup: &backup,
         })
@@ -297,9 +391,9 @@ impl Manifest {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, String> {
         let corrupt = |error| format!("is corrupt: {error}");
         let envelope: Envelope<'_> = serde_json::from_slice(bytes).map_err(corrupt)?;
-        if !(FORMAT..=FORMAT_PARTIAL).contains(&envelope.format) {
+        if !(FORMAT..=FORMAT_CHUNKS).contains(&envelope.format) {
             return Err(format!(
-                "has backup format {}, but this torc reads formats {FORMAT} and {FORMAT_PARTIAL}; use a newer torc",
+                "has backup format {}, but this torc reads formats {FORMAT} to {FORMAT_CHUNKS}; {NEWER_FORMAT}",
                 envelope.format
             ));
         }
@@ -307,6 +401,10 @@ impl Manifest {
             return Err(CHECKSUM_MISMATCH.to_owned());
         }
         let manifest: Self = serde_json::from_str(envelope.backup.get()).map_err(corrupt)?;
+        // The checksum does not cover the format.
+        if envelope.format != manifest.format() {
+            return Err("is corrupt: its format does not match its content".to_owned());
+        }
         let is_oversized = |segment: &Segment| {
             segment.raw_bytes > RAW_BYTES_MAX
                 || segment.records > RECORDS_MAX as u64
@@ -323,6 +421,7 @@ impl Manifest {
     }
 }
 
+pub(crate) const NEWER_FORMAT: &str = "use a newer torc";
 pub(crate) const CHECKSUM_MISMATCH: &str = "is corrupt: its checksum does not match";
 
 pub(crate) fn checksum(bytes: &[u8]) -> String {

@@ -1,9 +1,11 @@
 //! Batching, rate limiting, retries and background tasks.
 
 use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use torc_client::collection::Item;
 use torc_client::{Error as ClientError, Problem};
 
 const BATCH_KEYS: usize = 500;
@@ -16,7 +18,7 @@ pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Splits work into batches and limits the rate at which they start.
 pub(crate) struct Pacer {
     bytes_per_second: Option<u64>,
-    next: Instant,
+    next: Mutex<Instant>,
 }
 
 pub(crate) struct Batch<T> {
@@ -28,7 +30,7 @@ impl Pacer {
     pub(crate) fn new(bytes_per_second: Option<u64>) -> Self {
         Self {
             bytes_per_second: bytes_per_second.filter(|&rate| rate > 0),
-            next: Instant::now(),
+            next: Instant::now().into(),
         }
     }
 
@@ -54,12 +56,23 @@ impl Pacer {
     }
 
     /// Returns how long a batch of this size must wait before it starts.
-    pub(crate) fn delay(&mut self, bytes: u64, now: Instant) -> Duration {
-        let start = self.next.max(now);
+    pub(crate) fn delay(&self, bytes: u64, now: Instant) -> Duration {
+        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let start = now.max(*next);
         if let Some(rate) = self.bytes_per_second {
-            self.next = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
+            *next = start + Duration::from_secs_f64(bytes as f64 / rate as f64);
         }
         start - now
+    }
+
+    /// Waits until these items of a collection may be processed.
+    pub(crate) async fn wait_for(&self, items: &[Item]) {
+        let bytes = items.iter().map(|item| item.get().len() as u64).sum();
+        let delay = self.delay(bytes, Instant::now());
+        // The timer is too coarse for shorter delays, which add up instead.
+        if delay > Duration::from_millis(10) {
+            tokio::time::sleep(delay).await;
+        }
     }
 }
 
@@ -179,7 +192,7 @@ mod tests {
 
     #[test]
     fn rate_limit_allows_no_burst_after_idling() {
-        let mut pacer = Pacer::new(Some(1_000));
+        let pacer = Pacer::new(Some(1_000));
         let start = Instant::now();
         for now in [start, start + Duration::from_secs(60)] {
             let delays = [500, 2_000, 1].map(|bytes| pacer.delay(bytes, now).as_millis());

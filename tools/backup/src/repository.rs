@@ -78,6 +78,8 @@ pub(crate) struct Listing {
     pub(crate) complete: Vec<String>,
     manifests: BTreeSet<String>,
     markers: BTreeSet<String>,
+    /// See [`crate::history::of`].
+    pub(crate) history: tokio::sync::OnceCell<Vec<Manifest>>,
 }
 
 impl Repository {
@@ -142,6 +144,7 @@ impl Repository {
             complete: manifests.union(&markers).cloned().collect(),
             manifests,
             markers,
+            history: tokio::sync::OnceCell::new(),
         })
     }
 
@@ -168,6 +171,10 @@ impl Repository {
             id.is_some_and(|(id, _)| sequence(id).is_some())
         });
         Ok(files)
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        self.directory.is_some()
     }
 
     pub(crate) async fn exists(&self, path: &str) -> Result<bool, Error> {
@@ -304,6 +311,12 @@ impl Listing {
         manifests
             .chain(self.files.keys().map(|path| origin(path)))
             .max()
+    }
+
+    /// Returns whether no backup began after this one, or together with it.
+    pub(crate) fn is_sole_newest(&self, id: &str) -> bool {
+        let mut all = self.running.iter().chain(&self.complete);
+        all.all(|other| other == id || sequence(other) < sequence(id))
     }
 
     /// Returns an id that sorts after all others, regardless of the clock. The random part distinguishes concurrent

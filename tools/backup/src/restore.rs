@@ -1,7 +1,10 @@
 //! Restores a backup.
 //!
 //! Invariants: the cluster is changed only after every file needed has been verified. A run succeeds
-//! only if it has itself written or read back every key, and it replaces a value only with `overwrite`.
+//! only if it has itself written or read back every key, and it replaces a value only with `overwrite`, or a
+//! damaged collection with `only_missing`.
+
+mod check;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -14,19 +17,23 @@ use serde_json::json;
 use torc_client::bulk::{Entry, Expiry};
 use torc_client::{Replicas, plural};
 
+use self::check::Checked;
 use crate::choice::raise_revisions;
-use crate::manifest::{Bucket, Manifest, Segment, describe_missing, rfc3339_millis};
-use crate::pace::{Pacer, Task, concurrency, has_status, now_ms, retry};
+use crate::chunks::{Catalog, ChunkReader, Head};
+use crate::manifest::{
+    Bucket, Manifest, Segment, describe_damaged, describe_missing, rfc3339_millis,
+};
+use crate::pace::{Pacer, Task, concurrency, has_status, retry};
 use crate::resume::RestoreJob;
 use crate::settings::{READ_ONLY, Settings};
 use crate::target::{self, IfPresent, Outcome, TargetBucket};
-use crate::verify::Verifier;
-use crate::{Cluster, Error, Identities, Progress, Repository, Summary, placement};
+use crate::{Clock, Cluster, Error, Identities, Progress, Repository, Summary, placement};
 
 /// Maximum number of keys or files named in a message.
 const EXAMPLES_MAX: usize = 10;
 /// Maximum size of a segment that is held in memory together with another, in bytes.
 const OVERLAP_BYTES_MAX: u64 = 16 << 20;
+const OLDER_KEYS: &str = "`--only-missing --backup ID` adds them from another backup";
 const OLDER_COPY: &str = "`--bucket NAME` restores a bucket from its newest complete copy";
 
 /// A time to restore to.
@@ -55,8 +62,10 @@ pub struct RestoreOptions {
     pub prefix: Vec<u8>,
     /// Write into buckets that hold keys, and replace those that the backup has.
     pub overwrite: bool,
-    /// Write into buckets that hold keys, and keep all existing keys. Mutually exclusive with `overwrite`.
+    /// Write into buckets that hold keys, and keep all that are not damaged. Mutually exclusive with `overwrite`.
     pub only_missing: bool,
+    /// Restore what the intact files hold, even if others are damaged. A `prefix` implies it.
+    pub skip_damaged: bool,
     /// Distance between the highest known revision and all new revisions.
     pub bump_revision: u64,
     /// Keys that decrypt the backup.
@@ -99,6 +108,12 @@ pub struct Restored {
     pub superseded_examples: Vec<String>,
     /// Buckets of which a partial backup has no complete copy, with the reason.
     pub missing: BTreeMap<String, String>,
+    /// Damaged collections that it has replaced. They are among `keys`.
+    pub repaired: u64,
+    /// Keys, as `bucket/key`, that were damaged when the backup was made, or that have items in a damaged file.
+    pub damaged_keys: Vec<String>,
+    /// The damaged files whose keys were not restored.
+    pub damaged_files: Vec<String>,
     /// Problems that leave the restore complete.
     pub warnings: Vec<String>,
 }
@@ -138,6 +153,21 @@ impl Restored {
             let missing = describe_missing(&self.missing);
             problems.push(format!("the backup is partial: {missing}; {OLDER_COPY}"));
         }
+        if !self.damaged_keys.is_empty() {
+            problems.push(format!(
+                "the backup lacks {}; {OLDER_KEYS}",
+                describe_damaged(&self.damaged_keys)
+            ));
+        }
+        if let files @ [_, ..] = &self.damaged_files[..] {
+            let (count, names) = (
+                plural(files.len(), "damaged file"),
+                files[..files.len().min(EXAMPLES_MAX)].join(", "),
+            );
+            problems.push(format!(
+                "any keys in {count} were not restored ({names}); {OLDER_KEYS}"
+            ));
+        }
         problems
     }
 
@@ -148,6 +178,7 @@ impl Restored {
             keys.len() as u64
         };
         self.keys += outcome.written;
+        self.repaired += outcome.repaired;
         if is_resumed {
             self.resumed += outcome.equal;
         } else {
@@ -182,6 +213,7 @@ pub struct Restore<'a> {
     job: RestoreJob<'a>,
     restored: Restored,
     pacer: Pacer,
+    clock: Clock,
     /// Number of the backup's keys that this run has processed.
     processed: u64,
 }
@@ -207,7 +239,8 @@ impl<'a> Restore<'a> {
         let mut manifest = job.choose(repository, &listing, &existing).await?;
         select_buckets(&mut manifest, options)?;
         let into = options.into.as_ref();
-        raise_revisions(repository, &listing, &mut manifest.buckets, into).await?;
+        let clock = cluster.clock().await?;
+        raise_revisions(repository, &listing, &mut manifest.buckets, into, clock).await?;
         match (into, &mut manifest.buckets[..]) {
             (Some(name), [only]) => only.name.clone_from(name),
             (Some(_), _) => {
@@ -240,7 +273,7 @@ impl<'a> Restore<'a> {
         let new: Vec<&str> = names
             .filter(|name| Settings::find(&existing, name).is_none())
             .collect();
-        let warnings = target::token_warnings(&cluster.admin, &new).await?;
+        let warnings = target::token_warnings(&cluster.admin, &new, clock).await?;
         manifest.warnings.extend(warnings);
         let restore = Self {
             cluster,
@@ -250,11 +283,13 @@ impl<'a> Restore<'a> {
                 backup: manifest.id.clone(),
                 point: rfc3339_millis(manifest.point_ms()),
                 missing: manifest.missing.clone(),
+                damaged_keys: manifest.damaged_keys(&options.prefix),
                 ..Restored::default()
             },
             manifest,
             job,
             pacer: Pacer::new(options.rate),
+            clock,
             processed: 0,
         };
         for bucket in &restore.manifest.buckets {
@@ -279,18 +314,30 @@ impl<'a> Restore<'a> {
         self.job.save_checkpoint()?;
         // The destination may be read-only for this user.
         let pinned = self.repository.write(self.job.pin(), Vec::new()).await;
-        if let Err(error) = self.check(progress).await {
-            if !self.job.has_begun() {
-                self.unpin().await;
-                self.job.remove_checkpoint()?;
-            }
-            return Err(error);
+        for bucket in &mut self.manifest.buckets {
+            bucket.retain_segments(|segment| segment.may_have(&self.options.prefix));
         }
+        let checked = check::run(&self, progress).await;
+        if checked.is_err() && !self.job.has_begun() {
+            self.unpin().await;
+            self.job.remove_checkpoint()?;
+        }
+        let Checked {
+            catalogs,
+            lost,
+            warnings,
+        } = checked?;
+        (self.restored.damaged_files, self.restored.warnings) = (lost, warnings);
         let total = self.summary().keys.max(1);
         let buckets = std::mem::take(&mut self.manifest.buckets);
         let targets = self.prepare(&buckets).await?;
-        for (bucket, target) in buckets.iter().zip(&targets) {
-            match self.copy(bucket, target, total, progress).await {
+        for ((bucket, target), catalog) in buckets.iter().zip(&targets).zip(&catalogs) {
+            let copy = async {
+                let heads = self.copy(bucket, target, total, progress).await?;
+                self.copy_collections((bucket, catalog), heads, target, progress)
+                    .await
+            };
+            match copy.await {
                 Err(Error::Cluster(error)) if has_status(&error, &[404]) => {
                     return Err(deleted(&bucket.name));
                 }
@@ -346,52 +393,6 @@ impl<'a> Restore<'a> {
             "the saved quota was not applied; `torc bucket update {name} --quota {quota}` sets it"
         ));
         Ok(())
-    }
-
-    /// Reads every file, and checks that the cluster accepts the values.
-    async fn check(&self, progress: &mut dyn FnMut(Progress<'_>)) -> Result<(), Error> {
-        let prefix = &self.options.prefix;
-        let (mut has_keys, mut largest) = (false, (0, String::new()));
-        let mut inspect = |bucket: &Bucket, mut entries: Vec<Entry>| {
-            entries.retain(|entry| entry.key.starts_with(prefix));
-            has_keys |= !entries.is_empty();
-            remove_expired(&mut entries);
-            for entry in &entries {
-                let size = entry.largest_part() as u64;
-                if size > largest.0 {
-                    largest = (
-                        size,
-                        format!("{}/{}", bucket.name, entry.key.escape_ascii()),
-                    );
-                }
-            }
-        };
-        let mut verifier = Verifier::new(self.repository, &self.options.identities);
-        let found = verifier
-            .inspect(&self.manifest, &mut inspect, progress)
-            .await?;
-        let problem = if !found.damage.is_empty() {
-            format!(
-                "found {}: {}",
-                plural(found.damage.len(), "unusable file"),
-                found.damage[..found.damage.len().min(EXAMPLES_MAX)].join("; ")
-            )
-        } else if found.has_wrong_key {
-            Error::WrongKey.to_string()
-        } else if !has_keys && !prefix.is_empty() {
-            let prefix = prefix.escape_ascii();
-            format!("the backup has no key with the prefix `{prefix}`")
-        } else if let Some(limit) = target::value_limit(&self.cluster.client).await?
-            && largest.0 > limit
-        {
-            let (size, key) = largest;
-            format!(
-                "the value of `{key}` has {size} bytes, but the cluster accepts {limit}; raise `limits.value_bytes` on every node"
-            )
-        } else {
-            return Ok(());
-        };
-        Err(Error::Refused(format!("nothing was restored: {problem}")))
     }
 
     /// Returns whether a target bucket holds keys. Fails if it must not be written to.
@@ -463,8 +464,8 @@ impl<'a> Restore<'a> {
                 // Both clusters may have issued revisions until now.
                 let floor = bucket
                     .highest_revision
-                    .max(bucket.settings.current_revision())
-                    .max(settings.current_revision())
+                    .max(bucket.settings.current_revision(self.clock))
+                    .max(settings.current_revision(self.clock))
                     .saturating_add(self.options.bump_revision);
                 target::update(admin, name, json!({ "revision_floor": floor })).await?;
             }
@@ -485,21 +486,23 @@ impl<'a> Restore<'a> {
                 is_resumed,
                 is_guarded,
             );
-            target.was_empty = in_use.is_none();
+            (target.was_empty, target.repairs) = (in_use.is_none(), self.options.only_missing);
             targets.push(Arc::new(target));
         }
         self.job.save_checkpoint()?;
         Ok(targets)
     }
 
-    /// Writes a bucket's segments. The last batches of one are still in flight while the next is read.
+    /// Writes a bucket's segments, and returns the heads of its large collections. The last batches of one segment are
+    /// still in flight while the next is read.
     async fn copy(
         &mut self,
         bucket: &Bucket,
         target: &Arc<TargetBucket>,
         total: u64,
         progress: &mut dyn FnMut(Progress<'_>),
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<(Head, Entry)>, Error> {
+        let mut heads = Vec::new();
         let written = self.job.segments_written(&target.settings).unwrap_or(0);
         let mut writes: VecDeque<PendingWrite> = VecDeque::new();
         for (at, segment) in bucket.segments.iter().enumerate() {
@@ -508,7 +511,17 @@ impl<'a> Restore<'a> {
                 (true, false) => IfPresent::Replace,
                 (false, _) => IfPresent::Keep,
             };
-            let entries = self.read(segment).await?;
+            let mut entries = self.read(segment).await?;
+            entries.retain(|entry| {
+                let Some(head) = Head::of(entry) else {
+                    return true;
+                };
+                // A copy, so that the segment can be freed.
+                let mut copy = Entry::new(entry.key.to_vec(), "");
+                copy.values[0].expiry = entry.values[0].expiry;
+                heads.push((head, copy));
+                false
+            });
             self.processed += segment.keys - entries.len() as u64;
             let batches = self.pacer.batches(entries, |entry| entry.size() as u64);
             let (count, in_flight) = (batches.len(), concurrency(&batches));
@@ -531,6 +544,57 @@ impl<'a> Restore<'a> {
             let remaining = if overlaps { count } else { 0 };
             self.drain_writes(&mut writes, remaining, target, total, progress)
                 .await?;
+        }
+        Ok(heads)
+    }
+
+    async fn copy_collections(
+        &mut self,
+        (bucket, catalog): (&Bucket, &Catalog),
+        mut heads: Vec<(Head, Entry)>,
+        target: &TargetBucket,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<(), Error> {
+        let options = self.options;
+        let mut chunks = ChunkReader::new(
+            self.repository,
+            &options.identities,
+            &bucket.chunks,
+            catalog,
+        );
+        heads.sort_by_key(|(head, _)| head.slot);
+        let (total, mut done) = (heads.iter().map(|it| it.0.header.length).sum::<u64>(), 0);
+        for (keys, (head, entry)) in (0..).zip(heads) {
+            if !catalog.is_complete(&entry.key, &head) {
+                self.restored.damaged_keys.push(format!(
+                    "{}/{}",
+                    bucket.name,
+                    entry.key.escape_ascii()
+                ));
+                continue;
+            }
+            let saved = target::Saved {
+                entry: &entry,
+                header: &head.header,
+                chunks: &mut chunks,
+                pacer: &self.pacer,
+                progress: &mut |items| {
+                    let fraction = Some((done + items) as f64 / total as f64);
+                    progress(Progress {
+                        step: "restoring collections",
+                        keys,
+                        fraction,
+                    });
+                },
+            };
+            let outcome = saved.write(target, options.overwrite).await?;
+            self.restored.add(
+                &bucket.name,
+                &outcome,
+                target.is_resumed,
+                options.only_missing,
+            );
+            done += head.header.length;
         }
         Ok(())
     }
@@ -567,10 +631,13 @@ impl<'a> Restore<'a> {
 
     /// Returns the entries of a segment that match the prefix and have not expired.
     async fn read(&mut self, segment: &Segment) -> Result<Vec<Entry>, Error> {
+        if self.restored.damaged_files.contains(&segment.data.path) {
+            return Ok(Vec::new());
+        }
         let data = self.repository.read(&segment.data).await?;
         let mut entries = self.options.identities.open(segment, data)?;
         entries.retain(|entry| entry.key.starts_with(&self.options.prefix));
-        self.restored.expired += remove_expired(&mut entries);
+        self.restored.expired += remove_expired(&mut entries, self.clock);
         Ok(entries)
     }
 }
@@ -601,8 +668,8 @@ fn select_buckets(manifest: &mut Manifest, options: &RestoreOptions) -> Result<(
 }
 
 /// Removes expired values. Returns the number of entries that had no others.
-fn remove_expired(entries: &mut Vec<Entry>) -> u64 {
-    let (now, before) = (now_ms(), entries.len());
+fn remove_expired(entries: &mut Vec<Entry>, clock: Clock) -> u64 {
+    let (now, before) = (clock.now_ms(), entries.len());
     entries.retain_mut(|entry| {
         entry
             .values

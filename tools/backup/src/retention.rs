@@ -16,6 +16,8 @@ pub struct Retention {
     pub newest: NonZeroUsize,
     /// Every backup that is at most this much older than the newest.
     pub within: Option<Duration>,
+    /// Whether `within` counts back from the present instead, as it must once no newer backup fits.
+    pub is_within_now: bool,
     /// The last backup of each of this many hours that have one.
     pub hourly: usize,
     /// The last backup of each of this many days that have one, in UTC.
@@ -29,6 +31,7 @@ impl Retention {
         Self {
             newest,
             within: None,
+            is_within_now: false,
             hourly: 0,
             daily: 0,
         }
@@ -38,7 +41,7 @@ impl Retention {
 /// Applies the rules by time to a series of backups, newest first.
 #[derive(Default)]
 pub(crate) struct Thinning {
-    newest_ms: Option<u64>,
+    pub(crate) newest_ms: Option<u64>,
     /// The hours and the days that have a backup. A partial or inconsistent backup never displaces a better one, so
     /// each kind has its own.
     periods: BTreeMap<(bool, bool), [BTreeSet<u64>; 2]>,

@@ -7,8 +7,8 @@ use torc_ring::layout::KeyLayout;
 use torc_ring::region::DEFAULT_REGION;
 use torc_ring::{BucketId, Token};
 
-use crate::Error;
-use crate::pace::{now_ms, retry};
+use crate::pace::retry;
+use crate::{Clock, Error};
 
 /// A state of the bucket rather than a property of its data: it is neither saved nor restored.
 pub(crate) const READ_ONLY: &str = "read_only";
@@ -116,10 +116,10 @@ impl Settings {
     }
 
     /// Returns the revision that the bucket's cluster would give a new key now.
-    pub(crate) fn current_revision(&self) -> u64 {
+    pub(crate) fn current_revision(&self, time: Clock) -> u64 {
         let clock = self
             .number("revision_offset")
-            .saturating_add(now_ms() * 1_000);
+            .saturating_add(time.now_ms() * 1_000);
         clock.max(self.number("revision_floor"))
     }
 

@@ -8,8 +8,8 @@ use torc_client::api::{self, NewSnapshot};
 use torc_client::{Admin, Client, Error as ClientError, Quorum};
 
 use crate::manifest::Point;
-use crate::pace::{Backoff, Task, has_status, now_ms};
-use crate::{Cluster, Error};
+use crate::pace::{Backoff, Task, has_status};
+use crate::{Clock, Cluster, Error};
 
 const TTL: Duration = Duration::from_secs(30);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
@@ -131,13 +131,19 @@ impl Snapshot {
             taker,
             point: Point {
                 id: snapshot.id,
-                // The instant lies between `taken_ms` and the response. One slow clock must not date it earlier.
-                time_ms: now_ms().max(snapshot.taken_ms + took.as_millis() as u64) + 1,
+                // The instant lies between `taken_ms` and the response.
+                time_ms: snapshot.taken_ms + took.as_millis() as u64 + 1,
             },
             buckets: snapshot.buckets,
             incomplete: snapshot.incomplete,
             _renewal: renewal,
         })
+    }
+
+    /// Dates a snapshot that was just taken by a second clock too, so that one slow clock does not date it earlier.
+    pub(crate) fn dated_by(mut self, clock: Clock) -> Self {
+        self.point.time_ms = self.point.time_ms.max(clock.now_ms() + 1);
+        self
     }
 
     pub(crate) fn holds(&self, bucket: &str) -> bool {

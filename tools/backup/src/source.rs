@@ -1,13 +1,14 @@
 //! Reads a bucket: lists its keys and fetches their values, with retries.
 
-use std::collections::VecDeque;
+use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use torc_client::bulk::{Entry, Fetched, PageRequest};
+use torc_client::collection::{DocumentWriter, Reader};
 use torc_client::{Cause, Client, Error as ClientError, Page, Quorum, plural};
 
 use crate::Error;
@@ -29,6 +30,15 @@ pub(crate) struct Listed {
     pub(crate) key: Bytes,
     pub(crate) etag: String,
     size: u64,
+}
+
+/// The result of reading a large collection, which may have changed since its key was fetched.
+pub(crate) enum Document<W> {
+    /// The key's state, and the output that has its document.
+    Written(Entry, W),
+    /// The key's whole state, which may have no value.
+    Inline(Entry),
+    Damaged,
 }
 
 pub(crate) struct Source {
@@ -74,6 +84,20 @@ impl Pages {
     }
 }
 
+pub(crate) async fn write_document<W: Write>(
+    reader: &mut Reader,
+    pacer: &Pacer,
+    out: W,
+) -> Result<W, Error> {
+    let failed = |error| Error::io("buffer a collection in TMPDIR", error);
+    let mut writer = DocumentWriter::new(out);
+    while let Some(page) = reader.next_page().await? {
+        pacer.wait_for(&page.content).await;
+        writer.write(&page.header, &page.content).map_err(failed)?;
+    }
+    writer.finish().map_err(failed)
+}
+
 fn listed_keys(page: Page) -> Result<Vec<Listed>, Error> {
     let keys = page.keys.into_iter().map(|listed| {
         let key = listed
@@ -116,15 +140,17 @@ impl Source {
 
     /// Waits before the next attempt, or returns the error.
     async fn retry(&self, backoff: &mut Backoff, error: ClientError) -> Result<(), Error> {
-        let kind = error.problem().map_or("", |problem| &problem.kind);
-        let lacks_replicas = kind.ends_with(":unavailable") || kind.ends_with(":quorum");
-        if self.is_snapshot
-            && (has_status(&error, &[410])
-                || lacks_replicas && backoff.failures >= FAILURES_BEFORE_LOSS)
-        {
+        if self.is_lost(&error, backoff.failures) {
             return Err(Error::SnapshotLost(error));
         }
         Ok(backoff.retry(error).await?)
+    }
+
+    fn is_lost(&self, error: &ClientError, failures: u32) -> bool {
+        let kind = error.problem().map_or("", |problem| &problem.kind);
+        let lacks_replicas = kind.ends_with(":unavailable") || kind.ends_with(":quorum");
+        self.is_snapshot
+            && (has_status(error, &[410]) || lacks_replicas && failures >= FAILURES_BEFORE_LOSS)
     }
 
     /// Reads from `r` replicas or, by default, from enough to see every acknowledged write.
@@ -209,11 +235,12 @@ impl Source {
         }
     }
 
-    /// Fetches keys in concurrent batches and yields them in order, without those deleted meanwhile.
+    /// Fetches keys in concurrent batches and yields them in order, without those deleted meanwhile. Large collections
+    /// lack their items.
     pub(crate) fn values<'a>(
         self: &'a Arc<Self>,
         keys: Vec<Listed>,
-        pacer: &'a mut Pacer,
+        pacer: &'a Pacer,
     ) -> impl Stream<Item = Result<Vec<Fetched>, Error>> + Unpin + 'a {
         let batches = pacer.batches(keys, |listed| listed.size + listed.key.len() as u64);
         let in_flight = concurrency(&batches);
@@ -223,37 +250,48 @@ impl Source {
                 Arc::clone(self).fetch(batch.items, self.is_lww),
             )
         });
-        let parts = tasks.buffered(in_flight).map_ok(|batch| {
-            stream::try_unfold(VecDeque::from(batch), |batch| {
-                Arc::clone(self).next_part(batch)
-            })
-        });
-        Box::pin(parts.try_flatten())
+        tasks.buffered(in_flight)
     }
 
-    /// Splits a batch after its next large collection, and reads that collection. Only one is in memory at a time.
-    async fn next_part(
-        self: Arc<Self>,
-        mut batch: VecDeque<Fetched>,
-    ) -> Result<Option<(Vec<Fetched>, VecDeque<Fetched>)>, Error> {
-        let partial = batch.iter().position(|read| read.entry.is_partial());
-        let mut part: Vec<_> = batch
-            .drain(..partial.map_or(batch.len(), |at| at + 1))
-            .collect();
-        let Some(last) = part.last_mut() else {
-            return Ok(None);
+    pub(crate) fn reader(&self, entry: Entry) -> Reader {
+        Reader::new(&self.client, &self.bucket, entry, self.retry_timeout)
+    }
+
+    /// Handles the failure of a reader. Returns true if it has started again, and false if its collection is damaged.
+    pub(crate) async fn restart(&self, reader: &mut Reader, error: Error) -> Result<bool, Error> {
+        let Error::Cluster(error) = error else {
+            return Err(error);
         };
-        self.complete(&mut last.entry).await?;
-        part.retain(|read| !read.entry.values.is_empty());
-        Ok(Some((part, batch)))
+        match reader.restart(error).await {
+            Ok(()) => Ok(true),
+            Err(error) if error.is_collection_damaged() => Ok(false),
+            Err(error) if self.is_lost(&error, u32::MAX) => Err(Error::SnapshotLost(error)),
+            Err(error) => Err(error.into()),
+        }
     }
 
-    async fn complete(&self, entry: &mut Entry) -> Result<(), Error> {
-        let mut backoff = Backoff::new(self.retry_timeout);
-        while let Err(error) = self.client.complete_entry(&self.bucket, entry).await {
-            self.retry(&mut backoff, error).await?;
-        }
-        Ok(())
+    /// Writes the whole document of a large collection to a new output.
+    pub(crate) async fn document<W: Write>(
+        &self,
+        mut reader: Reader,
+        pacer: &Pacer,
+        output: impl Fn() -> W,
+    ) -> Result<Document<W>, Error> {
+        let document = loop {
+            if !reader.entry().is_partial() {
+                break Document::Inline(reader.entry().clone());
+            }
+            match write_document(&mut reader, pacer, output()).await {
+                Ok(out) => break Document::Written(reader.entry().clone(), out),
+                Err(error) => {
+                    if !self.restart(&mut reader, error).await? {
+                        break Document::Damaged;
+                    }
+                }
+            }
+        };
+        reader.close().await;
+        Ok(document)
     }
 
     fn quorum(&self, backoff: &Backoff) -> Option<Quorum> {
@@ -301,12 +339,7 @@ impl Source {
             size: 0,
         });
         let unlisted = unlisted.collect();
-        let mut fetched = Arc::clone(&self).fetch(unlisted, false).await?;
-        for read in &mut fetched {
-            self.complete(&mut read.entry).await?;
-        }
-        fetched.retain(|read| !read.entry.values.is_empty());
-        Ok(fetched)
+        self.fetch(unlisted, false).await
     }
 
     /// Returns each key's listed version if the next node stores it. This is only an optimization: after a failure, the

@@ -1,5 +1,7 @@
 //! Prepares a bucket for a restore and writes to it.
 
+mod collection;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,10 +10,11 @@ use serde_json::{Value, json};
 use torc_client::bulk::{Entry, EntryValue, Expiry, Stored};
 use torc_client::{Admin, Client, Problem, Quorum};
 
-use crate::Error;
-use crate::pace::{Backoff, RETRY_TIMEOUT, has_status, key_error, now_ms, retry};
+pub(crate) use self::collection::Saved;
+use crate::pace::{Backoff, RETRY_TIMEOUT, has_status, key_error, retry};
 use crate::settings::{REPLICAS, Settings};
 use crate::source::Source;
+use crate::{Clock, Error};
 
 /// How long a change to an empty bucket may take to apply.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -58,7 +61,11 @@ pub(crate) async fn has_guards(admin: &Admin) -> Result<bool, Error> {
 }
 
 /// Returns a warning for each of these new buckets whose name is the scope of a valid token.
-pub(crate) async fn token_warnings(admin: &Admin, buckets: &[&str]) -> Result<Vec<String>, Error> {
+pub(crate) async fn token_warnings(
+    admin: &Admin,
+    buckets: &[&str],
+    clock: Clock,
+) -> Result<Vec<String>, Error> {
     if buckets.is_empty() {
         return Ok(Vec::new());
     }
@@ -67,7 +74,7 @@ pub(crate) async fn token_warnings(admin: &Admin, buckets: &[&str]) -> Result<Ve
         Err(error) if has_status(&error, &[404]) => Vec::new(),
         other => other?.tokens,
     };
-    tokens.retain(|token| token.expires_ms.is_none_or(|end| end > now_ms()));
+    tokens.retain(|token| token.expires_ms.is_none_or(|end| end > clock.now_ms()));
     tokens.sort_by(|a, b| a.name.cmp(&b.name));
     let warning = |&bucket: &&str| {
         let limited = tokens
@@ -164,6 +171,8 @@ pub(crate) enum IfPresent {
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub(crate) written: u64,
+    /// Damaged collections among them.
+    pub(crate) repaired: u64,
     /// Keys that had the backup's state already.
     pub(crate) equal: u64,
     /// Keys that keep another state.
@@ -181,9 +190,13 @@ pub(crate) struct TargetBucket {
     /// Whether an interrupted run may have written to it.
     pub(crate) is_resumed: bool,
     pub(crate) was_empty: bool,
+    /// Whether a damaged collection counts as missing.
+    pub(crate) repairs: bool,
     /// Whether the nodes check the bucket's id, and can write an `lww` key only if it is missing.
     is_guarded: bool,
     reader: Arc<Source>,
+    /// For the requests that take no bucket id.
+    unguarded: Client,
 }
 
 impl TargetBucket {
@@ -194,9 +207,14 @@ impl TargetBucket {
         is_guarded: bool,
     ) -> Self {
         let guarded = is_guarded.then(|| client.for_bucket_id(settings.number("id") as u32));
-        let client = guarded.as_ref().unwrap_or(client);
         Self {
-            reader: Arc::new(Source::consistent(client, &settings, None)),
+            reader: Arc::new(Source::consistent(
+                guarded.as_ref().unwrap_or(client),
+                &settings,
+                None,
+            )),
+            unguarded: client.clone(),
+            repairs: false,
             was_empty: false,
             is_guarded,
             settings,
@@ -302,8 +320,13 @@ impl TargetBucket {
         let mut present = present.into_iter().peekable();
         let (mut pending, mut writes) = (Vec::new(), Vec::new());
         for entry in entries {
-            let found = present.next_if(|read| read.entry.key == entry.key);
-            let values = match found.map(|read| absent_values(&entry.values, &read.entry.values)) {
+            let found = match present.next_if(|read| read.entry.key == entry.key) {
+                Some(read) if read.entry.is_partial() => {
+                    collection::comparable(self, read, &entry, outcome).await?
+                }
+                other => other.map(|read| read.entry),
+            };
+            let values = match found.map(|found| absent_values(&entry.values, &found.values)) {
                 None => entry.values.clone(),
                 Some(Some(absent)) if absent.is_empty() => {
                     outcome.written += u64::from(is_retry);

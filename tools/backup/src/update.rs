@@ -28,7 +28,7 @@ const CHANGED_ONE_IN: u64 = 4;
 /// The memory for indexes, in bytes. It holds those of about six million keys.
 const CACHE_BYTES_MAX: usize = 128 << 20;
 
-fn slot_of(entry: &Fingerprint) -> u32 {
+pub(crate) fn slot_of(entry: &Fingerprint) -> u32 {
     u32::from_be_bytes([entry[0], entry[1], entry[2], entry[3]])
 }
 
@@ -65,8 +65,13 @@ impl Indexes {
         Ok(self.known[path].0)
     }
 
-    async fn read(&mut self, repository: &Repository, segment: &Segment) -> Result<Bytes, Error> {
+    pub(crate) async fn read(
+        &mut self,
+        repository: &Repository,
+        segment: &Segment,
+    ) -> Result<Bytes, Error> {
         let path = &segment.index.path;
+        self.used.insert(path.clone());
         if let Some((_, Some(index))) = self.known.get(path) {
             return Ok(index.clone());
         }
@@ -99,13 +104,13 @@ pub(crate) struct Update {
     step: std::ops::Range<usize>,
 }
 
-fn included(segment: &Segment) -> Result<Bitmap, Error> {
+pub(crate) fn included(segment: &Segment) -> Result<Bitmap, Error> {
     let malformed = || Error::damaged(&segment.data.path, "has a malformed bitmap in its manifest");
     segment.included().ok_or_else(malformed)
 }
 
 /// Removes and returns the segments whose keys are to be stored again.
-fn take_merged(segments: &mut Vec<Segment>) -> Vec<Segment> {
+pub(crate) fn take_merged(segments: &mut Vec<Segment>) -> Vec<Segment> {
     let mut keys: BTreeMap<String, u64> = BTreeMap::new();
     for segment in segments.iter() {
         *keys.entry(segment.origin().to_owned()).or_default() += segment.keys;
@@ -179,6 +184,10 @@ impl Update {
             slots,
             step: 0..0,
         })
+    }
+
+    pub(crate) fn lists(&self, slot: u32) -> bool {
+        self.slots.binary_search(&slot).is_ok()
     }
 
     /// Moves on to the next slots, and returns them.

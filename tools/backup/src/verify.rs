@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use torc_client::bulk::Entry;
 
-use crate::manifest::{Bucket, Manifest, Segment};
+use crate::manifest::{Manifest, Segment};
 use crate::{Error, Identities, Progress, Repository};
 
 /// The problems found in a backup or a segment.
@@ -12,6 +12,8 @@ use crate::{Error, Identities, Progress, Repository};
 pub(crate) struct Findings {
     /// A message for each damaged file.
     pub(crate) damage: Vec<String>,
+    /// The paths of the data files among them that hold keys. Lost chunks show in their collections.
+    pub(crate) lost: Vec<String>,
     /// Whether an intact file is encrypted to another key.
     pub(crate) has_wrong_key: bool,
 }
@@ -41,32 +43,37 @@ impl<'a> Verifier<'a> {
         self.inspect(manifest, &mut |_, _| {}, progress).await
     }
 
-    /// Like [`Verifier::check`], and passes on the entries of each segment that it reads.
+    /// Like [`Verifier::check`], and passes on the entries of each segment that it reads, after the position of its bucket
+    /// and, if it holds chunks, its position among those.
     pub(crate) async fn inspect(
         &mut self,
         manifest: &Manifest,
-        visit: &mut dyn FnMut(&Bucket, Vec<Entry>),
+        visit: &mut dyn FnMut((usize, Option<usize>), Vec<Entry>),
         progress: &mut dyn FnMut(Progress<'_>),
     ) -> Result<Findings, Error> {
         let step = format!("verifying {}", manifest.id);
-        let total = manifest.summary().keys.max(1);
-        let (mut keys, mut all) = (0, Findings::default());
-        for bucket in &manifest.buckets {
-            for segment in &bucket.segments {
+        let total = manifest.segments().count();
+        let (mut keys, mut done, mut all) = (0, 0, Findings::default());
+        for (bucket_at, bucket) in manifest.buckets.iter().enumerate() {
+            for (at, segment) in bucket.all_segments().enumerate() {
+                let chunks_at = at.checked_sub(bucket.segments.len());
                 let path = &segment.data.path;
                 if !self.checked.contains_key(path) {
                     let (entries, found) = self.read(segment).await?;
-                    visit(bucket, entries);
+                    visit((bucket_at, chunks_at), entries);
                     self.checked.insert(path.clone(), found);
                 }
                 let found = &self.checked[path];
                 all.damage.extend_from_slice(&found.damage);
                 all.has_wrong_key |= found.has_wrong_key;
-                keys += segment.keys;
+                all.lost
+                    .extend(found.lost.iter().filter(|_| chunks_at.is_none()).cloned());
+                keys += if chunks_at.is_none() { segment.keys } else { 0 };
+                done += 1;
                 progress(Progress {
                     step: &step,
                     keys,
-                    fraction: Some(keys as f64 / total as f64),
+                    fraction: Some(f64::from(done) / total as f64),
                 });
             }
         }
@@ -87,6 +94,9 @@ impl<'a> Verifier<'a> {
             Err(error) => (Vec::new(), Some(error)),
         };
         let mut found = Findings::default();
+        found
+            .lost
+            .extend(data_error.as_ref().map(|_| segment.data.path.clone()));
         for error in data_error.into_iter().chain(index.err()) {
             match error {
                 Error::Damaged { .. } => found.damage.push(error.to_string()),

@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use torc_client::bulk::Fetched;
 
 use crate::base::Fingerprint;
@@ -13,6 +15,8 @@ use crate::{Error, Recipients, Repository};
 /// Total size of records at which a segment is closed.
 const SEGMENT_BYTES: usize = 8 << 20;
 const UPLOADS_MAX: usize = 3;
+/// The length at which the keys of [`Segment::range`] are cut.
+const RANGE_KEY_BYTES: usize = 24;
 
 pub(crate) struct SegmentWriter {
     repository: Repository,
@@ -20,6 +24,7 @@ pub(crate) struct SegmentWriter {
     path_prefix: String,
     data: Vec<u8>,
     index: Vec<Fingerprint>,
+    range: Option<[Vec<u8>; 2]>,
     started: u32,
     uploads: VecDeque<Task<Result<Segment, Error>>>,
     uploaded: Vec<Segment>,
@@ -30,14 +35,15 @@ impl SegmentWriter {
         repository: &Repository,
         recipients: &Recipients,
         backup: &str,
-        bucket: u32,
+        name: impl std::fmt::Display,
     ) -> Self {
         Self {
             repository: repository.clone(),
             recipients: recipients.clone(),
-            path_prefix: format!("data/{backup}/{bucket}"),
+            path_prefix: format!("data/{backup}/{name}"),
             data: Vec::new(),
             index: Vec::new(),
+            range: None,
             started: 0,
             uploads: VecDeque::new(),
             uploaded: Vec::new(),
@@ -54,6 +60,13 @@ impl SegmentWriter {
         }
         records::encode(&mut self.data, &read.entry, read.revision.unwrap_or(0));
         self.index.push(fingerprint);
+        let key = &read.entry.key[..read.entry.key.len().min(RANGE_KEY_BYTES)];
+        match &mut self.range {
+            None => self.range = Some([key.to_vec(), key.to_vec()]),
+            Some([lowest, _]) if *key < **lowest => key.clone_into(lowest),
+            Some([_, highest]) if *key > **highest => key.clone_into(highest),
+            Some(_) => {}
+        }
         if self.data.len() as u64 > RAW_BYTES_MAX {
             let key = read.entry.key.escape_ascii();
             return Err(Error::Refused(format!(
@@ -100,6 +113,10 @@ impl SegmentWriter {
             std::mem::take(&mut self.index),
         );
         let (repository, recipients) = (self.repository.clone(), self.recipients.clone());
+        let range = self
+            .range
+            .take()
+            .map(|keys| keys.map(|key| STANDARD.encode(key)));
         self.uploads.push_back(Task::spawn(async move {
             let (raw_bytes, records) = (data.len() as u64, index.len() as u64);
             let encrypted = !recipients.names.is_empty();
@@ -117,6 +134,7 @@ impl SegmentWriter {
                 records,
                 keys: records,
                 included: None,
+                range: range.filter(|_| !encrypted),
             })
         }));
     }

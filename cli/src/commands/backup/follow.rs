@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use tokio::sync::Notify;
 use torc_backup::{
     Cluster, CreateOptions, Error, Follower, Recipients, Repository, Retention, Round,
 };
@@ -47,14 +48,16 @@ pub(super) async fn run(args: FollowArgs) -> anyhow::Result<()> {
     };
     let repository = Repository::create(&args.transfer.dest)?;
     let follower = Follower::new(options, args.every);
+    let filled = Notify::new();
     let pruning = prune_regularly(
         &cluster,
         &repository,
         args.retention.retention(),
         args.every,
+        &filled,
     );
     tokio::select! {
-        result = follow(follower, &cluster, &repository, &args) => result,
+        result = follow(follower, &cluster, &repository, &args, &filled) => result,
         () = pruning => Ok(()),
         () = signals.wait() => Ok(()),
     }
@@ -65,6 +68,7 @@ async fn follow(
     cluster: &Cluster,
     repository: &Repository,
     args: &FollowArgs,
+    filled: &Notify,
 ) -> anyhow::Result<()> {
     let (mut pause, mut has_succeeded) = (RETRY_PAUSE, false);
     loop {
@@ -77,7 +81,12 @@ async fn follow(
             }
             Err(error) if !has_succeeded && is_permanent(&error) => return Err(error.into()),
             Err(error) => {
-                let error = anyhow::Error::from(error);
+                let is_full = error.is_destination_full();
+                let mut error = anyhow::Error::from(error);
+                if is_full {
+                    filled.notify_one();
+                    error = error.context("the destination is full; enlarge it, or keep fewer points with the --keep options");
+                }
                 output::warnings(&[format!("the round failed and will be repeated: {error:#}")]);
                 tokio::time::sleep(pause.min(args.every)).await;
                 pause = pause.saturating_mul(2);
@@ -125,24 +134,27 @@ fn report(round: &Round, format: Output) -> anyhow::Result<()> {
     ))
 }
 
-/// Prunes beside the rounds, and never returns. The first prune is early, in case of frequent restarts.
+/// Prunes beside the rounds, and never returns. The first prune is early, in case of frequent restarts. It also prunes
+/// whenever a round has `filled` the destination.
 async fn prune_regularly(
     cluster: &Cluster,
     repository: &Repository,
     retention: Option<Retention>,
     every: Duration,
+    filled: &Notify,
 ) {
-    let Some(retention) = retention else {
+    let Some(mut retention) = retention else {
         return std::future::pending().await;
     };
-    tokio::time::sleep(every.saturating_mul(2)).await;
+    let mut pause = every.saturating_mul(2);
     loop {
+        retention.is_within_now = tokio::time::timeout(pause, filled.notified()).await.is_ok();
         match torc_backup::prune_with(repository, &retention, Some(cluster), &mut |_| {}).await {
             Ok(pruned) => output::note(retention::describe(&pruned)),
             Err(error) => {
                 output::warnings(&[format!("cannot prune: {:#}", anyhow::Error::from(error))]);
             }
         }
-        tokio::time::sleep(every.saturating_mul(PRUNE_AFTER_ROUNDS)).await;
+        pause = every.saturating_mul(PRUNE_AFTER_ROUNDS);
     }
 }

@@ -380,7 +380,7 @@ fn preview(export: &Checked) -> anyhow::Result<String> {
     };
     let mut reader = export.reader()?;
     for _ in 0..3 {
-        let Some(entry) = reader.next_entry()? else {
+        let Some(entry) = reader.next_preview()? else {
             break;
         };
         lines.push(format!(

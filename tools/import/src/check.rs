@@ -11,7 +11,7 @@ use torc_client::{Client, plural};
 use xxhash_rust::xxh3::xxh3_128;
 
 use crate::checkpoint::file_error;
-use crate::collection::{ELEMENT_BYTES_MAX, canonicalize};
+use crate::collection::ELEMENT_BYTES_MAX;
 use crate::delimited::{self, find_header, lines};
 use crate::input::{Input, head, peek};
 use crate::rdb::{self, live};
@@ -45,6 +45,7 @@ pub struct Checked {
     pub(crate) first_with_siblings: Option<u64>,
     pub(crate) first_with_metadata: Option<u64>,
     pub(crate) first_collection: Option<u64>,
+    pub(crate) has_expiry: bool,
 }
 
 struct LastRecord {
@@ -153,6 +154,7 @@ impl Checked {
             first_with_siblings: None,
             first_with_metadata: None,
             first_collection: None,
+            has_expiry: false,
         };
         checked.scan()?;
         let metadata = checked.input.metadata().map_err(unreadable)?;
@@ -250,12 +252,17 @@ impl Checked {
         let mut reader = self.reader()?;
         let is_live = |value: &&EntryValue| !has_expired(value);
         let mut number = 0;
-        while let Some(entry) = reader.next_entry()? {
+        while let Some(row) = reader.next_row(false)? {
             number += 1;
-            let mut canonical = entry.clone();
-            let size = check_key(&entry.key)
-                .and_then(|()| canonicalize(&mut canonical))
-                .map_err(|reason| malformed(number, &reason))?;
+            let checked = check_key(&row.entry.key).and_then(|()| row.canonical());
+            let ((canonical, size), entry) = (
+                checked.map_err(|reason| malformed(number, &reason))?,
+                row.entry,
+            );
+            self.has_expiry |= entry
+                .values
+                .iter()
+                .any(|it| matches!(it.expiry, Expiry::At(_) | Expiry::After(_)));
             let (what, limit) = if entry.is_collection() {
                 self.first_collection.get_or_insert(number);
                 ("an element", ELEMENT_BYTES_MAX)

@@ -1,18 +1,28 @@
 //! The JSON documents of hashes, sets, sorted sets, lists and streams. `docs/collections.md` has the format.
 
+mod large;
+mod sorter;
+
 use std::borrow::Cow;
+use std::io::{self, BufWriter, Read, Seek as _, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+use tempfile::SpooledTempFile;
 use torc_client::bulk::Entry;
-use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-/// Maximum size of a document, which is held in memory.
-pub(crate) const DOCUMENT_BYTES_MAX: usize = 1 << 30;
+pub(crate) use self::large::Large;
+
+/// A longer document is kept in a temporary file.
+pub(crate) const IN_MEMORY_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a field, member or element, whatever a node's settings.
 pub(crate) const ELEMENT_BYTES_MAX: usize = 8 << 20;
+
+/// The text of a document that is too long for memory.
+pub(crate) type Spilled = Box<dyn Read + Send>;
 
 /// The milliseconds and sequence number of a stream entry.
 pub(crate) type StreamId = (u64, u64);
@@ -25,6 +35,16 @@ pub(crate) enum Kind {
     Zset,
     List,
     Stream,
+}
+
+impl Kind {
+    fn is_ordered(self) -> bool {
+        matches!(self, Self::List | Self::Stream)
+    }
+}
+
+pub(crate) fn temporary_file_error(error: impl std::fmt::Display) -> String {
+    format!("cannot buffer a collection in TMPDIR: {error}")
 }
 
 #[derive(Serialize, Deserialize)]
@@ -69,7 +89,7 @@ pub(crate) struct Builder {
     pub(crate) last_id: Option<StreamId>,
     /// The size of the largest string in any item, or of the largest stream entry.
     pub(crate) largest_element: usize,
-    items: Vec<u8>,
+    items: io::Result<BufWriter<SpooledTempFile>>,
 }
 
 impl Builder {
@@ -79,42 +99,47 @@ impl Builder {
             length: 0,
             last_id: None,
             largest_element: 0,
-            items: Vec::new(),
+            items: Ok(BufWriter::new(SpooledTempFile::new(IN_MEMORY_BYTES_MAX))),
         }
     }
 
-    /// Adds an item, unless the document is too large.
+    /// Adds an item. [`Self::finish`] reports a failure.
     pub(crate) fn push(&mut self, item: &[impl AsRef<[u8]>]) {
         self.largest_element = self.largest_element.max(element_bytes(self.kind, item));
-        for (index, string) in item.iter().map(AsRef::as_ref).enumerate() {
-            if self.is_too_large() {
-                return;
-            }
-            self.items.extend(match (index, self.length) {
-                (0, 0) => &b"["[..],
-                (0, _) => b",[",
-                _ => b",",
-            });
-            serde_json::to_writer(&mut self.items, &Text::new(string)).expect("strings serialize");
-        }
-        self.items.push(b']');
+        let texts: Vec<_> = item
+            .iter()
+            .map(|string| Text::new(string.as_ref()))
+            .collect();
+        let separator: &[u8] = if self.length == 0 { b"" } else { b"," };
         self.length += 1;
+        if let Ok(out) = &mut self.items
+            && let Err(error) = out
+                .write_all(separator)
+                .and_then(|()| Ok(serde_json::to_writer(out, &texts)?))
+        {
+            self.items = Err(error);
+        }
     }
 
-    pub(crate) fn is_too_large(&self) -> bool {
-        self.items.len() > DOCUMENT_BYTES_MAX
-    }
-
-    pub(crate) fn finish(mut self) -> Vec<u8> {
+    /// Returns the document, in memory or else spilled.
+    pub(crate) fn finish(self) -> io::Result<(Vec<u8>, Option<Spilled>)> {
         let (kind, length) = (serde_json::json!(self.kind), self.length);
         let last_id = self
             .last_id
             .map(|(ms, seq)| format!(r#""last_id":"{ms}-{seq}","#));
         let last_id = last_id.unwrap_or_default();
         let head = format!(r#"{{"type":{kind},"length":{length},{last_id}"items":["#);
-        self.items.splice(..0, head.into_bytes());
-        self.items.extend(br#"],"cursor":null}"#);
-        self.items
+        let mut items = self.items?.into_inner()?;
+        items.rewind()?;
+        let (is_spilled, mut bytes) = (items.is_rolled(), Vec::new());
+        let mut text = io::Cursor::new(head)
+            .chain(items)
+            .chain(&br#"],"cursor":null}"#[..]);
+        if is_spilled {
+            return Ok((bytes, Some(Box::new(text))));
+        }
+        text.read_to_end(&mut bytes)?;
+        Ok((bytes, None))
     }
 }
 
@@ -142,8 +167,7 @@ pub(crate) fn canonicalize(entry: &mut Entry) -> Result<usize, String> {
         let sizes = entry.values.iter().map(|value| value.bytes.len());
         return Ok(sizes.max().unwrap_or(0));
     }
-    let (digest, largest) = digest(&entry.values[0].bytes)
-        .map_err(|reason| format!("the collection is invalid: {reason}"))?;
+    let (digest, largest) = digest(&entry.values[0].bytes).map_err(invalid)?;
     entry.values[0].bytes = digest.to_le_bytes().to_vec().into();
     Ok(largest)
 }
@@ -151,51 +175,125 @@ pub(crate) fn canonicalize(entry: &mut Entry) -> Result<usize, String> {
 /// Validates a document as a node does. Returns its digest and the size of its largest element.
 fn digest(json: &[u8]) -> Result<(u128, usize), String> {
     let document: Document<'_> = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    let (kind, length) = (document.kind, document.items.len() as u64);
-    if document.cursor.is_some() || document.length.is_some_and(|it| it != length) {
-        return Err("some of its items are missing".to_owned());
+    let mut digest = Digest::new(document.kind);
+    let keys = document.items.iter().map(|item| digest.add(item));
+    let mut keys = keys.collect::<Result<Vec<_>, _>>()?;
+    keys.sort_unstable();
+    if keys.windows(2).any(|pair| pair[0] == pair[1]) {
+        return Err(DUPLICATE.to_owned());
     }
-    if length == 0 && kind != Kind::Stream {
-        return Err("only a stream can be empty".to_owned());
+    Ok((digest.finish(&document)?, digest.largest))
+}
+
+const DUPLICATE: &str = "a field or member occurs twice";
+
+fn invalid(reason: impl std::fmt::Display) -> String {
+    format!("the collection is invalid: {reason}")
+}
+
+/// Returns the digest of a collection in the cluster, as [`canonicalize`] stores it; `None` if it is invalid.
+pub(crate) async fn stored_digest(
+    reader: &mut torc_client::collection::Reader,
+) -> Result<Option<u128>, torc_client::Error> {
+    let mut digest = None;
+    while let Some(page) = reader.next_page().await? {
+        let Ok(kind) = serde_json::from_value(page.header.kind.into()) else {
+            break;
+        };
+        let digest = digest.get_or_insert_with(|| Digest::new(kind));
+        if !page.content.iter().all(|item| digest.add(item).is_ok()) {
+            break;
+        } else if page.cursor.is_none() {
+            let (length, last_id) = (Some(page.header.length), page.header.last_id);
+            return Ok(digest
+                .finish(&Document {
+                    kind,
+                    length,
+                    last_id,
+                    items: Vec::new(),
+                    cursor: None,
+                })
+                .ok());
+        }
     }
-    // The hashes of each item's first string, and of its others.
-    let mut hashes = Vec::with_capacity(document.items.len());
-    let (mut largest, mut last_id) = (0, (0, 0));
-    for item in document.items {
+    Ok(None)
+}
+
+/// Validates and hashes items one at a time.
+struct Digest {
+    kind: Kind,
+    length: u64,
+    /// The size of the largest element.
+    largest: usize,
+    last_id: StreamId,
+    /// Of the hashes of the items, with their positions if those matter.
+    sum: u128,
+}
+
+impl Digest {
+    fn new(kind: Kind) -> Self {
+        Self {
+            kind,
+            length: 0,
+            largest: 0,
+            last_id: (0, 0),
+            sum: 0,
+        }
+    }
+
+    /// Returns a number that orders items as a node stores them. Only equal members have the same.
+    fn add(&mut self, item: &RawValue) -> Result<u128, String> {
+        let kind = self.kind;
         let item: Vec<Text<'_>> = serde_json::from_str(item.get()).map_err(|it| it.to_string())?;
         let mut item = (item.into_iter().map(Text::into_bytes)).collect::<Result<Vec<_>, _>>()?;
-        largest = largest.max(element_bytes(kind, &item));
+        self.largest = self.largest.max(element_bytes(kind, &item));
         match (kind, &mut item[..]) {
             (Kind::Hash, [_, _]) | (Kind::Set | Kind::List, [_]) => {}
             // Adding 0 turns -0 into 0.
             (Kind::Zset, [_, text]) => *text = (score(text)? + 0.0).to_le_bytes().to_vec(),
             (Kind::Stream, [text, fields @ ..]) if !fields.is_empty() && fields.len() % 2 == 0 => {
-                let id = stream_id(text).filter(|id| *id > last_id);
-                last_id = id.ok_or("the IDs of a stream must ascend from 0-1")?;
-                *text = id_bytes(last_id);
+                let id = stream_id(text).filter(|id| *id > self.last_id);
+                self.last_id = id.ok_or("the IDs of a stream must ascend from 0-1")?;
+                *text = id_bytes(self.last_id);
             }
             _ => return Err("an item has the wrong number of strings".to_owned()),
         }
-        let others = item[1..].iter().map(|it| xxh3_128(it).to_le_bytes());
-        let others: Vec<u8> = others.flatten().collect();
-        hashes.push((xxh3_128(&item[0]), xxh3_128(&others)));
+        self.length += 1;
+        let key = if kind.is_ordered() {
+            self.length.into()
+        } else {
+            u128::from(xxh3_64(&item[0])) << 64 | xxh3_128(&item[0]) >> 64
+        };
+        let hashes = item.iter().map(|string| xxh3_128(string)).chain([key]);
+        let bytes: Vec<u8> = hashes.flat_map(u128::to_le_bytes).collect();
+        self.sum = self.sum.wrapping_add(xxh3_128(&bytes));
+        Ok(key)
     }
-    if !matches!(kind, Kind::List | Kind::Stream) {
-        hashes.sort_unstable();
-        if hashes.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err("a field or member occurs twice".to_owned());
+
+    /// Checks the document's other fields, and returns the digest.
+    fn finish(&self, document: &Document<'_>) -> Result<u128, String> {
+        if document.cursor.is_some() || document.length.is_some_and(|it| it != self.length) {
+            return Err("some of its items are missing".to_owned());
         }
+        let mut last_id = self.last_id;
+        match (self.kind, &document.last_id) {
+            (Kind::Stream, Some(text)) => {
+                last_id = last_id.max(stream_id(text.as_bytes()).ok_or("`last_id` is not an ID")?);
+            }
+            (kind, _) if kind != Kind::Stream && self.length == 0 => {
+                return Err("only a stream can be empty".to_owned());
+            }
+            _ => {}
+        }
+        Ok(xxh3_128(
+            &[
+                &[self.kind as u8][..],
+                &id_bytes(last_id),
+                &self.sum.to_le_bytes(),
+            ]
+            .concat(),
+        ))
     }
-    if let Some(text) = document.last_id.filter(|_| kind == Kind::Stream) {
-        last_id = last_id.max(stream_id(text.as_bytes()).ok_or("`last_id` is not an ID")?);
-    }
-    let mut digest = Xxh3::new();
-    digest.update(&[kind as u8]);
-    digest.update(&id_bytes(last_id));
-    for (first, others) in hashes {
-        digest.update([first, others].map(u128::to_le_bytes).as_flattened());
-    }
-    Ok((digest.digest128(), largest))
 }
 
 fn score(text: &[u8]) -> Result<f64, &'static str> {
@@ -221,7 +319,10 @@ mod tests {
 
     fn of(kind: &str, items: &str) -> Result<u128, String> {
         let json = format!(r#"{{"type":"{kind}","items":{items}}}"#);
-        digest(json.as_bytes()).map(|(digest, _)| digest)
+        let small = digest(json.as_bytes()).map(|(digest, _)| digest);
+        let large = Large::parse(Box::new(io::Cursor::new(json)), true);
+        assert_eq!(large.ok().map(|it| it.digest), small.clone().ok());
+        small
     }
 
     #[test]

@@ -1,9 +1,10 @@
 //! JSON records: those of `torc export`, `consul kv export`, `etcdctl get -w json`, plain objects and flat maps.
 
 mod ambiguity;
+mod long_string;
 mod stream;
 
-use std::io::BufRead;
+use std::io::{self, BufRead, BufReader, Seek as _};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,11 +16,13 @@ use serde_json::value::RawValue;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 
 use self::ambiguity::{ConsulEvidence, CopyEvidence};
+use self::long_string::LongString;
 pub use self::stream::JsonObjects;
-use self::stream::{Container, Object, TOO_MANY_FIELDS};
-use crate::read::{Columns, Dialect, JsonLayout, Warnings};
+use self::stream::{Container, Object, TOO_MANY_FIELDS, too_long};
+use crate::collection::{Spilled, temporary_file_error};
+use crate::read::{Columns, Dialect, JsonLayout, RECORD_BYTES_MAX, Warnings};
 
-const BASE64: GeneralPurpose = GeneralPurpose::new(
+static BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
@@ -73,13 +76,18 @@ pub(crate) struct Records<R> {
     is_confirmed: bool,
     evidence: ConsulEvidence,
     copy_evidence: CopyEvidence,
+    /// The value of the last record, if that is a long collection.
+    pub(crate) spilled: Option<Spilled>,
 }
 
 impl<R: BufRead> Records<R> {
     pub(crate) fn new(input: R, columns: Columns, dialect: &Dialect) -> Self {
         let chosen = dialect.options.json_layout;
+        let mut objects = JsonObjects::new(input);
+        objects.long_field = Some(columns.value.clone());
         Self {
-            objects: JsonObjects::new(input),
+            objects,
+            spilled: None,
             columns,
             layout: chosen.or(dialect.is_flat_map.then_some(JsonLayout::Map)),
             is_confirmed: chosen.is_some(),
@@ -132,13 +140,48 @@ impl<R: BufRead> Records<R> {
         self.layout.is_none() && self.objects.count == 1 && !self.objects.has_array
     }
 
+    /// Returns the object's long value if it is a collection, and otherwise puts it back.
+    fn take_spilled(&mut self, object: &mut Object) -> Result<Option<Spilled>, String> {
+        let Some((name, mut file)) = self.objects.spilled.take() else {
+            return Ok(None);
+        };
+        let len = file.stream_position().map_err(temporary_file_error)?;
+        file.rewind().map_err(temporary_file_error)?;
+        let mut fields = Fields(object.clone());
+        let mut text = |name| {
+            fields
+                .parse::<String>(name)
+                .ok()
+                .flatten()
+                .unwrap_or_default()
+        };
+        if text("content_type") == torc_client::collection::CONTENT_TYPE {
+            let is_base64 = text("encoding").eq_ignore_ascii_case("base64");
+            let string = LongString::new(BufReader::new(file), is_base64);
+            return Ok(Some(if is_base64 {
+                Box::new(base64::read::DecoderReader::new(string, &BASE64))
+            } else {
+                Box::new(string)
+            }));
+        } else if len > RECORD_BYTES_MAX as u64 {
+            return Err(too_long());
+        }
+        let mut json = io::read_to_string(file).map_err(|error| error.to_string())?;
+        json.insert(0, '"');
+        let raw = RawValue::from_string(json + "\"")
+            .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))?;
+        object.insert(name, raw);
+        Ok(None)
+    }
+
     fn next_record(&mut self, warnings: &mut Warnings) -> Result<Option<Entry>, String> {
-        let Some(object) = self.objects.next_object()? else {
+        let Some(mut object) = self.objects.next_object()? else {
             if self.objects.has_array && !self.objects.has_object {
                 return Err("the JSON array holds no records".to_owned());
             }
             return Ok(None);
         };
+        self.spilled = self.take_spilled(&mut object)?;
         let has = |name: &str| object.keys().any(|field| field.eq_ignore_ascii_case(name));
         let is_consul_field = |field: &String| {
             CONSUL_FIELDS

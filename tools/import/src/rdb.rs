@@ -17,7 +17,7 @@ use torc_client::collection::CONTENT_TYPE;
 use self::decode::{Decoder, Parsed};
 use self::value::{Server, Value};
 use crate::check::check_key;
-use crate::collection::{DOCUMENT_BYTES_MAX, ELEMENT_BYTES_MAX, Kind};
+use crate::collection::{ELEMENT_BYTES_MAX, Kind, Spilled, temporary_file_error};
 use crate::read::{Dialect, Warnings};
 
 /// In Valkey, this opcode marks a slot migration.
@@ -87,6 +87,8 @@ pub(crate) struct Keys<R> {
     value_bytes_max: usize,
     database: u64,
     is_finished: bool,
+    /// The value of the last key, if that is a long collection.
+    pub(crate) spilled: Option<Spilled>,
 }
 
 impl<R: Read> Keys<R> {
@@ -105,6 +107,7 @@ impl<R: Read> Keys<R> {
             value_bytes_max: dialect.value_bytes_max(),
             database: 0,
             is_finished: false,
+            spilled: None,
         })
     }
 
@@ -164,7 +167,7 @@ impl<R: Read> Keys<R> {
                     }
                     let expiry = std::mem::replace(&mut expiry, Expiry::Never);
                     if !self.ignores(&value) {
-                        return Ok(Some(self.entry(key, value, expiry)));
+                        return self.entry(key, value, expiry).map(Some);
                     }
                 }
                 code => {
@@ -180,20 +183,41 @@ impl<R: Read> Keys<R> {
     /// Redis also ignores the empty collections that old versions could save.
     fn ignores(&self, value: &Value) -> bool {
         self.chosen.is_some_and(|it| u64::from(it) != self.database)
-            || matches!(value, Value::Collection(it) if it.length == 0 && it.kind != Kind::Stream && !it.is_too_large())
+            || matches!(value, Value::Collection(it) if it.length == 0 && it.kind != Kind::Stream)
     }
 
-    fn entry(&self, key: Vec<u8>, value: Value, expiry: Expiry) -> Result<Entry, Skipped> {
-        match check_key(&key).and_then(|()| self.convert(value, expiry)) {
-            Ok(value) => Ok(Entry {
-                key: key.into(),
-                values: vec![value],
-            }),
-            Err(reason) => Err(Skipped { key, reason }),
-        }
+    fn entry(
+        &mut self,
+        key: Vec<u8>,
+        value: Value,
+        expiry: Expiry,
+    ) -> Parsed<Result<Entry, Skipped>> {
+        let ((bytes, spilled), content_type) = match (
+            check_key(&key).and_then(|()| self.check(&value, expiry)),
+            value,
+        ) {
+            (Err(reason), _) | (_, Value::Unsupported(reason)) => {
+                return Ok(Err(Skipped { key, reason }));
+            }
+            (_, Value::String(bytes)) => ((bytes, None), ""),
+            (_, Value::Collection(builder)) => (
+                builder.finish().map_err(temporary_file_error)?,
+                CONTENT_TYPE,
+            ),
+        };
+        self.spilled = spilled;
+        let value = EntryValue {
+            bytes: bytes.into(),
+            content_type: content_type.to_owned(),
+            expiry,
+        };
+        Ok(Ok(Entry {
+            key: key.into(),
+            values: vec![value],
+        }))
     }
 
-    fn convert(&self, value: Value, expiry: Expiry) -> Result<EntryValue, String> {
+    fn check(&self, value: &Value, expiry: Expiry) -> Result<(), String> {
         if self.chosen.is_none() && self.database != 0 {
             return Err(format!(
                 "it is in database {}; choose one with --database",
@@ -207,27 +231,14 @@ impl<R: Read> Keys<R> {
             let reason = || format!("{what} has {size} bytes, and the limit is {limit}");
             (size <= limit).then_some(()).ok_or_else(reason)
         };
-        let (bytes, content_type) = match value {
-            Value::Unsupported(reason) => return Err(reason),
-            Value::String(bytes) => {
-                check_size("the value", bytes.len(), self.value_bytes_max)?;
-                (bytes, "")
-            }
-            Value::Collection(builder) if builder.is_too_large() => {
-                return Err(format!(
-                    "the collection has more than {DOCUMENT_BYTES_MAX} bytes as JSON"
-                ));
-            }
-            Value::Collection(builder) => {
-                let limit = self.value_bytes_max.min(ELEMENT_BYTES_MAX);
-                check_size("an element", builder.largest_element, limit)?;
-                (builder.finish(), CONTENT_TYPE)
-            }
-        };
-        Ok(EntryValue {
-            bytes: bytes.into(),
-            content_type: content_type.to_owned(),
-            expiry,
-        })
+        match value {
+            Value::Unsupported(_) => Ok(()),
+            Value::String(bytes) => check_size("the value", bytes.len(), self.value_bytes_max),
+            Value::Collection(builder) => check_size(
+                "an element",
+                builder.largest_element,
+                self.value_bytes_max.min(ELEMENT_BYTES_MAX),
+            ),
+        }
     }
 }

@@ -8,6 +8,7 @@ use torc_client::bulk::Entry;
 
 use crate::Error;
 use crate::check::VALUE_BYTES_MAX;
+use crate::collection::{IN_MEMORY_BYTES_MAX, Large, Spilled, canonicalize};
 use crate::delimited::{CsvDialect, Rows};
 use crate::json::Records;
 use crate::rdb::{Keys, Skipped};
@@ -18,6 +19,25 @@ pub(crate) const COLUMNS_MAX: usize = 16_384;
 const WARNINGS_MAX: usize = 20;
 /// Maximum length of a line or value: the largest value that a node supports, in base64, plus a margin.
 pub(crate) const RECORD_BYTES_MAX: usize = 96 << 20;
+
+/// A record as an import handles it.
+pub(crate) struct Row {
+    /// If it is large, its value is its digest.
+    pub(crate) entry: Entry,
+    pub(crate) large: Option<Box<Large>>,
+}
+
+impl Row {
+    /// Returns the entry after [`canonicalize`], and the result of that.
+    pub(crate) fn canonical(&self) -> Result<(Entry, usize), String> {
+        let mut entry = self.entry.clone();
+        let size = self
+            .large
+            .as_ref()
+            .map_or_else(|| canonicalize(&mut entry), |it| Ok(it.largest_element))?;
+        Ok((entry, size))
+    }
+}
 
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -258,6 +278,47 @@ impl<R: BufRead> Reader<R> {
     /// # Errors
     /// When the export is malformed or cannot be read.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, Error> {
+        self.next_up_to(u64::MAX)
+    }
+
+    /// Like [`Reader::next_entry`], but a collection of several megabytes has only its start.
+    ///
+    /// # Errors
+    /// Like [`Reader::next_entry`].
+    pub fn next_preview(&mut self) -> Result<Option<Entry>, Error> {
+        self.next_up_to(IN_MEMORY_BYTES_MAX as u64)
+    }
+
+    fn next_up_to(&mut self, bytes_max: u64) -> Result<Option<Entry>, Error> {
+        let Some((mut entry, spilled)) = self.next_spilled()? else {
+            return Ok(None);
+        };
+        if let Some(text) = spilled {
+            let mut bytes = Vec::new();
+            text.take(bytes_max)
+                .read_to_end(&mut bytes)
+                .map_err(|error| malformed(self.read, &error))?;
+            entry.values[0].bytes = bytes.into();
+        }
+        Ok(Some(entry))
+    }
+
+    /// Returns the next record. A large collection can be uploaded only if it `keeps_items`.
+    pub(crate) fn next_row(&mut self, keeps_items: bool) -> Result<Option<Row>, Error> {
+        let Some((mut entry, spilled)) = self.next_spilled()? else {
+            return Ok(None);
+        };
+        let large = spilled
+            .map(|text| Large::parse(text, keeps_items).map(Box::new))
+            .transpose();
+        let large = large.map_err(|reason| malformed(self.read, &reason))?;
+        if let Some(large) = &large {
+            entry.values[0].bytes = large.digest.to_le_bytes().to_vec().into();
+        }
+        Ok(Some(Row { entry, large }))
+    }
+
+    fn next_spilled(&mut self) -> Result<Option<(Entry, Option<Spilled>)>, Error> {
         let number = self.read + 1;
         while let Some(entry) = self.parse().map_err(|reason| malformed(number, &reason))? {
             if entry.key.is_empty() {
@@ -265,7 +326,12 @@ impl<R: BufRead> Reader<R> {
             }
             if !entry.values.is_empty() {
                 self.read = number;
-                return Ok(Some(entry));
+                let spilled = match &mut self.source {
+                    Source::Json(records) => records.spilled.take(),
+                    Source::Rdb(keys) => keys.spilled.take(),
+                    Source::Csv(_) | Source::Sql(_) => None,
+                };
+                return Ok(Some((entry, spilled)));
             }
             if !self.options.skip_nulls {
                 return Err(malformed(

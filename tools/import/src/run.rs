@@ -9,8 +9,7 @@ use torc_client::BATCH_OPERATIONS_MAX;
 use torc_client::bulk::{Entry, EntryValue, Expiry};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
-use crate::collection::canonicalize;
-use crate::read::malformed;
+use crate::read::{Row, malformed};
 use crate::store::TargetBucket;
 use crate::{Checked, Checkpoint, Columns, Error, Format, Options, Reader, Store};
 
@@ -18,6 +17,8 @@ use crate::{Checked, Checkpoint, Columns, Error, Format, Options, Reader, Store}
 const BATCH_BYTES: usize = 2 << 20;
 /// Size above which a record may exceed the limit that the nodes are configured with.
 const LARGE_RECORD_BYTES: usize = 16 << 10;
+/// An export with expiries is refused if this machine's clock differs more from the cluster's.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 /// Precedes the identity of the cluster and bucket in [`Checkpoint::reading`].
 const TARGET_MARKER: &str = " target=";
 
@@ -122,6 +123,9 @@ pub async fn run_checked(
         return Err(malformed(0, &"every key is skipped or has expired"));
     }
     let target = TargetBucket::connect(store, &export.import, &export.largest.key).await?;
+    if let Some(client) = store.client().filter(|_| export.has_expiry) {
+        check_clock(client).await?;
+    }
     if let Some(record) = export.first_collection.filter(|_| !target.is_linearizable) {
         return Err(malformed(
             record,
@@ -180,6 +184,21 @@ pub async fn run_checked(
     verified
 }
 
+/// Fails if this machine would take live keys for expired. Older nodes do not tell their time.
+async fn check_clock(client: &torc_client::Client) -> Result<(), Error> {
+    let time = client
+        .limits()
+        .await
+        .ok()
+        .and_then(|it| it.time_ms)
+        .map(Duration::from_millis);
+    let skew = time.map(|time| time.abs_diff(UNIX_EPOCH.elapsed().unwrap_or_default()));
+    skew.filter(|skew| *skew > CLOCK_SKEW_MAX).map_or(Ok(()), |skew| {
+        let skew = humantime::format_duration(Duration::from_secs(skew.as_secs()));
+        Err(malformed(0, &format!("some keys expire, and this machine's clock differs from the cluster's by {skew}; correct it first")))
+    })
+}
+
 /// Returns the checkpoint to continue from, and a reader at the first record after it. The saved checkpoint counts
 /// only if the export still begins with the records that it covers.
 fn resume(
@@ -205,7 +224,7 @@ fn resume(
         if (saved.bytes, &saved.reading) == (fresh.bytes, &fresh.reading) {
             let (mut reader, mut checksum) = (export.reader()?, 0);
             for _ in 0..saved.stored {
-                let Some(entry) = reader.next_entry()? else {
+                let Some(Row { entry, .. }) = reader.next_row(false)? else {
                     break;
                 };
                 checksum = rolling_checksum(checksum, &entry);
@@ -253,13 +272,19 @@ async fn copy(
     }
     let mut checksum = u64::from_str_radix(&checkpoint.checksum, 16).unwrap_or_default();
     loop {
-        let batch = next_batch(|| reader.next_entry())?;
-        if batch.is_empty() {
+        let mut rows = next_batch(|| reader.next_row(true))?;
+        let Some(large) = rows.last_mut().map(|row| row.large.take()) else {
             return Ok(());
-        }
+        };
+        let batch: Vec<Entry> = rows.into_iter().map(|row| row.entry).collect();
+        let (small, rest) = batch.split_at(batch.len() - usize::from(large.is_some()));
         target
-            .write(&batch, checkpoint.stored + 1, is_wanted)
+            .write(small, checkpoint.stored + 1, is_wanted)
             .await?;
+        let record = checkpoint.stored + batch.len() as u64;
+        if let Some((large, entry)) = large.zip(rest.first().filter(|it| is_wanted(record, it))) {
+            target.upload(entry, &large, record).await?;
+        }
         checksum = batch.iter().fold(checksum, rolling_checksum);
         checkpoint.stored += batch.len() as u64;
         checkpoint.checksum = format_checksum(checksum);
@@ -268,14 +293,19 @@ async fn copy(
     }
 }
 
-fn next_batch(mut next: impl FnMut() -> Result<Option<Entry>, Error>) -> Result<Vec<Entry>, Error> {
+/// Only the last row of a batch can be large.
+fn next_batch(mut next: impl FnMut() -> Result<Option<Row>, Error>) -> Result<Vec<Row>, Error> {
     let (mut batch, mut bytes) = (Vec::new(), 0);
     while batch.len() < BATCH_OPERATIONS_MAX
         && bytes < BATCH_BYTES
-        && let Some(entry) = next()?
+        && let Some(row) = next()?
     {
-        bytes += entry.size();
-        batch.push(entry);
+        bytes += if row.large.is_some() {
+            BATCH_BYTES
+        } else {
+            row.entry.size()
+        };
+        batch.push(row);
     }
     Ok(batch)
 }
@@ -296,10 +326,10 @@ async fn verify(
     let (mut export_sum, mut cluster_sum, mut number) = (0_u64, 0_u64, 0);
     loop {
         let batch = next_batch(|| {
-            while let Some(entry) = reader.next_entry()? {
+            while let Some(row) = reader.next_row(false)? {
                 number += 1;
-                if export.last_record(&entry.key) == number {
-                    return Ok(Some(entry));
+                if export.last_record(&row.entry.key) == number {
+                    return Ok(Some(row));
                 }
             }
             Ok(None)
@@ -307,13 +337,12 @@ async fn verify(
         if batch.is_empty() {
             break;
         }
-        let keys: Vec<Bytes> = batch.iter().map(|entry| entry.key.clone()).collect();
-        for (mut expected, mut found) in batch.into_iter().zip(target.read(&keys, number).await?) {
-            target.complete(&mut found, number).await?;
-            for entry in [&mut expected, &mut found] {
-                // An invalid document stays as it is, and so differs.
-                let _ = canonicalize(entry);
-            }
+        let keys: Vec<Bytes> = batch.iter().map(|row| row.entry.key.clone()).collect();
+        for (row, found) in batch.into_iter().zip(target.read(&keys, number).await?) {
+            let (mut expected, _) = row
+                .canonical()
+                .map_err(|reason| malformed(number, &reason))?;
+            let found = target.canonical(found, number).await?;
             let written = written_after(export.last_record(&expected.key));
             let is_found =
                 |value: &EntryValue| found.values.iter().any(|other| satisfies(other, value));

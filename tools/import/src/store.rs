@@ -5,8 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use torc_client::bulk::Entry;
+use torc_client::collection::{Reader, Upload};
 use torc_client::{BatchOp, BatchReply, Client, Error as ClientError, Problem};
 
+use crate::collection::{Large, canonicalize, stored_digest, temporary_file_error};
+use crate::read::malformed;
 use crate::run::has_expired;
 use crate::{Error, Format, Import};
 
@@ -97,10 +100,7 @@ impl<'a, S: Store> TargetBucket<'a, S> {
         let last: HashMap<&Bytes, usize> = all.clone().map(|at| (&entries[at].key, at)).collect();
         let mut pending: Vec<_> = all.filter(|&at| last[&entries[at].key] == at).collect();
         pending.retain(|&at| is_wanted(first + at as u64, &entries[at]));
-        // Redis does not load an expired key either.
-        pending.retain(|&at| {
-            self.import.format != Format::Rdb || !has_expired(&entries[at].values[0])
-        });
+        pending.retain(|&at| !self.skips(&entries[at]));
         if pending.is_empty() {
             return Ok(());
         }
@@ -120,20 +120,66 @@ impl<'a, S: Store> TargetBucket<'a, S> {
         .await
     }
 
-    /// Reads the items of a collection that [`Self::read`] returned without them.
-    pub(crate) async fn complete(&self, entry: &mut Entry, record: u64) -> Result<(), Error> {
-        let Some(client) = self.store.client().filter(|_| entry.is_partial()) else {
+    /// Redis does not load an expired key either.
+    fn skips(&self, entry: &Entry) -> bool {
+        self.import.format == Format::Rdb && has_expired(&entry.values[0])
+    }
+
+    /// Writes a large collection under the key of `entry`.
+    pub(crate) async fn upload(
+        &self,
+        entry: &Entry,
+        large: &Large,
+        record: u64,
+    ) -> Result<(), Error> {
+        let Some(client) = self.store.client().filter(|_| !self.skips(entry)) else {
             return Ok(());
         };
-        let attempt = |_: &[usize]| async {
-            let mut entry = entry.clone();
-            client
-                .complete_entry(&self.import.bucket, &mut entry)
-                .await?;
-            Ok(vec![Ok(entry)])
+        let send = async || -> std::io::Result<Result<(), ClientError>> {
+            let mut upload = Upload::new(client, &self.import.bucket, entry, large.header.clone());
+            (upload.if_absent, upload.retry_for) = (self.import.only_missing, self.import.patience);
+            let mut items = large.items()?;
+            while let Some((_, text)) = items.next()? {
+                if let Err(error) = upload.push(serde_json::from_slice(&text)?).await {
+                    return Ok(Err(error));
+                }
+            }
+            Ok(upload.commit().await)
         };
-        *entry = self.retry(vec![0], record, attempt).await?.remove(0);
-        Ok(())
+        let attempt = |_: &[usize]| async {
+            Ok(vec![match send().await {
+                Ok(Err(ClientError::Refused { problem, .. })) if problem.status == 412 => Ok(None),
+                Ok(Err(ClientError::Refused { problem, .. })) => Err(problem),
+                Ok(Err(error)) => return Err(error),
+                other => Ok(other.err()),
+            }])
+        };
+        let failure = self.retry(vec![0], record, attempt).await?.remove(0);
+        failure.map_or(Ok(()), |error| {
+            Err(malformed(record, &temporary_file_error(error)))
+        })
+    }
+
+    /// [Canonicalizes](canonicalize) a result of [`Self::read`], which lacks the items of a large collection. A damaged one
+    /// counts as missing.
+    pub(crate) async fn canonical(&self, mut entry: Entry, record: u64) -> Result<Entry, Error> {
+        let Some(client) = self.store.client().filter(|_| entry.is_partial()) else {
+            // An invalid document stays as it is, and so differs.
+            let _ = canonicalize(&mut entry);
+            return Ok(entry);
+        };
+        let attempt = |_: &[usize]| async {
+            let mut reader = Reader::new(
+                client,
+                &self.import.bucket,
+                entry.clone(),
+                self.import.patience,
+            );
+            let result = read_canonical(&mut reader).await;
+            reader.close().await;
+            Ok(vec![Ok(result?)])
+        };
+        Ok(self.retry(vec![0], record, attempt).await?.remove(0))
     }
 
     async fn write_once(&self, entries: Vec<Entry>) -> Replies<()> {
@@ -247,6 +293,23 @@ impl<'a, S: Store> TargetBucket<'a, S> {
             pause = (pause * 2).min(PAUSE_MAX);
         }
     }
+}
+
+async fn read_canonical(reader: &mut Reader) -> Result<Entry, ClientError> {
+    while reader.entry().is_partial() {
+        match stored_digest(reader).await {
+            Ok(digest) => {
+                let mut entry = reader.entry().clone();
+                entry.values[0].bytes = digest.into_iter().flat_map(u128::to_le_bytes).collect();
+                return Ok(entry);
+            }
+            Err(error) if error.is_collection_damaged() => return Ok(Entry::default()),
+            Err(error) => reader.restart(error).await?,
+        }
+    }
+    let mut entry = reader.entry().clone();
+    let _ = canonicalize(&mut entry);
+    Ok(entry)
 }
 
 /// Writes the entries that a `siblings` bucket lacks. A concurrent write becomes a sibling.

@@ -1,11 +1,12 @@
 //! Splits a stream of JSON into objects without loading it whole. `serde_json` validates each member.
 
 use std::collections::BTreeMap;
-use std::io::BufRead;
+use std::fs::File;
+use std::io::{BufRead, Write as _};
 
 use serde_json::value::RawValue;
 
-use crate::collection::{DOCUMENT_BYTES_MAX, starts_document};
+use crate::collection::{IN_MEMORY_BYTES_MAX, starts_document, temporary_file_error};
 use crate::read::{COLUMNS_MAX, RECORD_BYTES_MAX};
 
 const TRUNCATED: &str =
@@ -39,6 +40,10 @@ pub struct JsonObjects<R> {
     is_first_element: bool,
     /// Bytes that the current object may still use.
     budget: usize,
+    /// The field that may hold a collection, which can be larger than any other value.
+    pub(super) long_field: Option<String>,
+    /// Such a field of the last object, with the text between its quotes. The object has an empty string instead.
+    pub(super) spilled: Option<(String, File)>,
 }
 
 impl<R: BufRead> JsonObjects<R> {
@@ -52,6 +57,8 @@ impl<R: BufRead> JsonObjects<R> {
             count: 0,
             is_first_element: false,
             budget: 0,
+            long_field: None,
+            spilled: None,
         }
     }
 
@@ -129,14 +136,21 @@ impl<R: BufRead> JsonObjects<R> {
     }
 
     fn member_name(&mut self) -> Result<String, String> {
-        let name = serde_json::from_str(&self.value()?)
+        let name = serde_json::from_str(&self.value(None)?)
             .map_err(|error| format!("invalid JSON field name: {error}"))?;
         self.expect(b':')?;
         Ok(name)
     }
 
     fn member_value(&mut self, name: &str) -> Result<Box<RawValue>, String> {
-        RawValue::from_string(self.value()?)
+        let is_long = self.container != Container::Map
+            && self
+                .long_field
+                .as_ref()
+                .is_some_and(|it| it.eq_ignore_ascii_case(name));
+        // A repeated field replaces the earlier one.
+        self.spilled.take_if(|_| is_long);
+        RawValue::from_string(self.value(is_long.then_some(name))?)
             .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))
     }
 
@@ -172,9 +186,9 @@ impl<R: BufRead> JsonObjects<R> {
     }
 
     /// Returns the text up to the next `,`, `:` or closing bracket outside strings and brackets.
-    fn value(&mut self) -> Result<String, String> {
+    fn value(&mut self, long_field: Option<&str>) -> Result<String, String> {
         self.peek()?;
-        let mut text = Vec::new();
+        let (mut text, mut file) = (Vec::new(), None);
         let (mut depth, mut in_string, mut is_escaped) = (0_usize, false, false);
         loop {
             let chunk = self.input.fill_buf().map_err(|error| error.to_string())?;
@@ -199,13 +213,33 @@ impl<R: BufRead> JsonObjects<R> {
                 len += 1;
             }
             let is_complete = len < chunk.len();
-            // A collection may be larger than any value. Escaping can double its size.
-            if !starts_document(&text) || text.len() > 2 * DOCUMENT_BYTES_MAX {
-                self.budget = self.budget.checked_sub(len).ok_or_else(too_long)?;
-            }
+            self.budget = self.budget.checked_sub(len).ok_or_else(too_long)?;
             text.extend_from_slice(&chunk[..len]);
             self.input.consume(len);
+            if long_field.is_some()
+                && file.is_none()
+                && in_string
+                && text.len() > IN_MEMORY_BYTES_MAX
+                && starts_document(&text)
+            {
+                file = Some(tempfile::tempfile().map_err(temporary_file_error)?);
+            }
+            if let Some(file) = file.as_mut().filter(|_| in_string || is_complete) {
+                // The quotes stay in `text`, and so does anything after them.
+                let end = if in_string {
+                    text.len()
+                } else {
+                    text.iter().rposition(|it| *it == b'"').unwrap_or(0).max(1)
+                };
+                file.write_all(&text[1..end])
+                    .map_err(temporary_file_error)?;
+                self.budget += text.drain(1..end).len();
+            }
             if is_complete {
+                self.spilled = long_field
+                    .map(str::to_owned)
+                    .zip(file)
+                    .or(self.spilled.take());
                 return String::from_utf8(text).map_err(|_| {
                     "the JSON is not UTF-8; name its encoding with --encoding".to_owned()
                 });
@@ -256,7 +290,7 @@ impl<R: BufRead> JsonObjects<R> {
     }
 }
 
-fn too_long() -> String {
+pub(super) fn too_long() -> String {
     format!("a record is longer than {RECORD_BYTES_MAX} bytes")
 }
 

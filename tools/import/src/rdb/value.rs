@@ -158,7 +158,7 @@ fn stream(input: &mut Decoder<impl Read>, version: u8) -> Parsed<Value> {
         stream_node(&mut builder, ((base >> 64) as u64, base as u64), &elements)
             .ok_or_else(|| corrupt("stream node"))
     })?;
-    if input.length()? != builder.length && !builder.is_too_large() {
+    if input.length()? != builder.length {
         return Err(corrupt("stream length"));
     }
     builder.last_id = Some((input.length()?, input.length()?));

@@ -188,12 +188,18 @@ impl Printer {
             KeyChange::Put(state) if state.revision.is_some() && state.values.len() == 1 => state,
             other => return Ok(other),
         };
-        let read = || {
-            collection::whole(
-                &self.client,
-                (&self.bucket, &state.key),
-                state.values[0].clone(),
-            )
+        let read = async || match collection::whole(
+            &self.client,
+            (&self.bucket, &state.key),
+            state.values[0].clone(),
+        )
+        .await
+        {
+            Err(error) if error.is_collection_damaged() => {
+                output::warnings(&[format!("{error}; its line has a cursor and no items")]);
+                Ok(Some(state.values[0].clone()))
+            }
+            other => other,
         };
         let Some(value) = Retries::new("the cluster", self.retry_for)
             .run(read)

@@ -3,6 +3,8 @@
 //! Invariant: the cursor file covers only changes that the target has acknowledged. Writing a key's state again is
 //! harmless, so the command may be killed at any time.
 
+mod collections;
+mod copies;
 mod target;
 mod unconfirmed;
 
@@ -18,10 +20,13 @@ use bytes::Bytes;
 use clap::Args;
 use torc_backup::Progress;
 use torc_client::bulk::{BucketIdentity, Entry, EntryValue, Expiry};
+use torc_client::collection::Reader;
 use torc_client::{
     Changes, Client, FollowEvent, FollowOptions, KeyChange, Quorum, ScanOptions, ScannedKey, plural,
 };
 
+use self::collections::{Copied, Copier};
+use self::copies::Copies;
 use self::target::{Target, TargetArgs, is_same_bucket, read_entries};
 use self::unconfirmed::Unconfirmed;
 use crate::support::args::DataArgs;
@@ -85,6 +90,7 @@ pub(crate) async fn run(args: MirrorArgs) -> anyhow::Result<ExitCode> {
         options,
         target,
         unconfirmed: Unconfirmed::load(file.sibling(".unconfirmed"))?,
+        copies: Copies::load(file.sibling(".collections"))?,
         rechecked: None,
         file,
         pending: BTreeMap::new(),
@@ -129,6 +135,7 @@ struct Mirror {
     target: Target,
     file: CursorFile,
     unconfirmed: Unconfirmed,
+    copies: Copies,
     rechecked: Option<Instant>,
     /// The latest state of the keys that have yet to be written.
     pending: BTreeMap<Bytes, Entry>,
@@ -183,7 +190,7 @@ impl Mirror {
                     }
                     if is_caught_up && !args.follow {
                         self.warn_of_unconfirmed();
-                        return Ok(());
+                        return self.copies.fail_if_damaged();
                     }
                 }
                 FollowEvent::Reconnecting(error) => note_outage("the source", &error),
@@ -213,6 +220,7 @@ impl Mirror {
             output::note("torc: the cursor has a gap; copying all keys again");
         }
         self.flush().await?;
+        self.copies.clear()?;
         let now = self.present().await?;
         let mut scan = ScanOptions::prefix(self.options.prefix.clone());
         loop {
@@ -273,7 +281,7 @@ impl Mirror {
                 self.target.read(keys).await?,
             );
             for (wanted, found) in wanted.into_iter().zip(found) {
-                // Siblings have no order. Only the start of a large collection was read, so it is always copied.
+                // Siblings have no order. Only the start of a large collection was read, so its chunks are compared.
                 let covers = |one: &Entry, other: &Entry| {
                     other.values.iter().all(|value| one.values.contains(value))
                 };
@@ -328,17 +336,18 @@ impl Mirror {
         let (partial, whole): (Vec<_>, Vec<_>) = pending.partition(Entry::is_partial);
         self.write(whole).await?;
         for entry in partial {
-            let complete = async || {
-                let mut entry = entry.clone();
-                self.source
-                    .complete_entry(&self.bucket, &mut entry)
-                    .await
-                    .map(|()| entry)
+            let new_reader = || Reader::new(&self.source, &self.bucket, entry.clone(), RETRY_FOR);
+            let copier = Copier {
+                reader: new_reader(),
+                target: &mut self.target,
+                copies: &mut self.copies,
+                unconfirmed: &mut self.unconfirmed,
             };
-            let entry = Retries::new("the source", self.options.retry_for)
-                .run(complete)
-                .await?;
-            self.write(vec![entry]).await?;
+            match copier.run(new_reader, self.options.retry_for).await? {
+                Copied::Done => self.written += 1,
+                Copied::Replaced(entry) => self.write(vec![entry]).await?,
+                Copied::Damaged => {}
+            }
         }
         self.pending_bytes = 0;
         Ok(())
@@ -347,6 +356,9 @@ impl Mirror {
     async fn write(&mut self, entries: Vec<Entry>) -> anyhow::Result<()> {
         let deleted = entries.iter().filter(|it| it.values.is_empty()).count();
         let written = entries.len() - deleted;
+        entries
+            .iter()
+            .try_for_each(|entry| self.copies.remove(&entry.key))?;
         self.target.write(entries, &mut self.unconfirmed).await?;
         self.written += written as u64;
         self.deleted += deleted as u64;

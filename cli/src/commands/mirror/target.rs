@@ -9,6 +9,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use torc_client::bulk::{BucketIdentity, Entry};
+use torc_client::collection::{Header, Upload};
 use torc_client::{
     Client, Credentials, Error, Outcome, Problem, Quorum, ScanOptions, Scanned, read_token,
 };
@@ -17,7 +18,7 @@ use super::unconfirmed::Unconfirmed;
 use crate::support::args::DataArgs;
 use crate::support::contexts::{self, Context, Contexts, variable};
 use crate::support::errors::{Unreachable, Usage};
-use crate::support::retry::Retries;
+use crate::support::retry::{RETRY_FOR, Retries};
 use crate::support::{connect, output, transfer};
 
 const NAME: &str = "the target";
@@ -191,6 +192,27 @@ impl Target {
         Retries::new(NAME, self.retry_for).run(read).await
     }
 
+    pub(super) async fn etag(&self, key: &Bytes) -> Result<String, Error> {
+        let mut results = self
+            .client
+            .read_entries(&self.bucket.name, std::slice::from_ref(key), None)
+            .await?;
+        results
+            .remove(0)
+            .map(|read| read.etag)
+            .map_err(|problem| key_error(key, problem))
+    }
+
+    pub(super) fn upload(&self, entry: &Entry, header: Header) -> Upload {
+        let mut upload = Upload::new(&self.client, &self.bucket.name, entry, header);
+        upload.retry_for = RETRY_FOR;
+        upload
+    }
+
+    pub(super) fn forget_node(&mut self) {
+        self.client = self.client.sticky();
+    }
+
     pub(super) async fn list(&self, scan: &ScanOptions) -> anyhow::Result<Scanned> {
         let mut scan = scan.clone();
         scan.r = Some(self.r());
@@ -219,8 +241,7 @@ impl Target {
                         .iter()
                         .filter(|_| error.outcome() == Outcome::Unknown);
                     unconfirmed.end_request(unknown.map(|entry| entry.key.clone()))?;
-                    // Forget the node that failed.
-                    self.client = self.client.sticky();
+                    self.forget_node();
                     retries.pause(error).await?;
                     continue;
                 }
@@ -245,7 +266,7 @@ impl Target {
                 entries.push(entry);
             }
             if let Some(error) = failure {
-                self.client = self.client.sticky();
+                self.forget_node();
                 retries.pause(error).await?;
             } else if let Some(key) = superseded {
                 let Some(&pause) = pauses.next() else {

@@ -10,6 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use serde_json::json;
 use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::linearize::check;
@@ -128,6 +129,39 @@ fn every_acknowledged_write_survives_a_power_cut() {
         panic!(
             "TORC_SEED={seed}: {violation}\nthe whole history: {} ({dumped:?})",
             path.display()
+        );
+    }
+}
+
+#[test]
+fn collection_survives_a_power_cut() {
+    let (mut random, mut cluster) = (Random(seed()), one_node("node-1"));
+    let journal = cluster.folder().join("journal");
+    enable_journal(&mut cluster.nodes[0], &journal);
+    let mut disk = Disk::of(&cluster.nodes[0].data).expect("an empty directory");
+    cluster.nodes[0].start(&Formation::Bootstrap);
+    cluster.create_linearizable_bucket("atomic");
+    let node = &mut cluster.nodes[0];
+    for cut in 0..3 {
+        let items = json!(
+            (0..500)
+                .map(|number| [format!("{cut} {number:0200}")])
+                .collect::<Vec<_>>()
+        );
+        let part = json!({ "key": "list", "upload": "", "offset": 0, "commit": true, "collection": { "type": "list", "items": items } });
+        let upload = Request::new("POST", "/kv/atomic/_upload").body(part.to_string());
+        assert_eq!(node.ask(&upload).expect("a response").status, 204);
+        node.kill();
+        cut_power(node, disk, &journal, &mut 0, &mut random);
+        disk = Disk::of(&node.data).expect("read the data directory");
+        node.start(&Formation::Known);
+        let read = node
+            .ask(&Request::get("/kv/atomic/list"))
+            .expect("a response");
+        assert!(
+            read.json()["items"] == items,
+            "TORC_SEED={}, cut {cut}",
+            seed()
         );
     }
 }

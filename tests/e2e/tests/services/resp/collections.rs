@@ -6,10 +6,11 @@ use std::thread;
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
-use torc_e2e::{process, wait};
+use torc_e2e::wait;
 
 use super::Nodes;
 use super::client::{Client, Reply};
+use super::paged::run;
 
 const MEMBERS: usize = 3_000;
 
@@ -24,7 +25,7 @@ fn fill(client: &mut Client, start: &str, words: impl Fn(usize) -> String) {
     }
 }
 
-fn fill_all(client: &mut Client) {
+pub(super) fn fill_all(client: &mut Client) {
     fill(client, "HSET hash", |it| format!("field{it} {it}"));
     fill(client, "SADD set", |it| format!("member{it}"));
     fill(client, "ZADD zset", |it| format!("{it}.5 member{it}"));
@@ -40,7 +41,7 @@ fn fill_all(client: &mut Client) {
 }
 
 /// Returns the content of a database that [`fill_all`] has filled.
-fn content(client: &mut Client) -> Vec<String> {
+pub(super) fn content(client: &mut Client) -> Vec<String> {
     let commands = [
         "KEYS *",
         "HGETALL hash",
@@ -64,21 +65,7 @@ fn content(client: &mut Client) -> Vec<String> {
     commands.map(text).into()
 }
 
-#[track_caller]
-fn run(nodes: &Nodes, words: &str) -> String {
-    let node = &nodes.cluster.nodes[0];
-    let output = process::torc(nodes.cluster.folder())
-        .args(words.split(' '))
-        .current_dir(nodes.cluster.folder())
-        .env("TORC_NODE_URL", node.http.to_string())
-        .env("TORC_ADMIN_URL", node.admin.to_string())
-        .output()
-        .expect("run torc");
-    assert!(output.status.success(), "{words}: {output:?}");
-    String::from_utf8(output.stdout).expect("text")
-}
-
-fn wait_used_bytes(node: &Node, is_met: impl Fn(f64) -> bool) {
+pub(super) fn wait_used_bytes(node: &Node, is_met: impl Fn(f64) -> bool) {
     wait::slowly_until("the size of the bucket", 3 * READY_MAX, || {
         let used = node.metric("torc_bucket_used_bytes", &[("bucket", "atomic")])?;
         used.filter(|it| is_met(*it)).ok_or(format!("{used:?}"))

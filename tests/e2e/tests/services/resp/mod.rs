@@ -15,6 +15,7 @@ mod import;
 mod limits;
 mod nginx;
 mod overload;
+mod paged;
 mod queues;
 mod quotas;
 mod released;

@@ -356,6 +356,16 @@ fn redis_loads(value: &str, large: &[String]) -> Vec<Load> {
             OK,
             vec![command("SCAN 0 COUNT 9999 MATCH", ["?".repeat(4_096)])],
         ),
+        (
+            "a list with pages",
+            "atomic",
+            MAY_FAIL,
+            vec![
+                command("RPUSH paged", vec![value[..MIB / 64].to_owned(); 64]),
+                command("LRANGE paged 0 -1", []),
+                command("LTRIM paged -256 -1", []),
+            ],
+        ),
         ("KEYS", "default", MAY_FAIL, vec![command("KEYS *", [])]),
         ("DBSIZE", "default", MAY_FAIL, vec![command("DBSIZE", [])]),
         ("MSET", "atomic", OK, vec![command("MSET", pairs)]),

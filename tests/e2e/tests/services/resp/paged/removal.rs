@@ -1,0 +1,163 @@
+//! What is removed from a collection leaves the disks, also when they are full or a node is down.
+
+use std::fs;
+
+use torc_e2e::cluster::{Formation, READY_MAX};
+use torc_e2e::http::Request;
+use torc_e2e::tmpfs::Tmpfs;
+use torc_e2e::wait;
+use torc_e2e::workload::Random;
+
+use super::super::collections::{fill_all, wait_used_bytes};
+use super::{CONFIG, Nodes, assert_list, files, push, run};
+
+#[test]
+fn compaction_erases_the_removed_items_of_collections() {
+    let mut nodes = Nodes::start(3, CONFIG);
+    let (mut client, mut random) = (nodes.client(), Random(1));
+    // Letters that nothing else uses, so that compression leaves them as they are.
+    let secrets = [(); 8].map(|()| {
+        (0..12)
+            .map(|_| char::from(b'G' + random.below(20) as u8))
+            .collect::<String>()
+    });
+    let [
+        kept,
+        field,
+        replaced,
+        member,
+        scored,
+        popped,
+        deleted,
+        overwritten,
+    ] = &secrets;
+    client.expect(&format!(
+        "HSET hash kept {kept} field {field} replaced {replaced} => :3
+        SADD set {member} => :1
+        ZADD zset 7 {scored} => :1
+        RPUSH list {popped} => :1
+        RPUSH deleted {deleted} => :1
+        RPUSH overwritten {overwritten} => :1"
+    ));
+    fill_all(&mut client);
+    push(&mut client, "deleted", 0..50);
+    push(&mut client, "overwritten", 0..50);
+    nodes.cluster.nodes[2].stop();
+    let stored_after_compaction = || {
+        let node = &nodes.cluster.nodes[0];
+        run(&nodes, "compact");
+        let bytes: Vec<u8> = files(&node.data)
+            .iter()
+            .flat_map(fs::read)
+            .collect::<Vec<_>>()
+            .concat();
+        let text = String::from_utf8_lossy(&bytes);
+        secrets
+            .iter()
+            .filter(|it| text.contains(&it[2..10]))
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(stored_after_compaction().len(), secrets.len());
+    client.expect(&format!(
+        "HDEL hash field => :1
+        HSET hash replaced new => :0
+        SREM set {member} => :1
+        ZREM zset {scored} => :1
+        LPOP list => {popped}
+        DEL deleted => :1
+        SET overwritten v => +OK"
+    ));
+    assert_eq!(stored_after_compaction(), [kept]);
+}
+
+#[test]
+fn full_disk_refuses_additions_to_collections_and_takes_removals() {
+    let Some(disk) = Tmpfs::mount_or_skip(160) else {
+        return;
+    };
+    let mut nodes = Nodes::start(
+        1,
+        &format!("{CONFIG}[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"64MiB\""),
+    );
+    let node = &mut nodes.cluster.nodes[0];
+    node.stop();
+    node.data = disk.path().join("data");
+    node.start(&Formation::Bootstrap);
+    let mut client = nodes.client();
+    fill_all(&mut client);
+    push(&mut client, "queue", 0..600);
+    let ballast = disk.ballast(disk.free() - (44 << 20));
+    let refusal = wait::until("a refusal", READY_MAX, || {
+        let reply = client.inline("SET probe v").text();
+        reply.starts_with('-').then_some(reply).ok_or("stored")
+    });
+    assert!(refusal.starts_with("-OOM"), "{refusal}");
+    client.expect("RPUSH queue more => -OOM...\nHSET hash a b => -OOM...\nMSET a 1 b 2 => -OOM...");
+    for _ in 0..50 {
+        assert_eq!(client.inline("LPOP queue 4").items().len(), 4);
+    }
+    assert_eq!(client.inline("ZPOPMIN zset 500").items().len(), 1_000);
+    client.expect(
+        "LTRIM queue 300 -1 => +OK
+        HDEL hash field1 => :1
+        SREM set member1 => :1
+        LMOVE list working LEFT RIGHT => element0
+        DEL hash set string => :3
+        RPUSH queue more => -OOM...",
+    );
+    assert_list(&mut client, "queue", 500..600);
+    fs::remove_file(ballast).expect("free space");
+    wait::until("a push", READY_MAX, || {
+        let reply = client.inline("RPUSH queue more").text();
+        (reply == ":101").then_some(()).ok_or(reply)
+    });
+}
+
+#[test]
+fn pages_are_deleted_with_their_key_while_a_node_is_down() {
+    let mut nodes = Nodes::start(4, CONFIG);
+    run(&nodes, "bucket update atomic --quota 100MiB");
+    nodes.cluster.nodes[3].stop();
+    let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
+    for ordered in ["--ordered", "--no-ordered"] {
+        run(&nodes, &format!("bucket update atomic {ordered}"));
+        for key in ["http", "expired", "drained", "trimmed", "a", "b", "c", "d"] {
+            push(&mut client, key, 0..30);
+        }
+        wait_used_bytes(node, |it| it > 200_000.0);
+        assert_eq!(
+            node.ask(&Request::delete("/kv/atomic/http"))
+                .expect("a response")
+                .status,
+            204
+        );
+        assert_eq!(client.inline("LPOP drained 30").items().len(), 30);
+        client.expect("PEXPIRE expired 500 => :1\nLTRIM trimmed 1 0 => +OK\nRENAME a b => +OK\nSET c v => +OK\nDEL b c d => :3");
+        let short_lived = format!("RPUSH e {}", "element ".repeat(2_000));
+        client
+            .try_pipeline(&["MULTI", &short_lived, "RENAME e f", "DEL f", "EXEC"])
+            .expect("replies");
+        wait_used_bytes(node, |it| it == 0.0);
+    }
+}
+
+#[test]
+fn unfinished_upload_is_dropped_by_the_next_and_by_a_compaction() {
+    let nodes = Nodes::start(1, CONFIG);
+    run(&nodes, "bucket update atomic --quota 100MiB");
+    let send = |(upload, offset): (&str, u64)| {
+        let collection = serde_json::json!({ "type": "list", "items": [["x".repeat(9_000)]] });
+        let part = serde_json::json!({ "key": "k", "upload": upload, "offset": offset, "collection": collection });
+        let request = Request::new("POST", "/kv/atomic/_upload").body(part.to_string());
+        nodes.cluster.nodes[0]
+            .ask(&request)
+            .expect("a response")
+            .status
+    };
+    assert_eq!(
+        [("a", 0), ("b", 0), ("a", 1), ("b", 1)].map(send),
+        [204, 204, 409, 204]
+    );
+    run(&nodes, "compact");
+    assert_eq!(send(("b", 2)), 409);
+}

@@ -128,7 +128,7 @@ impl Space {
         let room = match free {
             _ if sample.stuck => WritesAllowed::State,
             _ if free >= needed => WritesAllowed::All,
-            _ if free >= self.reserve / 2 => WritesAllowed::Intents,
+            _ if free >= self.reserve / 4 * 3 => WritesAllowed::Intents,
             _ if free >= self.reserve / 4 => WritesAllowed::Deletes,
             _ => WritesAllowed::State,
         };

@@ -86,7 +86,7 @@ fn full_disk_refuses_additions_to_collections_and_takes_removals() {
     let mut client = nodes.client();
     fill_all(&mut client);
     push(&mut client, "queue", 0..600);
-    let ballast = disk.ballast(disk.free() - (44 << 20));
+    let ballast = disk.ballast(disk.free() - (62 << 20));
     let refusal = wait::until("a refusal", READY_MAX, || {
         let reply = client.inline("SET probe v").text();
         reply.starts_with('-').then_some(reply).ok_or("stored")

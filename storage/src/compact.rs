@@ -60,7 +60,15 @@ fn set_limits(
         ("level0_slowdown_writes_trigger", files.as_str()),
         ("max_compaction_bytes", bytes.as_str()),
     ];
-    let results = FAMILIES.map(|name| inner.db.set_options_cf(inner.db.family(name), &options));
+    let results = FAMILIES.map(|name| {
+        // The compactions of records always follow the free space: see `tune::Sizes`.
+        let options = if name == RECORDS {
+            &options[..1]
+        } else {
+            &options
+        };
+        inner.db.set_options_cf(inner.db.family(name), options)
+    });
     Ok(results.into_iter().collect::<Result<(), _>>()?)
 }
 

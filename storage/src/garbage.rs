@@ -131,9 +131,8 @@ impl Garbage {
         self.has_drops() && self.burst.is_some()
     }
 
-    /// Returns whether enough is known to be removed to assess it before its burst has ended.
-    pub(crate) fn is_large(&self) -> bool {
-        self.known_bytes >= BYTES_MIN
+    pub(crate) fn has_known_bytes(&self) -> bool {
+        self.known_bytes > 0
     }
 
     /// Schedules another assessment.

@@ -1,5 +1,5 @@
 //! The store's maintenance thread. It syncs the mark and, under [`Durability::Interval`], the WAL. It also
-//! probes the disk, detects stuck compactions, and grows the memtable.
+//! probes the disk, detects stuck compactions, and resizes the memtable.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -13,7 +13,7 @@ use crate::options::Durability;
 use crate::pending::Source;
 use crate::properties::Properties;
 use crate::rocks::Inner;
-use crate::{tune, write_buffer};
+use crate::tune::Sizes;
 
 /// How often the mark is synced when it has changed: the window in which a power cut may hide a loss.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -62,7 +62,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
     let mut log_due = interval.map(|every| Instant::now() + every);
     let mut probe_due = Instant::now() + PROBE_EVERY;
     let mut look_due = Instant::now();
-    let (mut backlog, mut buffer) = (Backlog::default(), 0);
+    let (mut backlog, mut resizer) = (Backlog::default(), Resizer::default());
     loop {
         let next = log_due.map_or(mark_due, |due| due.min(mark_due));
         {
@@ -97,25 +97,32 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             inner.space.note_stuck(backlog.look(&inner));
-            grow_write_buffer(&inner, &mut buffer);
+            resizer.data_bytes = resizer.data_bytes.max(Properties::disk_bytes(&inner));
         }
+        resizer.update(&inner);
     }
 }
 
-/// `current` is the size that was last set, or 0 at first.
-fn grow_write_buffer(inner: &Inner, current: &mut u64) {
-    let options = &inner.options;
-    if !options.write_buffer_grows || *current >= options.write_buffer as u64 {
-        return;
-    }
-    let size = write_buffer::size(options, Properties::disk_bytes(inner));
-    if size > *current {
-        *current = size;
-        let changes =
-            tune::for_write_buffer(options, size).map(|(name, it)| (name, it.to_string()));
-        inner
-            .db
-            .set_record_options(&changes.each_ref().map(|(name, it)| (*name, it.as_str())));
+#[derive(Default)]
+struct Resizer {
+    /// The most data that the store has held since it was opened.
+    data_bytes: u64,
+    current: Option<Sizes>,
+}
+
+impl Resizer {
+    fn update(&mut self, inner: &Inner) {
+        let sizes = Sizes::new(
+            &inner.options,
+            self.data_bytes,
+            inner.space.free_and_full().0,
+        );
+        if self.current.replace(sizes) != Some(sizes) {
+            let options = sizes.to_options();
+            inner
+                .db
+                .set_record_options(&options.each_ref().map(|(name, it)| (*name, it.as_str())));
+        }
     }
 }
 

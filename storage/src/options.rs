@@ -32,7 +32,8 @@ pub struct Options {
     /// Memtable size in bytes, at least 1 MiB. It is reduced at random by up to a quarter, so that replicas do
     /// not all flush at once. A little more than twice this much memory may be in use.
     pub write_buffer: usize,
-    /// Whether the memtable starts at 32 MiB, and grows with the data up to [`Options::write_buffer`].
+    /// Whether the memtable starts at 32 MiB, and grows with the data up to [`Options::write_buffer`]. It then also
+    /// shrinks as the disk fills.
     pub write_buffer_grows: bool,
     /// Number of threads that compact, at least 1. A disk with little free space gets only one.
     pub compaction_threads: u8,

@@ -119,13 +119,12 @@ impl Reclaimer {
             let now = Instant::now();
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
-            // Removals from collections have used up their part of the reserve, and their retries never pause.
-            let stops_removals =
-                retry_at.is_none() && inner.space.room() == crate::space::WritesAllowed::Deletes;
+            // A client that drains a collection never pauses, so its burst of removals has no end.
+            let stops_removals = retry_at.is_none() && inner.space.intents_need_compaction();
             let (mut due, oldest_pin) = (Vec::new(), inner.db.oldest_pin());
             for (scope, garbage) in &mut self.state.lock().garbage {
                 let is_urgent = (hints_crowd && *scope == Scope::Family(HINTS))
-                    || (stops_removals && garbage.is_large());
+                    || (stops_removals && garbage.has_known_bytes());
                 if garbage.take_due(now) || retry || is_urgent || pinned.contains_key(scope) {
                     let since = *pinned.entry(*scope).or_insert_with(SystemTime::now);
                     if oldest_pin.is_none_or(|pin| pin > since) {
@@ -139,6 +138,9 @@ impl Reclaimer {
                     tracing::warn!(?scope, %error, "failed to free the disk space of removed data");
                     retry_at = Some(Instant::now() + BACKOFF);
                 }
+            }
+            if stops_removals && retry_at.is_none() && pinned.is_empty() {
+                inner.space.note_compacted();
             }
             // Collecting overwritten values earlier would rewrite more live ones.
             if retry_at.is_none()

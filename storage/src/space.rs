@@ -84,6 +84,8 @@ struct Sample {
     at: Instant,
     free: u64,
     written_since: u64,
+    /// The bytes of intents that were written below three quarters of the reserve, since the last compaction.
+    intent_bytes: u64,
     /// Whether RocksDB itself ran out of space, and has not written since.
     refused: bool,
     /// Whether compactions are stuck for lack of space.
@@ -98,6 +100,7 @@ impl Space {
             at: Instant::now(),
             free: u64::MAX,
             written_since: 0,
+            intent_bytes: 0,
             refused: false,
             stuck: false,
             full: false,
@@ -125,10 +128,15 @@ impl Space {
         } else {
             self.reserve
         };
+        if free >= self.reserve / 4 * 3 {
+            sample.intent_bytes = 0;
+        }
         let room = match free {
             _ if sample.stuck => WritesAllowed::State,
             _ if free >= needed => WritesAllowed::All,
-            _ if free >= self.reserve / 4 * 3 => WritesAllowed::Intents,
+            _ if free >= self.reserve / 8 * 3 && sample.intent_bytes < self.reserve / 8 => {
+                WritesAllowed::Intents
+            }
             _ if free >= self.reserve / 4 => WritesAllowed::Deletes,
             _ => WritesAllowed::State,
         };
@@ -141,6 +149,22 @@ impl Space {
         let mut sample = self.sample.lock();
         sample.written_since += bytes;
         sample.refused = false;
+    }
+
+    /// Records a write that needed [`WritesAllowed::Intents`].
+    pub(crate) fn note_intents(&self, bytes: u64) {
+        self.sample.lock().intent_bytes += bytes;
+    }
+
+    /// Returns whether the intents of removals have stopped, or soon will, until a compaction frees what they replaced.
+    pub(crate) fn intents_need_compaction(&self) -> bool {
+        let room = self.room();
+        room < WritesAllowed::Intents || self.sample.lock().intent_bytes > self.reserve / 32
+    }
+
+    /// Records that such a compaction has finished.
+    pub(crate) fn note_compacted(&self) {
+        self.sample.lock().intent_bytes = 0;
     }
 
     /// Whether a write failed for lack of space, and none has succeeded since.

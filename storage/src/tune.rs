@@ -68,7 +68,7 @@ pub(crate) fn database(options: &Options) -> Rocks {
     // old WAL alive after a flush.
     rocks.set_atomic_flush(true);
     // One job flushes. The compaction of level 0 is a single job, which only subcompactions divide.
-    let threads = if has_ample_space(options) {
+    let threads = if has_ample_space(options, free_bytes(&options.path)) {
         options.compaction_threads.max(1)
     } else {
         1
@@ -109,26 +109,20 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks.set_max_write_buffer_number(crate::stall::ROCKSDB_MEMTABLES_MAX);
     match name {
         RECORDS => {
-            let data_bytes = write_buffer::data_bytes(&options.path.join(place::DB));
-            let buffer = write_buffer::size(options, data_bytes);
-            rocks.set_write_buffer_size(write_buffer::staggered(buffer) as usize);
+            let sizes = Sizes::at_start(options).to_options();
+            let sizes = sizes
+                .map(|(name, value)| format!("{name}={value};"))
+                .concat();
             rocks.set_merge_operator(merge::NAME, merge::full_merge, merge::full_merge);
             rocks.set_max_successive_merges(SUCCESSIVE_MERGES_MAX);
             rocks = rocks
-                .get_options_from_string(ALWAYS_FOLD)
-                .expect("RocksDB knows the option");
+                .get_options_from_string(sizes + ALWAYS_FOLD)
+                .expect("RocksDB knows the options");
             // A memtable Bloom filter lets reads of keys that are only in SST files skip the memtable search.
             rocks.set_memtable_whole_key_filtering(true);
             rocks.set_memtable_prefix_bloom_ratio(0.05);
-            // Make level 1 as large as a full level 0, so that a compaction rewrites no more than necessary and
-            // needs only a few memtables' worth of disk space.
-            let tables = level0_tables(options);
-            rocks.set_level_zero_file_num_compaction_trigger(tables as i32);
-            rocks.set_max_bytes_for_level_base(tables * buffer);
-            rocks.set_target_file_size_base(file_bytes(options));
             // These apply once the data format allows blob files.
             rocks.set_min_blob_size(BLOB_BYTES_MIN as u64);
-            rocks.set_blob_file_size(file_bytes(options));
             rocks.set_blob_compression_type(DBCompressionType::Lz4);
             rocks.set_blob_cache(cache);
         }
@@ -165,27 +159,60 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks
 }
 
-fn has_ample_space(options: &Options) -> bool {
+fn has_ample_space(options: &Options, free: u64) -> bool {
     // Half suffices: free space has changed since the memtable was sized from it.
-    options.write_buffer.max(SMALL_BUFFER) as u64 / 2 <= write_buffer_max(&options.path)
+    options.write_buffer.max(SMALL_BUFFER) as u64 / 2 <= free / AMPLE_MEMTABLES
 }
 
-fn level0_tables(options: &Options) -> u64 {
-    if has_ample_space(options) {
-        LEVEL0_TABLES
-    } else {
-        LEVEL0_TABLES_CRAMPED
+/// The options of records that follow the stored data and the free disk space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Sizes {
+    memtable_bytes: u64,
+    level0_tables: u64,
+    file_bytes: u64,
+    compaction_bytes: u64,
+}
+
+impl Sizes {
+    pub(crate) fn new(options: &Options, data_bytes: u64, free: u64) -> Self {
+        let fitting = write_buffer::fitting(free);
+        Self {
+            memtable_bytes: write_buffer::size(options, data_bytes, free),
+            level0_tables: if has_ample_space(options, free) {
+                LEVEL0_TABLES
+            } else {
+                LEVEL0_TABLES_CRAMPED
+            },
+            file_bytes: file_bytes(options).min(fitting),
+            compaction_bytes: compaction_bytes_max(options).min(LEVEL0_TABLES_CRAMPED * fitting),
+        }
     }
-}
 
-/// Returns the options of records that change with the nominal size of their memtable.
-pub(crate) fn for_write_buffer(options: &Options, size: u64) -> [(&'static str, u64); 3] {
-    let tables = level0_tables(options);
-    [
-        ("write_buffer_size", write_buffer::staggered(size)),
-        ("level0_file_num_compaction_trigger", tables),
-        ("max_bytes_for_level_base", tables * size),
-    ]
+    fn at_start(options: &Options) -> Self {
+        let data_bytes = write_buffer::data_bytes(&options.path.join(place::DB));
+        Self::new(options, data_bytes, free_bytes(&options.path))
+    }
+
+    pub(crate) fn to_options(self) -> [(&'static str, String); 6] {
+        [
+            (
+                "write_buffer_size",
+                write_buffer::staggered(self.memtable_bytes),
+            ),
+            ("level0_file_num_compaction_trigger", self.level0_tables),
+            // The level below level 0 is as large as that, so a compaction of both needs little space. When this
+            // shrinks, RocksDB starts an empty level above the old one.
+            (
+                "max_bytes_for_level_base",
+                self.level0_tables * self.memtable_bytes,
+            ),
+            ("target_file_size_base", self.file_bytes),
+            ("blob_file_size", self.file_bytes),
+            // It also ends an output file that overlaps this much of the next level, which keeps the next step small.
+            ("max_compaction_bytes", self.compaction_bytes),
+        ]
+        .map(|(name, value)| (name, value.to_string()))
+    }
 }
 
 /// Maximum input of one compaction: RocksDB's default of 25 SST files.
@@ -201,9 +228,13 @@ fn file_bytes(options: &Options) -> u64 {
 /// directory need not exist yet. Returns 0 if the free space is unknown.
 #[must_use]
 pub fn write_buffer_max(path: &Path) -> u64 {
+    free_bytes(path) / AMPLE_MEMTABLES
+}
+
+fn free_bytes(path: &Path) -> u64 {
     let path = std::path::absolute(path).unwrap_or_default();
     let free = path.ancestors().find_map(|it| space::free_bytes(it).ok());
-    free.unwrap_or(0) / AMPLE_MEMTABLES
+    free.unwrap_or(0)
 }
 
 fn tables(family: &str, cache: &Cache) -> BlockBasedOptions {

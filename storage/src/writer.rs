@@ -217,6 +217,11 @@ impl Backend for Writer {
                 Err(StoreError::Full)
             }
         }));
+        if room == Some(WritesAllowed::Intents)
+            && group.iter().any(|it| Some(space::needs(&it.batch)) == room)
+        {
+            inner.space.note_intents(batch.size_in_bytes() as u64);
+        }
         let options = if sync { &self.synced } else { &self.unsynced };
         let written = inner.write(batch, options, sync);
         if let Err(error) = written {

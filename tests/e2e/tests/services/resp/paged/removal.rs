@@ -8,8 +8,9 @@ use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
 use torc_e2e::workload::Random;
 
+use super::super::client::Reply;
 use super::super::collections::{fill_all, wait_used_bytes};
-use super::{CONFIG, Nodes, assert_list, files, push, run};
+use super::{CONFIG, Nodes, assert_list, element, files, push, run};
 
 #[test]
 fn compaction_erases_the_removed_items_of_collections() {
@@ -70,19 +71,58 @@ fn compaction_erases_the_removed_items_of_collections() {
     assert_eq!(stored_after_compaction(), [kept]);
 }
 
+fn start_on(disk: &Tmpfs, storage_settings: &str) -> Nodes {
+    let mut nodes = Nodes::start(1, &format!("{CONFIG}[storage]\n{storage_settings}"));
+    let node = &mut nodes.cluster.nodes[0];
+    node.stop();
+    node.data = disk.path().join("data");
+    node.start(&Formation::Bootstrap);
+    nodes
+}
+
+/// Each pop rewrites pages all over the set, so only compactions keep the disk from running out.
+#[test]
+fn sorted_set_that_filled_the_disk_is_drained() {
+    let Some(disk) = Tmpfs::mount_or_skip(120) else {
+        return;
+    };
+    let nodes = start_on(&disk, "");
+    let (mut client, member) = (nodes.client(), |number| element(number, 1 << 10));
+    let mut add = |first: usize| {
+        let pairs = (first..first + 50).map(|number| format!(" {number} {}", member(number)));
+        let reply = client
+            .inline(&format!("ZADD queue{}", pairs.collect::<Vec<_>>().concat()))
+            .text();
+        assert!(reply == ":50" || reply.starts_with("-OOM"), "{reply}");
+        reply == ":50"
+    };
+    let count = (0..100_000)
+        .step_by(50)
+        .find(|&first| !add(first))
+        .expect("a full disk");
+    assert!(count >= 2_000, "{count}");
+    disk.ballast(disk.free().saturating_sub(50 << 20));
+    for first in (0..count).step_by(50) {
+        let popped = wait::until("a compaction", READY_MAX, || {
+            let reply = client.inline("ZPOPMIN queue 50");
+            if reply.text().starts_with("-OOM") {
+                Err(first)
+            } else {
+                Ok(reply)
+            }
+        });
+        let members = popped.items().iter().step_by(2).map(Reply::text);
+        assert!(members.eq((first..first + 50).map(member)), "at {first}");
+    }
+    client.expect("EXISTS queue => :0");
+}
+
 #[test]
 fn full_disk_refuses_additions_to_collections_and_takes_removals() {
     let Some(disk) = Tmpfs::mount_or_skip(160) else {
         return;
     };
-    let mut nodes = Nodes::start(
-        1,
-        &format!("{CONFIG}[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"64MiB\""),
-    );
-    let node = &mut nodes.cluster.nodes[0];
-    node.stop();
-    node.data = disk.path().join("data");
-    node.start(&Formation::Bootstrap);
+    let nodes = start_on(&disk, "write_buffer = \"4MiB\"\nreserve = \"64MiB\"");
     let mut client = nodes.client();
     fill_all(&mut client);
     push(&mut client, "queue", 0..600);

@@ -107,7 +107,7 @@ pub(crate) struct CreateArgs {
 pub(crate) async fn run(command: BackupCommand) -> anyhow::Result<()> {
     match command {
         BackupCommand::Create(args) => create(args).await,
-        BackupCommand::Follow(args) => follow::run(args).await,
+        BackupCommand::Follow(args) => Box::pin(follow::run(args)).await,
         BackupCommand::Delete(args) => delete::run(args).await,
         BackupCommand::List(args) => {
             let report = torc_backup::list(&Repository::open(&args.dest)?).await?;

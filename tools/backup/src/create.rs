@@ -94,7 +94,7 @@ pub(crate) async fn back_up(
     cluster: &Cluster,
     repository: &Repository,
     options: &CreateOptions,
-    reading: Reading<'_>,
+    mut reading: Reading<'_>,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<Round, Error> {
     let ring = cluster.ring().await?;
@@ -118,10 +118,15 @@ pub(crate) async fn back_up(
     let is_round = matches!(reading, Reading::Changes(..));
     let mut inherited =
         inherit_segments(repository, &listing, &mut manifest, options.full, is_round).await?;
-    let damaged = match &reading {
-        Reading::Changes(following) => following.scrubber.damaged.clone(),
+    let damaged = match &mut reading {
+        Reading::Changes(following) => {
+            following
+                .scrubber
+                .known_damage(repository, &manifest, progress)
+                .await?
+        }
         _ if options.skips_verification => BTreeMap::new(),
-        _ => scrub::find_damage(repository, &manifest, progress).await?,
+        _ => scrub::find_damage(repository, &manifest, u64::MAX, progress).await?,
     };
     inherited.drop_damaged(&mut manifest, &damaged);
     let names: Vec<String> = manifest.buckets.iter().map(|it| it.name.clone()).collect();

@@ -14,6 +14,8 @@ use crate::{Error, Progress, Repository};
 const ROTATION: Duration = Duration::from_secs(20 * 3_600);
 /// A round rereads at least this many bytes of the newest point, and as many of older ones.
 const ROUND_BYTES_MIN: u64 = 8 << 20;
+/// The first round rereads up to this many bytes before it builds on them. More would delay its point.
+const START_BYTES_MAX: u64 = 256 << 20;
 /// A file counts as at least this many bytes, which bounds the number of requests.
 const FILE_BYTES_MIN: u64 = 256 << 10;
 /// A round makes up for at most this much delay.
@@ -35,13 +37,22 @@ fn problem(repository: &Repository, error: Error) -> Result<String, Error> {
     }
 }
 
-/// Reads all files of a manifest, and returns the problems of the damaged ones by path.
+/// Reads the files of a manifest until they exceed `bytes_max`, and returns the problems of the damaged ones by path.
 pub(crate) async fn find_damage(
     repository: &Repository,
     manifest: &Manifest,
+    bytes_max: u64,
     progress: &mut dyn FnMut(Progress<'_>),
 ) -> Result<BTreeMap<String, String>, Error> {
-    let files: Vec<&File> = manifest.segments().flat_map(Segment::files).collect();
+    let mut bytes = 0;
+    let files = manifest
+        .segments()
+        .flat_map(Segment::files)
+        .take_while(|file| {
+            bytes = cost(file.bytes).saturating_add(bytes);
+            bytes <= bytes_max
+        });
+    let files: Vec<&File> = files.collect();
     let reads = stream::iter(&files).map(|file| async { repository.read(file).await.err() });
     let (mut results, mut damaged) = (reads.buffered(READS_MAX).enumerate(), BTreeMap::new());
     let keys = manifest.summary().keys;
@@ -72,7 +83,7 @@ struct Pass {
 #[derive(Default)]
 pub(crate) struct Scrubber {
     /// The problem of each damaged file, by path.
-    pub(crate) damaged: BTreeMap<String, String>,
+    damaged: BTreeMap<String, String>,
     /// The time of the newest point that was found intact.
     pub(crate) verified_ms: Option<u64>,
     /// The problems that are yet to be reported.
@@ -84,9 +95,24 @@ pub(crate) struct Scrubber {
     /// The files that the rotation through older points has read.
     seen: BTreeSet<String>,
     last_step: Option<Instant>,
+    has_started: bool,
 }
 
 impl Scrubber {
+    /// Returns the files that a round must not build on. The first call rereads those that `manifest` has inherited.
+    pub(crate) async fn known_damage(
+        &mut self,
+        repository: &Repository,
+        manifest: &Manifest,
+        progress: &mut dyn FnMut(Progress<'_>),
+    ) -> Result<BTreeMap<String, String>, Error> {
+        if !self.has_started {
+            self.damaged = find_damage(repository, manifest, START_BYTES_MAX, progress).await?;
+            self.has_started = true;
+        }
+        Ok(self.damaged.clone())
+    }
+
     /// Does the work of one round. `newest` is the id of the last point, and `every` the interval.
     pub(crate) async fn step(
         &mut self,

@@ -10,7 +10,7 @@ use torc_e2e::shim::Clock;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::{process, wait};
 
-use super::{CONFIG, Nodes, command, export, flip_bit, push, report, run};
+use super::{CONFIG, Nodes, command, export, files, flip_bit, push, report, run};
 
 struct Follower {
     child: Child,
@@ -192,4 +192,20 @@ fn tools_go_by_the_clock_of_the_cluster() {
     run(&nodes, "export -b atomic --file keys.jsonl");
     clock.set_ms(600_000).expect("set the clock");
     assert!(errors("import keys.jsonl -b second").contains("clock differs"));
+}
+
+#[test]
+fn first_point_does_not_build_on_a_damaged_file() {
+    let nodes = Nodes::start(1, CONFIG);
+    push(&mut nodes.client(), "list", 0..100);
+    run(&nodes, "backup create dest -b atomic");
+    let stored = files(&nodes.cluster.folder().join("dest"));
+    let largest = stored
+        .iter()
+        .max_by_key(|it| it.metadata().expect("a size").len());
+    flip_bit(largest.expect("a file"));
+    let follower = Follower::start(&nodes, command(&nodes, "backup follow dest --every 1h"));
+    follower.wait_for("its keys were stored again");
+    run(&nodes, "restore dest --into copy --yes");
+    assert!(export(&nodes, "copy") == export(&nodes, "atomic"));
 }

@@ -3,8 +3,10 @@
 mod ambiguity;
 mod long_string;
 mod stream;
+#[cfg(test)]
+mod tests;
 
-use std::io::{self, BufRead, BufReader, Seek as _};
+use std::io::{BufRead, BufReader, Seek as _};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -18,9 +20,9 @@ use torc_client::bulk::{Entry, EntryValue, Expiry};
 use self::ambiguity::{ConsulEvidence, CopyEvidence};
 use self::long_string::LongString;
 pub use self::stream::JsonObjects;
-use self::stream::{Container, Object, TOO_MANY_FIELDS, too_long};
+use self::stream::{Container, Object, TOO_MANY_FIELDS, load_spilled};
 use crate::collection::{Spilled, temporary_file_error};
-use crate::read::{Columns, Dialect, JsonLayout, RECORD_BYTES_MAX, Warnings};
+use crate::read::{Columns, Dialect, JsonLayout, Warnings};
 
 static BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
@@ -145,8 +147,15 @@ impl<R: BufRead> Records<R> {
         let Some((name, mut file)) = self.objects.spilled.take() else {
             return Ok(None);
         };
-        let len = file.stream_position().map_err(temporary_file_error)?;
-        file.rewind().map_err(temporary_file_error)?;
+        let is_alternative = |field: &String| {
+            *field != name
+                && [&*name, "siblings", "mod_revision"]
+                    .iter()
+                    .any(|it| field.trim().eq_ignore_ascii_case(it))
+        };
+        let is_plain_value = self.layout != Some(JsonLayout::Consul)
+            && self.objects.container != Container::Etcd
+            && !object.keys().any(is_alternative);
         let mut fields = Fields(object.clone());
         let mut text = |name| {
             fields
@@ -155,21 +164,17 @@ impl<R: BufRead> Records<R> {
                 .flatten()
                 .unwrap_or_default()
         };
-        if text("content_type") == torc_client::collection::CONTENT_TYPE {
+        if is_plain_value && text("content_type") == torc_client::collection::CONTENT_TYPE {
             let is_base64 = text("encoding").eq_ignore_ascii_case("base64");
+            file.rewind().map_err(temporary_file_error)?;
             let string = LongString::new(BufReader::new(file), is_base64);
             return Ok(Some(if is_base64 {
                 Box::new(base64::read::DecoderReader::new(string, &BASE64))
             } else {
                 Box::new(string)
             }));
-        } else if len > RECORD_BYTES_MAX as u64 {
-            return Err(too_long());
         }
-        let mut json = io::read_to_string(file).map_err(|error| error.to_string())?;
-        json.insert(0, '"');
-        let raw = RawValue::from_string(json + "\"")
-            .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))?;
+        let raw = load_spilled(&name, file)?;
         object.insert(name, raw);
         Ok(None)
     }

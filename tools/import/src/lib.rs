@@ -11,6 +11,10 @@ mod check;
 mod checkpoint;
 mod collection;
 mod delimited;
+#[cfg(test)]
+#[allow(unreachable_pub, reason = "shared with the fuzz targets")]
+#[path = "../../../tests/fuzz/src/edits.rs"]
+mod edits;
 mod input;
 mod json;
 mod rdb;

@@ -1,5 +1,6 @@
 //! A collection that is validated, sorted and uploaded without being in memory.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::{self, BufReader};
 
@@ -46,13 +47,17 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_> {
             items: Vec::new(),
             cursor: None,
         };
-        let mut digest = Digest::new(kind);
+        let (mut digest, mut seen) = (Digest::new(kind), BTreeSet::new());
         while let Some(name) = map.next_key::<String>()? {
-            match &*name {
+            match if seen.insert(name.clone()) {
+                &*name
+            } else {
+                ""
+            } {
                 "length" => document.length = map.next_value()?,
                 "last_id" => document.last_id = map.next_value()?,
                 "cursor" => document.cursor = map.next_value()?,
-                "items" if digest.length == 0 => {
+                "items" => {
                     map.next_value_seed(ItemsVisitor(&mut self, &mut digest))?;
                 }
                 _ => {
@@ -61,6 +66,9 @@ impl<'de> Visitor<'de> for DocumentVisitor<'_> {
                     )));
                 }
             }
+        }
+        if !seen.contains("items") {
+            return Err(A::Error::missing_field("items"));
         }
         Ok((document, digest))
     }

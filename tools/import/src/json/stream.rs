@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, Write as _};
+use std::io::{self, BufRead, Seek as _, Write as _};
 
 use serde_json::value::RawValue;
 
@@ -42,6 +42,8 @@ pub struct JsonObjects<R> {
     budget: usize,
     /// The field that may hold a collection, which can be larger than any other value.
     pub(super) long_field: Option<String>,
+    /// Above this many bytes, that field goes to a temporary file.
+    pub(super) long_bytes: usize,
     /// Such a field of the last object, with the text between its quotes. The object has an empty string instead.
     pub(super) spilled: Option<(String, File)>,
 }
@@ -58,6 +60,7 @@ impl<R: BufRead> JsonObjects<R> {
             is_first_element: false,
             budget: 0,
             long_field: None,
+            long_bytes: IN_MEMORY_BYTES_MAX,
             spilled: None,
         }
     }
@@ -96,6 +99,7 @@ impl<R: BufRead> JsonObjects<R> {
             }
             self.expect(b'{')?;
             self.count += 1;
+            self.spilled = None;
             let container = self.container;
             let object = self.members(true)?;
             let is_etcd_response = self.container != container
@@ -143,15 +147,17 @@ impl<R: BufRead> JsonObjects<R> {
     }
 
     fn member_value(&mut self, name: &str) -> Result<Box<RawValue>, String> {
+        // A repeated field replaces the earlier one, which must still be valid.
+        if let Some((_, file)) = self.spilled.take_if(|(earlier, _)| earlier == name) {
+            load_spilled(name, file)?;
+        }
         let is_long = self.container != Container::Map
+            && self.spilled.is_none()
             && self
                 .long_field
                 .as_ref()
                 .is_some_and(|it| it.eq_ignore_ascii_case(name));
-        // A repeated field replaces the earlier one.
-        self.spilled.take_if(|_| is_long);
-        RawValue::from_string(self.value(is_long.then_some(name))?)
-            .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))
+        validate(name, self.value(is_long.then_some(name))?)
     }
 
     fn enter(&mut self, container: Container) {
@@ -219,7 +225,7 @@ impl<R: BufRead> JsonObjects<R> {
             if long_field.is_some()
                 && file.is_none()
                 && in_string
-                && text.len() > IN_MEMORY_BYTES_MAX
+                && text.len() > self.long_bytes
                 && starts_document(&text)
             {
                 file = Some(tempfile::tempfile().map_err(temporary_file_error)?);
@@ -290,7 +296,23 @@ impl<R: BufRead> JsonObjects<R> {
     }
 }
 
-pub(super) fn too_long() -> String {
+fn validate(name: &str, json: String) -> Result<Box<RawValue>, String> {
+    RawValue::from_string(json)
+        .map_err(|error| format!("`{name:.60}` is invalid JSON: {error} of its value"))
+}
+
+/// Reads a field back from the temporary file that it was just written to.
+pub(super) fn load_spilled(name: &str, mut file: File) -> Result<Box<RawValue>, String> {
+    if file.stream_position().map_err(temporary_file_error)? > RECORD_BYTES_MAX as u64 {
+        return Err(too_long());
+    }
+    file.rewind().map_err(temporary_file_error)?;
+    let mut json = io::read_to_string(file).map_err(|error| error.to_string())?;
+    json.insert(0, '"');
+    validate(name, json + "\"")
+}
+
+fn too_long() -> String {
     format!("a record is longer than {RECORD_BYTES_MAX} bytes")
 }
 

@@ -3,6 +3,7 @@
 //! Each key becomes a record or is skipped with a reason. The choice does not depend on the time, so that every pass
 //! and every resumed run numbers the records alike.
 
+mod connection;
 mod decode;
 pub(crate) mod live;
 mod packed;

@@ -282,6 +282,19 @@ def tls_broker(site):
 
 
 class TestSideServices:
+    def test_import_verifies_the_redis_server_and_logs_in(self, site):
+        site.start(
+            "redis-server --bind 127.0.0.1 --port 0 --tls-port 6081 --tls-auth-clients no"
+            " --user app on '>secret' '~*' +@all"
+            " --tls-cert-file pki/node-1.pem --tls-key-file pki/node-1.key > redis.log"
+        )
+        until(lambda: site.run("redis-cli --tls --cacert pki/ca.pem -p 6081 -n 2 SET greeting hello || true") == "OK")
+        command = "torc import rediss://app:secret@127.0.0.1:6081/2 --dry-run"
+        assert "certificate" in site.run(command, 1)
+        site.env["SSL_CERT_FILE"] = "pki/ca.pem"
+        assert "greeting" in site.run(command)
+        assert "WRONGPASS" in site.run(command.replace("secret", "other"), 1)
+
     def test_queued_writes_and_cached_reads(self, site, tls_broker):
         site.env |= dict.fromkeys(["TORC_CA", "TORC_CACHE_CA", "TORC_QUEUE_CA"], "pki/ca.pem")
         site.env |= {"TORC_TOKEN": SECRET, "TORC_QUEUE_BROKERS": tls_broker}

@@ -2,24 +2,24 @@
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::io::{self, BufWriter, Write};
+use std::io::{self, BufWriter, Read as _, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use redis::{Connection, IntoConnectionInfo as _, RedisError, cmd};
+use redis::{IntoConnectionInfo as _, cmd};
+use tempfile::SpooledTempFile;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::connection::{Connection, Scalar};
 use super::value::{self, PLACEHOLDER, Server};
 use super::{EOF, EXPIRETIME_MS, SELECTDB, SLOT_INFO, quote};
+use crate::collection::IN_MEMORY_BYTES_MAX;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum wait for each read and write.
-const IO_TIMEOUT: Duration = Duration::from_secs(60);
-/// The `COUNT` of each `SCAN`. The values of these keys are in memory together.
+/// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 100;
 /// A `DUMP` payload ends with the RDB version in 2 bytes, and a checksum.
-const FOOTER_BYTES: usize = 10;
+const FOOTER_BYTES: u64 = 10;
 /// The first RDB version that only Valkey writes.
 const VALKEY_VERSION: u16 = 80;
 
@@ -49,8 +49,10 @@ pub(crate) fn copy(url: &str, database: Option<u32>) -> io::Result<(File, Option
     let (mut connection, database) = connect(url, database)?;
     let connection = &mut connection;
     // Redis 6 has no absolute expiry times. A server may also forbid these two commands.
-    let has_times = cmd("PEXPIRETIME").arg("").exec(connection).is_ok();
-    let info: String = cmd("INFO").query(connection).unwrap_or_default();
+    let has_times = connection
+        .try_query::<()>(cmd("PEXPIRETIME").arg(""))?
+        .is_ok();
+    let info: String = connection.try_query(&cmd("INFO"))?.unwrap_or_default();
     let mut file = BufWriter::new(tempfile::tempfile()?);
     // Any later version has the same header and opcodes.
     file.write_all(b"REDIS0012")?;
@@ -60,12 +62,7 @@ pub(crate) fn copy(url: &str, database: Option<u32>) -> io::Result<(File, Option
     write_select(&mut file, database.unwrap_or(0))?;
     let mut is_valkey = false;
     scan(connection, |connection, keys| {
-        for (key, (payload, expiry)) in keys.iter().zip(dump(connection, keys, has_times)?) {
-            // The key may have been deleted or have expired since the scan.
-            if let Some(payload) = payload.filter(|_| expiry != -2) {
-                is_valkey |= write_key(&mut file, key, &payload, expiry)? == Server::Valkey;
-            }
-        }
+        is_valkey |= dump(connection, keys, has_times, &mut file)?;
         Ok(())
     })?;
     // Unless a database was chosen, the keys of the others are reported as skipped.
@@ -78,13 +75,10 @@ pub(crate) fn copy(url: &str, database: Option<u32>) -> io::Result<(File, Option
     };
     let others = info.lines().filter_map(number);
     for other in others.filter(|&it: &u32| it != 0 && database.is_none()) {
-        cmd("SELECT")
-            .arg(other)
-            .exec(connection)
-            .map_err(|it| failure(&it))?;
+        connection.query::<()>(cmd("SELECT").arg(other))?;
         write_select(&mut file, other)?;
         scan(connection, |_, keys| {
-            (keys.iter()).try_for_each(|key| write_record(&mut file, PLACEHOLDER, key, &[]))
+            (keys.iter()).try_for_each(|key| write_header(&mut file, PLACEHOLDER, key))
         })?;
     }
     // A checksum of 0 is not checked.
@@ -106,7 +100,7 @@ fn scan(
         let mut scan = cmd("SCAN");
         scan.arg(cursor).arg("COUNT").arg(SCAN_COUNT);
         let mut keys: Vec<Vec<u8>>;
-        (cursor, keys) = scan.query(connection).map_err(|it| failure(&it))?;
+        (cursor, keys) = connection.query(&scan)?;
         // `SCAN` may return a key more than once.
         keys.retain(|key| seen.insert(xxh3_128(key)));
         visit(connection, &keys)?;
@@ -140,34 +134,31 @@ fn connect(url: &str, mut database: Option<u32>) -> io::Result<(Connection, Opti
     if let (None, Ok(password)) = (settings.password(), std::env::var("REDISCLI_AUTH")) {
         settings = settings.set_password(password);
     }
-    let info = info.set_redis_settings(settings.set_db(database.unwrap_or(0).into()));
-    // It fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let open = || {
-        let connection = redis::Client::open(info)?.get_connection_with_timeout(CONNECT_TIMEOUT)?;
-        connection.set_read_timeout(Some(IO_TIMEOUT))?;
-        connection.set_write_timeout(Some(IO_TIMEOUT))?;
-        Ok(connection)
-    };
-    Ok((open().map_err(|it| failure(&it))?, database))
-}
-
-fn failure(error: &RedisError) -> io::Error {
-    if error.is_timeout() {
-        return io::Error::other("the server did not respond in time");
+    let mut connection = Connection::open(info.addr())?;
+    if let Some(password) = settings.password() {
+        // A refusal may repeat the password, so only its code is shown.
+        connection
+            .try_query::<()>(cmd("AUTH").arg(settings.username()).arg(password))?
+            .map_err(|error| {
+                io::Error::other(format!(
+                    "authentication failed ({})",
+                    error.code().unwrap_or("ERR")
+                ))
+            })?;
     }
-    io::Error::other(error.to_string())
+    if let Some(number @ 1..) = database {
+        connection.query::<()>(cmd("SELECT").arg(number))?;
+    }
+    Ok((connection, database))
 }
 
-/// Returns each key's payload, and its expiry in milliseconds since 1970: -1 for none, and -2 if the key is absent.
+/// Writes the keys to the file. Returns whether any has Valkey's format.
 fn dump(
     connection: &mut Connection,
     keys: &[Vec<u8>],
     has_times: bool,
-) -> io::Result<Vec<(Option<Vec<u8>>, i64)>> {
-    if keys.is_empty() {
-        return Ok(Vec::new());
-    }
+    file: &mut impl Write,
+) -> io::Result<bool> {
     let expiry = if has_times { "PEXPIRETIME" } else { "PTTL" };
     let mut pipeline = redis::pipe();
     // The expiries come first, so that large values do not delay them.
@@ -178,55 +169,65 @@ fn dump(
     }
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
     let base = i64::try_from(if has_times { 0 } else { now }).unwrap_or(i64::MAX);
-    let replies = pipeline.ignore_errors().query(connection);
-    let mut expiries: Vec<redis::Value> = replies.map_err(|it| failure(&it))?;
-    let payloads = expiries.split_off(keys.len().min(expiries.len()));
-    let replies = keys.iter().zip(payloads.into_iter().zip(expiries));
-    let parse = |(key, replies): (&Vec<u8>, _)| match replies {
-        (redis::Value::BulkString(payload), redis::Value::Int(time)) => {
-            let start = if time < 0 { 0 } else { base };
-            Ok((Some(payload), time.saturating_add(start)))
+    connection.send(&pipeline.get_packed_pipeline())?;
+    let expiries = keys.iter().map(|_| connection.receive(&mut io::sink()));
+    let mut is_valkey = false;
+    for (key, expiry) in keys.iter().zip(expiries.collect::<io::Result<Vec<_>>>()?) {
+        let mut payload = SpooledTempFile::new(IN_MEMORY_BYTES_MAX);
+        match (connection.receive(&mut payload)?, expiry) {
+            (Scalar::Error(error), _) | (_, Scalar::Error(error)) => {
+                return Err(io::Error::other(format!("key {}: {error}", quote(key))));
+            }
+            // The key was deleted or has expired since the scan.
+            (Scalar::Nil, _) | (_, Scalar::Integer(-2)) => {}
+            (Scalar::String(length), Scalar::Integer(time)) if length > FOOTER_BYTES => {
+                if time >= 0 {
+                    file.write_all(&[EXPIRETIME_MS])?;
+                    file.write_all(&time.saturating_add(base).to_le_bytes())?;
+                }
+                is_valkey |=
+                    write_key(file, key, payload, length - FOOTER_BYTES)? == Server::Valkey;
+            }
+            _ => {
+                return Err(io::Error::other(format!(
+                    "key {}: invalid response to DUMP",
+                    quote(key)
+                )));
+            }
         }
-        (redis::Value::Nil, _) => Ok((None, -2)),
-        (redis::Value::ServerError(error), _) | (_, redis::Value::ServerError(error)) => {
-            Err(io::Error::other(format!("key {}: {error}", quote(key))))
-        }
-        _ => Err(invalid_dump(key)),
-    };
-    replies.map(parse).collect()
+    }
+    Ok(is_valkey)
 }
 
-fn invalid_dump(key: &[u8]) -> io::Error {
-    io::Error::other(format!("key {}: invalid response to DUMP", quote(key)))
-}
-
-/// Writes a payload, which is a type and a value, as an RDB record. Returns the server whose format it has.
-fn write_key(file: &mut impl Write, key: &[u8], payload: &[u8], expiry: i64) -> io::Result<Server> {
-    let Some(([code, data @ ..], [low, high, ..])) = payload.split_last_chunk::<FOOTER_BYTES>()
-    else {
-        return Err(invalid_dump(key));
-    };
-    let server = match u16::from_le_bytes([*low, *high]) {
+/// Writes a payload, which is a type, a value and a footer, as an RDB record. Returns the server whose format it has.
+fn write_key(
+    file: &mut impl Write,
+    key: &[u8],
+    mut payload: SpooledTempFile,
+    footer_at: u64,
+) -> io::Result<Server> {
+    let (mut version, mut code) = ([0; 2], [0]);
+    payload.seek(SeekFrom::Start(footer_at))?;
+    payload.read_exact(&mut version)?;
+    payload.rewind()?;
+    payload.read_exact(&mut code)?;
+    let server = match u16::from_le_bytes(version) {
         VALKEY_VERSION.. => Server::Valkey,
         _ => Server::Redis,
     };
-    if expiry >= 0 {
-        file.write_all(&[EXPIRETIME_MS])?;
-        file.write_all(&expiry.to_le_bytes())?;
-    }
-    if value::is_known(server, *code) {
-        write_record(file, *code, key, data)?;
+    if value::is_known(server, code[0]) {
+        write_header(file, code[0], key)?;
+        io::copy(&mut payload.take(footer_at - 1), file)?;
     } else {
-        write_record(file, PLACEHOLDER, key, &[])?;
+        write_header(file, PLACEHOLDER, key)?;
     }
     Ok(server)
 }
 
-fn write_record(file: &mut impl Write, code: u8, key: &[u8], data: &[u8]) -> io::Result<()> {
+fn write_header(file: &mut impl Write, code: u8, key: &[u8]) -> io::Result<()> {
     file.write_all(&[code])?;
     write_length(file, key.len() as u64)?;
-    file.write_all(key)?;
-    file.write_all(data)
+    file.write_all(key)
 }
 
 fn write_select(file: &mut impl Write, database: u32) -> io::Result<()> {

@@ -178,7 +178,7 @@ fn every_query_returns_data_from_a_live_cluster() {
     let point = Request::new("POST", "/backup")
         .header("Content-Type", "application/json")
         .body(format!(
-            r#"{{"buckets":["default"],"point_ms":{},"every_ms":60000}}"#,
+            r#"{{"buckets":["default"],"point_ms":{0},"verified_ms":{0},"every_ms":60000}}"#,
             u64::MAX
         ));
     let reported =

@@ -177,3 +177,20 @@ fn damaged_file_costs_only_its_own_keys() {
     run(&nodes, "restore dest --into second --only-missing --yes");
     assert!(export(&nodes, "second") == export(&nodes, "atomic"));
 }
+
+#[test]
+fn mirror_lowers_the_last_id_of_a_stream() {
+    let nodes = start(CONFIG);
+    let mut client = nodes.client();
+    for length in [140, 130] {
+        client.inline("DEL stream");
+        for number in 1..=length {
+            client.expect(&format!(
+                "XADD stream {number}-0 f {} => {number}-0",
+                element(number, 1 << 10)
+            ));
+        }
+        run(&nodes, MIRROR);
+    }
+    client.expect("SELECT 3 => +OK\nXADD stream 131-0 f v => 131-0\nXLEN stream => :131");
+}

@@ -1,5 +1,8 @@
 //! Collections stay whole through crashes, corruption, wrong clocks and ring changes.
 
+use std::process::Command;
+use std::time::Duration;
+
 use torc_e2e::cluster::{Formation, READY_MAX};
 use torc_e2e::shim::Clock;
 use torc_e2e::wait;
@@ -87,4 +90,28 @@ fn wrong_clock_on_one_node_deletes_no_page() {
     for key in keys {
         assert_list(&mut super::Client::connect(nodes.resp[1]), key, 0..30);
     }
+}
+
+#[test]
+fn rolled_back_disk_serves_no_old_page() {
+    let mut nodes = Nodes::start(3, CONFIG);
+    let (mut client, image) = (nodes.client(), nodes.cluster.folder().join("image"));
+    push(&mut client, "queue", 0..100);
+    let node = &mut nodes.cluster.nodes[2];
+    node.stop();
+    let copied = Command::new("cp")
+        .arg("-a")
+        .args([&node.data, &image])
+        .status();
+    assert!(copied.expect("run cp").success());
+    node.start(&Formation::Known);
+    client.expect("LTRIM queue 50 -1 => +OK");
+    // The guarantee covers a loss of more than 6 s.
+    std::thread::sleep(Duration::from_secs(10));
+    push(&mut client, "queue", 100..150);
+    node.stop();
+    node.data = image;
+    let log = node.assert_exits(&Formation::Known, "data is older than peer");
+    assert!(!log.contains("node ready"), "{log}");
+    assert_list(&mut super::Client::connect(nodes.resp[1]), "queue", 50..150);
 }

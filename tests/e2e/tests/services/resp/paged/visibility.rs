@@ -1,12 +1,16 @@
-//! Snapshots, scans, revisions, retries and tokens treat a collection as one key.
+//! Snapshots, scans, revisions, retries, turns and tokens treat a collection as one key.
 
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread;
+use std::time::Instant;
 
 use serde_json::{Value, json};
+use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
 
 use super::super::access::{create_token, require_tokens};
-use super::{CONFIG, Nodes, assert_list, element, export, push, report, run};
+use super::{CONFIG, Client, Nodes, assert_list, element, export, push, report, run};
 
 #[test]
 fn snapshots_and_backups_hold_whole_moves_between_collections() {
@@ -114,4 +118,49 @@ fn collection_is_one_key_for_scans_revisions_retries_and_tokens() {
         requests.map(|it| ask(it.header("authorization", &bearer)).status),
         [200, 403, 403]
     );
+}
+
+#[test]
+fn no_client_starves_on_busy_collections() {
+    let nodes = Nodes::start(3, CONFIG);
+    push(&mut nodes.client(), "a", 0..100);
+    push(&mut nodes.client(), "b", 0..100);
+    let scripts: [&[&str]; 3] = [
+        &[
+            "MULTI",
+            "LMOVE a b LEFT RIGHT",
+            "LMOVE b a LEFT RIGHT",
+            "LLEN a",
+            "EXEC",
+        ],
+        &[
+            "MULTI",
+            "LMOVE b a LEFT RIGHT",
+            "LMOVE a b LEFT RIGHT",
+            "LLEN b",
+            "EXEC",
+        ],
+        &["MULTI", "LRANGE a 0 -1", "LLEN b", "EXEC"],
+    ];
+    // All clients keep the keys busy until the slowest has had its turns.
+    let turns = [const { AtomicUsize::new(0) }; 9];
+    let deadline = Instant::now() + 2 * READY_MAX;
+    thread::scope(|scope| {
+        for number in 0..turns.len() {
+            let (mut client, turns) = (Client::connect(nodes.resp[number % 3]), &turns);
+            scope.spawn(move || {
+                while turns.iter().any(|it| it.load(Relaxed) < 10) {
+                    assert!(Instant::now() < deadline, "{turns:?}");
+                    let reply = client
+                        .try_pipeline(scripts[number / 3])
+                        .expect("replies")
+                        .pop()
+                        .expect("a reply")
+                        .text();
+                    assert!(reply.ends_with(":100]"), "{reply:.200}");
+                    turns[number].fetch_add(1, Relaxed);
+                }
+            });
+        }
+    });
 }

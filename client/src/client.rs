@@ -545,6 +545,16 @@ impl fmt::Debug for Client {
     }
 }
 
+/// Returns the path for the parameter `escaped`, if Nginx may refuse the key's usual path.
+pub(crate) fn escaped_target(bucket: &str, key: &[u8]) -> Option<String> {
+    let is_refused = key.contains(&0) || key.split(|&byte| byte == b'/').any(|it| it == b"..");
+    is_refused.then(|| {
+        let mut encoded = String::new();
+        push_encoded(&mut encoded, key);
+        key_target(bucket, encoded.replace('.', "%2E").as_bytes())
+    })
+}
+
 fn key_target(bucket: &str, key: &[u8]) -> String {
     let mut target = String::with_capacity(16 + bucket.len() + key.len());
     target.push_str("/kv/");

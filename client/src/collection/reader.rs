@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::{CONTENT_TYPE, DocumentWriter, Header, Item, PART_ITEMS, retry};
 use crate::bulk::{Entry, EntryValue, Expiry, problem};
-use crate::client::{Client, Value, read};
+use crate::client::{Client, Value, escaped_target, read};
 use crate::error::Error;
 use crate::options::ReadOptions;
 
@@ -97,6 +97,10 @@ fn entry_value(Value { bytes, meta }: Value) -> EntryValue {
         content_type: meta.content_type.unwrap_or_default(),
         expiry: meta.expires_ms.map_or(Expiry::Never, Expiry::At),
     }
+}
+
+fn is_refused(error: &Error) -> bool {
+    error.problem().is_some_and(|it| it.status == 400)
 }
 
 fn malformed(node: String) -> Error {
@@ -257,7 +261,6 @@ impl Reader {
     ) -> Result<Response, Error> {
         let mut result = self.get(cursor, limit, wants_chunks).await;
         // Nodes before 0.5.0 refuse the parameter.
-        let is_refused = |error: &Error| error.problem().is_some_and(|it| it.status == 400);
         if result.as_ref().is_err_and(is_refused) && std::mem::take(&mut self.checks_all_pages) {
             result = self.get(cursor, limit, wants_chunks).await;
         }
@@ -302,10 +305,17 @@ impl Reader {
             .query
             .push_some("check", self.checks_all_pages.then(|| "true".to_owned()));
         operation.query.push("limit", limit.to_string());
-        let response = retry(self.retry_for, || {
-            self.client.run(&operation, Some((bucket, key)))
-        })
-        .await?;
+        let route = Some((bucket, key));
+        let mut response = retry(self.retry_for, || self.client.run(&operation, route)).await;
+        // Nodes before 0.5.0 need the usual path, so that comes first.
+        if response.as_ref().is_err_and(is_refused)
+            && let Some(target) = escaped_target(bucket, key)
+        {
+            operation.call.target = target;
+            operation.query.push("escaped", "true".to_owned());
+            response = retry(self.retry_for, || self.client.run(&operation, route)).await;
+        }
+        let response = response?;
         Ok((response.node.clone(), read(response)?.value))
     }
 }

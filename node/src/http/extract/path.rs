@@ -44,13 +44,24 @@ pub enum KeyPathError {
 /// # Errors
 /// Says which rule the path breaks.
 pub fn parse_key_path(path: &[u8]) -> Result<KeyPath<'_>, KeyPathError> {
+    parse_escaped_path(path, false)
+}
+
+/// Like [`parse_key_path`], but decodes a key twice if it `is_escaped`.
+pub(crate) fn parse_escaped_path(
+    path: &[u8],
+    is_escaped: bool,
+) -> Result<KeyPath<'_>, KeyPathError> {
     let rest = path.strip_prefix(b"/kv/").ok_or(KeyPathError::Prefix)?;
     let slash = rest
         .iter()
         .position(|&b| b == b'/')
         .ok_or(KeyPathError::Prefix)?;
     let bucket = parse_bucket(&rest[..slash])?;
-    let key = decode(&rest[slash + 1..])?;
+    let mut key = decode(&rest[slash + 1..])?;
+    if is_escaped {
+        key = decode(&key)?.into_owned().into();
+    }
     match key.len() {
         0 => Err(KeyPathError::EmptyKey),
         len if len > KEY_LEN_MAX => Err(KeyPathError::KeyTooLong { len }),

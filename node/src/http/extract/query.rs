@@ -38,13 +38,14 @@ pub(crate) struct KeyQuery {
     pub(crate) cursor: Option<Cursor>,
     pub(crate) chunks: bool,
     pub(crate) check: bool,
+    pub(crate) escaped: bool,
     pub(crate) limit: Option<usize>,
     pub(crate) trace: bool,
 }
 
 /// Parameters of `GET` and `HEAD`.
 pub(crate) const READ: &[&str] = &[
-    "r", "deadline", "wait", "snapshot", "cursor", "limit", "chunks", "check", "trace",
+    "r", "deadline", "wait", "snapshot", "cursor", "limit", "chunks", "check", "escaped", "trace",
 ];
 /// Parameters of a batch.
 pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
@@ -115,6 +116,7 @@ impl KeyQuery {
                 "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
                 "if_missing" => parsed.if_missing = boolean(name, value)?,
                 "trace" => parsed.trace = boolean(name, value)?,
+                "escaped" => parsed.escaped = boolean(name, value)?,
                 "check" => parsed.check = boolean(name, value)?,
                 "chunks" => parsed.chunks = boolean(name, value)?,
                 "cursor" => {
@@ -132,6 +134,13 @@ impl KeyQuery {
             Ok(())
         })?;
         check_bounds(parsed.incr)?;
+        if parsed.escaped && !has_escaped_key(Some(query)) {
+            return Err(Problem::bad_parameter(
+                "escaped",
+                "another spelling",
+                "exactly `escaped=true`",
+            ));
+        }
         if parsed.snapshot.is_some() && parsed.wait.is_some() {
             return Err(Problem::not_with_snapshot("`wait`"));
         }
@@ -141,6 +150,11 @@ impl KeyQuery {
         }
         Ok(parsed)
     }
+}
+
+/// Returns whether the key in the path is percent-encoded twice. Authorization and the handler must agree on that.
+pub(crate) fn has_escaped_key(query: Option<&str>) -> bool {
+    query.is_some_and(|it| it.split('&').any(|pair| pair == "escaped=true"))
 }
 
 pub(crate) fn snapshot(name: &'static str, value: &str) -> Result<SnapshotId, Refused> {

@@ -18,7 +18,7 @@ use torc_protocol::version::Digest;
 
 use crate::http::context::Call;
 use crate::http::extract::conditions::{self, Known, Tags};
-use crate::http::extract::path::parse_key_path;
+use crate::http::extract::path::parse_escaped_path;
 use crate::http::extract::query::{self, KeyQuery};
 use crate::http::extract::range::{self, RangeRequest};
 use crate::http::extract::resource::refuse_path;
@@ -57,7 +57,11 @@ impl KeyRequest {
     /// Parses the path and the `known` query parameters.
     async fn parse(call: &Call<'_>, known: &'static [&'static str]) -> Result<Self, Refused> {
         let raw = call.parts.uri.path();
-        let path = parse_key_path(raw.as_bytes()).map_err(|error| refuse_path(error, raw))?;
+        let path = parse_escaped_path(
+            raw.as_bytes(),
+            query::has_escaped_key(call.parts.uri.query()),
+        )
+        .map_err(|error| refuse_path(error, raw))?;
         let query = KeyQuery::parse(call.parts.uri.query(), known)?;
         let mut timeout = headers::timeout(call, query.deadline)?;
         let bucket = call.keys().await_bucket(&path.bucket, &mut timeout).await?;

@@ -43,6 +43,8 @@ pub(crate) struct Items {
     chunks: Option<bool>,
     /// For a sorted set: also read the pages that order it by score, to find damage.
     check: Option<bool>,
+    /// The key in the path is percent-encoded twice, for a proxy that refuses `%00` or `..`.
+    escaped: Option<bool>,
 }
 
 #[derive(IntoParams)]

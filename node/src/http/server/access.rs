@@ -7,7 +7,7 @@ use torc_protocol::cluster::Freshness;
 use torc_ring::auth::Role;
 
 use crate::http::context::{Call, Side};
-use crate::http::extract::path::{parse_bucket, parse_key_path};
+use crate::http::extract::path::{parse_bucket, parse_escaped_path};
 use crate::http::extract::resource::refuse_path;
 use crate::http::extract::{headers, query};
 use crate::http::render::problem::{Problem, Refused};
@@ -69,7 +69,11 @@ pub(super) fn authorize(call: &Call<'_>, caller: &Caller, route: &Route) -> Resu
     let malformed = |error| refuse_path(error, path);
     match subject {
         Subject::Key => {
-            let named = parse_key_path(path.as_bytes()).map_err(malformed)?;
+            let named = parse_escaped_path(
+                path.as_bytes(),
+                query::has_escaped_key(call.parts.uri.query()),
+            )
+            .map_err(malformed)?;
             caller.require_on(role, &named.bucket, Some(&named.key))?;
         }
         Subject::Prefix => {

@@ -1,6 +1,8 @@
 //! Backups, exports and mirrors stream collections, and copy only what has changed.
 
 use torc_e2e::http::Request;
+use torc_e2e::lacks;
+use torc_e2e::services::nginx::Proxy;
 use torc_e2e::workload::{Random, seed};
 
 use super::{
@@ -193,4 +195,28 @@ fn mirror_lowers_the_last_id_of_a_stream() {
         run(&nodes, MIRROR);
     }
     client.expect("SELECT 3 => +OK\nXADD stream 131-0 f v => 131-0\nXLEN stream => :131");
+}
+
+#[test]
+fn names_that_nginx_refuses_are_copied_through_it() {
+    if lacks(&["nginx"]) {
+        return;
+    }
+    let nodes = start(CONFIG);
+    for key in ["\0%41?#", "../../../x", ".."] {
+        push(&mut nodes.client(), key, 0..100);
+    }
+    let proxy = Proxy::start("nginx.conf", &nodes.cluster.addresses());
+    for command in [
+        "backup create dest -b atomic",
+        "restore dest --into second --yes",
+        MIRROR,
+    ] {
+        run(&nodes, &format!("{command} --node {}", proxy.address));
+    }
+    let expected = export(&nodes, "atomic");
+    assert_eq!(expected.len(), 3);
+    for bucket in ["second", "third"] {
+        assert!(export(&nodes, &format!("{bucket} --node {}", proxy.address)) == expected);
+    }
 }

@@ -113,10 +113,13 @@ fn collection_is_one_key_for_scans_revisions_retries_and_tokens() {
         Request::get("/kv/atomic/a?chunks=true"),
         Request::get("/kv/atomic/b?chunks=true"),
         edit(&etag, 0, 10),
+        Request::get("/kv/atomic/%2561?escaped=true"),
+        Request::get("/kv/atomic/%2562?escaped=true"),
+        Request::delete("/kv/atomic/%2561?escaped=true"),
     ];
     assert_eq!(
         requests.map(|it| ask(it.header("authorization", &bearer)).status),
-        [200, 403, 403]
+        [200, 403, 403, 200, 403, 400]
     );
 }
 

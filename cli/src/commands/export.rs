@@ -72,13 +72,14 @@ pub(crate) async fn run(args: ExportArgs) -> anyhow::Result<()> {
         .damaged_keys
         .iter()
         .map(|key| format!("the collection `{key}` is damaged, and is left out"));
-    output::warnings(&damaged.collect::<Vec<_>>());
+    let busy = exported.busy_keys.iter().map(|key| format!("the collection `{key}` is left out: it keeps changing, and the disks are too full for a snapshot"));
+    output::warnings(&damaged.chain(busy).collect::<Vec<_>>());
     writeln!(io::stderr(), "exported {}", plural(exported.keys, "key"))?;
-    let count = exported.damaged_keys.len();
+    let count = exported.damaged_keys.len() + exported.busy_keys.len();
     anyhow::ensure!(
         count == 0,
         "the export lacks {}",
-        plural(count, "damaged collection")
+        plural(count, "collection")
     );
     Ok(())
 }

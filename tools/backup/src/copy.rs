@@ -33,6 +33,7 @@ pub(crate) struct Draft<'a> {
     pub(crate) manifest: Manifest,
     /// As `bucket/key`.
     pub(crate) damaged_keys: Vec<String>,
+    pub(crate) busy_keys: Vec<String>,
     clock: Clock,
     started: Instant,
     saved: Instant,
@@ -45,6 +46,7 @@ impl<'a> Draft<'a> {
             repository,
             manifest,
             damaged_keys: Vec::new(),
+            busy_keys: Vec::new(),
             clock,
             started: Instant::now(),
             saved: Instant::now(),
@@ -70,16 +72,22 @@ impl<'a> Draft<'a> {
         Ok(())
     }
 
-    fn add_damaged(&mut self, bucket: usize, token: u64, key: &[u8]) {
+    fn leave_out(&mut self, bucket: usize, token: u64, key: &[u8], is_busy: bool) {
         let (bucket, name) = (
             &mut self.manifest.buckets[bucket],
             key.escape_ascii().to_string(),
         );
-        self.damaged_keys.push(format!("{}/{name}", bucket.name));
+        let keys = if is_busy {
+            &mut self.busy_keys
+        } else {
+            &mut self.damaged_keys
+        };
+        keys.push(format!("{}/{name}", bucket.name));
         let name = self.manifest.recipients.is_empty().then_some(name);
         bucket.damaged.push(DamagedKey {
             slot: (token >> 32) as u32,
             name,
+            is_busy,
         });
     }
 }
@@ -316,12 +324,14 @@ impl Copier<'_, '_> {
                 .try_collection(&mut reader, &mut stored, &mut read)
                 .await
             {
-                if source.restart(&mut reader, error).await? {
+                let restarted = source.restart(&mut reader, error).await;
+                let is_busy = restarted.as_ref().is_err_and(Error::is_busy_collection);
+                if !is_busy && restarted? {
                     self.chunks.discard(&stored);
                     continue;
                 }
                 // Its chunks stay without a head, so that later backups do not store them again.
-                self.job.draft.add_damaged(self.job.at, token, &key);
+                self.job.draft.leave_out(self.job.at, token, &key, is_busy);
             }
             self.chunks.commit(stored);
             reader.close().await;

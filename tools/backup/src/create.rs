@@ -243,6 +243,7 @@ async fn complete(
     let mut summary = backup.draft.manifest.summary();
     // An encrypted manifest lacks their names.
     summary.damaged_keys = backup.draft.damaged_keys;
+    summary.busy_keys = backup.draft.busy_keys;
     if let Err(error) = repository.write(marker(&summary.id), Vec::new()).await {
         summary.warnings.push(error.to_string());
     }

@@ -50,6 +50,8 @@ pub struct Exported {
     pub warnings: Vec<String>,
     /// The collections that are left out because they are damaged, with escapes. Any makes the export incomplete.
     pub damaged_keys: Vec<String>,
+    /// Likewise, the collections that kept changing while the disks were too full for a snapshot.
+    pub busy_keys: Vec<String>,
 }
 
 /// Writes a line for each key.
@@ -101,6 +103,7 @@ pub async fn export(
         cursor: None,
         written: HashSet::new(),
         damaged_keys: Vec::new(),
+        busy_keys: Vec::new(),
     };
     let mut reader = source(snapshot);
     let mut result = writer.copy(&reader, progress).await;
@@ -127,6 +130,7 @@ pub async fn export(
     Ok(Exported {
         keys: writer.keys,
         damaged_keys: writer.damaged_keys,
+        busy_keys: writer.busy_keys,
         consistent,
         warnings,
     })
@@ -141,6 +145,7 @@ struct Writer<'a> {
     cursor: Option<String>,
     written: HashSet<Bytes>,
     damaged_keys: Vec<String>,
+    busy_keys: Vec<String>,
 }
 
 impl Writer<'_> {
@@ -160,9 +165,16 @@ impl Writer<'_> {
                     // A line is begun only once all of its collection has been read.
                     let document = if read.entry.is_partial() {
                         let buffer = || io::BufWriter::new(SpooledTempFile::new(TEXT_BYTES_MAX));
-                        source
+                        match source
                             .document(source.reader(read.entry), &self.pacer, buffer)
-                            .await?
+                            .await
+                        {
+                            Err(error) if error.is_busy_collection() => {
+                                self.busy_keys.push(key.escape_ascii().to_string());
+                                continue;
+                            }
+                            other => other?,
+                        }
                     } else {
                         Document::Inline(read.entry)
                     };

@@ -173,6 +173,11 @@ impl Error {
         matches!(self, Self::Io { source, .. } if is_full(format!("{source:?}")))
     }
 
+    /// Returns whether a read has failed because the disks are too full for the snapshot that a changing collection needs.
+    fn is_busy_collection(&self) -> bool {
+        matches!(self, Self::Cluster(error) if error.problem().is_some_and(|it| it.status == 507))
+    }
+
     fn damaged(file: &str, reason: impl Into<String>) -> Self {
         Self::Damaged {
             file: file.to_owned(),

@@ -85,7 +85,7 @@ pub(crate) struct Bucket {
     /// The segments with the [chunks](crate::chunks) of its large collections.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) chunks: Vec<Segment>,
-    /// The keys that are left out, because they were damaged in the cluster.
+    /// The keys that are left out, because they were damaged or busy in the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) damaged: Vec<DamagedKey>,
 }
@@ -95,20 +95,32 @@ pub(crate) struct DamagedKey {
     pub(crate) slot: u32,
     /// With escapes. An encrypted backup does not name it.
     pub(crate) name: Option<String>,
+    /// It was intact, but kept changing while no snapshot could be taken.
+    #[serde(default)]
+    pub(crate) is_busy: bool,
 }
 
-/// Counts damaged keys, and names the first few.
-pub(crate) fn describe_damaged(keys: &[String]) -> String {
-    let more = if keys.len() > EXAMPLES_MAX {
-        ", …"
-    } else {
-        ""
+/// Counts the keys that are left out, if any, and names the first few.
+pub(crate) fn describe_left_out(damaged: &[String], busy: &[String]) -> Option<String> {
+    let describe = |keys: &[String], noun, reason| {
+        let more = if keys.len() > EXAMPLES_MAX {
+            ", …"
+        } else {
+            ""
+        };
+        let names = keys[..keys.len().min(EXAMPLES_MAX)].join(", ");
+        let count = torc_client::plural(keys.len(), noun);
+        (!keys.is_empty()).then(|| format!("{count} ({names}{more}){reason}"))
     };
-    let names = keys[..keys.len().min(EXAMPLES_MAX)].join(", ");
-    format!(
-        "{} ({names}{more})",
-        torc_client::plural(keys.len(), "damaged collection")
-    )
+    let busy = describe(
+        busy,
+        "collection",
+        " that kept changing while the disks were too full for a snapshot",
+    );
+    let parts = describe(damaged, "damaged collection", "")
+        .into_iter()
+        .chain(busy);
+    parts.reduce(|first, second| format!("{first} and {second}"))
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -266,14 +278,16 @@ pub struct Summary {
     pub missing: BTreeMap<String, String>,
     /// Keys that are left out because they were damaged in the cluster, as `bucket/key`. Any makes the backup partial.
     pub damaged_keys: Vec<String>,
+    /// Likewise, the collections that kept changing while the disks were too full for a snapshot.
+    pub busy_keys: Vec<String>,
 }
 
 impl Summary {
     /// Describes what a partial backup lacks; `None` for a whole one.
     pub fn lacks(&self) -> Option<String> {
         let buckets = (!self.missing.is_empty()).then(|| describe_missing(&self.missing));
-        let keys = (!self.damaged_keys.is_empty())
-            .then(|| format!("it lacks {}", describe_damaged(&self.damaged_keys)));
+        let keys = describe_left_out(&self.damaged_keys, &self.busy_keys)
+            .map(|keys| format!("it lacks {keys}"));
         buckets
             .into_iter()
             .chain(keys)
@@ -313,11 +327,15 @@ impl Manifest {
         }
     }
 
-    /// Returns the damaged keys that may have this prefix, as `bucket/key`.
-    pub(crate) fn damaged_keys(&self, prefix: &[u8]) -> Vec<String> {
+    /// Returns the damaged or the busy keys that may have this prefix, as `bucket/key`.
+    pub(crate) fn left_out(&self, prefix: &[u8], is_busy: bool) -> Vec<String> {
         let (prefix, mut keys) = (prefix.escape_ascii().to_string(), Vec::new());
         for bucket in &self.buckets {
-            let names = bucket.damaged.iter().map(|key| key.name.as_deref());
+            let names = bucket
+                .damaged
+                .iter()
+                .filter(|key| key.is_busy == is_busy)
+                .map(|key| key.name.as_deref());
             let names = names.filter(|name| name.is_none_or(|it| it.starts_with(&prefix)));
             keys.extend(names.map(|name| format!("{}/{}", bucket.name, name.unwrap_or("?"))));
         }
@@ -374,7 +392,8 @@ impl Manifest {
             new_bytes: self.segments().filter(is_own).map(size).sum(),
             warnings: self.warnings.clone(),
             missing: self.missing.clone(),
-            damaged_keys: self.damaged_keys(b""),
+            damaged_keys: self.left_out(b"", false),
+            busy_keys: self.left_out(b"", true),
         }
     }
 

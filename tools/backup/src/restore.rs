@@ -21,7 +21,7 @@ use self::check::Checked;
 use crate::choice::raise_revisions;
 use crate::chunks::{Catalog, ChunkReader, Head};
 use crate::manifest::{
-    Bucket, Manifest, Segment, describe_damaged, describe_missing, rfc3339_millis,
+    Bucket, Manifest, Segment, describe_left_out, describe_missing, rfc3339_millis,
 };
 use crate::pace::{Pacer, Task, concurrency, has_status, retry};
 use crate::resume::RestoreJob;
@@ -112,6 +112,8 @@ pub struct Restored {
     pub repaired: u64,
     /// Keys, as `bucket/key`, that were damaged when the backup was made, or that have items in a damaged file.
     pub damaged_keys: Vec<String>,
+    /// Likewise, the collections that kept changing while the disks were too full for a snapshot.
+    pub busy_keys: Vec<String>,
     /// The damaged files whose keys were not restored.
     pub damaged_files: Vec<String>,
     /// Problems that leave the restore complete.
@@ -153,11 +155,8 @@ impl Restored {
             let missing = describe_missing(&self.missing);
             problems.push(format!("the backup is partial: {missing}; {OLDER_COPY}"));
         }
-        if !self.damaged_keys.is_empty() {
-            problems.push(format!(
-                "the backup lacks {}; {OLDER_KEYS}",
-                describe_damaged(&self.damaged_keys)
-            ));
+        if let Some(keys) = describe_left_out(&self.damaged_keys, &self.busy_keys) {
+            problems.push(format!("the backup lacks {keys}; {OLDER_KEYS}"));
         }
         if let files @ [_, ..] = &self.damaged_files[..] {
             let (count, names) = (
@@ -283,7 +282,8 @@ impl<'a> Restore<'a> {
                 backup: manifest.id.clone(),
                 point: rfc3339_millis(manifest.point_ms()),
                 missing: manifest.missing.clone(),
-                damaged_keys: manifest.damaged_keys(&options.prefix),
+                damaged_keys: manifest.left_out(&options.prefix, false),
+                busy_keys: manifest.left_out(&options.prefix, true),
                 ..Restored::default()
             },
             manifest,

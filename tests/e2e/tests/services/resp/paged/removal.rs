@@ -10,7 +10,7 @@ use torc_e2e::workload::Random;
 
 use super::super::client::Reply;
 use super::super::collections::{fill_all, wait_used_bytes};
-use super::{CONFIG, Nodes, assert_list, element, files, push, run};
+use super::{CONFIG, Nodes, assert_list, element, export, fails, files, push, run};
 
 #[test]
 fn compaction_erases_the_removed_items_of_collections() {
@@ -200,4 +200,40 @@ fn unfinished_upload_is_dropped_by_the_next_and_by_a_compaction() {
     );
     run(&nodes, "compact");
     assert_eq!(send(("b", 2)), 409);
+}
+
+#[test]
+fn changing_collection_on_a_full_disk_is_all_that_a_backup_lacks() {
+    let Some(disk) = Tmpfs::mount_or_skip(160) else {
+        return;
+    };
+    let nodes = start_on(&disk, "write_buffer = \"2MiB\"");
+    let mut client = nodes.client();
+    push(&mut client, "queue", 0..3_000);
+    client.expect("SET plain v => +OK");
+    let ballast = disk.ballast(disk.free() - (62 << 20));
+    nodes.cluster.nodes[0].wait_command("snapshot create -b default", "too little disk space");
+    std::thread::scope(|scope| {
+        let copies = scope.spawn(|| {
+            fails(
+                &nodes,
+                "backup create dest -b atomic --rate 500KiB",
+                "(atomic/queue) that kept changing",
+            );
+            fails(
+                &nodes,
+                "export -b atomic --file rest --rate 500KiB",
+                "`queue` is left out",
+            );
+        });
+        while !copies.is_finished() {
+            client.inline("LPOP queue");
+            std::thread::sleep(std::time::Duration::from_millis(50));
+        }
+    });
+    fs::remove_file(ballast).expect("free space");
+    run(&nodes, "status --until healthy");
+    fails(&nodes, "restore dest --into second --yes", "kept changing");
+    let rest = fs::read_to_string(nodes.cluster.folder().join("rest")).expect("read");
+    assert!(rest.contains("plain") && export(&nodes, "second") == [rest.trim_end()]);
 }

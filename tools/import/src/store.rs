@@ -149,6 +149,8 @@ impl<'a, S: Store> TargetBucket<'a, S> {
         let attempt = |_: &[usize]| async {
             Ok(vec![match send().await {
                 Ok(Err(ClientError::Refused { problem, .. })) if problem.status == 412 => Ok(None),
+                // A compaction has dropped the earlier parts. Without a reply, the upload starts again.
+                Ok(Err(error)) if error.is_collection_changed() => return Ok(Vec::new()),
                 Ok(Err(ClientError::Refused { problem, .. })) => Err(problem),
                 Ok(Err(error)) => return Err(error),
                 other => Ok(other.err()),

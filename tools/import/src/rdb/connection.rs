@@ -107,7 +107,9 @@ fn read_scalar(input: &mut impl BufRead, out: &mut impl Write) -> io::Result<Sca
 
 fn explain_timeout(error: io::Error) -> io::Error {
     match error.kind() {
-        ErrorKind::TimedOut | ErrorKind::WouldBlock => io::Error::other(TIMED_OUT),
+        ErrorKind::TimedOut | ErrorKind::WouldBlock => {
+            io::Error::new(ErrorKind::TimedOut, TIMED_OUT)
+        }
         _ => error,
     }
 }

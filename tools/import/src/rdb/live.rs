@@ -18,6 +18,8 @@ use crate::collection::IN_MEMORY_BYTES_MAX;
 
 /// The `COUNT` of each `SCAN`.
 const SCAN_COUNT: usize = 100;
+/// Without `INFO`, this many databases are tried, or until the server refuses one.
+const DATABASES_MAX: u32 = 1_024;
 /// A `DUMP` payload ends with the RDB version in 2 bytes, and a checksum.
 const FOOTER_BYTES: u64 = 10;
 /// The first RDB version that only Valkey writes.
@@ -62,7 +64,10 @@ pub(crate) fn copy(url: &str, database: Option<u32>) -> io::Result<(File, Option
     write_select(&mut file, database.unwrap_or(0))?;
     let mut is_valkey = false;
     scan(connection, |connection, keys| {
-        is_valkey |= dump(connection, keys, has_times, &mut file)?;
+        is_valkey |= dump(connection, keys, has_times, &mut file).map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => io::Error::other(format!("{error}; DUMP blocks it for long if a key is very large, so import its RDB file instead")),
+            _ => error,
+        })?;
         Ok(())
     })?;
     // Unless a database was chosen, the keys of the others are reported as skipped.
@@ -73,9 +78,16 @@ pub(crate) fn copy(url: &str, database: Option<u32>) -> io::Result<(File, Option
             .parse()
             .ok()
     };
-    let others = info.lines().filter_map(number);
+    let others = info
+        .lines()
+        .filter_map(number)
+        .chain((1..DATABASES_MAX).filter(|_| info.is_empty()));
     for other in others.filter(|&it: &u32| it != 0 && database.is_none()) {
-        connection.query::<()>(cmd("SELECT").arg(other))?;
+        match connection.try_query(cmd("SELECT").arg(other))? {
+            Ok(()) => {}
+            Err(_) if info.is_empty() => break,
+            Err(error) => return Err(io::Error::other(error.to_string())),
+        }
         write_select(&mut file, other)?;
         scan(connection, |_, keys| {
             (keys.iter()).try_for_each(|key| write_header(&mut file, PLACEHOLDER, key))

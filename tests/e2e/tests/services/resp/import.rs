@@ -122,7 +122,10 @@ fn skipped_keys_are_named_and_fail_the_command() {
         "skipped \"other\": it is in database 1",
         "INCOMPLETE: 3 keys skipped",
     ];
-    for import in [&import, &format!("import redis://{}", redis.address)] {
+    Client::connect(redis.address).expect("ACL SETUSER app on >secret ~* +@all -@dangerous => +OK");
+    let [live, without_info] =
+        ["", "app:secret@"].map(|user| format!("import redis://{user}{}", redis.address));
+    for import in [&import, &live, &without_info] {
         let (code, text) = torc(&nodes, &format!("{import} -b atomic"));
         assert_eq!(code, Some(1), "{text}");
         assert!(expected.iter().all(|line| text.contains(line)), "{text}");

@@ -118,7 +118,7 @@ impl Bed {
 
     /// Has each client repeat its request for this long, and returns how many each has completed. None may fail.
     fn repeat(&mut self, clients: &[(NodeId, &dyn Fn() -> ClientOp)], micros: u64) -> Vec<usize> {
-        self.cluster.delay = MS / 2;
+        self.cluster.delay = self.cluster.delay.max(MS / 2);
         let mut running: Vec<_> = clients
             .iter()
             .map(|(node, op)| Some(self.cluster.client(*node, op())))

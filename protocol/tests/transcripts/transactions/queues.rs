@@ -201,6 +201,32 @@ fn snapshot_keeps_its_place_behind_a_long_queue() {
     assert!(2 * counts[0] >= *slowest_writer, "{counts:?}");
 }
 
+#[test]
+fn snapshot_gets_its_turn_over_slow_links() {
+    let mut bed = Bed::new();
+    let keys = ["a", "b", "c", "d", "e", "f"];
+    bed.commit(&keys.map(incr));
+    (bed.cluster.delay, bed.cluster.timeout) = (40 * MS, 6 * SECOND);
+    let turns = std::cell::Cell::new(0);
+    let write = || {
+        let turn = turns.replace(turns.get() + 1);
+        transact(
+            &[turn, turn + 1 + turn % 5].map(|at| incr(keys[at % 6])),
+            None,
+        )
+    };
+    let read = || transact(&keys.map(get), None);
+    let nodes = bed.cluster.ids();
+    let mut clients: Vec<(_, &dyn Fn() -> ClientOp)> = vec![(nodes[0], &read)];
+    clients.extend(nodes.iter().map(|&node| (node, &write as _)));
+    // It fails if any request does.
+    let counts = bed.repeat(&clients, 120 * SECOND);
+    assert!(
+        counts[1..].iter().all(|&writes| writes >= counts[0]),
+        "{counts:?}"
+    );
+}
+
 /// Once a transaction has validated `a`, it precedes every later write of `a`. So nobody may see that write without its own.
 pub(super) fn read_waits_for_a_validated_transaction(mut bed: Bed) -> bool {
     bed.lose(is_decide);

@@ -3,13 +3,17 @@
 //! A disk can have space for writes but not for compacting them. RocksDB then stops compacting and, at its
 //! level 0 file limit, blocks every write forever, including votes and shutdown. So `tune` disables that limit,
 //! and torc refuses client writes instead.
+//!
+//! RocksDB also repeats a compaction that has run out of space, and each attempt takes the reserve from deletes and votes
+//! for seconds. So compactions are *suspended* after a failure, while level 0 is larger than the free space.
 
 use std::time::{Duration, Instant};
 
 use rocksdb::properties;
 
 use crate::rocks::Inner;
-use crate::schema::FAMILIES;
+use crate::schema::{FAMILIES, RECORDS};
+use crate::space::WritesAllowed;
 
 /// Number of level 0 SST files in one column family that counts as a backlog (RocksDB's default stop trigger).
 const TABLES_MAX: u64 = 36;
@@ -18,6 +22,10 @@ const PATIENCE: Duration = Duration::from_secs(2);
 /// RocksDB retries a failed compaction every second, so one that runs this soon after a failure does not count
 /// as progress.
 const DOUBT: Duration = Duration::from_secs(3);
+/// While compactions are suspended, removals go on up to this many files: only they can make a compaction fit.
+const TABLES_MAX_SUSPENDED: u64 = 256;
+/// Suspended compactions get another attempt after this long.
+const SUSPENSION_MAX: Duration = Duration::from_secs(600);
 
 /// Tracks whether compactions are stuck.
 #[derive(Debug, Default)]
@@ -27,6 +35,7 @@ pub(crate) struct Backlog {
     /// RocksDB's background error count, and when it last rose.
     failures: u64,
     failed_at: Option<Instant>,
+    suspended_at: Option<Instant>,
 }
 
 /// One sample of RocksDB's compaction state.
@@ -47,9 +56,17 @@ pub(crate) fn tables(inner: &Inner) -> u64 {
     tables.max().unwrap_or(0)
 }
 
+/// Returns whether the disk has space for a copy of the records in level 0, besides what deletes need.
+fn level0_fits(inner: &Inner) -> bool {
+    let files = inner.db.live_files().unwrap_or_default().into_iter();
+    let level0 = files.filter(|it| it.level == 0 && it.column_family_name == RECORDS);
+    let free = inner.space.free_and_full().0;
+    level0.map(|it| it.size as u64).sum::<u64>() <= free.saturating_sub(inner.options.reserve / 4)
+}
+
 impl Backlog {
-    /// Samples the store, and returns whether compactions are stuck. Call it about once a second.
-    pub(crate) fn look(&mut self, inner: &Inner) -> bool {
+    /// Samples the store, and limits its compactions and writes. Call it about once a second.
+    pub(crate) fn look(&mut self, inner: &Inner) {
         let number = |name| {
             inner
                 .db
@@ -63,7 +80,30 @@ impl Backlog {
             is_compacting: number(properties::NUM_RUNNING_COMPACTIONS) > 0,
             failures: number(properties::BACKGROUND_ERRORS),
         };
-        self.is_stuck(seen, Instant::now())
+        let (now, was_suspended) = (Instant::now(), self.suspended_at.is_some());
+        let is_stuck = self.is_stuck(seen, now);
+        let is_suspended = self.is_suspended(now, || level0_fits(inner));
+        if is_suspended != was_suspended {
+            inner
+                .db
+                .set_record_options(&[("disable_auto_compactions", &is_suspended.to_string())]);
+        }
+        let limit = if !is_stuck {
+            WritesAllowed::All
+        } else if is_suspended && seen.tables < TABLES_MAX_SUSPENDED {
+            WritesAllowed::Intents
+        } else {
+            WritesAllowed::State
+        };
+        inner.space.note_backlog(limit, is_suspended);
+    }
+
+    fn is_suspended(&mut self, now: Instant, fits: impl Fn() -> bool) -> bool {
+        let since = self
+            .suspended_at
+            .max(self.failed_at.filter(|at| now < *at + DOUBT));
+        self.suspended_at = since.filter(|at| now < *at + SUSPENSION_MAX && !fits());
+        self.suspended_at.is_some()
     }
 
     fn is_stuck(&mut self, seen: CompactionSample, now: Instant) -> bool {
@@ -111,6 +151,29 @@ mod tests {
         assert!(at(64, TABLES_MAX, true, 3));
         assert!(!at(67, TABLES_MAX, true, 3), "space was freed");
     }
+
+    #[test]
+    fn failure_suspends_compactions_until_they_fit_or_time_has_passed() {
+        let (mut backlog, begin) = (Backlog::default(), Instant::now());
+        let mut at = |seconds, failures, fits| {
+            let (now, tables, is_compacting) = (begin + Duration::from_secs(seconds), 8, false);
+            backlog.is_stuck(
+                CompactionSample {
+                    tables,
+                    is_compacting,
+                    failures,
+                },
+                now,
+            );
+            backlog.is_suspended(now, || fits)
+        };
+        assert!(!at(0, 0, false), "its output may be much smaller");
+        assert!(at(1, 1, false) && at(600, 1, false));
+        assert!(!at(601, 1, false) && at(602, 2, false));
+        assert!(!at(610, 2, true));
+        assert!(!at(611, 2, false), "the running compaction takes space");
+    }
+
     #[test]
     fn writes_are_refused_until_compaction_resumes() {
         let folder = tempfile::tempdir().unwrap();

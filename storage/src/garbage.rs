@@ -17,6 +17,8 @@ const QUIET: Duration = Duration::from_secs(2);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Deleting one in this many entries justifies rewriting the others. Bounds the added write amplification.
 pub(crate) const DELETED_ONE_IN: u64 = 4;
+/// A compaction that did not fit is repeated once another one in this many entries is deleted.
+const RETRY_ONE_IN: u64 = 16;
 /// Less garbage than this is left to RocksDB's own compactions.
 pub(crate) const BYTES_MIN: u64 = 1 << 20;
 
@@ -133,6 +135,11 @@ impl Garbage {
 
     pub(crate) fn has_known_bytes(&self) -> bool {
         self.known_bytes > 0
+    }
+
+    /// Returns whether a compaction may fit that did not when the garbage was `earlier`.
+    pub(crate) fn justifies_retry(&self, earlier: &Self, size: Size) -> bool {
+        self.has_drops() || self.deletes > earlier.deletes + size.entries / RETRY_ONE_IN
     }
 
     /// Schedules another assessment.

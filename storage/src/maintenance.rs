@@ -96,7 +96,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         drop(pending);
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
-            inner.space.note_stuck(backlog.look(&inner));
+            backlog.look(&inner);
             resizer.data_bytes = resizer.data_bytes.max(Properties::disk_bytes(&inner));
         }
         resizer.update(&inner);

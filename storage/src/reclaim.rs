@@ -115,8 +115,10 @@ impl Reclaimer {
         let mut retry_at = None;
         // The scopes that became due while a pin kept their garbage, and when.
         let mut pinned: BTreeMap<Scope, SystemTime> = BTreeMap::new();
+        // The garbage of each scope whose last compaction has failed.
+        let mut failed: BTreeMap<Scope, Garbage> = BTreeMap::new();
         while self.pause(TICK) {
-            let now = Instant::now();
+            let (now, is_suspended) = (Instant::now(), inner.space.compactions_are_suspended());
             let retry = retry_at.take_if(|at| now >= *at).is_some();
             let hints_crowd = retry_at.is_none() && crate::hints::crowd_the_disk(inner);
             // A client that drains a collection never pauses, so its burst of removals has no end.
@@ -134,7 +136,22 @@ impl Reclaimer {
                 }
             }
             for (scope, garbage) in due {
+                let earlier = failed.get(&scope).copied().unwrap_or_default();
+                if is_suspended
+                    && scope.family() == RECORDS
+                    && !garbage.justifies_retry(&earlier, scope.size(inner))
+                {
+                    self.state
+                        .lock()
+                        .garbage
+                        .entry(scope)
+                        .or_default()
+                        .postpone(now);
+                    continue;
+                }
+                failed.remove(&scope);
                 if let Err(error) = self.reclaim(inner, scope, &garbage) {
+                    failed.insert(scope, garbage);
                     tracing::warn!(?scope, %error, "failed to free the disk space of removed data");
                     retry_at = Some(Instant::now() + BACKOFF);
                 }
@@ -144,6 +161,7 @@ impl Reclaimer {
             }
             // Collecting overwritten values earlier would rewrite more live ones.
             if retry_at.is_none()
+                && !is_suspended
                 && let Err(error) = self.limit_blob_garbage(inner, 2, 3)
             {
                 tracing::warn!(%error, "failed to free the disk space of overwritten large values");

@@ -88,8 +88,10 @@ struct Sample {
     intent_bytes: u64,
     /// Whether RocksDB itself ran out of space, and has not written since.
     refused: bool,
-    /// Whether compactions are stuck for lack of space.
-    stuck: bool,
+    /// The writes that the backlog of compactions allows.
+    limit: WritesAllowed,
+    /// Whether compactions are suspended for lack of space.
+    is_suspended: bool,
     /// Whether the disk was last logged as full.
     full: bool,
 }
@@ -102,7 +104,8 @@ impl Space {
             written_since: 0,
             intent_bytes: 0,
             refused: false,
-            stuck: false,
+            limit: WritesAllowed::All,
+            is_suspended: false,
             full: false,
         };
         let space = Self {
@@ -128,18 +131,18 @@ impl Space {
         } else {
             self.reserve
         };
-        if free >= self.reserve / 4 * 3 {
+        if free >= self.reserve / 4 * 3 || sample.is_suspended {
             sample.intent_bytes = 0;
         }
         let room = match free {
-            _ if sample.stuck => WritesAllowed::State,
             _ if free >= needed => WritesAllowed::All,
             _ if free >= self.reserve / 8 * 3 && sample.intent_bytes < self.reserve / 8 => {
                 WritesAllowed::Intents
             }
             _ if free >= self.reserve / 4 => WritesAllowed::Deletes,
             _ => WritesAllowed::State,
-        };
+        }
+        .min(sample.limit);
         self.log(&mut sample, free, room);
         room
     }
@@ -181,9 +184,13 @@ impl Space {
         self.log(&mut sample, free, WritesAllowed::State);
     }
 
-    /// Records whether compactions are stuck for lack of space.
-    pub(crate) fn note_stuck(&self, stuck: bool) {
-        self.sample.lock().stuck = stuck;
+    pub(crate) fn note_backlog(&self, limit: WritesAllowed, is_suspended: bool) {
+        let mut sample = self.sample.lock();
+        (sample.limit, sample.is_suspended) = (limit, is_suspended);
+    }
+
+    pub(crate) fn compactions_are_suspended(&self) -> bool {
+        self.sample.lock().is_suspended
     }
 
     /// Returns the free bytes, and whether client writes are refused for lack of space.
@@ -224,7 +231,7 @@ impl Space {
         sample.full = full;
         let path = self.path.display();
         if full {
-            tracing::error!(%path, free, reserve = self.reserve, room_to_compact = !sample.stuck, "disk is full: refusing writes, still serving \
+            tracing::error!(%path, free, reserve = self.reserve, room_to_compact = sample.limit == WritesAllowed::All, "disk is full: refusing writes, still serving \
                 reads; free or add disk space, and writes resume automatically");
         } else {
             tracing::info!(%path, free, reserve = self.reserve, "disk space available again; accepting writes");

@@ -109,8 +109,10 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks.set_max_write_buffer_number(crate::stall::ROCKSDB_MEMTABLES_MAX);
     match name {
         RECORDS => {
-            let sizes = Sizes::at_start(options).to_options();
+            let sizes = Sizes::at_start(options);
+            let memtable_bytes = sizes.memtable_bytes;
             let sizes = sizes
+                .to_options()
                 .map(|(name, value)| format!("{name}={value};"))
                 .concat();
             rocks.set_merge_operator(merge::NAME, merge::full_merge, merge::full_merge);
@@ -118,6 +120,11 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks = rocks
                 .get_options_from_string(sizes + ALWAYS_FOLD)
                 .expect("RocksDB knows the options");
+            // After running out of space, RocksDB resumes only when the memtable that it was opened with fits
+            // (`ReserveDiskBuffer`). That must not take more than deletes leave free. The next memtable has the usual size.
+            if options.write_buffer_grows && options.reserve / 8 < memtable_bytes {
+                rocks.set_write_buffer_size((memtable_bytes as usize / 4).max(SMALL_BUFFER));
+            }
             // A memtable Bloom filter lets reads of keys that are only in SST files skip the memtable search.
             rocks.set_memtable_whole_key_filtering(true);
             rocks.set_memtable_prefix_bloom_ratio(0.05);

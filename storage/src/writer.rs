@@ -14,7 +14,7 @@ use crate::fold::is_large_operand;
 use crate::options::Durability;
 use crate::pending::Source;
 use crate::rocks::Inner;
-use crate::schema::{self, HINTS, INDEX, RECORDS};
+use crate::schema::{self, HINTS, INDEX, RECORDS, STATE};
 use crate::space::{self, WritesAllowed};
 use crate::syncer::SyncLog;
 
@@ -42,6 +42,18 @@ impl Writer {
             unwaiting,
             syncing: Arc::default(),
         }
+    }
+
+    /// Returns whether RocksDB is still out of space. It tries a write without effect, because a group that fails
+    /// may be in the WAL, and so could not be reported as refused.
+    fn is_out_of_space(&self) -> bool {
+        let inner = &self.inner;
+        if !inner.space.has_refused() {
+            return false;
+        }
+        let mut probe = WriteBatch::default();
+        probe.delete_cf(inner.db.family(STATE), schema::UNUSED_STATE_KEY);
+        inner.write(probe, &self.synced, true) == Err(StoreError::Failed)
     }
 
     fn batch(
@@ -197,7 +209,7 @@ impl Backend for Writer {
         let _pending = inner.pending.begin(Source::Commit);
         inner.stall.wait_for_memtable(&inner.db, &inner.space);
         let room = inner.room();
-        if room.is_none() {
+        if room.is_none() || self.is_out_of_space() {
             outcomes.extend(group.iter().map(|_| Err(StoreError::Full)));
             return;
         }
@@ -265,6 +277,7 @@ impl Backend for Writer {
         let _pending = inner.pending.begin(Source::Commit);
         let mut writes = group.iter().flat_map(|waiting| &waiting.batch.writes);
         if inner.space.room() != WritesAllowed::All
+            || inner.space.has_refused()
             || inner.stall.memtables_are_full(&inner.db)
             || writes.any(is_large_operand)
         {

@@ -9,10 +9,11 @@
 mod common;
 
 use std::fs;
+use std::io::Write as _;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use torc_protocol::store::{Batch, Leftover, StateKey, StoreError, Sync, Write};
@@ -257,6 +258,38 @@ fn a_flush_that_fails_while_a_write_waits_for_it_does_not_hang() {
     assert!((1..100).any(|token| commits.write(fresh(token)).is_err()));
     fs::remove_file(ballast).unwrap();
     write_when_there_is_room(&mut commits, 0);
+    check(&store, 0..1);
+}
+
+#[test]
+fn deletes_resume_with_less_space_than_a_write_buffer() {
+    let test = "deletes_resume_with_less_space_than_a_write_buffer";
+    let Some(place) = small_disk(test, 640) else {
+        return;
+    };
+    let mut options = options(&place, 64 << 20);
+    (options.write_buffer, options.write_buffer_grows) = (32 << 20, true);
+    let (store, _) = Store::open(options).unwrap();
+    let mut commits = Commits::of(&store);
+    commits.commit(put(0)).unwrap();
+    let mut ballast = fs::File::create(place.join("ballast")).unwrap();
+    let (vote, filler): (&[u8], _) = (noise(0).leak(), vec![1; 1 << 20]);
+    // Only the first failure is uncertain.
+    assert!((0..10_000).any(|_| {
+        while ballast.write_all(&filler).is_ok() {}
+        commits.commit(state(vote)) == Err(StoreError::Full)
+    }));
+    let size = ballast.metadata().unwrap().len();
+    ballast.set_len(size + free(&place) - (20 << 20)).unwrap();
+    let delete = || vec![merge(&key(1, 1, b"k"), &tombstone(9))];
+    let deadline = Instant::now() + PATIENCE;
+    while commits.write(delete()).is_err() {
+        assert!(Instant::now() < deadline, "deletes do not resume");
+        while free(&place) > 21 << 20 {
+            ballast.write_all(&filler).unwrap();
+        }
+        std::thread::sleep(Duration::from_millis(10));
+    }
     check(&store, 0..1);
 }
 

@@ -5,7 +5,7 @@
 //! and torc refuses client writes instead.
 //!
 //! RocksDB also repeats a compaction that has run out of space, and each attempt takes the reserve from deletes and votes
-//! for seconds. So compactions are *suspended* after a failure, while level 0 is larger than the free space.
+//! for seconds. So compactions are *suspended* after a failure, until they are likely to fit.
 
 use std::time::{Duration, Instant};
 
@@ -82,7 +82,9 @@ impl Backlog {
         };
         let (now, was_suspended) = (Instant::now(), self.suspended_at.is_some());
         let is_stuck = self.is_stuck(seen, now);
-        let is_suspended = self.is_suspended(now, || level0_fits(inner));
+        // The failure may have been in a lower level, whose files are from a time with more space.
+        let may_fit = inner.space.spare() > 0 || inner.reclaimer.compacted_at() > self.failed_at;
+        let is_suspended = self.is_suspended(now, || may_fit && level0_fits(inner));
         if is_suspended != was_suspended {
             inner
                 .db

@@ -17,8 +17,10 @@ use crate::schema::{CHANGES, FAMILIES, HINTS, RECORDS, STATE};
 const TICK: Duration = Duration::from_secs(1);
 /// A failed compaction is retried for this long, which covers RocksDB's recovery from a full disk.
 const RETRY_FOR: Duration = Duration::from_secs(12);
-/// After that, automatic compaction of its scope pauses for this long, unless more is removed.
+/// After that, automatic compaction of its scope pauses for this long, unless much more is removed.
 const BACKOFF: Duration = Duration::from_secs(60);
+/// On a full disk, each further failure doubles the pause up to this, because it stops writes for seconds.
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 /// The interval at which a running collection of blob files is checked.
 const BLOB_POLL: Duration = Duration::from_millis(100);
 /// Less garbage than one in this many bytes never justifies rewriting blob files.
@@ -55,11 +57,20 @@ struct State {
     requested: Vec<Scope>,
     compaction: Compaction,
     compacting: bool,
+    compacted_at: Option<Instant>,
     /// Until then, no compaction starts only because the deleted values might be in blob files.
     speculate_at: Option<Instant>,
     /// Whether blob files may hold garbage that RocksDB has not counted.
     has_uncounted_blobs: bool,
     stopping: bool,
+}
+
+/// The last compaction of a scope, if it has failed.
+#[derive(Clone, Copy)]
+struct Failure {
+    garbage: Garbage,
+    at: Instant,
+    pause: Duration,
 }
 
 impl Reclaimer {
@@ -101,6 +112,11 @@ impl Reclaimer {
         self.state.lock().compaction.clone()
     }
 
+    /// Returns when a manual compaction of records last succeeded.
+    pub(crate) fn compacted_at(&self) -> Option<Instant> {
+        self.state.lock().compacted_at
+    }
+
     /// Makes [`Self::run`] return. Interrupting a compaction ends all of RocksDB's background work for good.
     pub(crate) fn stop(&self, inner: &Inner) {
         let mut state = self.state.lock();
@@ -115,8 +131,7 @@ impl Reclaimer {
         let mut retry_at = None;
         // The scopes that became due while a pin kept their garbage, and when.
         let mut pinned: BTreeMap<Scope, SystemTime> = BTreeMap::new();
-        // The garbage of each scope whose last compaction has failed.
-        let mut failed: BTreeMap<Scope, Garbage> = BTreeMap::new();
+        let mut failed: BTreeMap<Scope, Failure> = BTreeMap::new();
         while self.pause(TICK) {
             let (now, is_suspended) = (Instant::now(), inner.space.compactions_are_suspended());
             let retry = retry_at.take_if(|at| now >= *at).is_some();
@@ -136,10 +151,14 @@ impl Reclaimer {
                 }
             }
             for (scope, garbage) in due {
-                let earlier = failed.get(&scope).copied().unwrap_or_default();
-                if is_suspended
+                let failure = failed.get(&scope).copied();
+                let must_wait = |it: Failure| {
+                    now < it.at + it.pause
+                        && !garbage.justifies_retry(&it.garbage, scope.size(inner))
+                };
+                if (is_suspended || inner.space.free_and_full().1)
                     && scope.family() == RECORDS
-                    && !garbage.justifies_retry(&earlier, scope.size(inner))
+                    && failure.is_some_and(must_wait)
                 {
                     self.state
                         .lock()
@@ -151,7 +170,9 @@ impl Reclaimer {
                 }
                 failed.remove(&scope);
                 if let Err(error) = self.reclaim(inner, scope, &garbage) {
-                    failed.insert(scope, garbage);
+                    let pause = failure.map_or(BACKOFF, |it| BACKOFF_MAX.min(2 * it.pause));
+                    let at = Instant::now();
+                    failed.insert(scope, Failure { garbage, at, pause });
                     tracing::warn!(?scope, %error, "failed to free the disk space of removed data");
                     retry_at = Some(Instant::now() + BACKOFF);
                 }
@@ -290,6 +311,9 @@ impl Reclaimer {
                 return Err(CompactError::Closing);
             }
             if result.is_ok() {
+                if scope.family() == RECORDS {
+                    self.state.lock().compacted_at = Some(Instant::now());
+                }
                 tracing::info!(?scope, took = ?started.elapsed(), "compaction finished");
             }
             if result.is_ok() || started.elapsed() >= RETRY_FOR || !self.pause(TICK) {

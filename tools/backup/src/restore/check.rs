@@ -68,7 +68,11 @@ pub(super) async fn run(
         )
     } else if found.has_wrong_key {
         Error::WrongKey.to_string()
-    } else if !has_keys && !prefix.is_empty() && restore.restored.damaged_keys.is_empty() {
+    } else if !has_keys
+        && !prefix.is_empty()
+        && restore.restored.damaged_keys.is_empty()
+        && restore.restored.busy_keys.is_empty()
+    {
         format!(
             "the backup has no key with the prefix `{}`",
             prefix.escape_ascii()

@@ -234,6 +234,11 @@ fn changing_collection_on_a_full_disk_is_all_that_a_backup_lacks() {
     fs::remove_file(ballast).expect("free space");
     run(&nodes, "status --until healthy");
     fails(&nodes, "restore dest --into second --yes", "kept changing");
+    fails(
+        &nodes,
+        "restore dest --into third --prefix queue --yes",
+        "kept changing",
+    );
     let rest = fs::read_to_string(nodes.cluster.folder().join("rest")).expect("read");
     assert!(rest.contains("plain") && export(&nodes, "second") == [rest.trim_end()]);
 }

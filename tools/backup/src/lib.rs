@@ -175,7 +175,7 @@ impl Error {
 
     /// Returns whether a read has failed because the disks are too full for the snapshot that a changing collection needs.
     fn is_busy_collection(&self) -> bool {
-        matches!(self, Self::Cluster(error) if error.problem().is_some_and(|it| it.status == 507))
+        matches!(self, Self::Cluster(error) if has_status(error, &[507]))
     }
 
     fn damaged(file: &str, reason: impl Into<String>) -> Self {

@@ -64,6 +64,15 @@ impl Error {
         Self::new(400, "ERR", message)
     }
 
+    /// Returns the error for a request that Redis would accept, and that exceeds a limit of torc. Its code is not
+    /// `ERR`, because phpredis turns that into a return value, which frameworks ignore.
+    pub fn limit(message: impl Display) -> Self {
+        Self {
+            is_over_limit: true,
+            ..Self::new(413, "LIMIT", message)
+        }
+    }
+
     /// Returns the error for a wrong number of arguments.
     pub fn arity(command: &str) -> Self {
         Self::invalid(format!("wrong number of arguments for '{command}' command"))

@@ -15,6 +15,11 @@ const PICTURES = ["image/png", "image/jpeg", "image/gif", "image/webp"];
 const COLLECTIONS = {
   hash: ["Hash", "Field", "Value"], set: ["Set", "Member"], zset: ["Sorted set", "Member", "#Score"], list: ["List", "Element"], stream: ["Stream", "ID", "Fields"],
 };
+/** The names of the strings in the items that describe a stream's consumer groups. */
+const GROUP_ITEMS = {
+  counters: ["entries added", "highest deleted ID"], group: ["name", "last delivered ID", "entries read"],
+  consumer: ["group", "name", "seen at", "active at"], pending: ["group", "ID", "consumer", "delivered at", "deliveries"],
+};
 
 /** The editor's content before the user typed: `text` is what the text area showed for `bytes`. */
 let original = { bytes: new Uint8Array(), text: "", isSaved: true };
@@ -49,7 +54,8 @@ function itemText(string) {
 /** Shows a page of a collection. */
 export function itemTable({ type, items }) {
   const streamRow = ([id, ...fields]) => [itemText(id), fields.flatMap((name, at) => (at % 2 ? [] : make("div", {}, itemText(name), span("hint", " = "), itemText(fields[at + 1]))))];
-  return table(COLLECTIONS[type].slice(1), items.map(type === "stream" ? streamRow : (item) => item.map(itemText)), "No items on this page.");
+  const named = ([id, ...strings]) => [id, ...(GROUP_ITEMS[id]?.flatMap((name, at) => [name, strings[at]]) ?? strings)];
+  return table(COLLECTIONS[type].slice(1), items.map(type === "stream" ? (item) => streamRow(named(item)) : (item) => item.map(itemText)), "No items on this page.");
 }
 
 /** Puts a value into the editor. One that is not `isSaved` counts as an edit. */

@@ -93,7 +93,9 @@ mod aside {
         let seeds = [
             include_bytes!("../../tests/fuzz/seeds/redis_stored/zset").to_vec(),
             include_bytes!("../../tests/fuzz/seeds/redis_stored/stream").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_stored/groups").to_vec(),
             include_bytes!("../../tests/fuzz/seeds/redis_stored/head").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_stored/groups-head").to_vec(),
         ];
         edits::feed(&seeds, collections::stored);
     }
@@ -104,6 +106,7 @@ mod aside {
             include_bytes!("../../tests/fuzz/seeds/redis_commands/list").to_vec(),
             include_bytes!("../../tests/fuzz/seeds/redis_commands/members").to_vec(),
             include_bytes!("../../tests/fuzz/seeds/redis_commands/stream").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/redis_commands/groups").to_vec(),
         ];
         edits::feed(&seeds, collections::commands);
     }

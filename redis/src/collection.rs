@@ -10,10 +10,13 @@ use serde::{Deserialize, Serialize};
 use torc_protocol::io::program::Entry;
 use torc_protocol::types::hidden::PREFIX;
 
+use crate::commands::stream::records::RecordCounts;
 use crate::tree::{Node, Tree, put_number, take_number};
 
 /// The first byte of a head. No number begins with it, so an increment refuses a head.
 const FORMAT: u8 = 1;
+/// The first two bytes of the head of a stream that has consumer groups.
+const WITH_GROUPS: [u8; 2] = [2, Kind::Stream as u8];
 
 /// The type of a collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -38,6 +41,9 @@ impl Kind {
     }
 
     fn of_head(head: &[u8]) -> Option<Self> {
+        if head.starts_with(&WITH_GROUPS) {
+            return Some(Self::Stream);
+        }
         let all = [Self::Hash, Self::Set, Self::Zset, Self::List, Self::Stream];
         all.into_iter()
             .find(|kind| head.starts_with(&[FORMAT, *kind as u8]))
@@ -79,6 +85,7 @@ pub(crate) struct Paging {
 pub(crate) struct Collection {
     pub(crate) kind: Kind,
     pub(crate) counters: Counters,
+    pub(crate) records: RecordCounts,
     pub(crate) paging: Paging,
     pub(crate) tree: Tree,
     /// Whether it differs from the head in the draft.
@@ -90,6 +97,7 @@ impl Collection {
         Self {
             kind,
             counters: Counters::default(),
+            records: RecordCounts::default(),
             paging: Paging::default(),
             tree: Tree::default(),
             is_dirty: false,
@@ -112,9 +120,14 @@ impl Collection {
             ends: (next()?, next()?),
             deleted: (next()?, next()?),
         };
+        let mut records = RecordCounts::default();
+        if head.starts_with(&WITH_GROUPS) {
+            (records.items, records.index) = (next()?, next()?);
+        }
         Some(Self {
             kind,
             counters,
+            records,
             paging,
             tree: Tree::new(Node::decode(input)?),
             is_dirty: false,
@@ -122,8 +135,20 @@ impl Collection {
     }
 }
 
-pub(crate) fn encode_head(kind: Kind, paging: Paging, counters: Counters, root: &Node) -> Bytes {
-    let mut out = vec![FORMAT, kind as u8];
+pub(crate) fn encode_head(collection: &Collection, root: &Node) -> Bytes {
+    let &Collection {
+        kind,
+        counters,
+        records,
+        paging,
+        ..
+    } = collection;
+    let has_groups = records.items > 0;
+    let mut out = Vec::from(if has_groups {
+        WITH_GROUPS
+    } else {
+        [FORMAT, kind as u8]
+    });
     put_number(&mut out, paging.last_page);
     if paging.last_page > 0 {
         out.put_u128(paging.generation);
@@ -131,6 +156,10 @@ pub(crate) fn encode_head(kind: Kind, paging: Paging, counters: Counters, root: 
     let (ends, deleted) = (counters.ends, counters.deleted);
     for number in [counters.added, ends.0, ends.1, deleted.0, deleted.1] {
         put_number(&mut out, number);
+    }
+    if has_groups {
+        put_number(&mut out, records.items);
+        put_number(&mut out, records.index);
     }
     root.encode(&mut out);
     out.into()

@@ -1,6 +1,7 @@
 //! Collections as JSON documents, for HTTP. `docs/collections.md` has the format.
 
 mod edit;
+mod groups;
 mod upload;
 
 use base64::Engine as _;
@@ -12,6 +13,7 @@ use torc_protocol::io::program::Draft;
 pub use self::edit::Edit;
 pub use self::upload::{Commit, Part, Uploaded};
 use crate::args::{double, format_double};
+use crate::collection::Counters;
 use crate::commands::list::End;
 use crate::commands::stream::{self, Id};
 use crate::commands::{members, zset};
@@ -105,13 +107,13 @@ impl Cursor {
     }
 }
 
-fn item(kind: Kind, entry: Entry) -> Vec<Bytes> {
+fn item(kind: Kind, counters: Counters, entry: Entry) -> Vec<Bytes> {
     match kind {
         Kind::List => vec![entry.1],
-        Kind::Stream => {
+        Kind::Stream => groups::item(counters, &entry).unwrap_or_else(|| {
             let (id, fields) = stream::decode(entry);
             [id.to_string().into()].into_iter().chain(fields).collect()
-        }
+        }),
         Kind::Hash | Kind::Set | Kind::Zset => match members::decode(kind, entry).1 {
             (name, _) if kind == Kind::Set => vec![name],
             (name, value) if kind == Kind::Hash => vec![name, value],
@@ -150,9 +152,20 @@ fn add_item(open: &mut Open<'_, '_>, item: &[Bytes]) -> Result<(), Error> {
         (Kind::Set, [name]) => drop(open.set_member(name, b"")),
         (Kind::Zset, [name, score]) => open.set_score(name, double(score)?),
         (Kind::List, [element]) => open.push(End::Right, element.clone()),
+        (Kind::Stream, [label, strings @ ..]) if groups::is_label(label) => {
+            groups::add(open, label, strings)?;
+        }
         (Kind::Stream, [id, fields @ ..]) if fields.len() % 2 == 0 && !fields.is_empty() => {
             let unordered = |_| Error::invalid("the IDs of a stream must ascend from 0-1");
+            let added = open.counters().added;
             open.append(Id::parse(id, 0)?, fields).map_err(unordered)?;
+            // The item `counters` already includes this entry.
+            if open.has_groups() {
+                open.set_counters(Counters {
+                    added,
+                    ..open.counters()
+                });
+            }
         }
         _ => return Err(WRONG_STRINGS),
     }
@@ -165,7 +178,7 @@ impl Document {
         let kind = open.kind();
         Self {
             kind,
-            length: Some(open.len()),
+            length: Some(open.item_count()),
             last_id: (kind == Kind::Stream).then(|| open.last_id().to_string()),
             items: Vec::new(),
             cursor: Some(Cursor::text(kind, b"")),
@@ -184,7 +197,7 @@ impl Document {
         let (kind, (step, limit)) = (open.kind(), page_length(&mut open, from, limit));
         let (mut document, mut bytes, mut last) = (Self::outline(&open), 0, Bytes::new());
         document.cursor = None;
-        let ranks = open.rank(from)..open.len();
+        let (ranks, counters) = (open.rank(from)..open.item_count(), open.counters());
         open.search_in_steps(step as u64 + 1, ranks, false, |_, entry| {
             if document.items.len() >= limit || bytes >= PAGE_BYTES {
                 // The shortest position after the last item.
@@ -200,15 +213,18 @@ impl Document {
                 return false;
             }
             (bytes, last) = (bytes + entry.0.len() + entry.1.len(), entry.0.clone());
-            document
-                .items
-                .push(item(kind, entry).into_iter().map(Text::from).collect());
+            document.items.push(
+                item(kind, counters, entry)
+                    .into_iter()
+                    .map(Text::from)
+                    .collect(),
+            );
             true
         });
         Some(document)
     }
 
-    /// Like [`Self::read`], and also reads as much of a sorted set's index, so that the loss of any page shows.
+    /// Like [`Self::read`], and also reads as much of the collection's index, so that the loss of any page shows.
     pub fn read_checked(
         db: &mut Db<'_>,
         key: &Bytes,
@@ -217,8 +233,8 @@ impl Document {
     ) -> Option<Self> {
         let document = Self::read(db, key, cursor, limit)?;
         let (mut open, from) = open_at(db, key, cursor)?;
-        // Other types have no entries beyond their length.
-        let first = open.len() + open.rank(from);
+        // An index has no more entries than there are items.
+        let first = open.item_count() + open.rank(from);
         open.range(first..first + document.items.len() as u64);
         Some(document)
     }
@@ -236,20 +252,32 @@ impl Document {
             return Self::read(db, key, cursor, limit);
         }
         let (kind, leaves) = (open.kind(), open.leaves(from, limit.min(CHUNKS_MAX)));
-        // The index of a sorted set follows its items.
+        // An index follows the items.
         let before = leaves
             .found
             .first()
             .map_or(0, |first| open.rank(&first.low));
-        let (mut remaining, mut chunks) = (open.len().saturating_sub(before), Vec::new());
+        let (mut remaining, mut chunks) = (open.item_count().saturating_sub(before), Vec::new());
         for leaf in leaves.found {
             let length = leaf.count.min(remaining);
+            // The item `counters` is the first after a stream's entries, and shows data of the head.
+            let has_counters =
+                (remaining - length + 1..=remaining).contains(&open.record_counts().items);
+            let mut seed = vec![kind as u8];
+            if has_counters {
+                let Counters { added, deleted, .. } = open.counters();
+                seed.extend(
+                    [added, deleted.0, deleted.1]
+                        .map(u64::to_be_bytes)
+                        .as_flattened(),
+                );
+            }
             remaining -= length;
             chunks.extend((length > 0).then(|| Chunk {
                 cursor: Cursor::text(kind, &leaf.low),
                 length,
                 bytes: leaf.bytes(),
-                digest: URL_SAFE_NO_PAD.encode(leaf.digest(kind as u8).to_be_bytes()),
+                digest: URL_SAFE_NO_PAD.encode(leaf.digest(&seed).to_be_bytes()),
             }));
         }
         let next = leaves.next.filter(|_| remaining > 0);
@@ -291,6 +319,15 @@ impl Document {
         Ok(draft.get(&key).ok_or(Error::NO_KEY)?.value.clone())
     }
 
+    /// Returns whether it has items of consumer groups, which need a cluster version of their own.
+    pub fn has_groups(&self) -> bool {
+        let mut labels = self
+            .items
+            .iter()
+            .filter_map(|item| item.first()?.bytes().ok());
+        self.kind == Kind::Stream && labels.any(|it| groups::is_label(&it))
+    }
+
     /// Returns the strings of each item, and stops the run if one is too long.
     fn decoded_items(&self, db: &mut Db<'_>) -> Result<Vec<Vec<Bytes>>, Error> {
         let items = self
@@ -304,12 +341,12 @@ impl Document {
 
     fn add_items(&self, db: &mut Db<'_>, key: &Bytes) -> Result<(), Error> {
         let mut open = db.open(key, self.kind)?;
-        let expected = open.len() + self.items.len() as u64;
+        let expected = open.item_count() + self.items.len() as u64;
         open.set_counters(open.counters());
         for item in self.decoded_items(open.db)? {
             add_item(&mut open, &item)?;
         }
-        (open.len() == expected)
+        (open.item_count() == expected)
             .then_some(())
             .ok_or(Error::fixed("ERR a field or member occurs twice"))
     }
@@ -317,9 +354,18 @@ impl Document {
     /// Checks that all items have been added.
     fn finish(&self, db: &mut Db<'_>, key: &Bytes) -> Result<(), Error> {
         let mut open = db.open(key, self.kind)?;
-        if self.cursor.is_some() || self.length.is_some_and(|length| length != open.len()) {
+        if self.cursor.is_some()
+            || self
+                .length
+                .is_some_and(|length| length != open.item_count())
+        {
             return Err(Error::invalid(
                 "the document is only a part of its collection",
+            ));
+        }
+        if open.record_counts().items == 1 {
+            return Err(Error::invalid(
+                "only a stream with a `group` has `counters`",
             ));
         }
         if !open.exists() {

@@ -95,6 +95,7 @@ features! {
     AbsentMembers => "ring changes and tombstone collection while members are down",
     ExpiredStubs => "freeing the space of expired values while replicas are down",
     CollectionUpkeep => "copying collections in parts, and removing from them on a full disk",
+    ConsumerGroups => "consumer groups",
 }
 
 impl Feature {

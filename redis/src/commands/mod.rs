@@ -18,7 +18,7 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use crate::args::{integer, is};
+use crate::args::integer;
 use crate::parse::Parsed;
 use crate::{Db, Error, Op, Reply};
 
@@ -198,10 +198,7 @@ impl Keys {
             }
             Self::Counted(at) => (counted(usize::from(at) - 1), 1),
             Self::TargetAndCounted => (counted(1), 1),
-            Self::Streams => {
-                let at = args.iter().position(|arg| is(arg, "streams"));
-                (at.map(|at| &args[at + 1..][..(args.len() - at - 1) / 2]), 1)
-            }
+            Self::Streams => (stream::read::keys(args), 1),
         };
         let target = args.first().filter(|_| self == Self::TargetAndCounted);
         let keys = keys.unwrap_or_default().iter().step_by(step.into());

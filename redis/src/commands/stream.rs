@@ -1,15 +1,23 @@
-//! Commands on streams, without consumer groups. An entry's key is its ID, and its value its fields and their values.
+//! Commands on streams. An entry's key is its ID, and its value its fields and their values. The [records] of consumer
+//! groups follow the entries.
+
+mod group;
+mod info;
+mod pending;
+mod progress;
+pub(super) mod read;
+pub(crate) mod records;
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Command, Keys, Outcome, blocking, members, reads, writes};
+use super::{Command, Keys, Outcome, members, reads, writes};
 use crate::args::{self, integer, is};
 use crate::collection::Kind::Stream;
 use crate::db::Open;
 use crate::tree::{Entry, put_bytes, take_bytes};
-use crate::{Blocked, Db, Error, Protocol, Reply};
+use crate::{Db, Error, Reply, quoted};
 
 const INVALID_ID: Error =
     Error::fixed("ERR Invalid stream ID specified as stream command argument");
@@ -28,8 +36,15 @@ pub(super) static COMMANDS: &[Command] = &[
     reads("xlen", 2, |db, args| members::len(db, args, Stream)),
     reads("xrange", -4, |db, args| range(db, args, false)),
     reads("xrevrange", -4, |db, args| range(db, args, true)),
-    reads("xread", -4, read).with_keys(Keys::Streams).blocking(),
-    reads("xinfo", -2, info).with_keys(Keys::Range(2, 2, 1)),
+    reads("xread", -4, read::plain).with_keys(Keys::Streams).blocking(),
+    reads("xinfo", -2, info::run).with_keys(Keys::Range(2, 2, 1)),
+
+    writes("xgroup", -2, group::run).with_keys(Keys::Range(2, 2, 1)),
+    writes("xreadgroup", -7, read::in_group).with_keys(Keys::Streams).blocking(),
+    writes("xack", -4, pending::acknowledge),
+    reads("xpending", -3, pending::list),
+    writes("xclaim", -6, pending::claim),
+    writes("xautoclaim", -6, pending::claim_idle),
 ];
 
 /// The milliseconds in the upper half, and the sequence number in the lower.
@@ -49,6 +64,8 @@ impl std::fmt::Display for Id {
 }
 
 impl Id {
+    const MAX: Self = Self(u128::MAX);
+
     /// Parses `MS-SEQUENCE`, or `MS`, which gets this sequence number.
     pub(crate) fn parse(text: &[u8], sequence: u64) -> Result<Self, Error> {
         let mut parts = text.splitn(2, |byte| *byte == b'-').map(args::parse);
@@ -64,7 +81,7 @@ impl Id {
         let sequence = if is_upper { u64::MAX } else { 0 };
         let id = match text {
             b"-" => return Ok(Self(0)),
-            b"+" => return Ok(Self(u128::MAX)),
+            b"+" => return Ok(Self::MAX),
             [b'(', text @ ..] => Self::parse(text, sequence)?.0,
             _ => return Self::parse(text, sequence),
         };
@@ -99,11 +116,6 @@ pub(crate) fn decode((key, mut value): Entry) -> (Id, impl Iterator<Item = Bytes
     (Id::of_key(&key), fields)
 }
 
-fn entry_reply(entry: Entry) -> Reply {
-    let (id, fields) = decode(entry);
-    Reply::Array(vec![id.reply(), Reply::bulks(fields)])
-}
-
 impl Open<'_, '_> {
     pub(crate) fn last_id(&self) -> Id {
         self.counters().ends.into()
@@ -118,7 +130,7 @@ impl Open<'_, '_> {
         for field in fields {
             put_bytes(&mut value, field);
         }
-        (counters.ends, counters.added) = (id.parts(), counters.added + 1);
+        (counters.ends, counters.added) = (id.parts(), counters.added.saturating_add(1));
         self.set_counters(counters);
         self.insert(id.key(), value.into());
         Ok(())
@@ -132,14 +144,45 @@ impl Open<'_, '_> {
         self.rank(&Id(id.0 + 1).key())
     }
 
-    fn entry_replies(&mut self, ranks: Range<u64>) -> Vec<Reply> {
-        let entries = self.range(ranks);
-        // A field may take one byte in its entry, but much more in a reply.
-        let fields = entries.iter().map(|it| decode(it.clone()).1.count() + 2);
-        if !self.db.charge(fields.sum::<usize>() * size_of::<Reply>()) {
-            return Vec::new();
+    fn first_id(&mut self) -> Option<Id> {
+        self.entries(0..1).pop().map(|(key, _)| Id::of_key(&key))
+    }
+
+    fn entry(&mut self, id: Id) -> Option<Entry> {
+        let key = id.key();
+        self.get(&key).map(|value| (key, value))
+    }
+
+    /// Like [`Self::range`], without the records of groups.
+    fn entries(&mut self, ranks: Range<u64>) -> Vec<Entry> {
+        self.range(ranks.start..ranks.end.min(self.len()))
+    }
+
+    /// Returns an array whose memory counts against the limit of the run.
+    fn row<const N: usize>(&mut self, items: [Reply; N]) -> Reply {
+        if self.db.charge(size_of_val(&items)) {
+            Reply::Array(items.into())
+        } else {
+            Reply::Null
         }
-        entries.into_iter().map(entry_reply).collect()
+    }
+
+    fn entry_reply(&mut self, entry: Entry) -> Reply {
+        // A field may take one byte in its entry, but much more in a reply.
+        if self.db.has_stopped()
+            || !self
+                .db
+                .charge(decode(entry.clone()).1.count() * size_of::<Reply>())
+        {
+            return Reply::Null;
+        }
+        let (id, fields) = decode(entry);
+        self.row([id.reply(), Reply::bulks(fields)])
+    }
+
+    fn entry_replies(&mut self, ranks: Range<u64>) -> Vec<Reply> {
+        let entries = self.entries(ranks).into_iter();
+        entries.map(|entry| self.entry_reply(entry)).collect()
     }
 }
 
@@ -223,10 +266,10 @@ impl Options {
             count = if limit == 0 { count } else { count.min(limit) };
             count -= if count < len { count % TRIM_STEP } else { 0 };
         }
-        if count > 0 && count == len {
+        if count > 0 && count == stream.tree_len() {
             stream.clear();
         } else if count > 0 {
-            stream.keep(count..len);
+            stream.keep(count..stream.tree_len());
         }
         count
     }
@@ -293,11 +336,11 @@ fn delete(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
         .map(|it| Id::parse(it, 0))
         .collect::<Result<Vec<_>, _>>()?
     {
-        if let Some(value) = stream.get(&id.key()) {
+        if let Some(entry) = stream.entry(id) {
             let mut counters = stream.counters();
             counters.deleted = counters.deleted.max(id.parts());
             stream.set_counters(counters);
-            stream.remove(&(id.key(), value));
+            stream.remove(&entry);
             count += 1;
         }
     }
@@ -365,85 +408,40 @@ fn range(db: &mut Db<'_>, args: &[Bytes], is_reverse: bool) -> Outcome {
     Ok(Reply::Array(entries))
 }
 
-fn read(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
-    let (mut rest, mut count, mut timeout) = (args, u64::MAX, None);
-    let (keys, ids) = loop {
-        rest = match rest {
-            [name, given, rest @ ..] if is(name, "count") => {
-                count = u64::try_from(integer(given)?)
-                    .ok()
-                    .filter(|it| *it > 0)
-                    .unwrap_or(u64::MAX);
-                rest
-            }
-            [name, given, rest @ ..] if is(name, "block") => {
-                let invalid = |_| Error::fixed("ERR timeout is not an integer or out of range");
-                timeout = Some(blocking::timeout(db, integer(given).map_err(invalid)?)?);
-                rest
-            }
-            [name, rest @ ..] if is(name, "streams") && rest.len() % 2 == 1 => {
-                return Err(Error::fixed(
-                    "ERR Unbalanced 'xread' list of streams: for each stream key an ID or '$' must be specified.",
-                ));
-            }
-            [name, rest @ ..] if is(name, "streams") && !rest.is_empty() => {
-                break rest.split_at(rest.len() / 2);
-            }
-            _ => return Err(Error::SYNTAX),
-        };
-    };
-    let (mut found, mut next_args) = (Vec::new(), args[..args.len() - ids.len()].to_vec());
-    for (key, id) in keys.iter().zip(ids) {
-        let mut stream = db.open(key, Stream)?;
-        let after = match &id[..] {
-            b"$" => stream.last_id(),
-            id => Id::parse(id, 0)?,
-        };
-        next_args.push(after.to_string().into());
-        let start = stream.rank_after(after);
-        let entries = stream.entry_replies(start..start.saturating_add(count));
-        found.extend((!entries.is_empty()).then(|| (key.clone(), Reply::Array(entries))));
+/// Returns the subcommand in the first argument. `known` has their names, each with its [arity](Command::arity).
+fn subcommand(
+    command: &str,
+    known: &[(&'static str, i8)],
+    args: &[Bytes],
+) -> Result<&'static str, Error> {
+    match known.iter().find(|it| is(&args[0], it.0)) {
+        Some(&(name, arity)) if Command::accepts(arity, args.len()) => Ok(name),
+        Some((name, _)) => Err(Error::arity(&format!("{command}|{name}"))),
+        None => {
+            let names: Vec<_> = known.iter().map(|it| it.0).collect();
+            let names = format!("{command} {}", names.join(", "));
+            Err(Error::subcommand(&args[0], &names.to_uppercase()))
+        }
     }
-    if found.is_empty() {
-        db.effects.blocked = timeout.map(|timeout| Blocked {
-            keys: keys.to_vec(),
-            kind: Stream,
-            timeout,
-            args: next_args,
-        });
-        return Ok(Reply::NullArray);
-    }
-    Ok(match db.context.protocol {
-        Protocol::Resp2 => members::pairs(Protocol::Resp3, found.into_iter()),
-        Protocol::Resp3 => Reply::map(found),
-    })
 }
 
-fn info(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
-    if args.len() > 2 || !(is(&args[0], "stream") || is(&args[0], "groups")) {
-        return Err(Error::subcommand(
-            &args[0],
-            "XINFO STREAM without options, and GROUPS",
-        ));
-    }
-    let mut stream = db.open(args.get(1).ok_or_else(|| Error::arity("xinfo"))?, Stream)?;
-    if !stream.exists() {
-        return Err(Error::NO_KEY);
-    } else if is(&args[0], "groups") {
-        return Ok(Reply::Array(Vec::new()));
-    }
-    let (len, counters) = (stream.len(), stream.counters());
-    let (first, last) = (stream.at(0), stream.at(len.saturating_sub(1)));
-    let first_id = first.as_ref().map_or(Id(0), |(key, _)| Id::of_key(key));
-    let fields = [
-        ("length", Reply::count(len)),
-        ("last-generated-id", stream.last_id().reply()),
-        ("max-deleted-entry-id", Id::from(counters.deleted).reply()),
-        ("entries-added", Reply::count(counters.added)),
-        ("recorded-first-entry-id", first_id.reply()),
-        ("groups", Reply::Integer(0)),
-        ("first-entry", first.map_or(Reply::Null, entry_reply)),
-        ("last-entry", last.map_or(Reply::Null, entry_reply)),
-    ];
-    Ok(Reply::map(fields.map(|(name, value)| (name.into(), value))))
+fn subcommand_syntax(command: &str, args: &[Bytes]) -> Error {
+    let name = quoted(&args[0]);
+    Error::invalid(format!(
+        "unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."
+    ))
+}
+
+fn no_group(key: &[u8], group: &[u8]) -> Error {
+    let (key, group) = (quoted(key), quoted(group));
+    Error::verbatim(format!(
+        "NOGROUP No such consumer group '{group}' for key name '{key}'"
+    ))
+}
+
+fn no_key_or_group(key: &[u8], group: &[u8], suffix: &str) -> Error {
+    let (key, group) = (quoted(key), quoted(group));
+    Error::verbatim(format!(
+        "NOGROUP No such key '{key}' or consumer group '{group}'{suffix}"
+    ))
 }

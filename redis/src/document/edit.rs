@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use serde::Deserialize;
 
-use super::{Document, WRONG_STRINGS, add_item, item};
+use super::{Document, WRONG_STRINGS, add_item, groups, item};
 use crate::commands::list::End;
 use crate::commands::stream::Id;
 use crate::db::Open;
@@ -45,7 +45,7 @@ impl Document {
         for edit in edits {
             let next = edit.at.checked_add(edit.remove);
             end = next
-                .filter(|&next| edit.at >= end && next <= open.len())
+                .filter(|&next| edit.at >= end && next <= open.item_count())
                 .ok_or(MISMATCH)?;
             let new = rest.split_off(..edit.insert).ok_or(MISMATCH)?;
             ranges.push((edit.at, open.range(edit.at..end), new));
@@ -113,9 +113,9 @@ fn replace_named(
     old: impl Iterator<Item = Entry>,
     new: &[Vec<Bytes>],
 ) -> Result<(), Error> {
-    let kind = open.kind();
+    let (kind, counters) = (open.kind(), open.counters());
     let mut removed: BTreeMap<_, _> = old
-        .map(|entry| (item(kind, entry.clone()), entry))
+        .map(|entry| (item(kind, counters, entry.clone()), entry))
         .collect();
     let added: Vec<_> = new
         .iter()
@@ -123,10 +123,14 @@ fn replace_named(
         .collect();
     for (item, entry) in &removed {
         if kind == Kind::Stream {
-            open.remove(entry);
+            groups::remove(open, entry);
         } else {
             open.remove_member(&item[0]);
         }
     }
-    added.into_iter().try_for_each(|item| add_item(open, item))
+    added
+        .into_iter()
+        .try_for_each(|item| add_item(open, item))?;
+    let mut of_stream = removed.iter().filter(|_| kind == Kind::Stream);
+    of_stream.try_for_each(|(item, (key, _))| groups::check_removed(open, key, item))
 }

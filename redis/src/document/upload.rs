@@ -75,7 +75,10 @@ impl Part {
             return self.edit(db, edits);
         }
         let (staging, document) = (self.staging_key(), &self.document);
-        match db.open(&staging, document.kind).map(|open| open.len())? {
+        match db
+            .open(&staging, document.kind)
+            .map(|open| open.item_count())?
+        {
             len if len == self.offset => document.add_items(db, &staging)?,
             len if len.checked_sub(self.offset) == Some(document.items.len() as u64) => {}
             _ => return Ok(Uploaded::Lost),

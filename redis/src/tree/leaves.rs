@@ -33,8 +33,8 @@ impl Leaf {
     }
 
     /// Returns a hash of its bound, its entries and `seed`. It stays the same while changes move between inner nodes.
-    pub(crate) fn digest(&self, seed: u8) -> u128 {
-        let mut bytes = vec![seed];
+    pub(crate) fn digest(&self, seed: &[u8]) -> u128 {
+        let mut bytes = seed.to_vec();
         put_bytes(&mut bytes, &self.low);
         for number in [self.count, self.page.hash, self.page.bytes as u64] {
             put_number(&mut bytes, number);

@@ -11,6 +11,8 @@ const LEAVES_MAX: usize = 256;
 const BYTES_MAX: usize = 512 << 10;
 /// In the index of a sorted set, the length of a key before the member's name.
 const SCORE_BYTES: usize = 9;
+/// In the records of a stream's groups, the length of a key before the first name.
+const SECTION_BYTES: usize = 17;
 
 /// Returns those of the next leaves that are wanted.
 fn select(open: &mut Open<'_, '_>, from: &[u8], is_wanted: impl Fn(&Leaf) -> bool) -> Leaves {
@@ -42,8 +44,12 @@ pub(super) fn read(open: &mut Open<'_, '_>, from: &[u8]) -> Option<Bytes> {
 
 /// Returns whether the next leaves or the nodes above them hold anything that was removed, and erases it if it `writes`.
 pub(super) fn erase(open: &mut Open<'_, '_>, from: &[u8], writes: bool) -> (bool, Option<Bytes>) {
-    let is_zset = open.kind() == Kind::Zset;
-    let has_name_in_bound = |leaf: &Leaf| is_zset && leaf.low.len() > SCORE_BYTES;
+    let name_offset = match open.kind() {
+        Kind::Zset => Some(SCORE_BYTES),
+        Kind::Stream => Some(SECTION_BYTES),
+        Kind::Hash | Kind::Set | Kind::List => None,
+    };
+    let has_name_in_bound = |leaf: &Leaf| name_offset.is_some_and(|at| leaf.low.len() > at);
     let Leaves { found, next } = select(open, from, |it| {
         !it.obsolete.is_empty() || has_name_in_bound(it)
     });
@@ -58,7 +64,7 @@ pub(super) fn erase(open: &mut Open<'_, '_>, from: &[u8], writes: bool) -> (bool
     // Flushing merges and splits leaves, so their bounds are read again.
     let is_in_step = |leaf: &Leaf| next.as_ref().is_none_or(|next| leaf.low < next);
     for leaf in open
-        .leaves(from, 2 * LEAVES_MAX * usize::from(is_zset))
+        .leaves(from, 2 * LEAVES_MAX * usize::from(name_offset.is_some()))
         .found
     {
         if is_in_step(&leaf)

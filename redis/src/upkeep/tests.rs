@@ -14,7 +14,7 @@ use crate::{Command, Context, PageSizes, Reply};
 
 const KEYS: [&str; 2] = ["a", "b"];
 /// The number of generations and of pages in each that a listing covers.
-const LISTED: (u128, u64) = (40, 2_000);
+const LISTED: (u128, u64) = (40, 4_000);
 
 /// A bucket whose keys are the writes of one draft.
 struct Memory {
@@ -27,6 +27,17 @@ fn finish<T>(future: impl Future<Output = Result<T, Infallible>>) -> T {
         Poll::Ready(Ok(result)) => result,
         Poll::Pending => panic!("the bucket never waits"),
     }
+}
+
+fn parse(line: &str) -> crate::Op {
+    let words: Vec<Bytes> = line
+        .split_whitespace()
+        .map(|it| it.to_owned().into())
+        .collect();
+    Command::find(&words[0])
+        .unwrap()
+        .parse(&words[1..])
+        .unwrap()
 }
 
 impl Memory {
@@ -59,15 +70,7 @@ impl Memory {
     }
 
     fn command(&self, line: &str) -> Reply {
-        let words: Vec<Bytes> = line
-            .split_whitespace()
-            .map(|it| it.to_owned().into())
-            .collect();
-        let op = Command::find(&words[0])
-            .unwrap()
-            .parse(&words[1..])
-            .unwrap();
-        self.run(|db| op.apply(db)).unwrap()
+        self.run(|db| parse(line).apply(db)).unwrap()
     }
 
     fn with_list() -> (Self, Head) {
@@ -124,7 +127,7 @@ impl Memory {
         document["items"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Adds or removes items of the type `kind`. Each name and value ends with `;`.
+    /// Adds or removes items of the type `kind`; 4 is a stream with groups. Each name and value ends with `;`.
     fn change(&self, kind: usize, step: usize, (first, count, adds): (u32, u32, bool)) {
         for n in first..first + count {
             let (name, value, id) = (
@@ -144,6 +147,15 @@ impl Memory {
                 (_, true) => format!("XADD a {id} f {value}"),
                 (_, false) => format!("XDEL a {}-{n}", step / 2),
             });
+            if kind == 4 {
+                let group = format!("g{};", step % 3);
+                self.command(&format!("XGROUP CREATE a {group} 0"));
+                self.command(&match (adds, n % 40) {
+                    (true, _) => format!("XREADGROUP GROUP {group} {name} COUNT 1 STREAMS a >"),
+                    (false, 0) => format!("XGROUP DESTROY a {group}"),
+                    (false, _) => format!("XGROUP DELCONSUMER a {group} {name}"),
+                });
+            }
         }
     }
 }
@@ -251,9 +263,14 @@ fn any_lost_page_is_found() {
 }
 
 #[test]
-fn checked_read_misses_no_page_of_a_sorted_set() {
+fn checked_read_misses_no_page_of_an_index() {
+    assert_checked_read_needs_all_pages(2);
+    assert_checked_read_needs_all_pages(4);
+}
+
+fn assert_checked_read_needs_all_pages(kind: usize) {
     let bucket = Memory::new();
-    bucket.change(2, 0, (0, 50, true));
+    bucket.change(kind, 0, (0, 50, true));
     for (key, page) in &bucket.hidden()[1..] {
         bucket.set(key, None);
         let read = bucket.run(|db| Document::read_checked(db, &"a".into(), None, usize::MAX));
@@ -266,6 +283,41 @@ fn checked_read_misses_no_page_of_a_sorted_set() {
     }
 }
 
+#[test]
+fn cost_of_a_command_does_not_follow_the_pending_list() {
+    let costs = [30, 3_000].map(|count| {
+        let bucket = Memory::new();
+        bucket.command("XGROUP CREATE a g 0 MKSTREAM");
+        for _ in 0..=count {
+            bucket.command("XADD a 0-* f v");
+        }
+        bucket.command(&format!(
+            "XREADGROUP GROUP g busy COUNT {count} STREAMS a >"
+        ));
+        [
+            "XREADGROUP GROUP g c STREAMS a >",
+            "XREADGROUP GROUP g c STREAMS a 0",
+            "XPENDING a g",
+            "XPENDING a g - + 9 c",
+            "XCLAIM a g c 0 0-20",
+            "XAUTOCLAIM a g c 0 0 COUNT 1",
+            "XACK a g 0-10",
+            "XINFO STREAM a FULL",
+            "XGROUP DELCONSUMER a g c",
+        ]
+        .map(|line| {
+            let cost = bucket.run(|db| {
+                assert!(!matches!(parse(line).apply(db), Reply::Error(_)), "{line}");
+                db.effects.data_bytes
+            });
+            (line, cost.unwrap())
+        })
+    });
+    for ((line, short), (_, long)) in costs[0].into_iter().zip(costs[1]) {
+        assert!(long < 8 * short, "{line}: {short} and {long} bytes");
+    }
+}
+
 fn changes() -> impl Strategy<Value = Vec<(u32, u32, bool)>> {
     prop::collection::vec((0..150_u32, 1..50_u32, prop::bool::weighted(0.6)), 1..16)
 }
@@ -274,7 +326,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn erasure_leaves_no_removed_item_in_any_page(kind in 0..4_usize, changes in changes()) {
+    fn erasure_leaves_no_removed_item_in_any_page(kind in 0..5_usize, changes in changes()) {
         let (bucket, mut removed) = (Memory::new(), BTreeSet::new());
         let texts = |items: &[Value]| -> BTreeSet<String> {
             let strings = items.iter().flat_map(|item| item.as_array().unwrap());
@@ -297,7 +349,7 @@ proptest! {
     }
 
     #[test]
-    fn chunks_cover_all_items_and_their_digests_identify_them(kind in 0..4_usize, changes in changes()) {
+    fn chunks_cover_all_items_and_their_digests_identify_them(kind in 0..5_usize, changes in changes()) {
         let (bucket, mut known) = (Memory::new(), BTreeMap::new());
         for (step, change) in changes.into_iter().enumerate() {
             bucket.change(kind, step, change);

@@ -80,7 +80,7 @@ impl Host for NodeHost {
         let bucket = self.bucket.name();
         super::channels::authorize(&self.caller, Access::Write, bucket, channel)?;
         // A channel whose name differs in each run would never be known.
-        let local = || self.keys.channels().count(bucket, channel, true);
+        let local = || self.keys.channels().estimate_subscribers(bucket, channel);
         let count =
             |counts: &Arc<HashMap<_, _>>| counts.get(channel).copied().unwrap_or_else(local);
         Ok(self.counts.as_ref().map(count))
@@ -88,6 +88,10 @@ impl Host for NodeHost {
 
     fn listed_keys(&self, pattern: &[u8]) -> Option<&[Bytes]> {
         self.listings.get(pattern).map(|keys| &keys[..])
+    }
+
+    fn require_groups(&self) -> Result<(), Error> {
+        Ok(self.bucket.require_groups()?)
     }
 
     fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes> {
@@ -159,6 +163,10 @@ impl OpenBucket {
         self.require_feature(Feature::Collections, Access::Write)
     }
 
+    fn require_groups(&self) -> Result<(), KeyError> {
+        self.require_feature(Feature::ConsumerGroups, Access::Write)
+    }
+
     fn require_feature(&self, feature: Feature, access: Access) -> Result<(), KeyError> {
         let required = self.view.config.require(feature);
         required.map_err(|error| KeyError::Failed {
@@ -183,6 +191,9 @@ impl OpenBucket {
             return Err(Error::new(413, "ERR", message).into());
         }
         let document: Document = serde_json::from_slice(&value.bytes).map_err(Error::invalid)?;
+        if document.has_groups() {
+            self.require_groups()?;
+        }
         value.bytes = document.to_head()?;
         value.content_type = Bytes::from_static(HEAD_CONTENT_TYPE);
         Ok(value)
@@ -261,6 +272,9 @@ impl Keys {
     ) -> Result<Uploaded, KeyError> {
         bucket.authorize_key(request.caller, Access::Write, &part.key)?;
         bucket.require_linearizable("a collection")?;
+        if part.document.has_groups() {
+            bucket.require_groups()?;
+        }
         let mut keys = KeySet::default();
         if part.edits.is_some() {
             keys.add_write(&part.key, Need::Value);

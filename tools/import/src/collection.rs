@@ -1,5 +1,6 @@
 //! The JSON documents of hashes, sets, sorted sets, lists and streams. `docs/collections.md` has the format.
 
+pub(crate) mod groups;
 mod large;
 mod sorter;
 
@@ -186,6 +187,12 @@ fn digest(json: &[u8]) -> Result<(u128, usize), String> {
 }
 
 const DUPLICATE: &str = "a field or member occurs twice";
+const WRONG_STRINGS: &str = "an item has the wrong number of strings";
+
+fn hash_strings<'a>(strings: impl Iterator<Item = &'a [u8]>, seed: u128) -> u128 {
+    let hashes = strings.map(xxh3_128).chain([seed]);
+    xxh3_128(&hashes.flat_map(u128::to_le_bytes).collect::<Vec<_>>())
+}
 
 fn invalid(reason: impl std::fmt::Display) -> String {
     format!("the collection is invalid: {reason}")
@@ -228,6 +235,7 @@ struct Digest {
     last_id: StreamId,
     /// Of the hashes of the items, with their positions if those matter.
     sum: u128,
+    groups: groups::Groups,
 }
 
 impl Digest {
@@ -238,6 +246,7 @@ impl Digest {
             largest: 0,
             last_id: (0, 0),
             sum: 0,
+            groups: groups::Groups::default(),
         }
     }
 
@@ -247,7 +256,10 @@ impl Digest {
         let item: Vec<Text<'_>> = serde_json::from_str(item.get()).map_err(|it| it.to_string())?;
         let mut item = (item.into_iter().map(Text::into_bytes)).collect::<Result<Vec<_>, _>>()?;
         self.largest = self.largest.max(element_bytes(kind, &item));
+        let is_of_group =
+            kind == Kind::Stream && item.first().is_some_and(|it| groups::is_label(it));
         match (kind, &mut item[..]) {
+            (_, [label, strings @ ..]) if is_of_group => self.groups.add(label, strings)?,
             (Kind::Hash, [_, _]) | (Kind::Set | Kind::List, [_]) => {}
             // Adding 0 turns -0 into 0.
             (Kind::Zset, [_, text]) => *text = (score(text)? + 0.0).to_le_bytes().to_vec(),
@@ -256,7 +268,7 @@ impl Digest {
                 self.last_id = id.ok_or("the IDs of a stream must ascend from 0-1")?;
                 *text = id_bytes(self.last_id);
             }
-            _ => return Err("an item has the wrong number of strings".to_owned()),
+            _ => return Err(WRONG_STRINGS.to_owned()),
         }
         self.length += 1;
         let key = if kind.is_ordered() {
@@ -264,9 +276,15 @@ impl Digest {
         } else {
             u128::from(xxh3_64(&item[0])) << 64 | xxh3_128(&item[0]) >> 64
         };
-        let hashes = item.iter().map(|string| xxh3_128(string)).chain([key]);
-        let bytes: Vec<u8> = hashes.flat_map(u128::to_le_bytes).collect();
-        self.sum = self.sum.wrapping_add(xxh3_128(&bytes));
+        // A node moves the items of groups after the entries, and sorts them.
+        let position = if is_of_group {
+            0
+        } else {
+            key - u128::from(self.groups.item_count())
+        };
+        self.sum = self
+            .sum
+            .wrapping_add(hash_strings(item.iter().map(Vec::as_slice), position));
         Ok(key)
     }
 
@@ -274,6 +292,9 @@ impl Digest {
     fn finish(&self, document: &Document<'_>) -> Result<u128, String> {
         if document.cursor.is_some() || document.length.is_some_and(|it| it != self.length) {
             return Err("some of its items are missing".to_owned());
+        }
+        if self.groups.item_count() == 1 {
+            return Err("only a stream with a `group` has `counters`".to_owned());
         }
         let mut last_id = self.last_id;
         match (self.kind, &document.last_id) {
@@ -360,6 +381,18 @@ mod tests {
                 true,
             ),
             ("stream", "[]", r#"[],"last_id":"1-0""#, false),
+            (
+                "stream",
+                r#"[["counters","1","0"],["group","b","0","0"],["1","f","v"],["group","a","1","01"]]"#,
+                r#"[["1","f","v"],["counters","1","0"],["group","a","1-0","1"],["group","b","0","0"]]"#,
+                true,
+            ),
+            (
+                "stream",
+                r#"[["counters","1","0"],["group","a","1","1"]]"#,
+                r#"[["counters","1","0"],["group","a","2","1"]]"#,
+                false,
+            ),
         ] {
             assert_eq!(
                 of(kind, a).unwrap() == of(kind, b).unwrap(),
@@ -387,6 +420,17 @@ mod tests {
             ("zset", r#"[["a","nan"]]"#),
             ("stream", r#"[["2-0","f","v"],["1-0","f","v"]]"#),
             ("stream", r#"[["1-0","f"]]"#),
+            ("stream", r#"[["counters","0","0"]]"#),
+            ("stream", r#"[["group","g","0","-1"],["counters","0","0"]]"#),
+            ("stream", r#"[["counters","0","0"],["group","g","0","-2"]]"#),
+            (
+                "stream",
+                r#"[["counters","0","0"],["group","g","0","0"],["group","g","1","1"]]"#,
+            ),
+            (
+                "stream",
+                r#"[["counters","0","0"],["group","g","0","0"],["pending","g","1","c","1","1"]]"#,
+            ),
         ] {
             assert!(of(kind, items).is_err(), "{kind} {items}");
         }

@@ -5,6 +5,7 @@
 
 mod connection;
 mod decode;
+mod group;
 pub(crate) mod live;
 mod packed;
 mod value;

@@ -3,6 +3,7 @@
 use std::io::Read;
 
 use super::decode::{Decoder, Parsed, corrupt};
+use super::group;
 use super::packed::{Elements, intset, listpack, ziplist};
 use crate::collection::{Builder, Kind, StreamId};
 
@@ -162,9 +163,23 @@ fn stream(input: &mut Decoder<impl Read>, version: u8) -> Parsed<Value> {
         return Err(corrupt("stream length"));
     }
     builder.last_id = Some((input.length()?, input.length()?));
-    // The first ID, the highest deleted ID and the number of entries ever added.
-    input.skip_lengths(if version >= 2 { 5 } else { 0 })?;
-    let groups = input.each(|input| skip_group(input, version))?;
+    let (deleted, added) = if version >= 2 {
+        // The first ID.
+        input.skip_lengths(2)?;
+        (
+            format!("{}-{}", input.length()?, input.length()?),
+            input.length()?,
+        )
+    } else {
+        ("0-0".to_owned(), builder.length)
+    };
+    let (groups, mut refusal) = (input.length()?, None);
+    if groups > 0 {
+        builder.push(&["counters", &added.to_string(), &deleted]);
+    }
+    for _ in 0..groups {
+        refusal = refusal.or(group::read(input, version, &mut builder)?);
+    }
     let mut producers = 0;
     if version >= 4 {
         // The settings, the producers with their recent IDs, and the counters of `XADD IDMP`.
@@ -177,10 +192,10 @@ fn stream(input: &mut Decoder<impl Read>, version: u8) -> Parsed<Value> {
         })?;
         input.skip_lengths(2)?;
     }
-    Ok(match (groups, producers) {
-        (0, 0) => Value::Collection(builder),
-        (0, _) => unsupported("the stream has idempotent producers"),
-        _ => unsupported("the stream has consumer groups"),
+    Ok(match (refusal, producers) {
+        (None, 0) => Value::Collection(builder),
+        (None, _) => unsupported("the stream has idempotent producers"),
+        (Some(reason), _) => unsupported(reason),
     })
 }
 
@@ -218,26 +233,6 @@ fn stream_node(builder: &mut Builder, base: StreamId, elements: &Elements<'_>) -
         }
     }
     Some(())
-}
-
-fn skip_group<R: Read>(input: &mut Decoder<R>, version: u8) -> Parsed<()> {
-    let skip_ids = |input: &mut Decoder<R>| input.each(|it| it.array::<16>().map(drop)).map(drop);
-    // The name, the last delivered ID and the number of entries read.
-    input.string()?;
-    input.skip_lengths(if version >= 2 { 3 } else { 2 })?;
-    // Pending entries: ID, delivery time and delivery count.
-    input.each(|it| it.array::<24>().and_then(|_| it.skip_lengths(1)))?;
-    // Consumers: name, times and pending IDs.
-    input.each(|input| {
-        input.string()?;
-        input.bytes(if version >= 3 { 16 } else { 8 })?;
-        skip_ids(input)
-    })?;
-    if version >= 5 {
-        // The entries released by `XNACK`.
-        skip_ids(input)?;
-    }
-    Ok(())
 }
 
 fn array(input: &mut Decoder<impl Read>) -> Parsed<Value> {

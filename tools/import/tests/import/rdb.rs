@@ -56,6 +56,20 @@ fn skipped(export: &Checked) -> Vec<String> {
     keys
 }
 
+/// Returns the key `group` of a sample that was written at this time. Regenerating a sample changes the time.
+fn group(entries_read: &str, time: &str) -> Value {
+    let document = json!({"type": "stream", "items": [
+        ["1-1", "f", "v"],
+        ["1-2", "f", "v"],
+        ["counters", "2", "0-0"],
+        ["group", "g", "1-2", entries_read],
+        ["consumer", "g", "consumer", time, time],
+        ["pending", "g", "1-1", "consumer", time, "1"],
+        ["pending", "g", "1-2", "consumer", time, "1"],
+    ]});
+    json!({"key": "group", "value": document.to_string(), "content_type": CONTENT_TYPE})
+}
+
 #[test]
 fn every_server_yields_the_same_keys() {
     let list = [
@@ -98,8 +112,14 @@ fn every_server_yields_the_same_keys() {
     for (key, value) in collections.as_object().unwrap() {
         lines.push(json!({"key": key, "value": value.to_string(), "content_type": CONTENT_TYPE}));
     }
-    let expected = check(Value::from(lines).to_string().as_bytes(), None).unwrap();
-    for sample in [REDIS_6, REDIS_7, REDIS_8, VALKEY_9] {
+    for (sample, group) in [
+        (REDIS_6, Some(group("-1", "1798622186871"))),
+        (REDIS_7, Some(group("2", "1798622187089"))),
+        (REDIS_8, None),
+        (VALKEY_9, Some(group("2", "1798622187515"))),
+    ] {
+        let lines: Value = lines.iter().cloned().chain(group).collect();
+        let expected = check(lines.to_string().as_bytes(), None).unwrap();
         let export = check(sample, None).unwrap();
         assert_eq!(export.contents().format, "rdb");
         assert_eq!(
@@ -121,17 +141,17 @@ fn every_server_yields_the_same_keys() {
 fn unsupported_keys_are_named() {
     let common = [
         r#""": the key is empty"#,
-        r#""group": the stream has consumer groups"#,
         r#""other": it is in database 3; choose one with --database"#,
     ];
     let newer = [
         r#""field-expiry": the hash has fields with an expiry"#,
         r#""big-field-expiry": the hash has fields with an expiry"#,
+        r#""group": the stream has pending entries without a consumer"#,
         r#""array": the type array is not supported"#,
         r#""producer": the stream has idempotent producers"#,
         r#""vectors": the module type vectorset is not supported"#,
     ];
-    for (sample, count) in [(REDIS_6, 0), (REDIS_7, 0), (VALKEY_9, 2), (REDIS_8, 5)] {
+    for (sample, count) in [(REDIS_6, 0), (REDIS_7, 0), (VALKEY_9, 2), (REDIS_8, 6)] {
         let mut expected = [&common[..], &newer[..count]].concat();
         expected.sort_unstable();
         assert_eq!(skipped(&check(sample, None).unwrap()), expected);
@@ -213,7 +233,7 @@ fn gzip_and_replication_marker_are_accepted() {
             .unwrap()
             .contents()
             .keys,
-        14
+        15
     );
 }
 

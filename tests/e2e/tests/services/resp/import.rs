@@ -7,7 +7,7 @@ use super::Nodes;
 use super::client::Client;
 
 /// Commands whose replies are the same in torc and in Redis after an import.
-const READS: [&str; 9] = [
+const READS: [&str; 12] = [
     "GET string",
     "PEXPIRETIME string",
     "PEXPIRETIME hash",
@@ -16,6 +16,9 @@ const READS: [&str; 9] = [
     "ZRANGE zset 0 -1 WITHSCORES",
     "LRANGE list 0 -1",
     "XRANGE stream - +",
+    "XINFO GROUPS jobs",
+    "XPENDING jobs workers",
+    "XPENDING jobs workers IDLE 5000000 - + 9 ada",
     "DBSIZE",
 ];
 
@@ -44,10 +47,20 @@ fn start_redis(nodes: &Nodes) -> (Redis, Client) {
             format!("ZADD zset {n}.5 member-{n}"),
             format!("LPUSH list element-{n}"),
             format!("XADD stream 1-{n} field {n}"),
+            format!("XADD jobs MAXLEN 2000 1-{n} field {n}"),
         ];
         client.try_pipeline(&commands).expect("replies");
     }
     client.expect("EXPIRE hash 1000 => :1\nXDEL stream 1-4999 => :1");
+    client.expect(
+        "XGROUP CREATE jobs workers 0 => +OK
+        XGROUP CREATE jobs late $ => +OK
+        XGROUP CREATECONSUMER jobs late idle => :1
+        XREADGROUP GROUP workers ada COUNT 1500 STREAMS jobs > => [[jobs ...
+        XCLAIM jobs workers bo 0 1-3007 TIME 1234 RETRYCOUNT 5 JUSTID => [1-3007]
+        XACK jobs workers 1-3001 => :1
+        XDEL jobs 1-3002 => :1",
+    );
     (redis, client)
 }
 
@@ -76,6 +89,13 @@ fn server_file_and_export_keep_types_and_expiries() {
         client.expect(&format!(
             "SELECT {database} => +OK\nXADD stream 1-* f v => 1-5000\nXDEL stream 1-5000 => :1"
         ));
+        let details = client.inline("XINFO STREAM jobs FULL").text();
+        for expected in [
+            "max-deleted-entry-id 1-3002 entries-added :5000",
+            "[1-3007 bo :1234 :5]",
+        ] {
+            assert!(details.contains(expected), "{details}");
+        }
         for command in READS {
             let (found, expected) = (client.inline(command), source.inline(command));
             assert_eq!(found.text(), expected.text(), "{database}: {command}");
@@ -99,11 +119,14 @@ fn skipped_keys_are_named_and_fail_the_command() {
     }
     let nodes = Nodes::start(1, "");
     let redis = Redis::start(nodes.cluster.folder(), None);
+    Client::connect(redis.address).expect(&format!(
+        "XGROUP CREATE jobs {} $ MKSTREAM => +OK",
+        "g".repeat(1_025)
+    ));
     Client::connect(redis.address).expect(
         "SET string value => +OK
         SADD set a => :1
         SETRANGE large 2000000 x => :2000001
-        XGROUP CREATE jobs workers $ MKSTREAM => +OK
         SELECT 1 => +OK
         SET other 1 => +OK
         SAVE => +OK",
@@ -118,7 +141,7 @@ fn skipped_keys_are_named_and_fail_the_command() {
 
     let expected = [
         "skipped \"large\": the value has 2000001 bytes",
-        "skipped \"jobs\": the stream has consumer groups",
+        "skipped \"jobs\": the name of a group or a consumer is longer",
         "skipped \"other\": it is in database 1",
         "INCOMPLETE: 3 keys skipped",
     ];

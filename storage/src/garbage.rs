@@ -139,7 +139,8 @@ impl Garbage {
 
     /// Returns whether a compaction may fit that did not when the garbage was `earlier`.
     pub(crate) fn justifies_retry(&self, earlier: &Self, size: Size) -> bool {
-        self.has_drops() || self.deletes > earlier.deletes + size.entries / RETRY_ONE_IN
+        self.range_drops > earlier.range_drops
+            || self.deletes > earlier.deletes + size.entries / RETRY_ONE_IN
     }
 
     /// Schedules another assessment.
@@ -206,6 +207,23 @@ mod tests {
         assert!(!deleted(249).is_worth_compacting(size, false));
         assert!(deleted(250).is_worth_compacting(size, false));
         assert!(deleted(1).is_worth_compacting(size, true));
+    }
+
+    #[test]
+    fn only_new_garbage_ends_the_pause_after_a_failed_compaction() {
+        let size = Size {
+            bytes: 1 << 30,
+            entries: 100 * RETRY_ONE_IN,
+        };
+        let garbage = |range_drops, deletes| Garbage {
+            range_drops,
+            deletes,
+            ..Garbage::default()
+        };
+        let failed = garbage(1, 500);
+        assert!(!garbage(1, 600).justifies_retry(&failed, size));
+        assert!(garbage(1, 601).justifies_retry(&failed, size));
+        assert!(garbage(2, 500).justifies_retry(&failed, size));
     }
 
     #[test]

@@ -5,13 +5,15 @@ use std::time::{Duration, Instant};
 
 use mlua::Lua;
 
-use crate::Stop;
+use crate::{Error, Stop};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Running,
     OutOfTime,
     OutOfMemory,
+    /// It has exceeded another limit, for this reason.
+    Refused(&'static str),
     /// Its [`crate::Db`] has stopped.
     Stopped,
 }
@@ -94,6 +96,12 @@ impl Budget {
         self.end(State::OutOfMemory);
     }
 
+    /// Ends the script at a limit that Redis does not have, and returns the error to raise.
+    pub(super) fn refuse(&self, reason: &'static str) -> mlua::Error {
+        self.end(State::Refused(reason));
+        mlua::Error::runtime(reason)
+    }
+
     pub(super) fn stop(&self) {
         self.end(State::Stopped);
     }
@@ -109,6 +117,9 @@ impl Budget {
         match self.state.get() {
             State::OutOfTime => Some(Stop::ScriptTime),
             State::OutOfMemory => Some(Stop::ScriptMemory),
+            State::Refused(reason) => Some(Stop::Refused(Error::limit(format!(
+                "nothing was written: {reason}"
+            )))),
             State::Running | State::Stopped => None,
         }
     }

@@ -50,7 +50,11 @@ fn pack(budget: &Budget, out: &mut Vec<u8>, value: &Value, depth: usize) -> mlua
     match value {
         Value::Boolean(flag) => encode::write_bool(out, *flag)?,
         Value::Integer(number) => drop(encode::write_sint(out, *number).map_err(failed)?),
-        Value::Number(number) if f64::from(*number as f32).to_bits() == number.to_bits() => {
+        // The pattern matches negative zero too.
+        Value::Number(0.0) => out.push(0),
+        Value::Number(number)
+            if !number.is_nan() && f64::from(*number as f32).to_bits() == number.to_bits() =>
+        {
             encode::write_f32(out, *number as f32).map_err(failed)?;
         }
         Value::Number(number) => encode::write_f64(out, *number).map_err(failed)?,
@@ -104,6 +108,9 @@ fn missing<T>(_: T) -> mlua::Error {
 
 fn unpack(lua: &Lua, budget: &Budget, input: &mut &[u8], depth: usize) -> mlua::Result<Value> {
     budget.check()?;
+    if depth > DEPTH_MAX {
+        return Err(budget.refuse("MessagePack data is nested too deeply"));
+    }
     let string = |len: u32, input: &mut &[u8]| {
         let text = input.split_off(..len as usize).ok_or_else(|| missing(()))?;
         lua.create_string(text).map(Value::String)
@@ -123,14 +130,14 @@ fn unpack(lua: &Lua, budget: &Budget, input: &mut &[u8], depth: usize) -> mlua::
         Marker::Bin8 | Marker::Bin16 | Marker::Bin32 => {
             string(decode::read_bin_len(input).map_err(missing)?, input)?
         }
-        Marker::FixArray(_) | Marker::Array16 | Marker::Array32 if depth < DEPTH_MAX => {
+        Marker::FixArray(_) | Marker::Array16 | Marker::Array32 => {
             let table = lua.create_table()?;
             for at in 1..=decode::read_array_len(input).map_err(missing)? {
                 table.raw_set(at, unpack(lua, budget, input, depth + 1)?)?;
             }
             Value::Table(table)
         }
-        Marker::FixMap(_) | Marker::Map16 | Marker::Map32 if depth < DEPTH_MAX => {
+        Marker::FixMap(_) | Marker::Map16 | Marker::Map32 => {
             let table = lua.create_table()?;
             for _ in 0..decode::read_map_len(input).map_err(missing)? {
                 let name = unpack(lua, budget, input, depth + 1)?;

@@ -7,8 +7,10 @@ use super::budget::Budget;
 use crate::args::format_double;
 use crate::{Db, Error, Protocol, Reply};
 
-/// Maximum depth of the tables that a script returns or encodes, or that a decoder builds.
-pub(super) const DEPTH_MAX: usize = 128;
+/// Maximum depth of the tables that a script encodes or decodes. Redis has the same limit for JSON.
+pub(super) const DEPTH_MAX: usize = 1_000;
+/// Maximum depth of the tables that a script returns.
+const REPLY_DEPTH_MAX: usize = 128;
 
 /// Returns the message of an error's cause, without a traceback.
 pub(super) fn message(error: &mlua::Error) -> String {
@@ -120,7 +122,9 @@ pub(super) fn to_reply(
         Value::Integer(number) => Reply::Integer(*number),
         Value::Number(number) if number.abs() < i64::MAX as f64 => Reply::Integer(*number as i64),
         Value::Number(_) => Reply::Integer(i64::MIN),
-        Value::Table(_) if depth >= DEPTH_MAX => Error::fixed("ERR reached lua stack limit").into(),
+        Value::Table(_) if depth >= REPLY_DEPTH_MAX => {
+            Error::limit("reached lua stack limit").into()
+        }
         Value::Table(table) => table_to_reply(db, budget, table, protocol, depth + 1)?,
         _ => Reply::Null,
     })

@@ -138,7 +138,7 @@ impl<'a> Matcher<'a> {
 
     fn run(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Matched {
         if depth > DEPTH_MAX {
-            return Err(invalid("pattern too complex"));
+            return Err(self.budget.refuse("pattern too complex"));
         }
         loop {
             self.count_steps(1)?;

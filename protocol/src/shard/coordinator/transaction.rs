@@ -9,6 +9,7 @@ mod group;
 mod holder;
 mod keys;
 mod outcome;
+mod pace;
 mod plan;
 mod reads;
 pub(super) mod run;

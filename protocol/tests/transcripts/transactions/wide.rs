@@ -2,6 +2,7 @@
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
 use torc_protocol::io::shard::{Event, Input};
+use torc_protocol::register::TxnRequest;
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{
     InvalidTransaction, NARROW_KEYS_MAX, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX, TxnEvent, TxnOp,
@@ -10,7 +11,9 @@ use torc_protocol::transaction::{
 use torc_ring::Feature;
 
 use super::queues::is_lock;
-use super::{Bed, before, collect_quickly, get, incr, increment, is_committed, results, transact};
+use super::{
+    Bed, before, collect_quickly, get, incr, increment, is_committed, results, step, transact,
+};
 
 fn on_keys(count: usize, op: impl Fn(&str) -> TxnOp) -> Vec<TxnOp> {
     (0..count).map(|number| op(&number.to_string())).collect()
@@ -40,6 +43,21 @@ fn largest_transaction_commits_once() {
         read.iter()
             .all(|it| it.value.as_ref().unwrap().value_bytes() == "1")
     );
+}
+
+#[test]
+fn reads_ask_only_once_whether_a_wide_attempt_has_committed() {
+    let mut bed = Bed::new();
+    bed.lose(|message| matches!(step(message), Some(TxnRequest::Resolve { .. })));
+    bed.start(&on_keys(2 * NARROW_KEYS_MAX, incr));
+    for key in ["1", "2"] {
+        let request = bed
+            .cluster
+            .client(bed.coordinator, transact(&[get(key)], None));
+        bed.cluster.advance(100 * MS);
+        assert!(results(bed.cluster.reply(request))[0].existed);
+        bed.lose(|message| step(message).is_some());
+    }
 }
 
 #[test]

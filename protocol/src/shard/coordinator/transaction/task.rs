@@ -12,6 +12,7 @@ use torc_ring::{BucketId, Feature, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::calls::{Call, CallResult, Calls};
+use super::settle::WideCommits;
 use super::work::Batch;
 use crate::io::client::ClientReply;
 use crate::io::program::Evaluation;
@@ -55,6 +56,7 @@ pub(crate) struct Shared {
     pub(super) open_attempts: BTreeSet<(IdSpace, Hlc)>,
     pub(super) changing: ChangingKeys,
     pub(super) contended: ContendedKeys,
+    pub(super) wide_commits: WideCommits,
 }
 
 /// A group of clients' requests, or the settling of an attempt.

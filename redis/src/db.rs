@@ -9,6 +9,7 @@ use bytes::Bytes;
 use torc_protocol::io::program::{Draft, DraftError, Entry, KeyUse, Need};
 use torc_protocol::register::Expiry;
 use torc_protocol::rng::Rng;
+use torc_protocol::transaction::InvalidTransaction;
 
 pub(crate) use self::open::Open;
 use crate::collection::{Collection, Kind, anchor_key};
@@ -32,6 +33,13 @@ pub trait Host: Sync {
     fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes>;
     /// Offers a page to the cache. It need not have been committed.
     fn cache_page(&self, key: Bytes, hash: u64, page: &Bytes);
+    /// Checks that streams may have consumer groups.
+    ///
+    /// # Errors
+    /// If the cluster's version lacks their format.
+    fn require_groups(&self) -> Result<(), Error> {
+        Ok(())
+    }
 }
 
 /// The limits of one run.
@@ -75,6 +83,8 @@ pub enum Stop {
     Draft(DraftError),
     /// It exceeds [`Limits::data_bytes`].
     TooMuchData,
+    /// It exceeds one of its [`ProgramLimits`](torc_protocol::io::program::ProgramLimits).
+    TooLarge(InvalidTransaction),
     /// It exceeds [`Limits::script_time`].
     ScriptTime,
     /// It exceeds [`Limits::script_bytes`].
@@ -125,6 +135,8 @@ pub struct Db<'a> {
     pub(crate) context: Context<'a>,
     /// The decoded collections. The draft has their types and expiries, but may have outdated heads.
     open: BTreeMap<Bytes, Collection>,
+    /// The number of ranges that it has read from each collection with pages, since one last lacked a page.
+    ranges_read: BTreeMap<Bytes, u64>,
     pub(crate) effects: Effects,
     pub(crate) random: Rng,
     /// The number of generations that it has begun.
@@ -157,6 +169,7 @@ impl<'a> Db<'a> {
             draft,
             context,
             open: BTreeMap::new(),
+            ranges_read: BTreeMap::new(),
             effects: Effects::default(),
             random: Rng::new(context.seed),
             generations: 0,

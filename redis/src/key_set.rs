@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use torc_protocol::io::program::{KeyUse, Need};
-use torc_protocol::transaction::TXN_KEYS_MAX;
+use torc_protocol::io::program::{KeyUse, Need, PROGRAM_KEYS_MAX};
 
 use crate::{Host, Op, Protocol};
 
@@ -14,7 +13,7 @@ const CALL_STEPS: usize = 4;
 /// The keys of an operation, and how it uses each.
 #[derive(Debug, Default)]
 pub struct KeySet {
-    /// It stops growing once it exceeds the limit of a transaction.
+    /// It stops growing once it exceeds the limit of any program.
     pub keys: BTreeMap<Bytes, KeyUse>,
     /// The `KEYS` of scripts. A script need not use them, so they need not be valid or allowed.
     script_keys: BTreeMap<Bytes, KeyUse>,
@@ -26,6 +25,8 @@ pub struct KeySet {
     pub script: Option<String>,
     /// Whether it runs alone, with the limits of a long program.
     pub is_slow: bool,
+    /// Whether it has exceeded those limits too, and runs with the highest.
+    pub is_large: bool,
     has_writing_script: bool,
     /// The channels to which it is known to publish.
     pub(crate) channels: Vec<Bytes>,
@@ -38,7 +39,7 @@ pub struct KeySet {
 }
 
 fn merge(keys: &mut BTreeMap<Bytes, KeyUse>, key: &Bytes, key_use: KeyUse) {
-    if keys.len() <= TXN_KEYS_MAX {
+    if keys.len() <= PROGRAM_KEYS_MAX {
         keys.entry(key.clone()).or_default().merge(key_use);
     }
 }

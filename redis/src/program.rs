@@ -7,7 +7,7 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use torc_protocol::io::program::{Draft, Need, Program, ProgramOutput};
+use torc_protocol::io::program::{Draft, DraftError, Need, Program, ProgramLimits, ProgramOutput};
 
 use crate::{Clock, Context, Db, Effects, KeySet, Stop};
 
@@ -62,8 +62,14 @@ pub async fn execute<E: Executor>(executor: &mut E, keys: &mut KeySet) -> Run<E:
         let may_write = is_writer && keys.declares_write();
         match executor.attempt(keys, may_write).await? {
             result if attempts >= ATTEMPTS_MAX => return Ok(result),
-            Err(Stop::TooMuchData | Stop::ScriptTime | Stop::ScriptMemory) if !keys.is_slow => {
-                keys.is_slow = true;
+            Err(Stop::ScriptTime) if !keys.is_slow => keys.is_slow = true,
+            Err(
+                Stop::TooMuchData
+                | Stop::ScriptMemory
+                | Stop::TooLarge(_)
+                | Stop::Draft(DraftError::ValuesTooLarge),
+            ) if !keys.is_large => {
+                (keys.is_large, keys.is_slow) = (keys.is_slow, true);
             }
             Err(Stop::Incomplete) => {}
             Err(Stop::NeedsWrite(key)) => keys.add_write(&key, Need::Value),
@@ -94,6 +100,7 @@ pub fn program<T: Send + 'static, E: Send + 'static>(
         keys: keys.keys.clone(),
         steps: keys.steps,
         bytes: keys.bytes,
+        limits: ProgramLimits::SHARED,
         value_bytes_max,
         is_long: keys.is_slow,
         function: Box::new(move |draft| {

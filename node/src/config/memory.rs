@@ -37,7 +37,7 @@ impl MemoryShares {
             block_cache: (memory / 8).max((memory / 2).saturating_sub(384 * MIB)),
             record_cache: memory / 8,
             write_buffer: (memory / 16).min(256 * MIB),
-            bodies: (memory / 4).min((memory / 64).max(256 * MIB)),
+            bodies: (memory / 4).min((memory / 64).max((memory / 16).clamp(256 * MIB, 512 * MIB))),
             merkle_trees: (memory / 16).min(64 * MIB),
             commit_queue: (memory / 8).min(128 * MIB),
             peer_queue: (memory / 16).clamp(16 * MIB, 512 * MIB),

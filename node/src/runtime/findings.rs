@@ -41,6 +41,8 @@ const BUCKETS_MAX: usize = 5;
 const INTENTS_MAX: usize = 3;
 /// Damaged keys that one node names for a bucket, likewise.
 const DAMAGED_KEYS_MAX: usize = 10;
+/// Scripts that one node names for a bucket, likewise.
+const SCRIPTS_MAX: usize = 2;
 /// Bytes of a key that a message shows.
 const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
@@ -207,8 +209,12 @@ fn local<'a>(
     {
         found.problem("memory-exhausted", format!("{node} refuses large values because slow or numerous clients fill `limits.bodies`: restart it with a higher TORC_LIMITS_BODIES, or a lower TORC_LIMITS_BODY_TIMEOUT."));
     }
+    if handle.tenants().keyspace_subscriptions.count() > 0 {
+        found.notice("keyspace-notifications", format!("A Redis client of {node} waits for keyspace notifications, which torc does not send. The node's log has its address: make it poll, or use the change stream."));
+    }
     overload(&mut found, &handle.tenants().overloaded_buckets());
     quotas(&mut found, &state.full_buckets);
+    stopped_scripts(&mut found, handle);
     lost_buckets(&mut found, &state.lost_buckets);
     damaged_keys(&mut found, &state);
     queue(&mut found, &state.queue_faults);
@@ -220,6 +226,19 @@ fn local<'a>(
     identities(&mut found, transport);
     log_output(&mut found);
     found
+}
+
+/// Only a note, because any client can cause it.
+fn stopped_scripts(found: &mut Findings<'_>, handle: &RuntimeHandle) {
+    let scripts = handle
+        .tenants()
+        .stopped_scripts
+        .repeated(SCRIPTS_MAX, Instant::now());
+    for (bucket, script) in scripts.iter().take(BUCKETS_MAX) {
+        let (sha, reason) = (&script.sha, &script.reason);
+        found.notice("script-limit", format!("Script {sha} in bucket `{bucket}` keeps exceeding a limit ({reason}): give it less work \
+            per call. Most limits on size grow with `memory`."));
+    }
 }
 
 fn quotas(found: &mut Findings<'_>, full_buckets: &[String]) {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use crate::conflict::register::{Action, Condition, Expiry, Tags, TxnAction, TxnResult, Update};
-use crate::io::program::{KeyUse, Need};
+use crate::io::program::{KeyUse, Need, commit_weight};
 use crate::io::transaction::{TXN_READ_BYTES_MAX, TxnOp};
 use crate::types::hidden::{HEAD_CONTENT_TYPE, Reference, generation_in, generation_of};
 use crate::types::record::{Kind, Record};
@@ -79,11 +79,14 @@ pub struct Draft {
     value_bytes_max: usize,
     /// The total length of the values that the running program has put.
     put_bytes: usize,
+    pub(crate) put_bytes_max: usize,
     /// The total length of the values that a commit would write.
     written_bytes: usize,
     written_keys: usize,
     /// The number and the total length of the pages that a commit would write. The two fields above exclude them.
     written_pages: (usize, usize),
+    /// The total weight of the keys and pages that a commit would write.
+    commit_weight: usize,
     /// The pages that were read.
     pages: BTreeMap<Bytes, Option<Bytes>>,
     missing: Missing,
@@ -243,6 +246,8 @@ impl Draft {
             default_ttl_ms,
             value_bytes_max: 0,
             put_bytes: 0,
+            put_bytes_max: TXN_READ_BYTES_MAX,
+            commit_weight: 0,
             written_bytes: 0,
             written_keys: 0,
             written_pages: (0, 0),
@@ -278,6 +283,15 @@ impl Draft {
     /// Returns the number of keys that a commit would write, and the total length of their values.
     pub(crate) fn written(&self) -> (usize, usize) {
         (self.written_keys, self.written_bytes)
+    }
+
+    /// Returns an upper bound of the number of its commit's operations.
+    pub(crate) fn key_count(&self) -> usize {
+        self.slots.len()
+    }
+
+    pub(crate) fn commit_weight(&self) -> usize {
+        self.commit_weight
     }
 
     pub(crate) fn written_pages(&self) -> (usize, usize) {
@@ -498,7 +512,7 @@ impl Draft {
         }
         // An empty value counts too, so that `put_bytes` shows whether there was any.
         self.put_bytes += value.len().max(1);
-        if self.put_bytes > TXN_READ_BYTES_MAX.max(self.value_bytes_max) {
+        if self.put_bytes > self.put_bytes_max.max(self.value_bytes_max) {
             return Err(DraftError::ValuesTooLarge);
         }
         let expiry = match expiry {
@@ -587,7 +601,10 @@ impl Draft {
         let (keys, bytes) = self.totals(&slot);
         *keys += usize::from(slot.is_written);
         *bytes += slot.new_value().map_or(0, Bytes::len);
+        let weight = commit_weight(&key);
+        self.commit_weight += weight * usize::from(slot.is_written);
         let before = self.slots.insert(key, slot).unwrap_or_default();
+        self.commit_weight -= weight * usize::from(before.is_written);
         let (keys, bytes) = self.totals(&before);
         *keys -= usize::from(before.is_written);
         *bytes -= before.new_value().map_or(0, Bytes::len);

@@ -13,17 +13,62 @@ use bytes::Bytes;
 use torc_ring::BucketId;
 
 pub use crate::io::draft::{Draft, DraftError, Entry, Missing, PageRead};
-use crate::io::transaction::{InvalidTransaction, TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX, Width};
+use crate::io::transaction::{
+    InvalidTransaction, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX, TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX,
+    Width,
+};
 use crate::wire::message::OpId;
 
 /// The work for one step of a program is like that for parsing this many bytes.
 const STEP_WORK: usize = 256;
-/// Maximum number of [pages](Draft::page) that one commit writes.
-pub const PAGE_WRITES_MAX: usize = 8_192;
-/// Maximum total length of those pages, in bytes. A single value may be larger.
-pub const PAGE_WRITE_BYTES_MAX: usize = 64 << 20;
+/// The highest useful value of [`ProgramLimits::keys`]. It leaves some operations of a commit for pages.
+pub const PROGRAM_KEYS_MAX: usize = 50_000;
+/// Maximum number of keys and written pages in a commit, whose operations have 16-bit indexes.
+const COMMIT_OPS_MAX: usize = 65_000;
+/// Maximum total [`commit_weight`] of the keys and pages that a commit writes. Its record lists them, and no release
+/// decodes more than 2 MiB of a register's intent and commit records.
+pub const COMMIT_WEIGHT_MAX: usize = 2_000 << 10;
 /// A commit takes no further program once its pages have this many bytes.
 const SHARED_PAGE_BYTES: usize = 4 << 20;
+
+/// Returns the bytes that a written key counts against the limit of the commit record's decoder: 24 until the key is
+/// decoded, and then 8 more than its length.
+#[must_use]
+pub fn commit_weight(key: &[u8]) -> usize {
+    (key.len() + 8).max(24)
+}
+
+/// The limits of a program. Only its coordinator applies them, so they may differ between nodes.
+#[derive(Clone, Copy, Debug)]
+pub struct ProgramLimits {
+    /// Maximum number of distinct keys.
+    pub keys: usize,
+    /// Maximum total length of those keys, in bytes.
+    pub key_bytes: usize,
+    /// Maximum total length of the values that it reads, in bytes. A single value may be larger.
+    pub read_bytes: usize,
+    /// Likewise for those that it writes.
+    pub write_bytes: usize,
+    /// Maximum number of [pages](Draft::page) that it reads, and of those that it writes.
+    pub pages: usize,
+    /// Maximum total length of the pages that it reads, in bytes.
+    pub page_read_bytes: usize,
+    /// Likewise for those that it writes. One value may come on top.
+    pub page_write_bytes: usize,
+}
+
+impl ProgramLimits {
+    /// The limits of a transaction, and of programs that share a commit. Only a long program may have higher ones.
+    pub const SHARED: Self = Self {
+        keys: TXN_KEYS_MAX,
+        key_bytes: TXN_KEY_BYTES_MAX,
+        read_bytes: TXN_READ_BYTES_MAX,
+        write_bytes: TXN_WRITE_BYTES_MAX,
+        pages: 10_000,
+        page_read_bytes: 256 << 20,
+        page_write_bytes: 64 << 20,
+    };
+}
 
 /// The part of a key's state on which a result depends.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +112,8 @@ pub struct Program {
     pub bytes: usize,
     /// Maximum length of a value that it writes, in bytes.
     pub value_bytes_max: usize,
+    /// Its other limits.
+    pub limits: ProgramLimits,
     /// It may take seconds, so it shares no commit.
     pub is_long: bool,
     /// The code.
@@ -105,7 +152,25 @@ impl Program {
     }
 
     pub(crate) fn width(&self) -> Result<Width, InvalidTransaction> {
-        Width::of(&self.keys.keys(), self.keys.len())
+        Width::of(&self.keys.keys(), 0, &self.limits)
+    }
+
+    /// Checks that a draft with this program's changes can be committed.
+    fn check_writes(&self, draft: &Draft) -> Result<(), InvalidTransaction> {
+        let ((keys, bytes), (pages, page_bytes)) = (draft.written(), draft.written_pages());
+        debug_assert!(!self.is_read_only() || keys + pages == 0);
+        if (keys > 1 && bytes > self.limits.write_bytes)
+            || pages > self.limits.pages
+            || page_bytes > self.limits.page_write_bytes + self.value_bytes_max
+        {
+            Err(InvalidTransaction::ValuesTooLarge)
+        } else if draft.key_count() > COMMIT_OPS_MAX && keys + pages > 0 {
+            Err(InvalidTransaction::TooManyOps)
+        } else if draft.commit_weight() > COMMIT_WEIGHT_MAX {
+            Err(InvalidTransaction::KeysTooLarge)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -184,6 +249,7 @@ impl Evaluation {
         let (draft, mut put_bytes) = (&mut self.draft, 0);
         for program in &self.programs {
             draft.begin(program.value_bytes_max);
+            draft.put_bytes_max = program.limits.write_bytes.max(TXN_READ_BYTES_MAX);
             let read = program.keys.iter().filter(|(_, it)| it.need == Need::Value);
             let read_bytes = read
                 .filter_map(|(key, _)| draft.get(key))
@@ -194,16 +260,10 @@ impl Evaluation {
                 draft.roll_back();
             }
             let (Ok(output) | Err(output)) = result;
-            let (keys, bytes) = draft.written();
-            let (pages, page_bytes) = draft.written_pages();
-            debug_assert!(!program.is_read_only() || keys + pages == 0);
-            if (keys > 1 && bytes > TXN_WRITE_BYTES_MAX)
-                || pages > PAGE_WRITES_MAX
-                || page_bytes > PAGE_WRITE_BYTES_MAX + program.value_bytes_max
-            {
+            if let Err(error) = program.check_writes(draft) {
                 draft.roll_back();
                 if self.outputs.is_empty() {
-                    self.outputs.push(Err(InvalidTransaction::ValuesTooLarge));
+                    self.outputs.push(Err(error));
                 }
                 return;
             }
@@ -213,7 +273,7 @@ impl Evaluation {
             }));
             self.may_use_reserve = self.may_use_reserve && !draft.adds_data();
             put_bytes += draft.put_bytes();
-            if put_bytes > TXN_READ_BYTES_MAX || page_bytes > SHARED_PAGE_BYTES {
+            if put_bytes > TXN_READ_BYTES_MAX || draft.written_pages().1 > SHARED_PAGE_BYTES {
                 return;
             }
         }

@@ -16,6 +16,7 @@ pub use crate::conflict::register::{
     TxnFailure, TxnResult,
 };
 use crate::io::client::ClientError;
+use crate::io::program::ProgramLimits;
 use crate::types::record::KEY_LEN_MAX;
 
 /// Maximum number of distinct keys in a transaction.
@@ -43,6 +44,7 @@ impl Width {
     pub(crate) fn of<'a>(
         keys: &(impl ExactSizeIterator<Item = &'a Bytes> + Clone),
         ops: usize,
+        limits: &ProgramLimits,
     ) -> Result<Self, InvalidTransaction> {
         let lengths = || keys.clone().map(Bytes::len);
         let (count, bytes) = (keys.len(), lengths().sum::<usize>());
@@ -50,11 +52,11 @@ impl Width {
             InvalidTransaction::Empty
         } else if lengths().any(|len| len == 0 || len > KEY_LEN_MAX) {
             InvalidTransaction::KeyLength
-        } else if count > TXN_KEYS_MAX {
+        } else if count > limits.keys {
             InvalidTransaction::TooManyKeys
         } else if ops > TXN_OPS_MAX {
             InvalidTransaction::TooManyOps
-        } else if bytes > TXN_KEY_BYTES_MAX {
+        } else if bytes > limits.key_bytes {
             InvalidTransaction::KeysTooLarge
         } else if count > NARROW_KEYS_MAX || ops > KEPT_RESULTS_MAX || bytes > NARROW_KEY_BYTES_MAX
         {
@@ -92,7 +94,8 @@ pub struct TxnOp {
     pub action: TxnAction,
 }
 
-/// Why a [`Transaction`] is refused before anything is locked.
+/// Why a [`Transaction`] is refused before anything is locked. For a program, its [`ProgramLimits`] apply instead of
+/// the numbers here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum InvalidTransaction {
     /// It has no operations.
@@ -126,7 +129,11 @@ impl Transaction {
 
     pub(crate) fn width(&self) -> Result<Width, InvalidTransaction> {
         let keys: BTreeSet<&Bytes> = self.ops.iter().map(|op| &op.key).collect();
-        let width = Width::of(&keys.iter().copied(), self.ops.len())?;
+        let width = Width::of(
+            &keys.iter().copied(),
+            self.ops.len(),
+            &ProgramLimits::SHARED,
+        )?;
         if self.written_bytes() > TXN_WRITE_BYTES_MAX {
             return Err(InvalidTransaction::ValuesTooLarge);
         }

@@ -8,6 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Db, Stop};
 use crate::collection::{Collection, Counters, Kind, Paging, anchor_key, encode_head, page_key};
+use crate::commands::stream::records::RecordCounts;
 use crate::tree::{Entry, Leaves, Node, PageRef, Pages, Tree};
 use crate::{Error, PageSizes};
 
@@ -17,6 +18,8 @@ const ENTRY_BYTES: usize = 64;
 pub(super) const NUMBER_BYTES: usize = 32;
 /// The number of entries in the first step of a search. It doubles with each step.
 const SEARCH_STEP: u64 = 32;
+/// A run that has read this many ranges of a collection is likely to read more.
+const READ_AHEAD_AFTER: u64 = 16;
 /// A command that leaves a collection without pages deletes up to this many itself. The collector deletes more.
 const OWN_DELETES_MAX: usize = 64;
 
@@ -94,13 +97,7 @@ impl Pages for Pager<'_, '_> {
 }
 
 fn write_head(draft: &mut Draft, key: &Bytes, collection: &Collection, root: &Node) {
-    let head = encode_head(
-        collection.kind,
-        collection.paging,
-        collection.counters,
-        root,
-    );
-    draft.put_head(key, head);
+    draft.put_head(key, encode_head(collection, root));
 }
 
 impl<'a> Db<'a> {
@@ -202,9 +199,27 @@ impl Open<'_, '_> {
         self.collection.tree.has_pages()
     }
 
-    /// Returns the number of its members. A sorted set has two entries for each.
+    /// Returns the number of entries in its tree.
+    pub(crate) fn tree_len(&self) -> u64 {
+        self.collection.tree.len()
+    }
+
+    /// Returns the number of items in its document. In the tree, they are followed by the index of a sorted set or of a
+    /// stream's pending entries.
+    pub(crate) fn item_count(&self) -> u64 {
+        match self.kind() {
+            Kind::Zset => self.tree_len() / 2,
+            _ => self.tree_len().saturating_sub(self.record_counts().index),
+        }
+    }
+
+    /// Returns the number of its fields, members, elements or stream entries.
     pub(crate) fn len(&self) -> u64 {
-        self.collection.tree.len() / if self.kind() == Kind::Zset { 2 } else { 1 }
+        self.item_count().saturating_sub(self.record_counts().items)
+    }
+
+    pub(crate) fn record_counts(&self) -> RecordCounts {
+        self.collection.records
     }
 
     pub(crate) fn counters(&self) -> Counters {
@@ -232,7 +247,22 @@ impl Open<'_, '_> {
         if count == 0 || !self.db.charge(count.saturating_mul(ENTRY_BYTES)) {
             return Vec::new();
         }
-        self.with_tree(|tree, pages| tree.range(pages, ranks))
+        let entries = self.with_tree(|tree, pages| tree.range(pages, ranks.clone()));
+        if entries.len() < count {
+            self.read_ahead(ranks.start..end);
+        } else if self.has_pages() {
+            *self.db.ranges_read.entry(self.key.clone()).or_default() += 1;
+        }
+        entries
+    }
+
+    /// Asks for the pages around a range that has lacked one. A loop that pops until it finds nothing ends at a missing
+    /// page, and would otherwise need a run for each.
+    fn read_ahead(&mut self, ranks: Range<u64>) {
+        if let Some(count @ READ_AHEAD_AFTER..) = self.db.ranges_read.remove(&self.key) {
+            let around = ranks.start.saturating_sub(count)..ranks.end + count;
+            self.with_tree(|tree, pages| tree.range(pages, around));
+        }
     }
 
     pub(crate) fn at(&mut self, rank: u64) -> Option<Entry> {
@@ -293,7 +323,23 @@ impl Open<'_, '_> {
         self.db.effects.growth += size(new_len) - size(old_len);
         self.db.charge(ENTRY_BYTES);
         self.collection.is_dirty = true;
+        if self.kind() == Kind::Stream {
+            let delta = i64::from(new.is_some()) - i64::from(old.is_some());
+            self.collection.records.add(&key, delta);
+        }
         self.with_tree(|tree, pages| tree.change(pages, key, old_len, new));
+    }
+
+    /// Like [`Self::change`], but a full bucket and a full disk accept it as they do a removal.
+    pub(crate) fn change_without_growth(
+        &mut self,
+        key: Bytes,
+        old: Option<&Bytes>,
+        new: Option<Bytes>,
+    ) {
+        let growth = self.db.effects.growth;
+        self.change(key, old, new);
+        (self.db.effects.growth, self.db.has_removed) = (growth, true);
     }
 
     /// Adds an entry that does not exist.
@@ -310,6 +356,7 @@ impl Open<'_, '_> {
     pub(crate) fn clear(&mut self) {
         let collection = &mut self.collection;
         (collection.tree, collection.paging) = (Tree::default(), Paging::default());
+        collection.records = RecordCounts::default();
         (collection.is_dirty, self.db.has_removed) = (true, true);
     }
 
@@ -326,7 +373,7 @@ impl Open<'_, '_> {
 
     /// Removes the entries outside these ranks from a list or a stream. Its cost follows the smaller part.
     pub(crate) fn keep(&mut self, ranks: Range<u64>) {
-        let (len, kept) = (self.len(), ranks.end.saturating_sub(ranks.start));
+        let (len, kept) = (self.tree_len(), ranks.end.saturating_sub(ranks.start));
         if kept < len / 2 {
             let (entries, growth) = (self.range(ranks), self.db.effects.growth);
             self.clear();

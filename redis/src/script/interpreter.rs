@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
@@ -23,7 +23,7 @@ const CHECK_INSTRUCTIONS: u32 = 128;
 const FUNCTIONS_MAX: usize = 128;
 /// An interpreter that holds more memory than this after a run is replaced.
 const IDLE_BYTES_MAX: usize = 4 << 20;
-/// How long a script goes on to find further keys, once it is known that it must run again.
+/// The least time that a script goes on to find further keys, once it is known that it must run again.
 const SPECULATION_TIME: Duration = Duration::from_millis(50);
 /// The error of Lua when an allocation fails.
 const NO_MEMORY: &str = "not enough memory";
@@ -188,7 +188,7 @@ impl Interpreter {
             convert::to_list(lua, budget, items, Protocol::Resp2)
         };
         let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
-        let protocol = db.context.protocol;
+        let (protocol, mut began) = (db.context.protocol, Some(Instant::now()));
         let mut guesses = Guesses::new(eval.failed_runs.load(Ordering::Relaxed));
         let result = lua.scope(|scope| {
             let call = |lua: &Lua, (args, count, version): (Table, usize, u8)| {
@@ -201,10 +201,18 @@ impl Interpreter {
                     )
                     .into(),
                 };
+                // A script that was written for Redis does not expect this command to fail.
+                if let Reply::Error(error) = &reply
+                    && error.is_over_limit
+                {
+                    db.stop(Stop::Refused(error.clone()));
+                }
                 if db.has_stopped() {
                     budget.stop();
-                } else if db.draft().is_incomplete() {
-                    budget.shorten(SPECULATION_TIME);
+                } else if db.draft().is_incomplete()
+                    && let Some(began) = began.take()
+                {
+                    budget.shorten(speculation_time(eval, began.elapsed(), time));
                 }
                 let has_failed = matches!(reply, Reply::Error(_));
                 Ok((
@@ -230,6 +238,18 @@ impl Interpreter {
             (false, error, _) => return Err(mlua::Error::runtime(error.to_string()?)),
         })
     }
+}
+
+/// Returns how long a script goes on that has lacked a key after `elapsed` of its `time`. That grows quickly with its
+/// progress, so that a loop over many keys needs few runs.
+fn speculation_time(eval: &Eval, elapsed: Duration, time: Duration) -> Duration {
+    let millis = elapsed.as_millis() as u32;
+    let longest = eval
+        .progress_ms
+        .fetch_max(millis, Ordering::Relaxed)
+        .max(millis);
+    let grown = Duration::from_millis(4 * u64::from(longest));
+    grown.min(time / 3).max(SPECULATION_TIME)
 }
 
 fn protocol_of(version: u8) -> Protocol {

@@ -55,6 +55,8 @@ pub struct Eval {
     pub(crate) may_write: bool,
     /// The number of its runs that lacked a key and ended with an error.
     failed_runs: AtomicU32,
+    /// The longest time that one of its runs has taken until it lacked a key.
+    progress_ms: AtomicU32,
 }
 
 /// Returns whether the flags in a first line such as `#!lua flags=no-writes` forbid writes.
@@ -91,7 +93,7 @@ impl Script {
     /// If it is too long, or not the source of a Lua program.
     pub fn compile(source: &[u8]) -> Result<Self, Error> {
         if source.len() > SCRIPT_BYTES_MAX {
-            return Err(Error::invalid(format!(
+            return Err(Error::limit(format!(
                 "a script may have at most {SCRIPT_BYTES_MAX} bytes"
             )));
         }
@@ -154,6 +156,7 @@ impl Eval {
             keys: keys.to_vec(),
             args: args.to_vec(),
             failed_runs: AtomicU32::new(0),
+            progress_ms: AtomicU32::new(0),
         }
     }
 

@@ -246,6 +246,16 @@ fn json_numbers_are_rounded_correctly() {
 }
 
 #[test]
+fn a_script_cannot_catch_a_limit() {
+    for call in [
+        "redis.pcall('set', 'k', 1, 'ex', 1e10)",
+        "pcall(string.find, ('x'):rep(999), ('x?'):rep(999))",
+    ] {
+        check(&format!("{call} return 1"), "LIMIT");
+    }
+}
+
+#[test]
 fn a_position_may_lie_far_beyond_a_list() {
     check(
         "local t = {} table.insert(t, 2e9, 7) return unpack(t, 2e9, 2e9)",
@@ -341,7 +351,7 @@ fn msgpack_handles_many_values_and_deep_nesting() {
     );
     check(
         "return cmsgpack.unpack(('\\145'):rep(1e5))",
-        "Bad data format",
+        "LIMIT nothing was written: MessagePack",
     );
     check("local t = {} t.k = t return #cmsgpack.pack(t)", ":49");
     check(
@@ -379,7 +389,7 @@ fn encoders_keep_to_the_memory_limit() {
         assert_eq!(run_within(&source, AMPLE_TIME, 8 << 20), "ScriptMemory");
     }
     check("return cjson.encode({[2^31] = 1})", "excessively sparse");
-    check("return cjson.decode(('['):rep(1e5))", "recursion limit");
+    check("return cjson.decode(('['):rep(1e5))", "too many nested");
 }
 
 /// CVE-2022-24735, CVE-2022-24736 and CVE-2025-46818. The scripts of one thread share an interpreter.
@@ -470,7 +480,8 @@ fn endless_recursion_is_an_error() {
         "('x'):gsub('.', setmetatable({}, {__index = f}))",
         "table.sort({1, 2}, f)",
         "tostring(setmetatable({}, {__tostring = f}))",
-        "cjson.decode(('['):rep(127) .. (']'):rep(127)), ('x'):rep(199):find(('x?'):rep(199)), table.sort({1, 2}, f)",
+        "cjson.encode(cjson.decode(('{\"a\":'):rep(1000) .. 1 .. ('}'):rep(1000))), table.sort({1, 2}, f)",
+        "cmsgpack.unpack(('\\129a'):rep(1000) .. 'a'), ('x'):rep(199):find(('x?'):rep(199)), table.sort({1, 2}, f)",
     ] {
         let source = format!("local function f() local _ = {call} end f()");
         check(&source, "stack overflow");

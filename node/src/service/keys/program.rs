@@ -2,7 +2,11 @@
 //! module authorizes it and applies the node's limits.
 //!
 //! A function first runs within limits so low that it can share a commit and a thread with others. If it exceeds them, it
-//! has no effect, and runs again as a *long* one: alone, on a thread of its own, and until `deadline_max`.
+//! has no effect, and runs again as a *long* one: alone, on a thread of its own, and until `deadline_max`. If that needs too
+//! much memory, it runs a third time as a *large* one, of which a node has one at a time.
+
+mod admission;
+mod limits;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,41 +14,27 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
-use torc_protocol::io::program::{Draft, DraftError, Evaluation, Need};
+use torc_protocol::io::program::{Draft, Evaluation, Need};
 use torc_protocol::record::Record;
 use torc_protocol::transaction::{InvalidTransaction, TxnOutcome};
 use torc_protocol::version::Digest;
 use torc_redis::program::{self, Executor, Runs};
-use torc_redis::{Blocked, Context, Db, Effects, Error, Limits, Stop};
+use torc_redis::{Blocked, Context, Db, Effects, Error, Stop};
 
+pub(super) use self::admission::LongPrograms;
+use self::admission::Permit;
+pub(crate) use self::limits::Allowance;
+use self::limits::exceeded;
 use super::collections::NodeHost;
 use super::compute::on_own_thread;
-use super::error::DamagedKey;
 use super::quota::NUMBER_BYTES_MAX;
-use super::turns::Turns;
 use super::{Access, KeyError, KeySet, Keys, OpenBucket, QuotaExceeded, Request};
-use crate::config::{format_duration, format_size};
 use crate::memory_budget::{SMALL, Share};
 use crate::runtime::shard_task::Evaluator;
+use crate::runtime::tenants::budget_max;
 use crate::service::auth::Caller;
-
-/// The limits of a function that is not long.
-const SHORT_DATA_BYTES: usize = 4 << 20;
-const SHORT_SCRIPT_TIME: Duration = Duration::from_millis(10);
-const SHORT_SCRIPT_BYTES: usize = 4 << 20;
-/// The limits of a long function. Its memory is also limited by `limits.bodies`.
-const LONG_DATA_BYTES: usize = 256 << 20;
-const LONG_SCRIPT_TIME: Duration = Duration::from_secs(5);
-const LONG_SCRIPT_BYTES: usize = 64 << 20;
-/// Maximum number of long functions with scripts on a node, and of those without.
-const LONG_MAX: usize = 4;
-/// An element shares its page with others, and a register must hold two versions of a page.
-const ELEMENT_BYTES_MAX: usize = 8 << 20;
-/// As many as a transaction may use.
-const LISTED_KEYS_MAX: usize = 10_000;
 
 /// The state of a key at an earlier time, from [`Keys::observe`].
 #[derive(Debug)]
@@ -55,19 +45,13 @@ pub(crate) struct Observed {
     is_live: bool,
 }
 
-/// Admits long functions. Those with the same script or first key take turns, so that they leave room for others.
-#[derive(Debug)]
-pub(super) struct LongPrograms {
-    turns: Turns<Bytes>,
-    scripts: Semaphore,
-    others: Semaphore,
-}
-
 /// One submission of a function.
 struct Attempt<F> {
     function: Arc<F>,
     host: NodeHost,
     template: Context<'static>,
+    /// The time that the scripts of a long function have taken, in all runs of all attempts.
+    script_time: Option<Arc<Mutex<Duration>>>,
     full: Option<QuotaExceeded>,
     /// The refusal of new data, if the disks of a key's replicas are full.
     full_disks: Option<ClientError>,
@@ -88,31 +72,15 @@ struct Execution<'a, F> {
     is_writer: bool,
     began: Instant,
     seed: u64,
+    script_time: Option<Arc<Mutex<Duration>>>,
+    /// Kept between attempts, so that others with the same work do not all fail before one runs with higher limits.
+    long_permit: Option<Permit<'a>>,
+    large_permit: Option<Permit<'a>>,
+    /// The memory of the keys that it has listed.
+    listings: Vec<Share>,
 }
 
 type Run<T> = program::Run<(T, Effects), KeyError>;
-
-impl Default for LongPrograms {
-    fn default() -> Self {
-        Self {
-            turns: Turns::default(),
-            scripts: Semaphore::new(LONG_MAX),
-            others: Semaphore::new(LONG_MAX),
-        }
-    }
-}
-
-impl LongPrograms {
-    /// Waits until a function may run. It may until the result is dropped.
-    async fn admit(&self, keys: &KeySet) -> impl Sized + use<'_> {
-        let (threads, name) = match &keys.script {
-            Some(script) => (&self.scripts, Some(script.clone().into())),
-            None => (&self.others, keys.keys.keys().next().cloned()),
-        };
-        let turn = self.turns.take(name.unwrap_or_default()).await;
-        (turn, threads.acquire().await)
-    }
-}
 
 impl Observed {
     /// Returns whether the key has been written since. The draft must have its metadata.
@@ -126,13 +94,30 @@ impl<F> Attempt<F> {
     where
         F: Fn(&mut Db<'_>) -> Result<T, KeyError>,
     {
-        let context = || Context {
-            host: &self.host,
-            random: rand::random(),
-            ..self.template
+        let context = || {
+            let mut context = Context {
+                host: &self.host,
+                random: rand::random(),
+                ..self.template
+            };
+            context.limits.script_time = self.script_time_left();
+            context
         };
+        let function = |db: &mut Db<'_>| {
+            let output = (self.function)(db);
+            if let Some(total) = &self.script_time {
+                *total.lock() += db.script_time();
+            }
+            output
+        };
+        if self.script_time_left().is_zero() {
+            return Ok(Err(Stop::ScriptTime));
+        }
         let mut runs = self.runs.lock();
-        let result = runs.run(draft, context, &*self.function);
+        let result = runs.run(draft, context, function);
+        if matches!(result, Err(Stop::ScriptTime)) {
+            return Ok(Err(Stop::ScriptTime));
+        }
         let many = runs.count_if_many().filter(|_| draft.is_incomplete());
         *self.search.lock() = many.map(|count| (count, Instant::now()));
         let (output, effects) = match result {
@@ -146,21 +131,32 @@ impl<F> Attempt<F> {
         if let Some(error) = self.full_disks.filter(|_| draft.adds_data()) {
             return Err(self.host.keys.error(error, Access::Write));
         }
-        let bytes = draft.put_bytes() + effects.data_bytes;
+        // A large function has memory of its own. Its reservation only makes it wait while the node is short of memory.
+        let reserved_max = budget_max(self.host.keys.settings()) / 4;
+        let bytes = (draft.put_bytes() + effects.data_bytes).min(reserved_max);
         if bytes > SMALL {
             self.host.keys.widen(&mut self.share.lock(), bytes)?;
         }
         Ok(Ok((output, effects)))
     }
 
+    fn script_time_left(&self) -> Duration {
+        let spent = self.script_time.as_ref().map(|total| *total.lock());
+        self.template
+            .limits
+            .script_time
+            .saturating_sub(spent.unwrap_or_default())
+    }
+
     /// Names the cause of a timeout if the replicas kept responding and the function kept asking for more keys.
-    fn explain(&self, error: KeyError, is_late: bool) -> KeyError {
+    fn explain<T>(&self, run: Run<T>, is_late: bool) -> Run<T> {
         let recent = self.host.keys.settings().deadline;
         let Some((runs, _)) = self.search.lock().filter(|(_, at)| at.elapsed() < recent) else {
-            return error;
+            return run;
         };
-        match error {
-            KeyError::Failed {
+        match run {
+            Ok(Err(Stop::ScriptTime)) => {}
+            Err(KeyError::Failed {
                 error:
                     ClientError::Quorum {
                         maybe_applied: false,
@@ -168,45 +164,12 @@ impl<F> Attempt<F> {
                     }
                     | ClientError::Overloaded,
                 ..
-            } if is_late => {
-                let reason = format!(
-                    "the deadline passed after {runs} rounds of reading undeclared keys; declare a script's keys, or read fewer"
-                );
-                Error::try_again(503, reason).into()
-            }
-            _ => error,
+            }) if is_late => {}
+            _ => return run,
         }
-    }
-}
-
-/// Returns the error for a run that cannot be repeated with other limits.
-fn refusal(stop: Stop, limits: Limits) -> KeyError {
-    let size = |bytes: usize| format_size((bytes >> 20 << 20) as u64);
-    let exceeded =
-        |what: String| Error::new(413, "ERR", format!("nothing was written: {what}")).into();
-    match stop {
-        Stop::Draft(DraftError::ValueTooLarge(limit)) => KeyError::ValueTooLarge(limit),
-        Stop::Draft(DraftError::ValuesTooLarge) => {
-            KeyError::InvalidTransaction(InvalidTransaction::ValuesTooLarge)
-        }
-        Stop::TooMuchData => exceeded(format!(
-            "a command, transaction or script may handle {} of data; use scans or smaller ranges",
-            size(limits.data_bytes)
-        )),
-        Stop::ScriptTime => exceeded(format!(
-            "the script was stopped after {}",
-            format_duration(limits.script_time)
-        )),
-        Stop::ScriptMemory => exceeded(format!(
-            "the script was stopped, because it needs more than {} of memory",
-            size(limits.script_bytes)
-        )),
-        Stop::Stale(key) => KeyError::Damaged(DamagedKey(key)),
-        Stop::Refused(error) => error.into(),
-        Stop::NeedsListing(_) => {
-            exceeded("the script lists keys with too many patterns".to_owned())
-        }
-        Stop::NeedsWrite(_) | Stop::NeedsSubscribers(_) | Stop::Incomplete => KeyError::Busy,
+        Ok(Err(Stop::Refused(exceeded(format!(
+            "the deadline passed after {runs} rounds of reading undeclared keys; declare a script's keys, or read fewer"
+        )))))
     }
 }
 
@@ -235,22 +198,15 @@ impl Keys {
 
     /// Returns the maximum length of an element of a collection, or of a message, in bytes.
     pub(crate) fn element_bytes_max(&self) -> usize {
-        self.settings().limits.value_bytes.min(ELEMENT_BYTES_MAX)
+        Allowance::short(self.settings()).run.element_bytes
     }
 
-    /// Returns the context of a run without its host and its random bits.
-    pub(super) fn context(&self, is_long: bool) -> Context<'static> {
-        let (settings, memory) = (self.settings(), self.memory().capacity());
-        let mut limits = Limits {
-            element_bytes: self.element_bytes_max(),
-            data_bytes: SHORT_DATA_BYTES,
-            script_time: SHORT_SCRIPT_TIME,
-            script_bytes: SHORT_SCRIPT_BYTES,
-        };
+    /// Returns the context of a run outside [`Self::execute`], without its host and its random bits.
+    pub(crate) fn context(&self, is_long: bool) -> Context<'static> {
+        let settings = self.settings();
+        let mut limits = Allowance::short(settings).run;
         if is_long {
-            limits.data_bytes = LONG_DATA_BYTES.min(memory / 2).max(SHORT_DATA_BYTES);
-            limits.script_time = LONG_SCRIPT_TIME.min(settings.deadline_max / 2);
-            limits.script_bytes = LONG_SCRIPT_BYTES.min(memory / 4).max(SHORT_SCRIPT_BYTES);
+            limits.data_bytes = self.memory().capacity() / 2;
         }
         Context {
             limits,
@@ -285,18 +241,42 @@ impl Keys {
             is_writer: keys.may_write(),
             began: Instant::now(),
             seed: rand::random(),
+            script_time: None,
+            long_permit: None,
+            large_permit: None,
+            listings: Vec::new(),
         };
         keys.adopt_script_keys(&execution.host, &BTreeMap::new());
-        let result = program::execute(&mut execution, &mut keys).await?;
-        if let Err(Stop::Stale(key)) = &result {
+        let result = program::execute(&mut execution, &mut keys).await;
+        drop(execution);
+        if let Ok(Err(Stop::Stale(key))) = &result {
             self.0.damage.suspect(bucket.id(), key);
         }
-        let (output, effects) =
-            result.map_err(|stop| refusal(stop, self.context(keys.is_slow).limits))?;
+        let (output, effects) = result
+            .and_then(|run| run.map_err(|stop| self.allowance(&keys).refusal(stop)))
+            .inspect_err(|error| self.record_stopped_script(bucket, &keys, error))?;
         if !effects.published.is_empty() {
             Box::pin(self.channels().publish(bucket.name(), effects.published)).await;
         }
         Ok((output, effects.blocked))
+    }
+
+    fn allowance(&self, keys: &KeySet) -> Allowance {
+        Allowance::of(keys, self.settings(), self.memory().capacity())
+    }
+
+    fn record_stopped_script(&self, bucket: &OpenBucket, keys: &KeySet, error: &KeyError) {
+        let reason = match error {
+            KeyError::Command(error) if error.is_over_limit => {
+                error.message().trim_start_matches("nothing was written: ")
+            }
+            KeyError::ValueTooLarge(_) => "a value exceeds `limits.value_bytes`",
+            _ => return,
+        };
+        if let Some(sha) = &keys.script {
+            let scripts = &self.runtime().tenants().stopped_scripts;
+            scripts.record(bucket.name(), sha, reason, Instant::now().into_std());
+        }
     }
 
     /// Returns the function with which shards run programs that may take long.
@@ -305,12 +285,13 @@ impl Keys {
         Arc::new(move |mut evaluation: Box<Evaluation>| {
             let keys = keys.with_tenant(keys.runtime().tenant_of(Some(evaluation.bucket)));
             Box::pin(async move {
-                let (work, timeout) = (evaluation.work(), keys.settings().deadline);
+                let timeout = keys.settings().deadline;
                 if evaluation.is_long() {
                     on_own_thread(|| evaluation.run());
                 } else {
+                    let run = || keys.runtime().tenants().program_costs.run(&mut evaluation);
                     // Without a free thread it has no outputs, which fails its programs as overloaded.
-                    let _ = keys.compute(work, timeout, || evaluation.run()).await;
+                    let _ = keys.compute(usize::MAX, timeout, run).await;
                 }
                 evaluation
             })
@@ -329,6 +310,9 @@ where
         let (node, settings) = (self.keys, self.keys.settings());
         if keys.is_slow {
             self.request.timeout = self.request.timeout.max(settings.deadline_max);
+            self.script_time.get_or_insert_default();
+            let admitted = Box::pin(timeout(self.remaining().timeout / 2, self.admit(keys))).await;
+            admitted.map_err(|_| node.busy("computations"))?;
         }
         let full = self.is_writer.then(|| node.exceeded_quota(self.bucket));
         let attempt = Arc::new(Attempt {
@@ -339,8 +323,10 @@ where
                 database: keys.database,
                 seed: self.seed,
                 may_write,
-                ..node.context(keys.is_slow)
+                limits: node.allowance(keys).run,
+                ..node.context(false)
             },
+            script_time: self.script_time.clone(),
             full: full.flatten(),
             full_disks: keys
                 .keys
@@ -352,7 +338,7 @@ where
             share: Mutex::default(),
         });
         let run = self.submit(keys, Arc::clone(&attempt)).await;
-        run.map_err(|error| attempt.explain(error, self.began.elapsed() > self.request.timeout / 2))
+        attempt.explain(run, self.began.elapsed() > self.request.timeout / 2)
     }
 
     async fn count_subscribers(&mut self, channels: Vec<Bytes>) -> Result<(), KeyError> {
@@ -367,6 +353,7 @@ where
     async fn list_keys(&mut self, pattern: Bytes) -> Result<(), KeyError> {
         let (node, request) = (self.keys, self.remaining());
         let (glob, mut found) = (torc_redis::args::glob(&pattern)?, Vec::new());
+        let (limits, mut bytes, mut share) = (Allowance::large(node.settings()).program, 0, None);
         let mut walk = node.walk(request, self.bucket, &glob.prefix())?;
         while let Some(mut keys) = Box::pin(walk.next()).await.map_err(Error::from)? {
             let work = keys.iter().map(|key| key.len() * glob.steps()).sum();
@@ -374,13 +361,17 @@ where
             node.compute(work, node.settings().deadline, filter).await?;
             // Copies, because a key may share the buffer of its page.
             found.extend(keys.iter().map(|key| Bytes::copy_from_slice(key)));
-            if found.len() > LISTED_KEYS_MAX {
-                let message = format!(
-                    "nothing was written: a script may list {LISTED_KEYS_MAX} keys; use SCAN outside it"
+            bytes += keys.iter().map(Bytes::len).sum::<usize>();
+            if found.len() > limits.keys || bytes > limits.key_bytes {
+                let (count, bytes) = (limits.keys, limits.key_bytes);
+                let limit = format!(
+                    "a script may list {count} keys of {bytes} bytes in total; use SCAN outside it"
                 );
-                return Err(Error::new(413, "ERR", message).into());
+                return Err(exceeded(limit).into());
             }
+            node.widen(&mut share, bytes + size_of_val(&found[..]))?;
         }
+        self.listings.extend(share);
         self.host.listings.insert(pattern, found.into());
         Ok(())
     }
@@ -391,18 +382,21 @@ impl<'a, F> Execution<'a, F> {
         self.request.until(self.began + self.request.timeout)
     }
 
+    async fn admit(&mut self, keys: &KeySet) {
+        let (programs, bucket) = (&self.keys.0.long_programs, self.bucket.id());
+        if self.long_permit.is_none() {
+            self.long_permit = Some(programs.admit(bucket, keys).await);
+        }
+        if keys.is_large && self.large_permit.is_none() {
+            self.large_permit = Some(programs.admit_large(bucket).await);
+        }
+    }
+
     async fn submit<T: Send + 'static>(&self, keys: &mut KeySet, attempt: Arc<Attempt<F>>) -> Run<T>
     where
         F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
     {
         let node = self.keys;
-        let _admitted = if keys.is_slow {
-            let admit = node.0.long_programs.admit(keys);
-            let admitted = Box::pin(timeout(self.remaining().timeout / 2, admit)).await;
-            Some(admitted.map_err(|_| node.busy("computations"))?)
-        } else {
-            None
-        };
         let value_bytes_max = node.settings().limits.value_bytes;
         if keys.keys.is_empty() {
             // The core needs a key, so a script without any runs here until it names one.
@@ -422,6 +416,7 @@ impl<'a, F> Execution<'a, F> {
 
         let is_full = attempt.full.is_some();
         let mut program = program::program(keys, value_bytes_max, move |it| attempt.run(it));
+        program.limits = node.allowance(keys).program;
         for key_use in program.keys.values_mut().filter(|_| is_full) {
             key_use.need = key_use.need.max(Need::Metadata);
         }
@@ -442,11 +437,15 @@ impl<'a, F> Execution<'a, F> {
             ClientReply::Executed(output) => {
                 program::take_run(&output).ok_or(KeyError::Internal)?
             }
+            // It has read too much. Only a script gets a higher limit for that.
+            ClientReply::Transacted(TxnOutcome::Failed { .. }) if keys.script.is_some() => {
+                Ok(Err(Stop::TooLarge(InvalidTransaction::ValuesTooLarge)))
+            }
             ClientReply::Transacted(TxnOutcome::Failed { failure, replayed }) => {
                 Err(KeyError::TransactionFailed { failure, replayed })
             }
             ClientReply::Failed(ClientError::InvalidTransaction(error)) => {
-                Err(KeyError::InvalidTransaction(error))
+                Ok(Err(Stop::TooLarge(error)))
             }
             ClientReply::Failed(error @ ClientError::Contended { .. }) => {
                 node.runtime().metrics().on_shed_count("contended", 1);
@@ -454,26 +453,5 @@ impl<'a, F> Execution<'a, F> {
             }
             other => Err(node.failure(&other, access)),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::FutureExt as _;
-
-    use super::*;
-
-    #[tokio::test]
-    async fn crowd_of_one_long_script_leaves_room_for_another() {
-        let [endless, other] = ["endless", "other"].map(|name| {
-            let mut keys = KeySet::default();
-            keys.script = Some(name.to_owned());
-            keys
-        });
-        let programs = LongPrograms::default();
-        let admit = |keys| programs.admit(keys).now_or_never();
-        let running: Vec<_> = (0..LONG_MAX).filter_map(|_| admit(&endless)).collect();
-        assert_eq!(running.len(), 1);
-        assert!(admit(&other).is_some());
     }
 }

@@ -4,7 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, RequestId};
-use torc_protocol::io::program::{Draft, KeyUse, Need, PageRead, Program, ProgramOutput};
+use torc_protocol::io::program::{
+    COMMIT_WEIGHT_MAX, Draft, KeyUse, Need, PageRead, Program, ProgramLimits, ProgramOutput,
+    commit_weight,
+};
 use torc_protocol::register::{Action, Condition, Expiry, Tags, Update};
 use torc_protocol::time::{MS, SECOND};
 use torc_protocol::transaction::{FailureCause, InvalidTransaction, TxnAction, TxnOutcome};
@@ -29,6 +32,7 @@ fn program(
         steps: keys.len(),
         bytes: 0,
         value_bytes_max: 4 << 20,
+        limits: ProgramLimits::SHARED,
         is_long: false,
         function: Box::new(move |draft| function(draft).map(output).map_err(|()| output(0))),
     }))
@@ -47,6 +51,12 @@ fn append_to(draft: &mut Draft, key: &'static str, suffix: &str) -> usize {
 
 pub(super) fn append(suffix: &'static str) -> ClientOp {
     program(&["a"], move |draft| Ok(append_to(draft, "a", suffix)))
+}
+
+pub(super) fn append_to_two(suffix: &'static str) -> ClientOp {
+    program(&["a", "b"], move |draft| {
+        Ok(append_to(draft, "a", suffix).min(append_to(draft, "b", suffix)))
+    })
 }
 
 /// Starts requests on the coordinator at once, and lets them finish.
@@ -139,6 +149,40 @@ fn program_that_requires_too_many_keys_fails_alone() {
         ClientReply::Failed(InvalidTransaction::TooManyKeys.into())
     );
     assert_eq!(output(&last), 2);
+}
+
+#[test]
+fn long_program_writes_as_many_keys_as_its_commit_record_holds() {
+    // Short keys that follow long ones take the most of the decoder's limit.
+    let long = (0..1_900).map(|number| format!("b{number:01023}"));
+    let short = (0..).map(|number| format!("c{number}"));
+    let mut weight = commit_weight(b"a");
+    let fitting = long.chain(short).map(Bytes::from).take_while(|key| {
+        weight += commit_weight(key);
+        weight <= COMMIT_WEIGHT_MAX
+    });
+    let fitting: Vec<_> = fitting.collect();
+    let write = |keys: Vec<Bytes>| {
+        let mut op = program(&["a"], move |draft| {
+            for key in &keys {
+                draft.require(key, KeyUse::default());
+                draft.put(key, "v".into(), Expiry::Default).unwrap();
+            }
+            Ok(append_to(draft, "a", "!"))
+        });
+        if let ClientOp::Execute(program) = &mut op {
+            let program = Arc::get_mut(program).unwrap();
+            (program.is_long, program.limits.key_bytes) = (true, usize::MAX);
+        }
+        op
+    };
+    let mut bed = Bed::new();
+    assert_eq!(
+        bed.run(write([&fitting[..], &["d".into()]].concat())),
+        Some(ClientReply::Failed(InvalidTransaction::KeysTooLarge.into()))
+    );
+    assert_eq!(output(&bed.run(write(fitting)).unwrap()), 1);
+    assert_eq!(bed.values(["a", "c0"]), ["!", "v"]);
 }
 
 #[test]

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use torc_protocol::io::program::{Draft, Function, KeyUse, Need, Program, ProgramOutput};
+use torc_protocol::io::program::{
+    Draft, Function, KeyUse, Need, Program, ProgramLimits, ProgramOutput,
+};
 use torc_protocol::register::Expiry;
 
 use super::bank::OPENING_BALANCE;
@@ -30,6 +32,7 @@ fn program(
         keys,
         bytes: 0,
         value_bytes_max: 32,
+        limits: ProgramLimits::SHARED,
         is_long: false,
         function,
     })

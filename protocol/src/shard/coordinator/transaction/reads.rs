@@ -9,11 +9,9 @@ use bytes::Bytes;
 
 use super::calls::Call;
 use super::task::TaskCx;
-use crate::conflict::register::{
-    Condition, Lifetime, TXN_READ_BYTES_MAX, TxnAction, TxnRequest, TxnResult, lifetime,
-};
+use crate::conflict::register::{Condition, Lifetime, TxnAction, TxnRequest, TxnResult, lifetime};
 use crate::io::draft::Stored;
-use crate::io::program::{KeyUse, Need};
+use crate::io::program::{KeyUse, Need, ProgramLimits};
 use crate::io::transaction::{InvalidTransaction, Transaction, TxnOp, Width};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::{Absence, Response};
@@ -103,10 +101,7 @@ impl Reads {
     }
 
     /// Adds keys, or raises what must be read of them. It changes the tags, so no call may be in flight.
-    pub(super) fn extend(
-        &mut self,
-        uses: BTreeMap<Bytes, KeyUse>,
-    ) -> Result<(), InvalidTransaction> {
+    pub(super) fn extend(&mut self, uses: BTreeMap<Bytes, KeyUse>) {
         let mut new = Vec::new();
         for (key, key_use) in uses {
             let Some(tag) = self.tag(&key) else {
@@ -119,12 +114,15 @@ impl Reads {
             slot.seen = None;
         }
         if new.is_empty() {
-            return Ok(());
+            return;
         }
         self.slots
             .extend(Self::new(new.into_iter().collect()).slots);
         self.slots.sort_by(|a, b| a.key.cmp(&b.key));
-        Width::of(&self.slots.iter().map(|slot| &slot.key), self.len()).map(drop)
+    }
+
+    pub(super) fn check_keys(&self, limits: &ProgramLimits) -> Result<(), InvalidTransaction> {
+        Width::of(&self.slots.iter().map(|slot| &slot.key), 0, limits).map(drop)
     }
 
     /// Returns the total length of the values that are kept.
@@ -192,9 +190,9 @@ impl Reads {
             .is_some_and(|seen| seen.is_fresh)
     }
 
-    pub(super) fn is_too_large(&self) -> bool {
+    pub(super) fn is_too_large(&self, limits: &ProgramLimits) -> bool {
         // A single value may be larger.
-        self.bytes > TXN_READ_BYTES_MAX && self.len() > 1
+        self.bytes > limits.read_bytes && self.len() > 1
     }
 
     /// Forgets what was read.

@@ -20,7 +20,7 @@ use super::task::{TaskCx, Wake};
 use super::work::{Batch, Job, Work, uses_of};
 use crate::conflict::register::{FailureCause, TxnFailure};
 use crate::io::client::{ClientError, ClientReply};
-use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need};
+use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need, ProgramLimits};
 use crate::io::shard::Output;
 use crate::io::transaction::{InvalidTransaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
@@ -31,8 +31,6 @@ use crate::types::time::MS;
 const FEW_KEYS: usize = 16;
 /// Those readers keep the time of this many passes for their holds, which wait for the commits of older writers.
 const HOLD_PASSES: u64 = 24;
-/// Maximum total length of the pages that a group keeps, in bytes. The front end sets lower limits for each program.
-const PAGE_BYTES_MAX: usize = 256 << 20;
 
 /// The responses of a group's first members. Any others did not fit into its commit.
 type Replies = Result<Vec<ClientReply>, Halt>;
@@ -53,6 +51,13 @@ pub(crate) async fn run(task: TaskCx, mut batch: Batch) {
 }
 
 impl Group<'_> {
+    pub(super) fn limits(&self) -> &ProgramLimits {
+        match self.jobs.first().map(|job| &job.work) {
+            Some(Work::Program(program)) if self.jobs.len() == 1 => &program.limits,
+            _ => &ProgramLimits::SHARED,
+        }
+    }
+
     async fn write(&mut self) -> Replies {
         if self.is_doubtful && self.reads.needs_any() {
             // A transaction that fails on a value that its key had during the request fails at that moment.
@@ -394,13 +399,18 @@ impl Group<'_> {
             writes: false,
         };
         let wanted = missing.pages.into_iter().map(|it| (it, value)).collect();
-        let extended = self.reads.extend(missing.keys).and(pages.extend(wanted));
-        extended.map_err(|error| Halt::Failed(error.into()))?;
+        self.reads.extend(missing.keys);
+        pages.extend(wanted);
+        let checked = self.reads.check_keys(self.limits());
+        checked.map_err(|error| Halt::Failed(error.into()))?;
+        if pages.len() > self.limits().pages {
+            return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
+        }
         pages.read(self.task, pages.unread(), None, self.deadlines.prepare);
         while self.task.has_calls() {
             let (tag, result) = self.next_result().await?;
             pages.on_response(self.task, tag, result.map_err(|error| self.halt(error))?);
-            if pages.bytes() > PAGE_BYTES_MAX {
+            if pages.bytes() > self.limits().page_read_bytes {
                 return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
             }
         }

@@ -3,23 +3,30 @@
 //! Invariant: a pipelined transaction never runs in part or without its watches. `MULTI` itself cannot fail for lack of
 //! a bucket or a quorum, a refused command makes `EXEC` fail, and a refused `WATCH` counts as a changed key.
 
+mod footprint;
+
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX, TXN_KEYS_MAX};
+use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX};
 use torc_redis::args::integer;
-use torc_redis::{Db, Error, Op, Reply};
+use torc_redis::{Db, Error, Op, Protocol, Reply};
 use torc_ring::BucketId;
 
+use self::footprint::Footprint;
 use super::commands::{Command, Kind};
 use super::session::{Session, args_bytes};
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{Access, ITEM_WORK, KeyError, KeySet, Need, Observed};
+use crate::service::keys::{Access, Allowance, ITEM_WORK, KeyError, KeySet, Need, Observed};
 
-const COMMANDS_MAX: usize = 20_000;
 /// The memory that a queued command takes besides its arguments, in bytes.
 const COMMAND_BYTES: usize = 256;
+/// A transaction may compute for half a `deadline`, and as long again for every this many commands.
+const COMMANDS_PER_TIME_SLICE: usize = 10_000;
+const DISCARDED: Error =
+    Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
@@ -28,6 +35,7 @@ pub(super) struct Transaction {
     /// The database and bucket of the watched keys.
     bucket: Option<(usize, BucketId)>,
     has_failed_watch: bool,
+    footprint: Footprint,
     /// The memory of the queue and the watched keys.
     bytes: usize,
     share: Option<Share>,
@@ -107,7 +115,7 @@ impl Transaction {
         error
     }
 
-    fn len(&self) -> usize {
+    pub(super) fn len(&self) -> usize {
         match &self.state {
             State::Closed => 0,
             State::Queuing(queue) => queue.len(),
@@ -122,16 +130,15 @@ impl Session {
         let keys = self.keys().clone();
         let (shared, transaction) = (&self.shared, &mut self.transaction);
         let size = args_bytes(args);
-        let (bytes, bytes_max) = (
-            transaction.bytes + size + COMMAND_BYTES,
-            shared.command_bytes_max(),
-        );
-        if bytes > bytes_max || transaction.len() >= COMMANDS_MAX {
+        let bytes = transaction.bytes + size + COMMAND_BYTES;
+        let (commands_max, bytes_max) = Allowance::of_queue(keys.settings());
+        let bytes_max = bytes_max.max(shared.command_bytes_max());
+        if bytes > bytes_max || transaction.len() >= commands_max {
             shared.metrics.on_shed_count("resp_transaction", 1);
             let message = format!(
-                "a transaction may have at most {COMMANDS_MAX} commands and {bytes_max} bytes"
+                "a transaction may have at most {commands_max} commands and {bytes_max} bytes"
             );
-            return Err(Error::new(413, "ERR", message));
+            return Err(Error::limit(message));
         }
         if bytes > SMALL {
             keys.widen(&mut transaction.share, bytes)?;
@@ -145,24 +152,38 @@ impl Session {
         command: &Command,
         args: &[Bytes],
     ) -> Result<Reply, Error> {
-        let queued = match self.reserve(args) {
-            Ok(()) => self.prepare(command, args).await,
-            Err(error) => Err(error),
-        };
+        let queued = self.reserve_and_prepare(command, args).await;
         let queued = queued.map_err(|error| self.transaction.refuse(Some(command), error))?;
         match &mut self.transaction.state {
             State::Queuing(queue) => queue.push(queued),
             State::Failed(count) => {
                 *count += 1;
                 (self.transaction.bytes, self.transaction.share) = (0, None);
+                self.transaction.footprint = Footprint::default();
             }
             State::Closed => {}
         }
         Ok(Reply::Status("QUEUED"))
     }
 
+    async fn reserve_and_prepare(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Result<Queued, Error> {
+        while let Err(error) = self.reserve(args) {
+            self.await_retry(error).await?;
+        }
+        loop {
+            match self.prepare(command, args).await {
+                Err(error) => self.await_retry(error).await?,
+                queued => return queued,
+            }
+        }
+    }
+
     /// Checks what Redis checks when it queues a command. Other errors are replies inside that of `EXEC`.
-    async fn prepare(&self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
+    async fn prepare(&mut self, command: &Command, args: &[Bytes]) -> Result<Queued, Error> {
         let op = match command.kind {
             Kind::Key(_, data) => match self.parse(args, |args| data.parse(args)).await? {
                 // Redis would run the command, so the others must not run without it.
@@ -190,41 +211,49 @@ impl Session {
             Kind::Unwatch => return Ok(Queued::Reply(Reply::OK)),
             Kind::Local(_) if command.name == "select" => {
                 if integer(&args[0]).ok() != i64::try_from(self.database).ok() {
-                    return Err(Error::invalid(
+                    return Err(Error::limit(
                         "a transaction can use only one database, so SELECT inside it must name the current one",
                     ));
                 }
                 return Ok(Queued::Reply(Reply::OK));
             }
-            _ => return Err(Error::fixed("ERR Command not allowed inside a transaction")),
+            _ => return Err(Error::limit("Command not allowed inside a transaction")),
         };
         let (bucket, mut keys) = (self.bucket().await?, KeySet::default());
-        let (work, timeout) = (op.key_count() * ITEM_WORK / 4, self.request().timeout);
-        self.keys()
-            .compute(work, timeout, || keys.add_op(&op))
-            .await?;
+        let work = op.key_count() * ITEM_WORK / 2 + op.value_bytes() / 4;
+        let (node, timeout) = (self.keys().clone(), self.request().timeout);
+        let add = || {
+            keys.add_op(&op);
+            self.transaction.footprint.add(&node, &op)
+        };
+        let fits = node.compute(work, timeout, add).await?;
         bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
-        Ok(Queued::Op(op))
+        fits.map(|()| Queued::Op(op))
     }
 
     pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, Error> {
         if self.transaction.is_open() {
             return Err(Error::fixed("ERR WATCH inside MULTI is not allowed"));
         }
-        let result = self.add_watches(args).await;
-        self.transaction.has_failed_watch |= result.is_err();
-        result.map(|()| Reply::OK)
+        let bytes = self.transaction.bytes;
+        while let Err(error) = self.add_watches(args).await {
+            self.transaction.bytes = bytes;
+            let paused = self.await_retry(error).await;
+            paused.inspect_err(|_| self.transaction.has_failed_watch = true)?;
+        }
+        Ok(Reply::OK)
     }
 
     async fn add_watches(&mut self, args: &[Bytes]) -> Result<(), Error> {
         let _slot = self.admit(Access::Read)?;
         let bucket = self.bucket().await?;
         self.transaction.check_bucket(bucket.id())?;
+        let allowance = Allowance::large(self.keys().settings());
         let distinct = |args: &[Bytes]| {
             let mut keys = BTreeSet::new();
             for key in args {
-                if keys.len() <= TXN_KEYS_MAX && !keys.contains(key) {
+                if keys.len() <= allowance.program.keys && !keys.contains(key) {
                     keys.insert(key.clone());
                 }
             }
@@ -234,8 +263,8 @@ impl Session {
         for earlier in &self.transaction.watched {
             new.remove(&earlier.key);
         }
-        if self.transaction.watched.len() + new.len() > TXN_KEYS_MAX {
-            return Err(Error::invalid(InvalidTransaction::TooManyKeys));
+        if self.transaction.watched.len() + new.len() > allowance.program.keys {
+            return Err(allowance.too_large(InvalidTransaction::TooManyKeys));
         }
         let new: Vec<_> = new.into_iter().collect();
         if !new.is_empty() {
@@ -245,6 +274,9 @@ impl Session {
             .keys()
             .observe(self.request_for(new.len()), &bucket, new)
             .await?;
+        for watched in &observed {
+            self.transaction.footprint.add_key(&watched.key, false);
+        }
         self.transaction.watched.extend(observed);
         self.transaction.bucket = Some((self.database, bucket.id()));
         Ok(())
@@ -256,16 +288,47 @@ impl Session {
         }
         let mut transaction = std::mem::take(&mut self.transaction);
         let State::Queuing(queue) = std::mem::take(&mut transaction.state) else {
-            return Err(Error::fixed(
-                "EXECABORT Transaction discarded because of previous errors.",
-            ));
+            return Err(DISCARDED);
         };
         if transaction.has_failed_watch {
             return Ok(Reply::NullArray);
         }
-        let watched = std::mem::take(&mut transaction.watched);
+        let (transaction, queue) = (Arc::new(transaction), Arc::<[_]>::from(queue));
+        loop {
+            match self
+                .try_exec(Arc::clone(&transaction), Arc::clone(&queue))
+                .await
+            {
+                Err(error) => self.await_retry(error).await?,
+                reply => return reply,
+            }
+        }
+    }
+
+    /// Returns the reply to an `EXEC` of `count` commands that has failed as a whole.
+    ///
+    /// phpredis does not expect an error here. It waits for the commands' replies or, in a pipeline, reports success.
+    /// So a client that looks like it gets a limit as the reply of the first command.
+    pub(super) fn failed_exec(&self, name: &[u8], count: usize, error: Error) -> Reply {
+        let may_be_phpredis =
+            name == b"EXEC" && self.protocol == Protocol::Resp2 && self.client.library.is_empty();
+        let is_limit = error.is_over_limit || matches!(error.status, 423 | 507);
+        if !may_be_phpredis || !is_limit || count == 0 {
+            return error.into();
+        }
+        let mut replies = vec![error.into()];
+        replies.resize(count, DISCARDED.into());
+        Reply::Array(replies)
+    }
+
+    async fn try_exec(
+        &self,
+        transaction: Arc<Transaction>,
+        queue: Arc<[Queued]>,
+    ) -> Result<Reply, Error> {
+        let watched = &transaction.watched;
         let (mut ops, mut replies) = (Vec::new(), Vec::new());
-        for queued in &queue {
+        for queued in &*queue {
             match queued {
                 Queued::Op(op) => ops.push(op),
                 Queued::Reply(reply) => replies.push(reply.clone()),
@@ -279,7 +342,7 @@ impl Session {
             for op in &ops {
                 keys.add_op(op);
             }
-            for earlier in &watched {
+            for earlier in watched {
                 keys.add_read(&earlier.key, Need::Metadata);
             }
         };
@@ -292,9 +355,11 @@ impl Session {
         }
         transaction.check_bucket(bucket.id())?;
         // Other clients may wait for its keys, or for its place in their group.
-        let time_max = self.keys().settings().deadline / 2;
+        let slices = 1 + (queue.len() / COMMANDS_PER_TIME_SLICE) as u32;
+        let time_max = self.keys().settings().deadline / 2 * slices;
         let evaluate = move |db: &mut Db<'_>| {
-            if watched
+            if transaction
+                .watched
                 .iter()
                 .any(|earlier| earlier.has_changed(db.draft()))
             {
@@ -325,7 +390,7 @@ impl Transaction {
         if self.bucket.is_none_or(|(_, watched)| watched == bucket) {
             return Ok(());
         }
-        Err(Error::invalid(
+        Err(Error::limit(
             "keys of another bucket are watched, and a transaction can use only one",
         ))
     }

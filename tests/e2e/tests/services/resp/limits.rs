@@ -59,10 +59,13 @@ fn bad_clients_are_refused_within_the_memory_budget() {
             let mut client = connect(is_authenticated);
             client.send(input.as_bytes()).expect("send");
             let reply = client.rest();
-            assert!(
-                reply.starts_with(&format!("-ERR Protocol error: {error}")),
-                "{reply}"
-            );
+            let is_limit = is_authenticated && error == "the command exceeds";
+            let code = if is_limit {
+                "LIMIT"
+            } else {
+                "ERR Protocol error:"
+            };
+            assert!(reply.starts_with(&format!("-{code} {error}")), "{reply}");
         }
     }
     let mut anonymous = connect(false);
@@ -85,7 +88,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
             .last();
         let last = last.expect("a reply").text();
         assert!(
-            last.starts_with("-ERR a transaction may have at most"),
+            last.starts_with("-LIMIT a transaction may have at most"),
             "{last}"
         );
         client.expect("EXEC => -EXECABORT...");
@@ -93,7 +96,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
     // A short transaction whose replies would be large.
     let mut lines = vec!["MULTI"];
     lines.extend(["APPEND large \"\"", "GET large"].repeat(500));
-    lines.push("EXEC");
+    lines.push("exec");
     let last = good
         .try_pipeline(&lines)
         .expect("replies")
@@ -101,7 +104,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
         .expect("a reply");
     assert!(
         last.text()
-            .starts_with("-ERR a transaction may write at most")
+            .starts_with("-LIMIT nothing was written: a command, transaction or script may write")
     );
 
     std::thread::scope(|scope| {
@@ -123,25 +126,25 @@ fn bad_clients_are_refused_within_the_memory_budget() {
 
 #[test]
 fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
-    let nodes = Nodes::start(1, "[limits]\nconnections = 4");
+    let nodes = Nodes::start(1, "memory = \"256MiB\"\n[limits]\nconnections = 4");
     let mut client = nodes.client();
     let (key, value) = ("k".repeat(1_025), "v".repeat(MIB));
-    let pairs = (0..=10_000).flat_map(|number| [format!("k{number}"), "v".into()]);
+    let pairs = (0..=16_384).flat_map(|number| [format!("k{number}"), "v".into()]);
     let many: Vec<_> = std::iter::once("MSET".into()).chain(pairs).collect();
     assert_eq!(
         client.call(&many).text(),
-        "-ERR a transaction may use at most 10000 distinct keys"
+        "-LIMIT nothing was written: a command, transaction or script may use 16384 distinct keys"
     );
     client.expect(&format!(
-        "GET \"\" => -ERR torc does not store the empty key
-        MSET a 1 \"\" 2 => -ERR torc does not store the empty key
-        SET {key} v => -ERR the key has 1025 bytes; the limit is 1024
+        "GET \"\" => -LIMIT torc does not store the empty key
+        MSET a 1 \"\" 2 => -LIMIT torc does not store the empty key
+        SET {key} v => -LIMIT the key has 1025 bytes; the limit is 1024
         SET {} v => +OK
         KEYS {key}{key} => []
         EXISTS a k0 => :0",
         &key[1..],
     ));
-    let too_large = "-ERR the value exceeds 1048576 bytes (limits.value_bytes)";
+    let too_large = "-LIMIT the value exceeds 1048576 bytes (limits.value_bytes)";
     assert_eq!(
         client.call(&["SET", "k", &format!("{value}v")]).text(),
         too_large
@@ -166,4 +169,37 @@ fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
         nodes.client().rest(),
         "-ERR max number of clients reached\r\n"
     );
+}
+
+#[test]
+fn transaction_refuses_a_command_over_a_limit_when_it_is_queued() {
+    let nodes = Nodes::start(1, "memory = \"128MiB\"\ndeadline = \"20s\"");
+    let mut client = nodes.client();
+    let (large, half) = ("v".repeat(MIB + 1), "v".repeat(MIB / 2 + 1));
+    let list = |count: usize, item: &dyn Fn(usize) -> String| {
+        (0..count).map(item).collect::<Vec<_>>().join(" ")
+    };
+    for command in [
+        format!("SET k {large} XX"),
+        format!("MSET a 1 k {large}"),
+        format!("APPEND first {half}"),
+        format!("RPUSH k {large}"),
+        format!("XADD k * a {half} b {half}"),
+        format!("PUBLISH k {large}"),
+        format!("SETRANGE k {MIB} v"),
+        format!("SETBIT k {} 1", 8 * MIB),
+        format!("EVAL {half} 0"),
+        format!("DEL {}", list(10_000, &|key| key.to_string())),
+        format!("DEL {}", list(1_300, &|key| format!("{key:01000}"))),
+        format!("MSET {}", list(22, &|key| format!("{key} {half}"))),
+    ] {
+        client.expect("MULTI => +OK");
+        assert_eq!(client.call(&["SET", "first", &half]).text(), "+QUEUED");
+        let reply = client.call(&command.split(' ').collect::<Vec<_>>()).text();
+        assert!(reply.starts_with("-LIMIT"), "{command:.30}: {reply}");
+        client.expect("EXEC => -EXECABORT...");
+    }
+    client.expect("DBSIZE => :0\nMULTI => +OK");
+    assert_eq!(client.call(&["RPUSH", "k", &half, &half]).text(), "+QUEUED");
+    client.expect("EXEC => [:2]");
 }

@@ -5,7 +5,7 @@ use torc_redis::args::is;
 use torc_redis::{Error, Eval, Op, Reply};
 
 use super::session::Session;
-use crate::service::keys::Access;
+use crate::service::keys::{Access, ScriptOwner};
 
 /// Maximum number of names in `SCRIPT EXISTS`.
 const NAMES_MAX: usize = 256;
@@ -18,16 +18,30 @@ pub(super) struct Call {
 }
 
 impl Session {
+    /// Returns the selected database, or else the first that the caller may use. `SELECT` needs no permission.
+    fn script_owner(&self) -> ScriptOwner<'_> {
+        let (buckets, role) = (self.shared.databases.names(), Access::Read.role());
+        let mut numbers = std::iter::once(self.database).chain(0..buckets.len());
+        let database = numbers.find(|it| self.caller.require_on(role, &buckets[*it], None).is_ok());
+        ScriptOwner { database, buckets }
+    }
+
     /// Finds or compiles the script of a call.
     pub(super) async fn parse_call(&self, call: Call, args: &[Bytes]) -> Result<Op, Error> {
         let (rest, keys) = (Eval::split(&args[1..])?, self.keys());
+        // Even a script without keys takes a thread of the bucket.
+        self.caller
+            .require_on(call.access.role(), self.bucket_name(), None)?;
         self.bucket().await?.require_transactions()?;
         let script = if call.has_source {
             keys.scripts()
-                .load(keys, self.request(), &args[0], false)
+                .load(keys, self.request(), self.script_owner(), &args[0], false)
                 .await?
         } else {
-            let found = keys.scripts().find(keys, self.request(), &args[0]).await?;
+            let found = keys
+                .scripts()
+                .find(keys, self.request(), self.script_owner(), &args[0])
+                .await?;
             found.ok_or(Error::fixed(
                 "NOSCRIPT No matching script. Please use EVAL.",
             ))?
@@ -41,10 +55,13 @@ impl Session {
 
     /// Like [`Self::parse_call`] for `EVALSHA`, if the call is valid, and this node knows the script to be fast.
     pub(super) fn parse_known_call(&self, call: Call, args: &[Bytes]) -> Option<Op> {
+        self.caller
+            .require_on(call.access.role(), self.bucket_name(), None)
+            .ok()?;
         let script = self
             .keys()
             .scripts()
-            .cached(&args[0])
+            .cached(self.script_owner(), &args[0])
             .filter(|it| !it.is_slow())?;
         let rest = Eval::split(&args[1..]).ok()?;
         Some(Op::Eval(Eval::new(
@@ -64,18 +81,24 @@ impl Session {
         let (_slot, keys) = (self.admit(Access::Read)?, self.keys());
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
             (b"load", [source]) => {
+                if self.shared.databases.is_implicit(self.database) {
+                    self.bucket().await?;
+                }
                 let script = keys
                     .scripts()
-                    .load(keys, self.request(), source, true)
+                    .load(keys, self.request(), self.script_owner(), source, true)
                     .await?;
                 Ok(Reply::bulk(script.sha.clone()))
             }
-            (b"exists", names @ [_, ..]) if names.len() <= NAMES_MAX => {
+            (b"exists", names) if names.len() > NAMES_MAX => Err(Error::limit(format!(
+                "SCRIPT EXISTS takes at most {NAMES_MAX} names"
+            ))),
+            (b"exists", names @ [_, ..]) => {
                 let mut flags = Vec::new();
                 for sha in names {
                     flags.push(Reply::count(
                         keys.scripts()
-                            .find(keys, self.request(), sha)
+                            .find(keys, self.request(), self.script_owner(), sha)
                             .await?
                             .is_some(),
                     ));
@@ -85,7 +108,9 @@ impl Session {
             (b"flush", modes)
                 if modes.len() <= 1 && modes.iter().all(|it| is(it, "sync") || is(it, "async")) =>
             {
-                keys.scripts().flush(keys, self.request()).await?;
+                keys.scripts()
+                    .flush(keys, self.request(), self.script_owner())
+                    .await?;
                 self.audit_entry("script flush", 200).log_action();
                 Ok(Reply::OK)
             }

@@ -1,4 +1,4 @@
-//! The sources of a cluster's scripts, so that `EVALSHA` works on every node.
+//! The sources of a bucket's scripts, so that `EVALSHA` works on every node.
 //!
 //! They are in a hidden hash. Two hidden lists have their names, oldest first: one for `SCRIPT LOAD` and one for `EVAL`, so
 //! that generated scripts do not displace loaded ones.
@@ -17,7 +17,7 @@ fn key(name: &str) -> Bytes {
     [PREFIX, b"scripts", name.as_bytes()].concat().into()
 }
 
-/// Returns the keys that the functions of this module use. [`find`] needs only the first.
+/// Returns the keys that the functions of this module use. [`find`] and [`exists`] need only the first.
 pub fn keys() -> [Bytes; 3] {
     ["", ".evaluated", ".loaded"].map(key)
 }
@@ -54,6 +54,11 @@ pub fn add(db: &mut Db<'_>, sha: &str, source: &[u8], is_loaded: bool) -> Result
         db.set_expiry(&key, Expiry::At(0));
     }
     Ok(())
+}
+
+/// Returns whether there is any script.
+pub fn exists(db: &Db<'_>) -> bool {
+    db.get(&key("")).is_some()
 }
 
 /// Removes all scripts.

@@ -1,5 +1,8 @@
 //! The sandbox and the limits of scripts, and the scope of tokens in scripts and channels.
 
+mod backlogs;
+mod numbers;
+
 use serde_json::json;
 
 use super::Nodes;
@@ -53,7 +56,10 @@ fn script_cannot_leave_the_sandbox_or_change_it() {
 
 #[test]
 fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
-    let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
+    let nodes = Nodes::start(
+        1,
+        "memory = \"1GiB\"\ndeadline = \"4s\"\ndeadline_max = \"4s\"",
+    );
     let bodies = [
         "while true do pcall(function() while true do end end) end",
         "string.find(string.rep('a', 99), string.rep('a*', 30) .. 'b')",
@@ -67,7 +73,10 @@ fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
             .expect("send");
         other.expect("RPUSH other a => :1\nLPOP other => a");
         let reply = client.receive().expect("a reply").text();
-        assert!(reply.contains("the script was stopped"), "{body}: {reply}");
+        assert!(
+            reply.starts_with("-LIMIT nothing was written: the script was stopped"),
+            "{body}: {reply}"
+        );
         other.expect("EXISTS k => :0");
     }
 }
@@ -107,7 +116,7 @@ fn timeout_in_a_chain_of_undeclared_keys_names_its_cause() {
         client.expect(&format!("MSET {} => +OK", links.join(" ")));
     }
     let script = "local key = 0 while key do key = redis.call('get', key) end";
-    let cause = "-TRYAGAIN nothing was written: the deadline passed after";
+    let cause = "-LIMIT nothing was written: the deadline passed after";
     assert_eval(&mut client, script, cause);
 }
 
@@ -144,4 +153,92 @@ fn scoped_token_reaches_only_its_keys_and_channels() {
         client.receive().expect("a message").text(),
         "[pmessage app/* app/news 1]"
     );
+}
+
+#[test]
+fn time_limit_covers_all_runs_of_a_script() {
+    let nodes = Nodes::start(1, "deadline = \"4s\"\ndeadline_max = \"4s\"");
+    // Each run lacks one key and is cut short, long before the limit.
+    let script = "for i = 1, 1e9 do
+        while not redis.call('get', i) do end
+    end";
+    let (mut client, keys) = (nodes.client(), (1..999).map(|key| format!("{key} 1")));
+    client.expect(&format!(
+        "MSET {} => +OK",
+        keys.collect::<Vec<_>>().join(" ")
+    ));
+    let reply = client.call(&["EVAL", script, "0"]).text();
+    let rounds = reply.split(' ').find_map(|word| word.parse::<u32>().ok());
+    // Each takes at least 50 ms of the 2 s.
+    assert!(reply.starts_with("-LIMIT") && rounds <= Some(41), "{reply}");
+}
+
+#[test]
+fn random_choices_name_keys_and_ignore_the_page_cache() {
+    let mut nodes = Nodes::start(1, "collection_page_bytes = \"256B\"\ndeadline = \"20s\"");
+    let fill = "for i = 1, 4000 do redis.call('sadd', 'set', i) end return 1";
+    assert_eval(&mut nodes.client(), fill, ":1");
+    nodes.cluster.kill_all();
+    nodes.cluster.restart_all();
+    let mut client = nodes.client();
+    let page = client.inline("SSCAN set 0 COUNT 200");
+    let is_cached = |_: &u32| {
+        page.items()[1]
+            .items()
+            .contains(&client.inline("SRANDMEMBER set"))
+    };
+    // The mean is 3. A fair choice exceeds 18 less than once in a billion runs.
+    let cached = (0..60).filter(is_cached).count();
+    assert!(cached <= 18, "{cached} of 60 members were cached");
+    for name in ["redis.call('spop', 'set')", "math.random()"] {
+        let script = format!(
+            "local sum = 0 for _ = 1, 20 do sum = sum + redis.call('incr', 'n' .. {name}) end return sum"
+        );
+        assert_eval(&mut client, &script, ":20");
+    }
+    client.expect("SCARD set => :3980\nDBSIZE => :41");
+}
+
+#[test]
+fn status_names_a_script_that_keeps_exceeding_a_limit() {
+    let nodes = Nodes::start(1, "memory = \"128MiB\"\ndeadline = \"20s\"");
+    let mut client = nodes.client();
+    let sha = client
+        .call(&["SCRIPT", "LOAD", "return #('x'):rep(1e7)"])
+        .text();
+    client.expect(&format!("EVALSHA {sha} 0 => -LIMIT...\n").repeat(3));
+    nodes.cluster.nodes[0].wait_command("status", &format!("Script {sha} in bucket `atomic`"));
+}
+
+#[test]
+fn scripts_are_stored_in_their_own_bucket_and_found_from_any() {
+    let mut nodes = Nodes::with_buckets(1, "", "atomic,second");
+    let root = require_tokens(&nodes.cluster.nodes[0]);
+    let scope = json!({"name": "reader", "role": "read", "bucket": "second"});
+    let token = create_token(&nodes.cluster.nodes[0], &root, &scope);
+    let connect = |nodes: &Nodes, token: &str| {
+        let mut client = nodes.client();
+        client.expect(&format!("AUTH {token} => +OK"));
+        client
+    };
+    let load = |client: &mut Client, number: usize| {
+        client
+            .call(&["SCRIPT", "LOAD", &format!("return {number}")])
+            .text()
+    };
+    let kept = load(&mut connect(&nodes, &root), 999);
+    let mut reader = connect(&nodes, &token);
+    let flood: Vec<_> = (0..=512).map(|number| load(&mut reader, number)).collect();
+    reader.expect("EVAL_RO \"return 1\" 0 => -NOPERM...");
+    // A restart empties the caches.
+    nodes.cluster.nodes[0].kill();
+    nodes.cluster.nodes[0].start(&torc_e2e::cluster::Formation::Known);
+    let (evicted, last) = (&flood[0], &flood[512]);
+    connect(&nodes, &root).expect(&format!(
+        "SCRIPT EXISTS {kept} {evicted} {last} => [:1 :0 :1]
+        SELECT 1 => +OK
+        EVALSHA {kept} 0 => :999
+        SCRIPT FLUSH => +OK
+        SCRIPT EXISTS {kept} {last} => [:0 :0]"
+    ));
 }

@@ -96,6 +96,7 @@ impl Trio {
         self.requests += 1;
         let request = ClientRequest {
             deadline: self.now.mono.plus(2 * SECOND),
+            overtime: 0,
             trace: Bytes::new(),
             bucket: BucketId(1),
             op,

@@ -150,6 +150,7 @@ pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> OpHeader {
         trace: Bytes::new(),
     };
     let caller = Caller {
+        overtime: 0,
         request: Some(RequestId(1)),
         started: cx.now.mono,
         op,

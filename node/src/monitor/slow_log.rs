@@ -177,6 +177,7 @@ mod tests {
     fn stopwatch(op: ClientOp) -> Option<Stopwatch> {
         let request = ClientRequest {
             deadline: Mono(0),
+            overtime: 0,
             trace: Bytes::new(),
             bucket: BucketId(1),
             op,

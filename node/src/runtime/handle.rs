@@ -317,6 +317,7 @@ impl RuntimeHandle {
             return ClientReply::Failed(ClientError::NotReady);
         };
         let left = Duration::from_micros(request.deadline.since(self.mono()));
+        let overtime = Duration::from_micros(request.overtime);
         let submission = Submission {
             trace: TracedOp::begin(&request.op),
             request,
@@ -333,7 +334,7 @@ impl RuntimeHandle {
             permit,
             timeout: left + SHARD_MARGIN,
         };
-        running.reply().await
+        running.reply(overtime).await
     }
 
     /// Registers a range watch with every shard now. The future resolves with the first shard's reply,
@@ -355,6 +356,7 @@ impl RuntimeHandle {
             };
             let request = ClientRequest {
                 deadline,
+                overtime: 0,
                 trace: bytes::Bytes::new(),
                 bucket,
                 op: ClientOp::WatchRange(Box::new(op)),
@@ -424,23 +426,33 @@ struct Running {
 }
 
 impl Running {
-    async fn reply(&mut self) -> ClientReply {
-        if let Some(answer) = &mut self.answer
-            && let Ok(received) = tokio::time::timeout(self.timeout, answer).await
-        {
-            self.answer = None;
-            if let Ok(reply) = received {
-                if let Some(permit) = self.permit.take() {
-                    permit.finish(&reply);
-                }
-                return reply;
-            }
-        }
-        ClientReply::Failed(ClientError::Quorum {
+    async fn reply(&mut self, overtime: Duration) -> ClientReply {
+        const UNKNOWN: ClientReply = ClientReply::Failed(ClientError::Quorum {
             required: 0,
             received: 0,
             maybe_applied: true,
-        })
+        });
+        let mut reply = self.receive(self.timeout).await;
+        if reply.is_none() && !overtime.is_zero() {
+            // Requests for keys without a quorum must not fill the tenant's window.
+            if let Some(permit) = self.permit.take() {
+                permit.finish(&UNKNOWN);
+            }
+            reply = self.receive(overtime + SHARD_MARGIN).await;
+        }
+        reply.unwrap_or(UNKNOWN)
+    }
+
+    async fn receive(&mut self, time: Duration) -> Option<ClientReply> {
+        let received = tokio::time::timeout(time, self.answer.as_mut()?)
+            .await
+            .ok()?;
+        self.answer = None;
+        let reply = received.ok()?;
+        if let Some(permit) = self.permit.take() {
+            permit.finish(&reply);
+        }
+        Some(reply)
     }
 }
 

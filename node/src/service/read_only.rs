@@ -22,6 +22,7 @@ pub(super) async fn wait(
 ) -> Result<(), Failure> {
     let request = ClientRequest {
         deadline: handle.now().mono.plus(WAIT_MAX.as_micros() as u64),
+        overtime: 0,
         trace: crate::metrics::background_id("quiesce"),
         bucket,
         op: ClientOp::Quiesce { ring },

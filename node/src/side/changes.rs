@@ -91,6 +91,7 @@ async fn resolve(handle: &RuntimeHandle, change: Change) -> Result<Change, Clien
     let bucket = change.key.bucket;
     let request = ClientRequest {
         deadline: handle.now().mono.plus(RESOLVE_TIMEOUT.as_micros() as u64),
+        overtime: 0,
         trace: crate::metrics::background_id("feed"),
         bucket,
         op: MultiStepOp::ResolveChange(change.clone()).into(),

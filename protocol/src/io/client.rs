@@ -30,6 +30,9 @@ pub struct RequestId(pub u64);
 pub struct ClientRequest {
     /// The time after which the client no longer waits.
     pub deadline: Mono,
+    /// How long the coordinator keeps asking for the outcome of an update or a program that has failed in doubt, in
+    /// microseconds. It counts from that failure, so that a frozen node still has it when it resumes.
+    pub overtime: u64,
     /// The request's id in logs; at most [`crate::wire::message::TRACE_LEN_MAX`] bytes.
     pub trace: Bytes,
     /// Bucket.

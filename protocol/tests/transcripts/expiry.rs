@@ -76,6 +76,7 @@ fn watch(cluster: &mut Cluster, number: u64, known: Digest) -> RequestId {
     let id = RequestId(1_000 + number);
     let request = ClientRequest {
         deadline: cluster.now.mono.plus(30 * SECOND),
+        overtime: 0,
         trace: Bytes::new(),
         bucket: BucketId(1),
         op: ClientOp::Watch {

@@ -189,6 +189,7 @@ fn stub_causes_no_change_wake_up_or_repair() {
         let watch = RequestId(1_000);
         let request = ClientRequest {
             deadline: cluster.now.mono.plus(300 * SECOND),
+            overtime: 0,
             trace: Bytes::new(),
             bucket: BucketId(1),
             op: ClientOp::Watch {

@@ -103,6 +103,7 @@ struct Op {
     was_serving: bool,
     begun: u64,
     deadline: u64,
+    overtime: u64,
     /// The config version of its shard when it began.
     since: ConfigVersion,
     /// For a watch or a page of changes: the ring version of its shard when it began. The response may contain data
@@ -498,12 +499,19 @@ impl World {
         self.note(format_args!("client asks n{node} {id:?}: {op:?}"));
         let watched = matches!(op, ClientOp::Watch { .. } | ClientOp::Changes(_))
             .then(|| self.ring_at(node, partition));
+        let overtime = match op {
+            ClientOp::Update { .. } | ClientOp::Execute(_) if client.is_some() => {
+                self.plan.overtime
+            }
+            _ => 0,
+        };
         let waiting = Op {
             client,
             node,
             was_serving: self.nodes[node].serving,
             begun: self.now,
             deadline,
+            overtime,
             since: ConfigVersion(self.version_at(node, PartitionId(partition))),
             watched,
             what,
@@ -513,6 +521,7 @@ impl World {
         self.clients.asked += 1;
         let request = ClientRequest {
             deadline: Mono(deadline),
+            overtime,
             trace: multi_step::trace(id, &op),
             bucket,
             op,
@@ -567,7 +576,16 @@ impl World {
         if !self.finish_step(id, reply) && op.client.is_none() {
             self.clients.last_reply = Some(reply.clone());
         }
-        if self.now > op.deadline + GRACE && self.nodes[at.node].paused_until < op.begun {
+        if op.overtime > 0 && self.now > op.deadline {
+            self.count(match reply {
+                ClientReply::Failed(it) if it.may_have_applied() => "rare: unknown, in overtime",
+                ClientReply::Failed(_) => "rare: not applied, in overtime",
+                _ => "rare: applied, in overtime",
+            });
+        }
+        if self.now > op.deadline + op.overtime + GRACE
+            && self.nodes[at.node].paused_until < op.begun
+        {
             let late = self.now - op.deadline;
             self.fail(Violation::new(
                 Invariant::Bounded,

@@ -110,6 +110,8 @@ pub struct Plan {
     /// The minimum age of a tombstone for collection, in microseconds. It is far lower than on a real node, so that
     /// messages often arrive after it.
     pub floor_margin: u64,
+    /// The overtime of clients' updates and programs, in microseconds.
+    pub overtime: u64,
     /// A deliberate bug in all nodes.
     pub mutant: Option<Mutant>,
     /// Distinguishes runs of the same plan.
@@ -125,7 +127,7 @@ pub struct Plan {
 }
 
 /// The names of a plan's settable numbers. Those from `loss` on are fault rates, where 0 disables the fault.
-pub const NAMES: [&str; 58] = [
+pub const NAMES: [&str; 59] = [
     "nodes",
     "ops",
     "run",
@@ -134,6 +136,7 @@ pub const NAMES: [&str; 58] = [
     "think",
     "floor_interval",
     "floor_margin",
+    "overtime",
     "reads",
     "writes",
     "deletes",
@@ -456,6 +459,7 @@ impl Plan {
             antientropy: rng.chance(500),
             floor_interval: 0,
             floor_margin: 0,
+            overtime: 0,
             mutant: None,
             run: 0,
             skip: BTreeSet::new(),
@@ -522,6 +526,7 @@ impl Plan {
                 &mut self.floor_interval
             }
             "floor_margin" => &mut self.floor_margin,
+            "overtime" => &mut self.overtime,
             "reads" => &mut self.mix[0],
             "writes" => &mut self.mix[1],
             "deletes" => &mut self.mix[2],

@@ -127,6 +127,7 @@ impl Keys {
             let reply = if self.widen(&mut share, held + step).is_ok() {
                 let request = ClientRequest {
                     deadline,
+                    overtime: 0,
                     trace: query.trace.clone(),
                     bucket: query.bucket,
                     op: ClientOp::Scan(Box::new(op)).at(query.snapshot),

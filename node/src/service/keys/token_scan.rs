@@ -115,6 +115,7 @@ impl TokenScan {
         async move {
             let request = ClientRequest {
                 deadline: keys.deadline(timeout),
+                overtime: 0,
                 trace,
                 bucket,
                 op,

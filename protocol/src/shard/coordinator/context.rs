@@ -34,6 +34,8 @@ pub(crate) struct Caller {
     pub(crate) is_remote: bool,
     /// It is a write that began while its bucket was writable.
     pub(crate) may_write: bool,
+    /// See [`ClientRequest::overtime`](crate::io::client::ClientRequest::overtime).
+    pub(crate) overtime: u64,
 }
 
 /// The common part of all operations.
@@ -57,6 +59,7 @@ impl OpHeader {
             repaired: false,
             is_remote: false,
             may_write: false,
+            overtime: 0,
         };
         Self {
             request,

@@ -10,6 +10,8 @@ use crate::wire::message::OpId;
 
 /// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
 const ABORT_TIME_MAX: u64 = 500 * MS;
+/// The pause before a coordinator in overtime asks again, in microseconds.
+pub(super) const OVERTIME_PAUSE: u64 = 100 * MS;
 
 /// Returns a random pause in microseconds, which doubles with each round from 1 to 128 ms on average.
 pub(super) fn backoff(op: OpId, round: u32) -> u64 {
@@ -58,8 +60,10 @@ pub(crate) enum Verdict {
     Validating,
     /// The waiting update itself is aborted.
     Withdrawn,
-    /// The update has taken effect, or its abort has failed.
+    /// The update already has an outcome, or is too old to get one.
     NotWithdrawn,
+    /// The abort of the update has got no answer.
+    AbortFailed,
 }
 
 /// The first step of settling an attempt.

@@ -60,6 +60,7 @@ impl Member {
             is_program: matches!(work, Work::Program(_)),
             is_read_only: work.is_read_only(),
             is_small: keys <= SMALL_KEYS_MAX,
+            overtime: header.caller.overtime,
         };
         let can_share = work.can_share() && keys <= KEYS_MAX && work.size().0 <= STEPS_MAX / 2;
         Box::new(Self {
@@ -287,6 +288,7 @@ impl Coordinator {
             jobs.push(Job {
                 member: id,
                 deadline,
+                overtime: member.header.caller.overtime,
                 priority: member.priority,
                 work: member.work.clone(),
                 is_withdrawn: member.is_withdrawn,

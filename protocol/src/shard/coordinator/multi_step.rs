@@ -135,6 +135,7 @@ impl Steps {
         self.request.with(|cx, own| {
             let step = ClientRequest {
                 deadline,
+                overtime: 0,
                 trace: own.header.request.trace.clone(),
                 bucket: own.header.bucket,
                 op,

@@ -30,6 +30,7 @@ use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{ProposerRequest, RegisterReply};
 
 mod blocked;
+mod overtime;
 mod votes;
 mod withdrawal;
 
@@ -107,8 +108,10 @@ enum Phase {
     Paused,
     /// The request has met an intent, and waits for the verdict of that transaction's primary.
     Settling,
-    /// Full disks have refused the update, which waits for its abort.
+    /// The update waits for its abort, because full disks have refused it or it is in overtime.
     Aborting,
+    /// In overtime, the abort is repeated shortly.
+    AbortPaused,
 }
 
 /// One read or update in flight.
@@ -127,6 +130,7 @@ pub(crate) struct RegisterOp {
     /// It has waited in a proposer's queue.
     was_queued: bool,
     withdrawal: Withdrawal,
+    is_in_overtime: bool,
     /// When the current phase needs the timer.
     due: Mono,
     /// Set for a read that does not pass an undecided intent, but competes with it like a write.
@@ -160,6 +164,7 @@ impl RegisterOp {
             wait: None,
             was_queued: false,
             withdrawal: Withdrawal::NearDeadline,
+            is_in_overtime: false,
             due: Mono(0),
             read_priority: None,
             settle: None,
@@ -228,7 +233,10 @@ impl RegisterOp {
     pub(super) fn restart(&mut self, cx: &mut OpCx<'_>) {
         self.header.request.ring = cx.topo.ring_version();
         self.acceptors = cx.acceptors(&self.key);
-        if !matches!(self.phase, Phase::Settling | Phase::Aborting) {
+        if !matches!(
+            self.phase,
+            Phase::Settling | Phase::Aborting | Phase::AbortPaused
+        ) {
             self.begin(cx);
         }
     }
@@ -275,10 +283,9 @@ impl RegisterOp {
             };
             self.arm(cx, now.plus(PROBE_AFTER + cx.latency.round_trip(to)));
         } else if self.can_abort_refused(cx) {
-            (self.phase, self.due) = (Phase::Aborting, self.header.request.deadline);
-            return self.withdraw(cx);
+            return self.abort(cx);
         } else if self.failure.is_some() {
-            return self.fail(cx);
+            return self.fail_or_inquire(cx);
         } else {
             self.phase = Phase::Paused;
             self.arm(cx, now.plus(RETRY_OLDER));
@@ -422,9 +429,7 @@ impl RegisterOp {
         match &self.phase {
             Phase::Voting(votes) => votes.awaited(),
             Phase::Forwarded { to, .. } if *to != own => vec![*to],
-            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling | Phase::Aborting => {
-                Vec::new()
-            }
+            _ => Vec::new(),
         }
     }
 
@@ -432,7 +437,7 @@ impl RegisterOp {
         self.header.wake = None;
         let now = cx.now.mono;
         if now >= self.header.request.deadline {
-            return self.fail(cx);
+            return self.fail_or_inquire(cx);
         }
         if self.withdraw_at().is_some_and(|at| at <= now) {
             return self.withdraw(cx);
@@ -464,6 +469,7 @@ impl RegisterOp {
                 self.arm(cx, now.plus(timeout.max(cx.latency.hedge_after(to))));
             }
             Phase::Paused => self.begin(cx),
+            Phase::AbortPaused => return self.abort(cx),
             Phase::Settling | Phase::Aborting => self.arm(cx, self.header.request.deadline),
         }
         WAIT
@@ -485,7 +491,7 @@ impl RegisterOp {
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>) -> Progress {
         let received = match &self.phase {
             Phase::Voting(votes) => votes.received(),
-            Phase::Forwarded { .. } | Phase::Paused | Phase::Settling | Phase::Aborting => 0,
+            _ => 0,
         };
         let error = match self.failure {
             Some(error) => error,

@@ -437,6 +437,7 @@ impl OpCx<'_> {
                 repaired: false,
                 is_remote: false,
                 may_write: request.op.is_write() && !self.topo.is_read_only(request.bucket),
+                overtime: request.overtime,
             },
             wake: None,
         }

@@ -97,6 +97,8 @@ pub struct Cluster {
     pub lose: Option<(NodeId, Filter)>,
     /// The time that clients wait, in microseconds.
     pub timeout: u64,
+    /// The overtime of clients' requests.
+    pub overtime: u64,
     /// A node whose clock is ahead, and by how many microseconds.
     pub ahead: Option<(NodeId, u64)>,
 }
@@ -157,6 +159,7 @@ impl Cluster {
             lose_floor_messages: false,
             lose: None,
             timeout: 2 * SECOND,
+            overtime: 0,
             ahead: None,
         };
         for id in 1..=count {
@@ -209,6 +212,7 @@ impl Cluster {
         let deadline = self.now.mono.plus(self.timeout);
         let body = ClientRequest {
             deadline,
+            overtime: self.overtime,
             trace: Bytes::from_static(b"t"),
             bucket,
             op,

@@ -60,6 +60,7 @@ fn watchers_of_a_key_share_their_reads() {
     for id in watchers.clone() {
         let request = ClientRequest {
             deadline: cluster.now.mono.plus(60 * SECOND),
+            overtime: 0,
             trace: Bytes::new(),
             bucket: torc_ring::BucketId(1),
             op: watch(known),

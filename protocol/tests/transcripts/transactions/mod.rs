@@ -17,6 +17,7 @@ mod expiry;
 mod groups;
 mod late;
 mod operations;
+mod overtime;
 mod queues;
 mod recovery;
 mod retries;

@@ -2,8 +2,9 @@
 
 mod aside {
     use torc_protocol::mutant::Mutant;
+    use torc_protocol::time::SECOND;
     use torc_sim::check::Invariant;
-    use torc_sim::plan::COLLECTION_SEEDS;
+    use torc_sim::plan::{COLLECTION_SEEDS, LINEARIZABLE_SEEDS};
     use torc_sim::{Plan, run};
 
     #[test]
@@ -20,6 +21,21 @@ mod aside {
         ];
         let seeds = crate::seeds(COLLECTION_SEEDS.start, 48, 1_000);
         crate::check_seeds(seeds, |seed| Plan::draw(seed, 300), &states);
+    }
+
+    #[test]
+    fn outcomes_found_in_overtime_are_true() {
+        let plan = |seed| Plan {
+            overtime: 20 * SECOND,
+            ..Plan::draw(seed, 300)
+        };
+        let states = [
+            "rare: applied, in overtime",
+            "rare: not applied, in overtime",
+        ];
+        for family in [COLLECTION_SEEDS, LINEARIZABLE_SEEDS] {
+            crate::check_seeds(crate::seeds(family.start, 48, 500), plan, &states);
+        }
     }
 
     #[test]

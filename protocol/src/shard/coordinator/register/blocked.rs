@@ -101,10 +101,11 @@ impl RegisterOp {
         cx: &mut OpCx<'_>,
         verdict: Option<Verdict>,
     ) -> Progress {
-        match (verdict, &self.phase) {
-            (Some(Verdict::Withdrawn), _) => return self.on_withdrawn(cx),
-            (Some(Verdict::NotWithdrawn), Phase::Aborting) => return self.fail(cx),
-            (Some(Verdict::NotWithdrawn), _) => return WAIT,
+        match verdict {
+            Some(Verdict::Withdrawn) => return self.on_withdrawn(cx),
+            Some(verdict @ (Verdict::NotWithdrawn | Verdict::AbortFailed)) => {
+                return self.on_failed_abort(cx, verdict);
+            }
             _ => {}
         }
         let (Phase::Settling, Some(wait)) = (&self.phase, &mut self.wait) else {

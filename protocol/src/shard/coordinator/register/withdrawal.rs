@@ -76,6 +76,10 @@ impl RegisterOp {
             Some(ClientError::DiskFull {
                 required, received, ..
             }) => ClientError::shortfall(required, received, maybe_applied, true),
+            _ if self.is_in_overtime && !self.was_blocked() => {
+                let required = self.acceptors.tally().required();
+                ClientError::shortfall(required, 0, maybe_applied, false)
+            }
             _ => ClientError::Contended { maybe_applied },
         };
         self.answer(cx, ClientReply::Failed(error));

@@ -16,6 +16,7 @@ use super::group::{Ending, Group, Halt, PASSES_MAX, timeout};
 use super::keys::{Keys, TtlOrigin};
 use super::reads::Pass;
 use super::task::{IdSpace, TaskCx};
+use super::work::Work;
 use crate::conflict::register::{
     Attempt, Decide, DecideExtras, Decision, FailureCause, KEPT_RESULTS_MAX, Lifetime, Outcome,
     TxnFailure, TxnReply, TxnRequest, UpdateId, fingerprint,
@@ -23,12 +24,15 @@ use crate::conflict::register::{
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::intent::{Deadlines, Settle, backoff};
+use crate::shard::coordinator::intent::{Deadlines, OVERTIME_PAUSE, Settle, backoff};
 use crate::shard::coordinator::register::Response;
 use crate::types::hlc::Hlc;
-use crate::types::time::MS;
+use crate::types::time::{MS, SECOND};
 use crate::types::version::Version;
 use crate::wire::register::ProposerRequest;
+
+/// The timeout of one call in overtime, in microseconds.
+const INQUIRY_TIMEOUT: u64 = 5 * SECOND;
 
 /// How a transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -436,6 +440,8 @@ impl Commit<'_, '_> {
         request: ProposerRequest,
     ) -> Result<Option<Response>, Setback> {
         let (task, primary) = (self.task, self.primary());
+        let overtime = self.group.jobs.first().map_or(0, |job| job.overtime);
+        let update = (overtime > 0 && self.method == Method::Update).then(|| request.clone());
         task.cancel_calls();
         task.call(0, &primary, request, self.deadlines.decide);
         self.current.may_commit = true;
@@ -459,9 +465,48 @@ impl Commit<'_, '_> {
             return Ok(None);
         }
         self.current.decide_error = Some(error);
+        if overtime > 0 {
+            return Ok(self.inquire(id, update, overtime).await);
+        }
         task.call(0, &primary, TxnRequest::Abort(id), self.deadlines.end);
         let response = self.finish_call().await.ok();
         Ok(response.filter(|it| matches!(it, Response::Reply(..))))
+    }
+
+    /// Aborts the attempt unless it is decided, and returns the primary's answer. The reply to an Abort lacks the
+    /// outcome of an `update`, so that is then sent again, which only fetches its receipt.
+    async fn inquire(
+        &mut self,
+        id: UpdateId,
+        update: Option<ProposerRequest>,
+        overtime: u64,
+    ) -> Option<Response> {
+        // Other requests must not wait for this.
+        self.group.release();
+        self.deadlines.end = self.task.now().plus(overtime);
+        let answer = self.ask_until_end(TxnRequest::Abort(id).into()).await?;
+        match (&answer, update) {
+            (Response::Reply(TxnReply::Ended(None), _), Some(update)) => {
+                self.ask_until_end(update).await
+            }
+            _ => Some(answer),
+        }
+    }
+
+    /// Repeats a request to the primary until it has an answer.
+    async fn ask_until_end(&mut self, request: ProposerRequest) -> Option<Response> {
+        let (task, end) = (self.task, self.deadlines.end);
+        while task.now() < end {
+            let deadline = task.now().plus(INQUIRY_TIMEOUT).min(end);
+            task.call(0, &self.primary(), request.clone(), deadline);
+            if let Ok(response) = self.finish_call().await {
+                return Some(response);
+            }
+            // A withdrawal only shortens the pause: its request needs the outcome too.
+            let until = task.now().plus(OVERTIME_PAUSE).min(end);
+            let _ = self.group.wait(Some(until)).await;
+        }
+        None
     }
 
     /// Interprets the outcome of [`Method::Update`].
@@ -598,8 +643,10 @@ impl Commit<'_, '_> {
     }
 
     fn success(&mut self) -> Ending {
-        // The primary's results are gone if another node has removed the commit record.
-        let Some(results) = self.keys.take_results() else {
+        // The primary's results are gone if another node has removed the commit record. Programs need none.
+        let mut works = self.group.jobs.iter().map(|job| &job.work);
+        let needs_none = !self.is_read_only && works.all(|it| matches!(it, Work::Program(_)));
+        let Some(results) = self.keys.take_results().or(needs_none.then(Vec::new)) else {
             return self.unknown();
         };
         self.current.unsettled = None;

@@ -26,6 +26,8 @@ pub(crate) enum Work {
 pub(crate) struct Job {
     pub(crate) member: OpId,
     pub(crate) deadline: Mono,
+    /// In microseconds, and equal for all members of a group.
+    pub(crate) overtime: u64,
     /// The time of a writer's arrival, if the clock could give one.
     pub(crate) priority: Option<Hlc>,
     pub(crate) work: Work,
@@ -58,6 +60,7 @@ pub(crate) struct Line {
     pub(crate) is_program: bool,
     pub(crate) is_read_only: bool,
     pub(crate) is_small: bool,
+    pub(crate) overtime: u64,
 }
 
 /// A client's request, from its arrival until its response.

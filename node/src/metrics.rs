@@ -187,6 +187,9 @@ metrics! {
         Histogram::seconds,
     );
 
+    "torc_resp_retries_total", "Failed attempts of Redis protocol commands that the node repeated while the client waited"
+    resp_retries: Counter = Counter::default();
+
     "torc_resp_connections", "Open Redis protocol connections"
     resp_connections: Gauge<f64, AtomicU64> = Gauge::default();
 
@@ -357,6 +360,16 @@ impl Metrics {
 
     pub(crate) fn on_resp_command(&self, command: &'static str, outcome: &'static str) {
         self.resp_commands.add(command, 0, outcome);
+    }
+
+    /// Returns the number of Redis commands so far.
+    pub(crate) fn resp_commands(&self) -> u64 {
+        let counts = self.resp_commands.snapshot();
+        counts.iter().map(|&(.., count)| count).sum()
+    }
+
+    pub(crate) fn on_resp_retry(&self) {
+        self.resp_retries.add(1);
     }
 
     pub(crate) fn on_resp_duration(&self, class: CommandClass, took: Duration) {

@@ -94,7 +94,7 @@ impl Error {
     /// Returns the `outcome` label in metrics.
     pub fn outcome(&self) -> &'static str {
         match self.status {
-            500.. if self.text.starts_with("UNKNOWN") => "unknown",
+            _ if self.is_unknown() => "unknown",
             401 | 403 => "denied",
             429 | 500.. => "unavailable",
             _ => "invalid",
@@ -104,6 +104,16 @@ impl Error {
     /// Returns whether the command was refused, and a client may repeat it at once.
     pub fn invites_retry(&self) -> bool {
         self.text.starts_with("TRYAGAIN")
+    }
+
+    /// Returns whether the command had no effect, and may succeed later without any change.
+    pub fn is_transient(&self) -> bool {
+        self.status != 400 && (self.invites_retry() || self.text.starts_with("LOADING"))
+    }
+
+    /// Returns whether a write may have taken effect, or still may.
+    pub fn is_unknown(&self) -> bool {
+        self.status >= 500 && self.text.starts_with("UNKNOWN")
     }
 
     /// Returns the error for a command that was refused without any effect.

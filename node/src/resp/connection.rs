@@ -1,14 +1,15 @@
 //! The loop of one connection: parse commands, run them in order, send the replies.
 
 mod blocking;
+mod reply_size;
 
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
-use torc_protocol::transaction::TXN_READ_BYTES_MAX;
 use torc_redis::{Error, Reply};
 
 use super::commands::{Command, Kind};
@@ -19,6 +20,7 @@ use super::request::ParseError;
 use super::server::stopped;
 use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
 use super::socket::{Socket, SocketError};
+use super::stall::Stall;
 use crate::memory_budget::SMALL;
 use crate::service::keys::{Access, KeyError};
 
@@ -28,6 +30,8 @@ const READS_MAX: usize = 16;
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How often a waiting connection checks its token and its deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a new connection checks whether its node has started.
+const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A command whose client has closed the connection is stopped once it has run this long.
 const ABANDON_AFTER: Duration = Duration::from_secs(1);
 /// Once a pipeline has run this long, its input is buffered, because clients time out while they cannot send.
@@ -55,6 +59,8 @@ impl From<SocketError> for End {
 struct Connection {
     session: Session,
     socket: Socket,
+    /// The session's.
+    stall: Arc<Stall>,
     /// True, or closed, once the node stops serving.
     stop: watch::Receiver<bool>,
     /// At most one of these two has commands.
@@ -80,6 +86,7 @@ struct Connection {
 pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receiver<bool>) {
     let now = Instant::now();
     let mut connection = Connection {
+        stall: Arc::clone(&session.stall),
         session,
         socket,
         stop: stop.clone(),
@@ -93,6 +100,13 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
+    // Few clients repeat a command after `LOADING`. A node that is slow to start closes its connections.
+    while connection.session.refresh().is_ok()
+        && connection.session.is_loading()
+        && !connection.stall.is_stopping()
+    {
+        sleep(LOADING_POLL_INTERVAL).await;
+    }
     let (mut stop, mut check) = (pin!(stopped(stop)), pin!(sleep(CHECK_INTERVAL)));
     let end = loop {
         if let Err(end) = connection.run_received().await {
@@ -112,15 +126,6 @@ fn long_running(session: &Session, command: &Command, args: &[Bytes]) -> Option<
     }
     let is_long = args.len() > SHORT_ARGS_MAX || matches!(command.kind, Kind::Keyspace(_));
     is_long.then(|| command.access().unwrap_or(Access::Read))
-}
-
-/// Returns the memory behind the items of an array, except large values, which are counted when they are read.
-fn held_by(items: &[Reply]) -> usize {
-    let bytes = |item: &Reply| match item {
-        Reply::Bulk(bytes) if bytes.len() <= SMALL => bytes.len(),
-        _ => item.items().map_or(0, |it| size_of_val(it) + held_by(it)),
-    };
-    items.iter().map(bytes).sum()
 }
 
 fn invites_retry(reply: &Reply) -> bool {
@@ -160,13 +165,14 @@ impl Connection {
                 Some(args) => {
                     self.session.begin_command().map_err(End::Refused)?;
                     let command = Command::find(&args[0]);
-                    let mut reply =
-                        match command.and_then(|it| long_running(&self.session, it, &args)) {
-                            Some(access) => Box::pin(self.execute_long(args, access)).await?,
-                            None => self.session.execute(&args).await,
-                        };
+                    let mut reply = self.execute(command, args).await?;
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
+                        self.session.listed.lock().is_blocked = true;
                         reply = Box::pin(self.block(command, *blocked)).await?;
+                        self.session.listed.lock().is_blocked = false;
+                    }
+                    while self.session.inbox().is_some_and(|it| it.has_due()) {
+                        Box::pin(self.send_messages()).await?;
                     }
                     for push in std::mem::take(&mut self.session.pushes) {
                         self.socket.output.push(push, self.session.protocol);
@@ -205,6 +211,7 @@ impl Connection {
             .next_message()
             .map_err(|()| SocketError::Unread)?
         {
+            self.socket.inbox = self.session.inbox().cloned();
             self.socket.output.push(message, self.session.protocol);
             if self.socket.output.len() >= TURN_BYTES {
                 return Ok(self.flush().await?);
@@ -247,7 +254,13 @@ impl Connection {
     async fn run_batch(&mut self) -> Result<(), End> {
         while self.batch.len() > 0 {
             self.session.begin_command().map_err(End::Refused)?;
-            for (command, reply) in self.session.run_batch(&mut self.batch).await {
+            let (stall, bytes_max) = (&self.stall, self.command_bytes_max());
+            let replies = {
+                let batch = pin!(self.session.run_batch(&mut self.batch));
+                stall.supervise(&mut self.socket, bytes_max, batch).await
+            };
+            self.check_stall()?;
+            for (command, reply) in replies {
                 self.send(Some(command), reply).await?;
             }
             self.active_at = Instant::now();
@@ -273,12 +286,14 @@ impl Connection {
     async fn run_reads(&mut self) -> Result<(), End> {
         while self.reads.len() > 0 {
             self.session.begin_command().map_err(End::Refused)?;
-            let (output, protocol) = (&mut self.socket.output, self.session.protocol);
-            let send = |reply| {
-                self.is_refused = invites_retry(&reply);
-                output.push(reply, protocol);
-            };
-            self.session.read(&mut self.reads, send).await;
+            while let Err(error) = self.try_reads().await {
+                if let Err(error) = Box::pin(self.await_retry(error)).await? {
+                    let reply = self.session.finish_read(&mut self.reads, error.into());
+                    self.is_refused = invites_retry(&reply);
+                    self.socket.output.push(reply, self.session.protocol);
+                    break;
+                }
+            }
             self.active_at = Instant::now();
             if self.is_flush_due() {
                 self.flush().await?;
@@ -287,12 +302,63 @@ impl Connection {
         Ok(())
     }
 
+    async fn try_reads(&mut self) -> Result<(), Error> {
+        self.is_refused = false;
+        let (output, protocol) = (&mut self.socket.output, self.session.protocol);
+        let send = |reply| output.push(reply, protocol);
+        self.session.read(&mut self.reads, send).await
+    }
+
+    /// Runs [`Session::await_retry`].
+    async fn await_retry(&mut self, error: Error) -> Result<Result<(), Error>, End> {
+        let (stall, bytes_max) = (&self.stall, self.command_bytes_max());
+        let pause = pin!(self.session.await_retry(error));
+        let result = stall.supervise(&mut self.socket, bytes_max, pause).await;
+        self.check_stall().map(|()| result)
+    }
+
+    /// Ends the connection if the last command has asked for that in place of its reply.
+    fn check_stall(&self) -> Result<(), End> {
+        if self.stall.must_close() {
+            return Err(End::Orderly);
+        }
+        Ok(())
+    }
+
+    /// Runs a command alone. A read runs again if there is no memory for its reply.
+    async fn execute(&mut self, command: Option<&Command>, args: Vec<Bytes>) -> Result<Reply, End> {
+        let (access, bytes_max) = (command.and_then(Command::access), self.command_bytes_max());
+        let reply = loop {
+            let long = command.and_then(|it| long_running(&self.session, it, &args));
+            let reply = if let Some(access) = long {
+                Box::pin(self.execute_long(&args, access)).await?
+            } else {
+                let run = pin!(self.session.execute(&args));
+                self.stall.supervise(&mut self.socket, bytes_max, run).await
+            };
+            self.check_stall()?;
+            let fits = self.reserve_for(&reply, access);
+            self.socket.pending_bytes = 0;
+            if fits {
+                break reply;
+            }
+            drop(reply);
+            if let Err(error) = Box::pin(self.await_retry(KeyError::OutOfMemory.into())).await? {
+                break error.into();
+            }
+        };
+        if args.len() > ARGS_INLINE_MAX {
+            tokio::task::spawn_blocking(move || drop(args));
+        }
+        Ok(reply)
+    }
+
     fn is_flush_due(&self) -> bool {
         self.socket.output.len() >= SMALL || self.active_at > self.flushed_at + REPLY_DELAY_MAX
     }
 
     /// Runs a command that may take long, unless its client leaves.
-    async fn execute_long(&mut self, args: Vec<Bytes>, access: Access) -> Result<Reply, End> {
+    async fn execute_long(&mut self, args: &[Bytes], access: Access) -> Result<Reply, End> {
         let bytes_max = self.command_bytes_max();
         let left = async {
             // A client may close its side and still wait for the reply, or not care for the reply of a write.
@@ -302,34 +368,36 @@ impl Connection {
             }
             Err(End::Refused(abandoned(access)))
         };
-        let result = tokio::select! {
+        tokio::select! {
             biased;
-            reply = self.session.execute(&args) => Ok(reply),
+            reply = self.session.execute(args) => Ok(reply),
             end = left => end,
-        };
-        if args.len() > ARGS_INLINE_MAX {
-            tokio::task::spawn_blocking(move || drop(args));
         }
-        result
+    }
+
+    /// Counts an array as pending. Returns false if it is the reply of a read, and does not fit into the memory budget:
+    /// a slow client would be cut off in it.
+    fn reserve_for(&mut self, reply: &Reply, access: Option<Access>) -> bool {
+        let items = reply.items().unwrap_or_default();
+        let is_charged = |it: &Bytes| it.len() > SMALL && self.session.keys().is_budgeted(it);
+        let (bytes, longest) = reply_size::measure(items, is_charged);
+        self.socket.pending_bytes = bytes;
+        if self.socket.pending_bytes <= SMALL || access != Some(Access::Read) {
+            return true;
+        }
+        self.charge_buffers();
+        // The buffer for encoding doubles as it grows. A string counts again while it is in the output.
+        let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
+        self.socket.reserve_ahead(buffer_bytes + longest)
     }
 
     /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
-    ///
-    /// The reply of a read is refused unless it fits into the memory budget, so that a slow client is not cut off in it.
     async fn send_array(&mut self, reply: Reply, access: Option<Access>) -> Result<(), End> {
-        let items = reply.items().unwrap_or_default();
-        // Values that repeat share their memory, and a command reads only so much.
-        self.socket.pending_bytes = size_of_val(items) + held_by(items).min(TXN_READ_BYTES_MAX);
-        if self.socket.pending_bytes > SMALL && access == Some(Access::Read) {
-            self.charge_buffers();
-            // The buffer for encoding doubles as it grows.
-            let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
-            if !self.socket.reserve_ahead(buffer_bytes) {
-                let error = Error::from(KeyError::OutOfMemory);
-                self.socket.output.push(error.into(), self.session.protocol);
-                (self.socket.pending_bytes, self.is_refused) = (0, true);
-                return Ok(());
-            }
+        if !self.reserve_for(&reply, access) {
+            let error = Error::from(KeyError::OutOfMemory);
+            self.socket.output.push(error.into(), self.session.protocol);
+            (self.socket.pending_bytes, self.is_refused) = (0, true);
+            return Ok(());
         }
         let mut arrays = vec![vec![reply].into_iter()];
         while let Some(array) = arrays.last_mut() {
@@ -392,7 +460,8 @@ impl Connection {
         let reason = match error {
             ParseError::Malformed(reason) => reason.to_owned(),
             ParseError::TooLarge if self.session.is_authenticated() => {
-                format!("the command exceeds {} bytes", self.command_bytes_max())
+                let message = format!("the command exceeds {} bytes", self.command_bytes_max());
+                return End::Refused(Error::limit(message));
             }
             ParseError::TooLarge => format!("the command exceeds {SMALL} bytes before AUTH"),
             ParseError::Foreign => {
@@ -434,6 +503,7 @@ impl Connection {
             self.woken_at = self.flushed_at;
         }
         if !was_in_command {
+            self.stall.begin_pipeline();
             self.active_at = self.flushed_at;
         }
         Ok(())

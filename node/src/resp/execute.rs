@@ -2,7 +2,6 @@
 //! the others run as programs.
 
 use bytes::Bytes;
-use tokio::time::Instant;
 use torc_protocol::register::{Addition, Expiry, Outcome, Tags};
 use torc_redis::{Blocked, Db, Error, ExpireIf, Guard, Op, Query, Reply, Returns, Set};
 use torc_ring::Feature;
@@ -10,8 +9,8 @@ use torc_ring::Feature;
 use super::commands::{Command, Kind};
 use super::session::Session;
 use crate::service::keys::{
-    Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, ReadFrom, Request, Slot,
-    WriteOptions, Written, check_key,
+    Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, ReadFrom, Request, WriteOptions,
+    Written, check_key,
 };
 
 /// Consecutive reads of single keys in a pipeline, which run concurrently.
@@ -49,46 +48,37 @@ impl Reads {
 
 impl Session {
     /// Runs and removes the first reads, as many as the node has room for, and passes their replies to `send` in order.
-    pub(super) async fn read(&self, reads: &mut Reads, mut send: impl FnMut(Reply)) {
-        let began = Instant::now();
-        let wanted = self.keys().concurrency(reads.len());
-        let (slot, mut admitted, mut refusal) = (Slot::new(self.keys().clone()), 0, None);
-        while admitted < wanted && refusal.is_none() {
-            match slot.admit(&self.caller, Access::Read) {
-                Ok(()) => admitted += 1,
-                Err(error) => refusal = Some(Error::from(error)),
-            }
+    ///
+    /// # Errors
+    /// The first read fails, and stays. So does a later one, but that is left for the next call.
+    pub(super) async fn read(
+        &self,
+        reads: &mut Reads,
+        mut send: impl FnMut(Reply),
+    ) -> Result<(), Error> {
+        let (keys, slot) = (self.keys(), self.admit(Access::Read)?);
+        let further = 1..keys.concurrency(reads.len());
+        let admits = |_: &usize| slot.admit(&self.caller, Access::Read).is_ok();
+        let admitted = &reads.keys[..=further.take_while(admits).count()];
+        let bucket = self.bucket().await?;
+        let results = keys.get_in_order(self.request(), &bucket, admitted).await;
+        for (index, result) in results.into_iter().enumerate() {
+            let (_, query) = reads.queries[0];
+            let reply = match result.map_err(Error::from) {
+                Ok(found) => query.reply(found.entry().as_ref(), found.now_micros / 1_000),
+                Err(error) if index == 0 => return Err(error),
+                Err(_) => break,
+            };
+            send(self.finish_read(reads, reply));
         }
-        let taken = admitted + usize::from(refusal.is_some());
-        let mut queries = reads.queries.drain(..taken);
-        let mut finish = |reply_to: &dyn Fn(Query) -> Reply| {
-            if let Some((command, query)) = queries.next() {
-                let reply = reply_to(query);
-                self.record(Some(command), &reply, Some(began));
-                send(reply);
-            }
-        };
-        match self.bucket().await {
-            Ok(bucket) => {
-                let keys = &reads.keys[..admitted];
-                for found in self
-                    .keys()
-                    .get_in_order(self.request(), &bucket, keys)
-                    .await
-                {
-                    let found = found.map_err(Error::from);
-                    finish(&|query| match &found {
-                        Ok(found) => query.reply(found.entry().as_ref(), found.now_micros / 1_000),
-                        Err(error) => error.clone().into(),
-                    });
-                }
-            }
-            Err(error) => (0..admitted).for_each(|_| finish(&|_| error.clone().into())),
-        }
-        if let Some(error) = refusal {
-            finish(&|_| error.clone().into());
-        }
-        reads.keys.drain(..taken);
+        Ok(())
+    }
+
+    /// Removes the first read, which has this reply.
+    pub(super) fn finish_read(&self, reads: &mut Reads, reply: Reply) -> Reply {
+        let (_, (command, _)) = (reads.keys.remove(0), reads.queries.remove(0));
+        self.record(Some(command), &reply, Some(self.began));
+        reply
     }
 
     pub(super) async fn run(&self, access: Access, op: Op) -> Result<Reply, Error> {
@@ -112,9 +102,13 @@ impl Session {
                 if set.returns != Returns::OldValue
                     && !matches!(set.guard, Guard::Compare { .. }) =>
             {
-                let returns = set.returns;
-                let written = self.write(bucket, put(set)).await?;
-                Ok(returns.reply(written.is_some(), None))
+                let write = || self.write(bucket, put(set.clone()));
+                let written = if bucket.supports_conditions() {
+                    write().await?
+                } else {
+                    self.repeat_idempotent(write).await?
+                };
+                Ok(set.returns.reply(written.is_some(), None))
             }
             Op::Incr(key, by) => {
                 let addition = Addition {
@@ -175,7 +169,12 @@ impl Session {
                 return Ok(query.reply(found.entry().as_ref(), found.now_micros / 1_000));
             }
             (Op::Delete(names), false) => {
-                return Ok(Reply::count(bulk.count_and_delete(names).await?));
+                let bulk = || keys.bulk(self.request(), bucket);
+                let count = || async { bulk().count_for_delete(names).await };
+                let existed = self.repeat_idempotent(count).await?;
+                self.repeat_idempotent(|| async { bulk().delete(names).await })
+                    .await?;
+                return Ok(Reply::count(existed));
             }
             (Op::Exists(names), false) => {
                 let found = bulk.read(names, Access::Read, Need::Metadata).await?;

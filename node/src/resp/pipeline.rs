@@ -16,6 +16,7 @@ use torc_redis::{Db, Error, Op, Reply};
 
 use super::commands::{Command, Kind};
 use super::session::{SHORT_ARGS_MAX, Session, args_bytes};
+use super::stall::Patience;
 use crate::memory_budget::{SMALL, Share};
 use crate::service::keys::{Access, KeyError, OpenBucket};
 
@@ -67,6 +68,7 @@ impl Batch {
     pub(super) fn push(&mut self, session: &Session, args: Vec<Bytes>) -> Option<Vec<Bytes>> {
         let command = Command::find(&args[0]).filter(|_| args.len() <= SHORT_ARGS_MAX);
         let command = command.filter(|command| match command.kind {
+            _ if session.missed_database.is_some() => false,
             Kind::Key(_, data) if data.may_block => false,
             Kind::Eval(call) => !call.has_source && session.is_linearizable(),
             Kind::Key(Access::Write, _) => true,
@@ -105,6 +107,7 @@ impl Session {
     /// Runs and removes the first commands of a batch, at least one, and returns them with their replies.
     pub(super) async fn run_batch(&mut self, batch: &mut Batch) -> Vec<(&'static Command, Reply)> {
         let (began, mut replies) = (Instant::now(), Vec::new());
+        self.patience = Patience::Write;
         // A rate limit refuses bursts.
         if batch.len() > 1 && batch.alone == 0 && !self.keys().limits_rate(&self.caller) {
             batch.running.get_or_insert_with(|| {

@@ -2,20 +2,28 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
+use torc_redis::args::is;
 use torc_redis::{Blocked, Error, Protocol, Reply};
 
 use super::Shared;
-use super::client::ClientInfo;
+use super::client::{self, ClientInfo};
+use super::client_list::Listed;
 use super::commands::{Command, Kind};
 use super::request::ARG_BYTES;
+use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
+use crate::memory_budget::SMALL;
 use crate::service::Keys;
 use crate::service::audit::AuditEntry;
 use crate::service::auth::Caller;
-use crate::service::keys::{Access, ITEM_WORK, OpenBucket, Request, Slot, Subscriber};
+use crate::service::databases::not_created_yet;
+use crate::service::keys::{Access, ITEM_WORK, KeyError, OpenBucket, Request, Slot, Subscriber};
 
 /// A command with more arguments is slow to parse and to free.
 pub(super) const ARGS_INLINE_MAX: usize = 4_096;
@@ -37,6 +45,8 @@ pub(super) struct Session {
     /// Whether `caller` presented a token that was valid then.
     pub(super) has_token: bool,
     pub(super) database: usize,
+    /// The database that the last `SELECT` has failed to select. The client may believe that it is using it.
+    pub(super) missed_database: Option<usize>,
     pub(super) protocol: Protocol,
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
@@ -49,12 +59,24 @@ pub(super) struct Session {
     pub(super) is_done: bool,
     /// The request id of all of its commands.
     trace: Bytes,
-    /// The deadline of the current command.
-    pub(super) deadline: Instant,
+    pub(super) listed: Arc<Mutex<Listed>>,
+    pub(super) stall: Arc<Stall>,
+    /// When the current command began, and how long it may wait from then.
+    pub(super) began: Instant,
+    pub(super) patience: Patience,
+    /// The deadline of its current attempt.
+    deadline: Mutex<Instant>,
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.shared.clients.remove(self.id);
+    }
 }
 
 impl Session {
-    pub(super) fn new(shared: Arc<Shared>, id: u64, peer: SocketAddr) -> Self {
+    pub(super) fn new(shared: Arc<Shared>, peer: SocketAddr, stop: watch::Receiver<bool>) -> Self {
+        let id = shared.accepted.fetch_add(1, Ordering::Relaxed) + 1;
         Self {
             keys: shared.keys.clone(),
             id,
@@ -62,6 +84,7 @@ impl Session {
             caller: shared.keys.identify(None, shared.address),
             has_token: false,
             database: 0,
+            missed_database: None,
             protocol: Protocol::default(),
             client: ClientInfo::default(),
             transaction: Transaction::default(),
@@ -70,9 +93,22 @@ impl Session {
             blocked: None,
             is_done: false,
             trace: format!("resp-{id}").into(),
-            deadline: Instant::now(),
+            listed: shared.clients.add(id, peer),
+            stall: Arc::new(Stall::new(stop)),
+            began: Instant::now(),
+            patience: Patience::default(),
+            deadline: Instant::now().into(),
             shared,
         }
+    }
+
+    fn reset(&mut self) {
+        self.keys = self.shared.keys.clone();
+        (self.caller, self.has_token) = (self.keys.identify(None, self.shared.address), false);
+        (self.database, self.missed_database) = (0, None);
+        (self.protocol, self.transaction, self.subscriber) = Default::default();
+        self.client.name.clear();
+        self.update_listing();
     }
 
     pub(super) fn keys(&self) -> &Keys {
@@ -84,24 +120,25 @@ impl Session {
         Request {
             caller: &self.caller,
             trace: &self.trace,
-            timeout: self.deadline - Instant::now(),
+            timeout: *self.deadline.lock() - Instant::now(),
         }
     }
 
     /// Starts the deadline of a command, and calls [`Self::refresh`].
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
-        self.restart_deadline();
+        (self.began, self.patience) = (Instant::now(), Patience::Read);
+        *self.deadline.get_mut() = self.began + self.keys.settings().deadline;
         self.refresh()
     }
 
-    pub(super) fn restart_deadline(&mut self) {
-        self.deadline = Instant::now() + self.keys.settings().deadline;
+    pub(super) fn restart_deadline(&self) {
+        *self.deadline.lock() = Instant::now() + self.keys.settings().deadline;
     }
 
     /// Returns the deadline for a step of a command that may run until `deadline_max`.
     pub(super) fn step_deadline(&self) -> Instant {
         let settings = self.keys.settings();
-        let end = self.deadline + settings.deadline_max.saturating_sub(settings.deadline);
+        let end = *self.deadline.lock() + settings.deadline_max.saturating_sub(settings.deadline);
         end.min(Instant::now() + settings.deadline)
     }
 
@@ -123,8 +160,13 @@ impl Session {
         self.caller.authenticate().is_ok()
     }
 
+    /// Returns whether the node is still starting, and so cannot check tokens.
+    pub(super) fn is_loading(&self) -> bool {
+        !self.caller.has_policy || self.caller.require_current_tokens(Access::Read).is_err()
+    }
+
     pub(super) fn bucket_name(&self) -> &str {
-        &self.keys().settings().resp_buckets[self.database]
+        &self.shared.databases.names()[self.database]
     }
 
     pub(super) fn is_linearizable(&self) -> bool {
@@ -138,30 +180,56 @@ impl Session {
         Ok(slot)
     }
 
-    /// Opens the bucket of the selected database.
+    /// Opens the bucket of the selected database, and creates it if this is its first use.
     pub(super) async fn bucket(&self) -> Result<OpenBucket, Error> {
-        let (name, mut timeout) = (self.bucket_name(), self.request().timeout);
-        let bucket = self.keys().await_bucket(name, &mut timeout).await?;
-        if bucket.keeps_siblings() {
-            return Err(Error::invalid(format!(
-                "bucket `{name}` keeps siblings, which Redis commands cannot return: name a linearizable or lww bucket in --resp-buckets"
-            )));
+        match self.bucket_if_used(self.database).await? {
+            Some(bucket) => Ok(bucket),
+            None => Box::pin(self.create_bucket()).await,
         }
-        Ok(bucket)
+    }
+
+    async fn create_bucket(&self) -> Result<OpenBucket, Error> {
+        let timeout = self.request().timeout;
+        self.shared.databases.create(self.database, timeout).await?;
+        self.restart_deadline();
+        let bucket = self.bucket_if_used(self.database).await?;
+        bucket.ok_or_else(|| not_created_yet(self.bucket_name()))
+    }
+
+    /// Opens the bucket of a database. Returns `None` if it is yet to be created, and the caller may use it.
+    pub(super) async fn bucket_if_used(&self, number: usize) -> Result<Option<OpenBucket>, Error> {
+        let (databases, mut timeout) = (&self.shared.databases, self.request().timeout);
+        let name = &databases.names()[number];
+        match self.keys().await_bucket(name, &mut timeout).await {
+            Ok(bucket) if bucket.keeps_siblings() => Err(Error::limit(format!(
+                "bucket `{name}` keeps siblings, which Redis commands cannot return: name a linearizable or lww bucket in --resp-buckets"
+            ))),
+            Err(KeyError::NoBucket(_)) if databases.is_implicit(number) => {
+                self.caller.require_on(Access::Read.role(), name, None)?;
+                Ok(None)
+            }
+            result => Ok(Some(result?)),
+        }
     }
 
     /// Runs a command, or queues it inside `MULTI`. `args` starts with its name.
     pub(super) async fn execute(&mut self, args: &[Bytes]) -> Reply {
         let (began, command) = (Instant::now(), Command::find(&args[0]));
-        let was_queuing = self.transaction.is_open();
+        let (was_queuing, queued) = (self.transaction.is_open(), self.transaction.len());
         let result = match self.check(command, args) {
-            Ok(command) => self.dispatch(command, &args[1..]).await,
+            Ok(command) => self.dispatch_patiently(command, &args[1..]).await,
             Err(error) => Err(self.transaction.refuse(command, error)),
         };
+        if result.is_err() && is(&args[0], "select") {
+            client::on_failed_select(self, &args[1..]);
+        }
         let reply = result.unwrap_or_else(Reply::Error);
         let is_queued = was_queuing && self.transaction.is_open();
         self.record(command, &reply, (!is_queued).then_some(began));
-        reply
+        match (command.map(|it| it.kind), reply) {
+            (Some(Kind::Exec), Reply::Error(error)) => self.failed_exec(&args[0], queued, error),
+            (_, reply) => reply,
+        }
     }
 
     fn check(
@@ -175,7 +243,36 @@ impl Session {
             self.caller.authenticate()?;
         }
         self.check_subscriber(command)?;
+        client::check_database(self, command)?;
         Ok(command)
+    }
+
+    async fn dispatch_patiently(
+        &mut self,
+        command: &Command,
+        args: &[Bytes],
+    ) -> Result<Reply, Error> {
+        // A refusal changes the state of a transaction, so these commands repeat their own steps.
+        let retries_itself = self.transaction.is_open() || matches!(command.kind, Kind::Watch);
+        let blocks = !retries_itself && matches!(command.kind, Kind::Key(_, it) if it.may_block);
+        if self.transaction.is_large() || args_bytes(args) > SMALL {
+            self.patience = Patience::Large;
+        } else if blocks {
+            self.patience = Patience::Blocking;
+        } else if retries_itself || command.has_effects() {
+            self.patience = Patience::Write;
+        }
+        loop {
+            let error = match self.dispatch(command, args).await {
+                Err(error) if !retries_itself => error,
+                result => return result,
+            };
+            // Workers survive a closed connection, and then look for the jobs that they may have taken.
+            if blocks && error.is_unknown() {
+                self.stall.close_if_safe();
+            }
+            self.await_retry(error).await?;
+        }
     }
 
     async fn dispatch(&mut self, command: &Command, args: &[Bytes]) -> Result<Reply, Error> {
@@ -186,9 +283,7 @@ impl Session {
             Kind::Discard => self.transaction.discard(),
             Kind::Watch => Box::pin(self.watch(args)).await,
             Kind::Reset => {
-                let client = self.client.without_name();
-                *self = Self::new(Arc::clone(&self.shared), self.id, self.peer);
-                self.client = client;
+                self.reset();
                 Ok(Reply::Status("RESET"))
             }
             Kind::Quit => {
@@ -219,7 +314,9 @@ impl Session {
                 is_pattern,
                 adds: true,
             } => Box::pin(self.subscribe(command, args, is_pattern)).await,
-            Kind::Subscribe { is_pattern, .. } => Ok(self.unsubscribe(command, args, is_pattern)),
+            Kind::Subscribe { is_pattern, .. } => {
+                Box::pin(self.unsubscribe(command, args, is_pattern)).await
+            }
             Kind::Info => Ok(Box::pin(super::info::info(self, args)).await),
             // Only `PING` gets here.
             Kind::Pure(_) if self.is_only_subscriber() && args.len() <= 1 => Ok(Reply::bulks([
@@ -229,9 +326,14 @@ impl Session {
             Kind::Pure(reply) => reply(args),
             Kind::Local(run) => {
                 // Each byte of a pattern in `CONFIG GET` fills a column of its table.
-                let work = args.iter().map(|arg| arg.len() * ITEM_WORK / 4).sum();
+                let mut work = args.iter().map(|arg| arg.len() * ITEM_WORK / 4).sum();
+                if command.name == "client" && is(&args[0], "list") {
+                    work += self.shared.metrics.resp_connections() as usize * ITEM_WORK;
+                }
                 let (keys, timeout) = (self.keys.clone(), self.request().timeout);
-                Box::pin(keys.compute(work, timeout, || run(self, args))).await?
+                let result = Box::pin(keys.compute(work, timeout, || run(self, args))).await?;
+                self.update_listing();
+                result
             }
             Kind::Keyspace(which) => Box::pin(self.keyspace(which, args)).await,
         }
@@ -254,6 +356,11 @@ impl Session {
             Reply::Error(error) => Some(error),
             _ => None,
         };
+        let may_have_run = began.is_some() && !error.is_some_and(Error::is_transient);
+        if may_have_run && self.blocked.is_none() && command.is_some_and(Command::has_effects) {
+            self.stall.on_write();
+        }
+        self.list_command(name);
         let metrics = &self.shared.metrics;
         metrics.on_resp_command(name, error.map_or("ok", Error::outcome));
         if let (Some(access), Some(began)) = (command.and_then(Command::access), began) {

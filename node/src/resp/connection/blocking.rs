@@ -1,6 +1,7 @@
 //! The wait of a blocking command that has found nothing.
 //!
-//! Invariant: an attempt to pop begins only while the client is connected, and a timeout never interrupts one.
+//! Invariant: an attempt to pop begins only while the client is connected, and a timeout never interrupts one. The first
+//! attempt has found nothing, so null is a true reply at the timeout, whatever has failed since.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -8,18 +9,23 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
-use tokio::time::{Instant, sleep, sleep_until};
+use futures_util::{StreamExt as _, stream};
+use tokio::time::{sleep, sleep_until};
 use torc_redis::{Blocked, Error, Reply};
 
 use super::{CHECK_INTERVAL, Connection, End};
+use crate::memory_budget::{SMALL, Share};
 use crate::resp::commands::{Command, Kind};
 use crate::resp::server::stopped;
+use crate::resp::session::args_bytes;
 use crate::resp::socket::SocketError;
-use crate::service::keys::{Request, Slot};
+use crate::service::keys::{KeyError, Request, Slot};
 
 /// The pause before an attempt that was refused is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A command without a watch slot polls at this interval, plus [`POLL_PER_KEY`] for each key.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_PER_KEY: Duration = Duration::from_millis(20);
 /// Longer timeouts would overflow a clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 86_400);
 
@@ -39,7 +45,7 @@ impl Connection {
         command: &'static Command,
         blocked: Blocked,
     ) -> Result<Reply, End> {
-        let end = Instant::now()
+        let end = self.session.began
             + blocked
                 .timeout
                 .map_or(TIMEOUT_MAX, |it| it.min(TIMEOUT_MAX));
@@ -54,29 +60,32 @@ impl Connection {
             trace: &Bytes::new(),
             timeout: keys.settings().deadline,
         };
-        let bucket = match self.session.bucket().await {
-            Ok(bucket) => bucket,
-            Err(error) => return Ok(error.into()),
+        let (bucket, _arguments) = match (self.session.bucket().await, self.reserve(&blocked)) {
+            (Ok(bucket), Ok(share)) => (bucket, share),
+            (Err(error), _) | (_, Err(error)) => return Ok(error.into()),
         };
-        let mut wakes = match keys
+        let wakes = keys
             .waiters()
-            .wakes(&keys, request, &slot, &bucket, &blocked)
-        {
-            Ok(wakes) => wakes,
-            Err(error) => return Ok(Error::from(error).into()),
+            .wakes(&keys, request, &slot, &bucket, &blocked);
+        let mut wakes = match wakes.map_err(Error::from) {
+            Ok(wakes) => wakes.boxed(),
+            Err(error) if error.is_transient() => {
+                let interval = POLL_INTERVAL + POLL_PER_KEY * blocked.keys.len() as u32;
+                stream::repeat(interval).then(sleep).boxed()
+            }
+            Err(error) => return Ok(error.into()),
         };
         shared.blocked.fetch_add(1, Ordering::Relaxed);
         let (_counted, mut timeout) = (Counted(&shared.blocked), pin!(sleep_until(end)));
-        let (bytes_max, mut refusal) = (self.command_bytes_max(), None::<Error>);
+        let (bytes_max, mut is_refused) = (self.command_bytes_max(), false);
         loop {
             tokio::select! {
                 biased;
                 () = stopped(self.stop.clone()) => return Err(End::Orderly),
                 () = self.socket.ended(bytes_max) => return Err(SocketError::Closed.into()),
-                // After a refusal, it is not known that there was nothing.
-                () = &mut timeout => return Ok(refusal.map_or(Reply::NullArray, Reply::Error)),
+                () = &mut timeout => return Ok(Reply::NullArray),
                 _ = wakes.next() => {}
-                () = sleep(RETRY_PAUSE), if refusal.is_some() => {}
+                () = sleep(RETRY_PAUSE), if is_refused => {}
                 () = sleep(CHECK_INTERVAL) => {
                     self.session.refresh().map_err(End::Refused)?;
                     continue;
@@ -94,16 +103,31 @@ impl Connection {
                     .run_blocking(access, data.parse(&blocked.args)?)
                     .await
             };
-            refusal = match attempt.await {
-                Ok((reply, None)) => return Ok(reply),
-                Ok((_, Some(_))) => None,
-                Err(error) if error.invites_retry() => Some(error),
-                Err(error) => {
-                    let reply = Reply::Error(error);
-                    self.session.record(Some(command), &reply, None);
+            is_refused = match attempt.await {
+                Ok((reply, None)) => {
+                    self.stall.on_write();
                     return Ok(reply);
                 }
+                Ok((_, Some(_))) => false,
+                Err(error) if error.is_transient() => true,
+                Err(error) => {
+                    if error.is_unknown() {
+                        self.stall.close_if_safe();
+                    }
+                    let reply = Reply::Error(error);
+                    self.session.record(Some(command), &reply, None);
+                    return self.check_stall().map(|()| reply);
+                }
             };
+        }
+    }
+
+    /// Charges large arguments to the memory budget. Half of it must stay free for the commands that end the wait.
+    fn reserve(&self, blocked: &Blocked) -> Result<Option<Share>, Error> {
+        match args_bytes(&blocked.args) {
+            ..=SMALL => Ok(None),
+            _ if self.session.is_memory_short() => Err(KeyError::OutOfMemory.into()),
+            bytes => Ok(Some(self.session.keys().reserve(bytes)?)),
         }
     }
 }

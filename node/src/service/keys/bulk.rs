@@ -36,7 +36,7 @@ impl From<KeyError> for BulkError {
 }
 
 impl BulkError {
-    pub(super) fn after_writes(self, has_written: bool) -> Self {
+    pub(crate) fn after_writes(self, has_written: bool) -> Self {
         match self {
             Self::Failed(_) | Self::TimedOut(_) if has_written => Self::Interrupted(Box::new(self)),
             _ => self,
@@ -159,17 +159,14 @@ impl<'a> Bulk<'a> {
         self.keys.widen(share, bytes.min(bytes_max))
     }
 
-    /// Deletes keys, and returns how many existed in a read just before.
-    pub(crate) async fn count_and_delete(&self, keys: &[Bytes]) -> Result<usize, BulkError> {
+    /// Returns how many distinct keys exist, after checking that the caller may delete them all.
+    pub(crate) async fn count_for_delete(&self, keys: &[Bytes]) -> Result<usize, BulkError> {
         let read = self.read(keys, Access::Write, Need::Metadata).await?;
-        let existed = read.values.iter().flatten().count();
-        drop(read);
-        self.delete(keys).await?;
-        Ok(existed)
+        Ok(read.values.iter().flatten().count())
     }
 
     /// Deletes keys up to the first failure.
-    pub(super) async fn delete(&self, mut keys: &[Bytes]) -> Result<(), BulkError> {
+    pub(crate) async fn delete(&self, mut keys: &[Bytes]) -> Result<(), BulkError> {
         let mut has_written = false;
         while !keys.is_empty() {
             let request = self.next_request();

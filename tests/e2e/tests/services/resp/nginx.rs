@@ -11,7 +11,7 @@ use super::Nodes;
 use super::client::Client;
 
 /// Runs the container's start scripts and Nginx, with the cluster's directory in place of the container's paths.
-fn start(nodes: &Nodes, listen: &str) -> Service {
+pub(super) fn start(nodes: &Nodes, listen: &str) -> Service {
     let folder = nodes.cluster.folder();
     let http = ports::free().to_string();
     let here = folder.display();
@@ -43,7 +43,9 @@ fn start(nodes: &Nodes, listen: &str) -> Service {
     let script = Command::new("sh").arg(folder.join("container.sh")).status();
     assert!(script.expect("run sh").success());
     // The first server is down.
-    let servers = format!("server {}; server {};", ports::free(), nodes.resp[0]);
+    let addresses = [ports::free()].into_iter().chain(nodes.resp.clone());
+    let servers = addresses.map(|it| format!("server {it} max_fails=1 fail_timeout=5s;"));
+    let servers = servers.collect::<Vec<_>>().join("\n");
     for name in ["servers", "servers-again", "servers-resp", "servers-admin"] {
         fs::write(folder.join(format!("torc/{name}.conf")), &servers).expect("write");
     }

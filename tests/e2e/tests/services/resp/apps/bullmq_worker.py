@@ -4,10 +4,12 @@ import asyncio
 import sys
 
 from bullmq import Worker
-from support import url
+from support import record, url
 
 
 async def perform(job, _token):
+    if job.name == "note":
+        return record("bullmq", job.data["number"])
     if job.attemptsMade < job.data.get("failures", 0):
         raise ValueError("failed on purpose")
     await job.updateProgress(100)

@@ -1,7 +1,7 @@
-"""The Celery application of test_long.py."""
+"""The Celery application of test_long.py and test_faults.py."""
 
 from celery import Celery
-from support import name, url
+from support import name, record, url
 
 app = Celery("celery_tasks", broker=url(), backend=url())
 app.conf.task_default_queue = name("celery")
@@ -27,3 +27,8 @@ def succeed_on_retry(self):
 @app.task
 def fail():
     raise ValueError("failed on purpose")
+
+
+@app.task
+def note(number):
+    record("celery", number)

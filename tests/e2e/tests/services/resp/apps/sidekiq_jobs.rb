@@ -18,6 +18,14 @@ class AddJob
   end
 end
 
+class NoteJob
+  include Sidekiq::Worker
+
+  def perform(number)
+    File.write(File.join(ENV.fetch("TORC_TEST_DIR"), "sidekiq"), "#{number}\n", mode: "a")
+  end
+end
+
 class FlakyJob
   include Sidekiq::Worker
   sidekiq_retry_in { 1 }

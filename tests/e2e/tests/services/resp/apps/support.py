@@ -26,6 +26,17 @@ def name(label):
     return f"{label}-{RUN}"
 
 
+def shared_file(label):
+    """A file in the directory that the processes of test_faults.py share."""
+    return Path(os.environ["TORC_TEST_DIR"], label)
+
+
+def record(label, number):
+    """Records outside the server that a job has run."""
+    with shared_file(label).open("a") as file:
+        file.write(f"{number}\n")
+
+
 def wait_for(condition):
     """Polls until `condition` returns a true value, and returns that value."""
     end = time.monotonic() + DEADLINE

@@ -1,0 +1,190 @@
+//! Lets a command wait through a stall or an overload. Redis clients handle a slow reply and a closed connection, but
+//! most of them take `TRYAGAIN` for a fatal error.
+//!
+//! Invariants: a command is repeated only while its client is connected. Clients resend a whole pipeline after a closed
+//! connection, so a waiting command closes it only if its pipeline has written nothing that must not be repeated.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+use torc_redis::Error;
+
+use super::session::Session;
+use super::socket::Socket;
+
+/// Bounds of the mean pause between attempts. Within them, it is a quarter of the command's time so far.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+/// What a waiting command and its connection tell each other. Both run in one task.
+#[derive(Debug)]
+pub(super) struct Stall {
+    /// True, or closed, once the node stops serving.
+    stop: watch::Receiver<bool>,
+    has_client_left: AtomicBool,
+    must_close: AtomicBool,
+    /// The following flags describe the current pipeline.
+    has_waited: AtomicBool,
+    has_written: AtomicBool,
+    /// A command has used up its time, so those after it do not wait again.
+    has_given_up: AtomicBool,
+}
+
+/// How long a command may wait.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// Until `deadline_max`, or until the node stops serving.
+    #[default]
+    Read,
+    /// Until `deadline_max`, also on a node that is not ready. A worker may be recording a job that it has just popped,
+    /// and drops the job if that connection closes.
+    Write,
+    /// Likewise, but only for one `deadline` while memory is short: such commands could otherwise wait for each other's.
+    Large,
+    /// As long as its client does, or until the node stops serving.
+    Blocking,
+}
+
+impl Stall {
+    pub(super) fn new(stop: watch::Receiver<bool>) -> Self {
+        Self {
+            stop,
+            has_client_left: false.into(),
+            must_close: false.into(),
+            has_waited: false.into(),
+            has_written: false.into(),
+            has_given_up: false.into(),
+        }
+    }
+
+    pub(super) fn begin_pipeline(&self) {
+        for flag in [&self.has_waited, &self.has_written, &self.has_given_up] {
+            flag.store(false, Relaxed);
+        }
+    }
+
+    pub(super) fn on_write(&self) {
+        self.has_written.store(true, Relaxed);
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        *self.stop.borrow() || self.is_shutting_down()
+    }
+
+    fn is_shutting_down(&self) -> bool {
+        self.stop.has_changed().is_err()
+    }
+
+    /// Has the connection closed in place of the current command's reply, if the client can safely resend its pipeline.
+    pub(super) fn close_if_safe(&self) {
+        self.must_close
+            .store(!self.has_written.load(Relaxed), Relaxed);
+    }
+
+    pub(super) fn must_close(&self) -> bool {
+        self.must_close.load(Relaxed)
+    }
+
+    /// Runs a command to its end. Once it waits, this sends the earlier replies, and watches for the client to leave.
+    pub(super) async fn supervise<T>(
+        &self,
+        socket: &mut Socket,
+        input_bytes_max: usize,
+        mut command: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        let without_waiting = poll_fn(|cx| match command.as_mut().poll(cx) {
+            Poll::Pending if self.has_waited.load(Relaxed) => Poll::Ready(None),
+            poll => poll.map(Some),
+        });
+        if let Some(output) = without_waiting.await {
+            return output;
+        }
+        let left = Box::pin(async {
+            if socket.flush(input_bytes_max).await.is_ok() {
+                socket.ended(input_bytes_max).await;
+            }
+        });
+        tokio::select! {
+            biased;
+            () = left => self.has_client_left.store(true, Relaxed),
+            output = command.as_mut() => return output,
+        }
+        command.await
+    }
+}
+
+impl Session {
+    /// Pauses before the next attempt of a command, or returns its error if there is to be none.
+    pub(super) async fn await_retry(&self, error: Error) -> Result<(), Error> {
+        if error.is_transient() && Box::pin(self.pause(&error)).await? {
+            return Ok(());
+        }
+        Err(error)
+    }
+
+    /// Repeats a write that is harmless to do twice, also if its outcome is unknown.
+    pub(super) async fn repeat_idempotent<T, E, F>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, E>>,
+        Error: From<E>,
+    {
+        let mut doubt = None;
+        loop {
+            let error = match attempt().await {
+                Ok(output) => return Ok(output),
+                Err(error) => Error::from(error),
+            };
+            let may_pass = error.is_transient() || error.is_unknown();
+            if !may_pass || !matches!(Box::pin(self.pause(&error)).await, Ok(true)) {
+                return Err(doubt.unwrap_or(error));
+            }
+            doubt = Some(error).filter(Error::is_unknown).or(doubt);
+        }
+    }
+
+    /// Returns whether another attempt follows, which gets a new deadline. Fails if the token has ended.
+    async fn pause(&self, cause: &Error) -> Result<bool, Error> {
+        let (stall, settings, waited) = (&self.stall, self.keys().settings(), self.began.elapsed());
+        let has_time = match self.patience {
+            Patience::Blocking => true,
+            _ if stall.has_given_up.load(Relaxed) => false,
+            Patience::Large if self.is_memory_short() => waited < settings.deadline,
+            _ => waited < settings.deadline_max,
+        };
+        stall.has_given_up.fetch_or(!has_time, Relaxed);
+        let stays = has_time && matches!(self.patience, Patience::Write | Patience::Large);
+        if stall.is_shutting_down() || (stall.is_stopping() && !stays) {
+            stall.close_if_safe();
+        }
+        if !has_time || stall.must_close() || stall.has_client_left.load(Relaxed) {
+            return Ok(false);
+        }
+        stall.has_waited.store(true, Relaxed);
+        self.shared.metrics.on_resp_retry();
+        if waited >= settings.deadline / 2 {
+            self.warn(&format!("a command is waiting: {}", cause.message()));
+        }
+        let pause = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
+        sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+        if self.has_token {
+            self.caller.reauthenticate(self.keys())?;
+        }
+        self.restart_deadline();
+        Ok(!stall.has_client_left.load(Relaxed))
+    }
+
+    /// Returns whether the tenant uses over half of its share of `limits.bodies`.
+    pub(super) fn is_memory_short(&self) -> bool {
+        let memory = self.keys().memory();
+        memory.used() > memory.capacity() / 2
+    }
+}

@@ -5,8 +5,10 @@ use torc_protocol::cluster::Freshness;
 use torc_redis::args::{integer, is};
 use torc_redis::{Error, Protocol, Reply, quoted};
 
+use super::commands::{Command, Kind};
 use super::info::REDIS_VERSION;
 use super::session::Session;
+use crate::service::keys::Access;
 use crate::status::NotReady;
 
 /// Maximum length of a client's name, library name and library version.
@@ -15,26 +17,44 @@ const LABEL_BYTES_MAX: usize = 1_024;
 /// The names that a client gave itself.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ClientInfo {
-    name: String,
-    library: String,
-    version: String,
+    pub(super) name: String,
+    pub(super) library: String,
+    pub(super) version: String,
 }
 
-impl ClientInfo {
-    pub(super) fn without_name(&self) -> Self {
-        Self {
-            name: String::new(),
-            ..self.clone()
-        }
-    }
+fn database(session: &Session, number: &[u8]) -> Result<usize, Error> {
+    let count = session.shared.databases.names().len();
+    let index = usize::try_from(integer(number)?).ok();
+    let out_of_range = Error::fixed("ERR DB index is out of range");
+    index.filter(|index| *index < count).ok_or(out_of_range)
 }
 
 pub(super) fn select(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
-    let count = session.keys().settings().resp_buckets.len();
-    let index = usize::try_from(integer(&args[0])?).ok();
-    let out_of_range = Error::fixed("ERR DB index is out of range");
-    session.database = index.filter(|index| *index < count).ok_or(out_of_range)?;
+    (session.database, session.missed_database) = (database(session, &args[0])?, None);
     Ok(Reply::OK)
+}
+
+/// Some clients ignore a failed `SELECT`, as one before `AUTH` or inside `MULTI`.
+pub(super) fn on_failed_select(session: &mut Session, args: &[Bytes]) {
+    if let [number] = args
+        && let Ok(number) = database(session, number)
+    {
+        session.missed_database = Some(number).filter(|&it| it != session.database);
+    }
+}
+
+/// Refuses a write that may be meant for another database. Those of a transaction are refused when they are queued.
+pub(super) fn check_database(session: &Session, command: &Command) -> Result<(), Error> {
+    match (session.missed_database, command.access()) {
+        (Some(missed), Some(Access::Write)) if !matches!(command.kind, Kind::Exec) => {
+            let message = format!(
+                "SELECT {missed} has failed, so this would write to database {}: send SELECT again",
+                session.database
+            );
+            Err(Error::new(409, "WRONGDB", message))
+        }
+        _ => Ok(()),
+    }
 }
 
 pub(super) fn auth(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
@@ -136,6 +156,7 @@ pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Result<Reply, Err
         (b"getname", []) if client.name.is_empty() => return Ok(Reply::Null),
         (b"getname", []) => return Ok(Reply::bulk(client.name.clone())),
         (b"info", []) => return Ok(describe(session)),
+        (b"list", options) => return session.list_clients(options),
         (b"setname", [name]) => client.name = label("Client names", name)?,
         (b"setinfo", [field, value]) if is(field, "lib-name") => {
             client.library = label("lib-name", value)?;
@@ -151,7 +172,7 @@ pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Result<Reply, Err
             return Err(Error::arity(&format!("client|{}", quoted(&subcommand))));
         }
         _ => {
-            let known = "CLIENT ID, INFO, GETNAME, SETNAME and SETINFO";
+            let known = "CLIENT ID, INFO, LIST, GETNAME, SETNAME and SETINFO";
             return Err(Error::subcommand(&args[0], known));
         }
     }
@@ -181,7 +202,7 @@ fn label(what: &str, given: &[u8]) -> Result<String, Error> {
     }
     if given.len() > LABEL_BYTES_MAX {
         let message = format!("{what} cannot exceed {LABEL_BYTES_MAX} bytes");
-        return Err(Error::invalid(message));
+        return Err(Error::limit(message));
     }
     Ok(String::from_utf8_lossy(given).into_owned())
 }

@@ -1,15 +1,18 @@
-//! Commands on a whole bucket: `SCAN`, `KEYS`, `DBSIZE` and `FLUSHDB`.
+//! Commands on whole buckets: `SCAN`, `KEYS`, `DBSIZE`, `FLUSHDB` and `FLUSHALL`.
+//!
+//! Tools send these to every database, so only `FLUSHDB` creates the bucket of an unused one.
 
 use bytes::Bytes;
 use torc_redis::args::{cursor, glob, integer, is};
 use torc_redis::glob::Glob;
 use torc_redis::{Error, Kind, Reply};
+use torc_ring::auth::Role;
 
 use super::commands::Keyspace;
 use super::request::ARG_BYTES;
 use super::session::Session;
 use crate::memory_budget::{BATCH_BYTES_MAX, SMALL, Share};
-use crate::service::keys::{Access, OpenBucket};
+use crate::service::keys::{Access, BulkError, OpenBucket};
 
 /// Ten times Redis's, because each page asks most nodes.
 const SCAN_COUNT: usize = 100;
@@ -22,7 +25,7 @@ impl Session {
             Keyspace::Scan => self.scan(args).await,
             Keyspace::Keys => self.matching_keys(&args[0]).await,
             Keyspace::Size => self.size().await,
-            Keyspace::Flush => self.flush(args).await,
+            Keyspace::Flush | Keyspace::FlushAll => self.flush(which, args).await,
         }
     }
 
@@ -42,7 +45,12 @@ impl Session {
         }
         let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
-        let bucket = self.bucket().await?;
+        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+            return Ok(Reply::Array(vec![
+                Reply::bulk("0"),
+                Reply::Array(Vec::new()),
+            ]));
+        };
         let walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
         let (keys, next) = walk.page(cursor, count).await?;
         let mut keys = self.filter(&glob, keys).await?;
@@ -100,7 +108,9 @@ impl Session {
     async fn matching_keys(&self, pattern: &[u8]) -> Result<Reply, Error> {
         let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
-        let bucket = self.bucket().await?;
+        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+            return Ok(Reply::Array(Vec::new()));
+        };
         let mut walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
         let (mut found, mut bytes, mut share) = (Vec::new(), 0, None);
         while let Some(keys) = walk.next().await? {
@@ -110,7 +120,7 @@ impl Session {
                 found.push(Reply::Bulk(Bytes::copy_from_slice(key)));
             }
             if found.len() > KEYS_MAX || bytes > BATCH_BYTES_MAX {
-                return Err(Error::invalid(format!(
+                return Err(Error::limit(format!(
                     "more than {KEYS_MAX} keys or {BATCH_BYTES_MAX} bytes match; use SCAN"
                 )));
             }
@@ -121,7 +131,9 @@ impl Session {
 
     async fn size(&self) -> Result<Reply, Error> {
         let _slot = self.admit(Access::Read)?;
-        let bucket = self.bucket().await?;
+        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+            return Ok(Reply::Integer(0));
+        };
         let (mut walk, mut count) = (self.keys().walk(self.request(), &bucket, b"")?, 0);
         while let Some(keys) = walk.next().await? {
             count += keys.len();
@@ -129,29 +141,59 @@ impl Session {
         Ok(Reply::count(count))
     }
 
-    async fn flush(&self, args: &[Bytes]) -> Result<Reply, Error> {
+    async fn flush(&self, which: Keyspace, args: &[Bytes]) -> Result<Reply, Error> {
         match args {
             [] => {}
             [mode] if is(mode, "sync") || is(mode, "async") => {}
             _ => return Err(Error::SYNTAX),
         }
         let _slot = self.admit(Access::Write)?;
-        let bucket = self.bucket().await?;
+        self.caller.require(Role::Admin)?;
+        let (name, buckets) = match which {
+            Keyspace::FlushAll => ("flushall", self.all_buckets().await?),
+            _ => ("flushdb", vec![self.bucket().await?]),
+        };
         let mut audit = FlushAudit {
             session: self,
+            name,
             status: 503,
         };
-        let cleared = self.keys().clear(self.request(), &bucket).await;
-        let cleared = cleared.map_err(Error::from);
+        let cleared = self.repeat_idempotent(|| self.clear(&buckets)).await;
         audit.status = cleared.as_ref().map_or_else(|error| error.status, |()| 200);
         drop(audit);
         cleared.map(|()| Reply::OK)
     }
+
+    /// Returns the existing buckets of all databases. Fails if one cannot be flushed, before any is.
+    async fn all_buckets(&self) -> Result<Vec<OpenBucket>, Error> {
+        let mut buckets = Vec::new();
+        for (number, name) in self.shared.databases.names().iter().enumerate() {
+            match self.bucket_if_used(number).await {
+                Ok(Some(bucket)) if self.keys().view()?.config.is_read_only(bucket.id()) => {
+                    let message = format!("bucket `{name}` of database {number} is read-only");
+                    return Err(Error::new(423, "READONLY", message));
+                }
+                Err(error) if error.status == 404 => {}
+                bucket => buckets.extend(bucket?),
+            }
+        }
+        Ok(buckets)
+    }
+
+    async fn clear(&self, buckets: &[OpenBucket]) -> Result<(), BulkError> {
+        for (index, bucket) in buckets.iter().enumerate() {
+            self.restart_deadline();
+            let cleared = self.keys().clear(self.request(), bucket).await;
+            cleared.map_err(|error| error.after_writes(index > 0))?;
+        }
+        Ok(())
+    }
 }
 
-/// Logs a `FLUSHDB` when it is dropped, and so also if the command is abandoned.
+/// Logs a flush when it is dropped, and so also if the command is abandoned.
 struct FlushAudit<'a> {
     session: &'a Session,
+    name: &'static str,
     status: u16,
 }
 
@@ -160,7 +202,7 @@ impl Drop for FlushAudit<'_> {
         // Denials are logged like those of all commands.
         if !matches!(self.status, 401 | 403) {
             self.session
-                .audit_entry("flushdb", self.status)
+                .audit_entry(self.name, self.status)
                 .log_action();
         }
     }

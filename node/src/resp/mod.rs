@@ -5,6 +5,7 @@
 //! table in `commands`. Commands on keys get their meaning from [`torc_redis`], and run in `execute`, or as part of a `pipeline` or a `transaction`.
 
 mod client;
+mod client_list;
 mod commands;
 mod connection;
 mod error;
@@ -19,11 +20,12 @@ mod scripts;
 mod server;
 mod session;
 mod socket;
+mod stall;
 mod transaction;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 pub(crate) use self::server::Listener;
@@ -31,10 +33,15 @@ use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::{BATCH_BYTES_MAX, SMALL};
 use crate::metrics::{Metrics, RouteCounts};
 use crate::service::Keys;
+use crate::service::databases::Databases;
 
 /// State shared by all connections.
 struct Shared {
     keys: Keys,
+    databases: Databases,
+    clients: client_list::ClientList,
+    /// The number of connections so far, which is also the last id.
+    accepted: AtomicU64,
     metrics: Arc<Metrics>,
     route: Arc<RouteCounts>,
     address: SocketAddr,

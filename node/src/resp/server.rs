@@ -12,6 +12,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use torc_redis::{Error, Protocol};
 
+use super::client_list::ClientList;
 use super::request::TLS_HANDSHAKE;
 use super::session::Session;
 use super::socket::{LINGER, Socket, Stream};
@@ -21,6 +22,7 @@ use crate::error::HttpError;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::metrics::Shed;
 use crate::service::Handle;
+use crate::service::databases::Databases;
 use crate::service::keys::KeyError;
 use crate::status::NotReady;
 use crate::tcp;
@@ -74,25 +76,24 @@ impl Listener {
     pub(crate) async fn serve(self, handle: Handle, stop: watch::Receiver<bool>) {
         let limits = &handle.settings().limits;
         tracing::info!(resp = %self.address, "serving the Redis protocol");
+        let databases = Databases::new(handle.clone());
         let shared = Arc::new(Shared {
-            keys: handle.keys().clone(),
+            keys: handle.keys().with_overtime(),
+            clients: ClientList::default(),
+            accepted: 0.into(),
             metrics: handle.shared_metrics(),
             route: handle.metrics().route("resp"),
             address: self.address,
             started: Instant::now(),
             pipelines: Arc::default(),
             blocked: 0.into(),
-            counters: handle
-                .settings()
-                .resp_buckets
-                .iter()
-                .map(|_| Arc::default())
-                .collect(),
+            counters: databases.names().iter().map(|_| Arc::default()).collect(),
+            databases,
             warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),
         });
         let open = Arc::new(Semaphore::new(limits.connections));
         let refusals = Arc::new(Semaphore::new(REFUSALS_MAX));
-        let (mut tasks, mut id, mut is_checked) = (JoinSet::new(), 0, false);
+        let (mut tasks, mut is_checked) = (JoinSet::new(), false);
         let (closing, _) = watch::channel(false);
         let mut port = Port {
             address: self.socket.local_addr().unwrap_or(self.address),
@@ -124,16 +125,10 @@ impl Listener {
             };
             let (shared, tls, stop) = (Arc::clone(&shared), self.tls.clone(), closing.subscribe());
             if let Ok(permit) = Arc::clone(&open).try_acquire_owned() {
-                id += 1;
                 tasks.spawn(async move {
                     shared.metrics.on_resp_connections(1);
-                    accept(
-                        stream,
-                        tls,
-                        Session::new(Arc::clone(&shared), id, peer),
-                        stop,
-                    )
-                    .await;
+                    let session = Session::new(Arc::clone(&shared), peer, stop.clone());
+                    accept(stream, tls, session, stop).await;
                     shared.metrics.on_resp_connections(-1);
                     drop(permit);
                 });

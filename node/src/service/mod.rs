@@ -8,6 +8,7 @@ mod bucket_update;
 pub(crate) mod checks;
 pub(crate) mod compaction;
 pub mod config_update;
+pub(crate) mod databases;
 #[cfg(test)]
 pub(crate) mod fake;
 mod health;

@@ -1,0 +1,149 @@
+//! The buckets behind Redis's database numbers.
+//!
+//! `resp_buckets` names the first ones. The others are named after database 0, and are created when they are first used.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use torc_client::api::BucketUpdate;
+use torc_protocol::cluster_admin::AdminError;
+use torc_redis::Error;
+use torc_ring::ConflictMode;
+
+use super::admin::{self, Failure};
+use super::{Handle, Requester};
+use crate::config::format_size;
+
+/// The number of databases of a Redis with its default settings.
+const DATABASES_MIN: usize = 16;
+/// Leaves room for `-db15` in a bucket's name.
+const STEM_LEN_MAX: usize = 59;
+
+#[derive(Debug)]
+pub(crate) struct Databases {
+    handle: Handle,
+    names: Vec<String>,
+    /// Held during a creation, so that a crowd of clients proposes it once.
+    creating: Arc<Mutex<()>>,
+}
+
+fn names(configured: &[String]) -> Vec<String> {
+    let stem = &configured[0];
+    let derive = |number| format!("{stem:.STEM_LEN_MAX$}-db{number}");
+    let derived = (configured.len()..DATABASES_MIN).map(derive);
+    configured.iter().cloned().chain(derived).collect()
+}
+
+impl Databases {
+    pub(crate) fn new(handle: Handle) -> Self {
+        Self {
+            names: names(&handle.settings().resp_buckets),
+            creating: Arc::default(),
+            handle,
+        }
+    }
+
+    /// Returns the bucket of each database.
+    pub(crate) fn names(&self) -> &[String] {
+        &self.names
+    }
+
+    /// Returns whether torc creates this database's bucket, because `resp_buckets` does not name it.
+    pub(crate) fn is_implicit(&self, number: usize) -> bool {
+        number >= self.handle.settings().resp_buckets.len()
+    }
+
+    /// Creates the bucket of an implicit database, unless it exists. The caller must authorize that.
+    pub(crate) async fn create(&self, number: usize, timeout: Duration) -> Result<(), Error> {
+        let created = async {
+            let turn = Arc::clone(&self.creating).lock_owned().await;
+            let (handle, name) = (self.handle.clone(), self.names[number].clone());
+            // A task of its own, so that a timeout does not leave the bucket without its quota.
+            let task = tokio::spawn(async move {
+                let _turn = turn;
+                create(&handle, name).await
+            });
+            task.await
+        };
+        match tokio::time::timeout(timeout, created).await {
+            Ok(Ok(result)) => result,
+            _ => Err(not_created_yet(&self.names[number])),
+        }
+    }
+
+    /// Returns how many replicas have a write to this database when it is acknowledged.
+    pub(crate) fn write_quorum(&self, number: usize) -> Option<usize> {
+        let view = self.handle.view()?;
+        let (config, names) = (&view.config, &self.names);
+        let bucket = config.bucket(&names[number]).or(config.bucket(&names[0]))?;
+        let replicas = usize::from(bucket.n).min(config.current.len());
+        Some(match bucket.conflict {
+            ConflictMode::Linearizable => replicas / 2 + 1,
+            _ if bucket.w.is_regional() => {
+                let smallest_region = bucket.replicas.iter().map(|(_, count)| count).min();
+                bucket
+                    .w
+                    .required(smallest_region.map_or(replicas, usize::from))
+            }
+            _ => bucket.w.required(replicas),
+        })
+    }
+}
+
+/// Creates a `linearizable` bucket with the replicas and the quota of database 0.
+async fn create(handle: &Handle, name: String) -> Result<(), Error> {
+    let view = handle.view().ok_or_else(|| not_created_yet(&name))?;
+    let (config, mut update) = (&view.config, BucketUpdate::default());
+    if config.bucket(&name).is_some() {
+        return Ok(());
+    }
+    (update.create, update.settings.conflict) = (true, Some(ConflictMode::Linearizable));
+    if let Some(first) = config.bucket(&handle.settings().resp_buckets[0]) {
+        if config.is_read_only(first.id) {
+            let message = format!("bucket `{name}` is not created while database 0 is read-only");
+            return Err(Error::new(423, "READONLY", message));
+        }
+        let quota = config.extensions.quotas.of(first.id);
+        update.settings.n = Some(first.n);
+        update.replicas = Some(first.replicas.clone()).filter(|it| !it.is_empty());
+        update.quota = quota.map(|bytes| Some(format_size(bytes)));
+    }
+    let cannot = |detail| format!("cannot create bucket `{name}` for this database: {detail}");
+    match admin::put_bucket(handle, Requester::default(), name.clone(), update).await {
+        Ok(_) => tracing::info!(bucket = name, "created the bucket of a Redis database"),
+        Err(Failure::BucketExists(_)) => {}
+        Err(Failure::Incomplete { done, error }) => tracing::warn!(bucket = name, %error, "{done}"),
+        Err(
+            Failure::Invalid(detail)
+            | Failure::Refused {
+                error: AdminError::Config(_) | AdminError::Stage(_) | AdminError::NotFinalized(_),
+                detail,
+            },
+        ) => return Err(Error::limit(cannot(detail))),
+        Err(Failure::Refused { detail, .. }) => return Err(Error::try_again(503, cannot(detail))),
+        Err(_) => return Err(not_created_yet(&name)),
+    }
+    Ok(())
+}
+
+pub(crate) fn not_created_yet(name: &str) -> Error {
+    let reason = format!("bucket `{name}` of this database is being created");
+    Error::try_again(503, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use torc_ring::config::is_bucket_name;
+
+    use super::names;
+
+    #[test]
+    fn every_list_gives_at_least_16_valid_names() {
+        let all = names(&["jobs".to_owned(), "cache".to_owned()]);
+        assert_eq!(all[..3], ["jobs", "cache", "jobs-db2"]);
+        assert_eq!(all[15..], ["jobs-db15"]);
+        assert!(names(&["x".repeat(64)]).iter().all(|it| is_bucket_name(it)));
+        assert_eq!(names(&vec!["x".to_owned(); 20]).len(), 20);
+    }
+}

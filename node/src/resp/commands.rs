@@ -54,6 +54,7 @@ pub(super) enum Keyspace {
     Keys,
     Size,
     Flush,
+    FlushAll,
 }
 
 const fn command(name: &'static str, arity: i8, kind: Kind) -> Command {
@@ -89,6 +90,7 @@ static OWN_COMMANDS: &[Command] = &[
     command("keys", 2, Kind::Keyspace(Keyspace::Keys)),
     command("dbsize", 1, Kind::Keyspace(Keyspace::Size)),
     command("flushdb", -1, Kind::Keyspace(Keyspace::Flush)),
+    command("flushall", -1, Kind::Keyspace(Keyspace::FlushAll)),
 
     command("multi", 1, Kind::Multi),
     command("exec", 1, Kind::Exec),
@@ -107,6 +109,8 @@ static OWN_COMMANDS: &[Command] = &[
     command("client", -2, Kind::Local(client::client)),
     command("command", -1, Kind::Pure(info::command)),
     command("info", -1, Kind::Info),
+    command("role", 1, Kind::Pure(|_| Ok(info::role()))),
+    command("wait", 3, Kind::Local(|session, args| info::wait(session, args))),
     command("config", -2, Kind::Local(|session, args| info::config(session, args))),
 ];
 
@@ -138,7 +142,7 @@ impl Command {
 
     pub(super) fn unknown(name: &[u8]) -> Error {
         Error::invalid(format!(
-            "unknown command '{}', torc has only those in COMMAND LIST: no consumer groups, geo, HyperLogLog, functions, modules or cluster mode",
+            "unknown command '{}', torc has only those in COMMAND LIST: no geo, HyperLogLog, functions, modules or cluster mode",
             quoted(name)
         ))
     }
@@ -167,11 +171,18 @@ impl Command {
         }
     }
 
+    /// Returns whether running it twice can differ from running it once.
+    pub(super) fn has_effects(&self) -> bool {
+        self.access() == Some(Access::Write) || matches!(self.kind, Kind::Publish)
+    }
+
     /// Returns how it uses the bucket, unless it is queued.
     pub(super) fn access(&self) -> Option<Access> {
         match self.kind {
             Kind::Key(access, _) | Kind::Eval(Call { access, .. }) => Some(access),
-            Kind::Keyspace(Keyspace::Flush) | Kind::Exec => Some(Access::Write),
+            Kind::Keyspace(Keyspace::Flush | Keyspace::FlushAll) | Kind::Exec => {
+                Some(Access::Write)
+            }
             Kind::Keyspace(_) | Kind::Watch => Some(Access::Read),
             _ => None,
         }

@@ -1,16 +1,17 @@
-//! `INFO`, `CONFIG GET` and `COMMAND`: the facts about a server that clients ask for.
+//! `INFO`, `CONFIG GET`, `ROLE`, `WAIT` and `COMMAND`: the facts about a server that clients ask for.
 
 use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use torc_redis::args::{glob, is};
+use torc_redis::args::{glob, integer, is};
 use torc_redis::{Error, Keys, Reply, quoted};
 
 use super::commands::{COMMANDS, Command, Kind};
 use super::session::Session;
 use crate::config::Durability;
+use crate::metrics::process_usage;
 use crate::service::keys::Access;
 
 /// The version by which clients choose their features.
@@ -22,7 +23,7 @@ const NAMES_MAX: usize = 256;
 async fn keyspace(session: &Session) -> String {
     let (shared, caller) = (&session.shared, &session.caller);
     let line = async |number: usize| {
-        let name = &shared.keys.settings().resp_buckets[number];
+        let name = &shared.databases.names()[number];
         let (keys, bucket) = (
             shared.keys.charged_to(caller, name),
             shared.keys.bucket(name).ok()?,
@@ -49,10 +50,11 @@ pub(super) async fn info(session: &Session, args: &[Bytes]) -> Reply {
     let shared = &session.shared;
     let server = format!(
         "redis_version:{REDIS_VERSION}\r\nredis_mode:standalone\r\nserver_name:torc\r\ntorc_version:{}\r\n\
-         tcp_port:{}\r\nuptime_in_seconds:{}\r\n",
+         tcp_port:{}\r\nuptime_in_seconds:{}\r\nuptime_in_days:{}\r\n",
         env!("CARGO_PKG_VERSION"),
         shared.address.port(),
         shared.started.elapsed().as_secs(),
+        shared.started.elapsed().as_secs() / 86_400,
     );
     let clients = format!(
         "connected_clients:{}\r\nmaxclients:{}\r\nblocked_clients:{}\r\n",
@@ -60,14 +62,27 @@ pub(super) async fn info(session: &Session, args: &[Bytes]) -> Reply {
         shared.keys.settings().limits.connections,
         shared.blocked.load(Ordering::Relaxed),
     );
-    let is_loading =
-        !session.caller.has_policy || session.caller.require_current_tokens(Access::Read).is_err();
-    let persistence = format!("loading:{}\r\n", u8::from(is_loading));
+    let resident = process_usage().map_or(0, |(_, bytes)| bytes);
+    let memory = format!(
+        "maxmemory:0\r\nmaxmemory_policy:noeviction\r\nused_memory:{resident}\r\nused_memory_human:{:.2}M\r\n\
+         used_memory_rss:{resident}\r\n",
+        resident as f64 / f64::from(1 << 20),
+    );
+    let persistence = format!(
+        "loading:{}\r\nrdb_bgsave_in_progress:0\r\naof_rewrite_in_progress:0\r\n",
+        u8::from(session.is_loading())
+    );
+    let stats = format!(
+        "total_connections_received:{}\r\ntotal_commands_processed:{}\r\n",
+        shared.accepted.load(Ordering::Relaxed),
+        shared.metrics.resp_commands(),
+    );
     let sections = [
         ("Server", &server[..]),
         ("Clients", &clients),
-        ("Memory", "maxmemory:0\r\nmaxmemory_policy:noeviction\r\n"),
+        ("Memory", &memory),
         ("Persistence", &persistence),
+        ("Stats", &stats),
         ("Replication", "role:master\r\nconnected_slaves:0\r\n"),
         ("Cluster", "cluster_enabled:0\r\n"),
         ("Keyspace", &keyspace),
@@ -80,6 +95,31 @@ pub(super) async fn info(session: &Session, args: &[Bytes]) -> Reply {
         }
     }
     Reply::Text(text)
+}
+
+/// Every node takes writes, and has no replicas that a client should connect to.
+pub(super) fn role() -> Reply {
+    let (offset, replicas) = (Reply::Integer(0), Reply::Array(Vec::new()));
+    Reply::Array(vec![Reply::bulk("master"), offset, replicas])
+}
+
+/// Returns the number of replicas, beyond the first, that had each write when it was acknowledged.
+pub(super) fn wait(session: &Session, args: &[Bytes]) -> Result<Reply, Error> {
+    let wanted = integer(&args[0])?;
+    let waits_forever = match integer(&args[1]) {
+        Ok(timeout @ 0..) => timeout == 0,
+        Ok(_) => return Err(Error::invalid("timeout is negative")),
+        Err(_) => return Err(Error::invalid("timeout is not an integer or out of range")),
+    };
+    let quorum = session.shared.databases.write_quorum(session.database);
+    let replicas = quorum.unwrap_or(0).saturating_sub(1);
+    // Such a client takes any number for a success.
+    if waits_forever && usize::try_from(wanted).is_ok_and(|it| it > replicas) {
+        return Err(Error::limit(format!(
+            "WAIT can confirm at most {replicas} in this database, which is its write quorum less one"
+        )));
+    }
+    Ok(Reply::count(replicas))
 }
 
 pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> {
@@ -99,7 +139,7 @@ pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> 
     let parameters = [
         ("appendfsync", Reply::bulk(fsync)),
         ("appendonly", Reply::bulk("yes")),
-        ("databases", number(settings.resp_buckets.len())),
+        ("databases", number(session.shared.databases.names().len())),
         ("maxclients", number(settings.limits.connections)),
         ("maxmemory", number(0)),
         ("maxmemory-policy", Reply::bulk("noeviction")),
@@ -154,7 +194,9 @@ fn describe(command: &Command) -> Reply {
         (_, Some(Access::Write)) => vec![Reply::Status("write")],
     };
     let (first, last, step) = match command.keys {
-        Keys::Range(first, last, step) if command.name != "xinfo" => (first, last, step),
+        Keys::Range(first, last, step) if !matches!(command.name, "xinfo" | "xgroup") => {
+            (first, last, step)
+        }
         Keys::TargetAndCounted => (1, 1, 1),
         _ => (0, 0, 0),
     };

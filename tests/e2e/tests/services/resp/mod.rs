@@ -6,6 +6,7 @@ mod busy;
 pub(crate) mod client;
 mod clients;
 mod collections;
+mod databases;
 mod differential;
 mod endings;
 mod faults;
@@ -20,6 +21,8 @@ mod queues;
 mod quotas;
 mod released;
 mod scripts;
+mod server;
+mod stalls;
 
 use std::net::SocketAddr;
 
@@ -51,6 +54,14 @@ impl Nodes {
     }
 
     fn with_buckets(size: usize, config: &str, buckets: &str) -> Self {
+        let mut nodes = Self::plan(size, config, buckets);
+        let peers: Vec<_> = nodes.cluster.nodes.iter().map(|node| node.peer).collect();
+        nodes.cluster.form(&peers);
+        nodes
+    }
+
+    /// Returns nodes that have not started.
+    fn plan(size: usize, config: &str, buckets: &str) -> Self {
         // A long deadline allows for a busy machine. Larger clusters lose nodes, and need requests to time out.
         let config = if size == 1 && config.is_empty() {
             "deadline = \"20s\""
@@ -70,8 +81,6 @@ impl Nodes {
                 .arguments
                 .extend(flags.map(str::to_owned));
         }
-        let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer).collect();
-        cluster.form(&peers);
         Self { cluster, resp }
     }
 

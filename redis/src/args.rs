@@ -35,7 +35,7 @@ pub fn cursor(text: &[u8]) -> Result<u64, Error> {
 /// # Errors
 /// If it is too long.
 pub fn glob(pattern: &[u8]) -> Result<Glob, Error> {
-    let too_long = || Error::invalid(format!("the pattern exceeds {PATTERN_BYTES_MAX} bytes"));
+    let too_long = || Error::limit(format!("the pattern exceeds {PATTERN_BYTES_MAX} bytes"));
     Glob::new(pattern).ok_or_else(too_long)
 }
 

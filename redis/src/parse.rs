@@ -249,10 +249,7 @@ fn positive_expiry(arg: &[u8], format: TimeFormat, command: &str) -> Result<Expi
 fn expiry(time: i64, format: TimeFormat, command: &str) -> Result<Expiry, Error> {
     let ms = time.checked_mul(format.unit_ms.into());
     let ms = ms.ok_or_else(|| invalid_expiry(command, ""))?;
-    let over_limit = |reason| Error {
-        is_over_limit: true,
-        ..invalid_expiry(command, reason)
-    };
+    let over_limit = |reason| Error::limit(invalid_expiry(command, reason).message());
     match (u64::try_from(ms).unwrap_or(0), format.is_absolute) {
         (0, _) => Ok(PAST),
         (ms @ ..=EXPIRES_MS_MAX, true) => Ok(Expiry::At(ms)),

@@ -1,7 +1,7 @@
 //! Turns the errors of the node into error replies.
 //!
 //! Invariant: clients repeat a command after `TRYAGAIN` and `LOADING`, so both mean that nothing was written. A write
-//! that may have taken effect is always `UNKNOWN`.
+//! that may have taken effect is always `UNKNOWN`. Only a command that Redis would refuse too gets `ERR`.
 
 use torc_protocol::client::ClientError;
 use torc_protocol::record::KEY_LEN_MAX;
@@ -20,6 +20,14 @@ pub(super) fn abandoned(access: Access) -> Error {
     match access {
         Access::Read => Error::invalid(reason),
         Access::Write => Error::unknown(reason),
+    }
+}
+
+/// Returns a [limit](Error::limit) that counts under another status than 413.
+fn limit(status: u16, message: impl std::fmt::Display) -> Error {
+    Error {
+        status,
+        ..Error::limit(message)
     }
 }
 
@@ -72,33 +80,30 @@ impl From<KeyError> for Error {
             }
             KeyError::Busy => Self::try_again(503, "the command needs more CPU time than is free"),
             KeyError::QuotaExceeded(full) => Self::new(507, "OOM", full),
-            KeyError::NoBucket(name) => Self::new(
+            KeyError::NoBucket(name) => limit(
                 404,
-                "ERR",
                 format!(
                     "bucket `{name}` of this database does not exist: create it with `torc bucket create {name} --conflict linearizable`"
                 ),
             ),
-            KeyError::EmptyKey => Self::invalid("torc does not store the empty key"),
-            KeyError::HiddenKey => Self::invalid("keys with this prefix are reserved for torc"),
-            KeyError::Damaged(key) => Self::new(500, "ERR", key),
+            KeyError::EmptyKey => Self::limit("torc does not store the empty key"),
+            KeyError::HiddenKey => Self::limit("keys with this prefix are reserved for torc"),
+            KeyError::Damaged(key) => Self::new(500, "DAMAGED", key),
             KeyError::Command(error) => *error,
-            KeyError::KeyTooLong(len) => Self::invalid(format!(
+            KeyError::KeyTooLong(len) => Self::limit(format!(
                 "the key has {len} bytes; the limit is {KEY_LEN_MAX}"
             )),
-            KeyError::ValueTooLarge(limit) => Self::new(
-                413,
-                "ERR",
-                format!("the value exceeds {limit} bytes (limits.value_bytes)"),
-            ),
-            KeyError::Mode(_) => Self::invalid(
+            KeyError::ValueTooLarge(limit) => Self::limit(format!(
+                "the value exceeds {limit} bytes (limits.value_bytes)"
+            )),
+            KeyError::Mode(_) => Self::limit(
                 "this command must be atomic, which needs a linearizable bucket: create one with `torc bucket create NAME --conflict linearizable` and name it in --resp-buckets",
             ),
             KeyError::NotApplied(Outcome::NotANumber) => Self::NOT_INTEGER,
             KeyError::NotApplied(Outcome::Overflow) => Self::OVERFLOW,
-            KeyError::InvalidTransaction(error) => Self::invalid(error),
+            KeyError::InvalidTransaction(error) => Self::limit(error),
             // Failed conditions are handled where they are set, so only the size can be the cause.
-            KeyError::TransactionFailed { .. } => Self::invalid(format!(
+            KeyError::TransactionFailed { .. } => Self::limit(format!(
                 "a command or transaction may read at most {TXN_READ_BYTES_MAX} bytes of values"
             )),
             // The others belong to operations and options that no command uses.
@@ -117,10 +122,10 @@ fn not_written(error: ClientError) -> Error {
     match error {
         ClientError::DiskFull { .. } => Error::new(507, "OOM", error),
         ClientError::ReadOnly => Error::new(423, "READONLY", error),
-        ClientError::NotFinalized(_) => Error::new(409, "ERR", error),
-        ClientError::NoBucket => Error::new(404, "ERR", error),
+        ClientError::NotFinalized(_) => limit(409, error),
+        ClientError::NoBucket => limit(404, error),
         ClientError::InvalidTransaction(_) | ClientError::Mode | ClientError::NotOrdered => {
-            Error::invalid(error)
+            Error::limit(error)
         }
         _ => Error::try_again(503, error),
     }
@@ -136,9 +141,8 @@ impl From<BulkError> for Error {
                 let message = format!("some of the keys may have been deleted: {cause}");
                 Self::new(503, "UNKNOWN", message)
             }
-            BulkError::TimedOut(time) => Self::new(
+            BulkError::TimedOut(time) => limit(
                 503,
-                "ERR",
                 format!(
                     "there are too many keys to go through in {} (deadline_max); use SCAN, or name fewer keys",
                     format_duration(time)

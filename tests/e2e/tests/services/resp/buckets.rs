@@ -50,25 +50,25 @@ fn each_conflict_mode_serves_only_supported_commands() {
     for command in atomic {
         let reply = client.inline(command).text();
         assert!(
-            reply.starts_with("-ERR") && reply.contains("--conflict linearizable"),
+            reply.starts_with("-LIMIT") && reply.contains("--conflict linearizable"),
             "{command}: {reply}"
         );
     }
     client.expect(
         "MULTI => +OK
-        SET a 2 => -ERR this command must be atomic...
+        SET a 2 => -LIMIT this command must be atomic...
         EXEC => -EXECABORT...
         MGET a b => [1 $-1]
         TTL a => :-1
         SELECT 2 => +OK
-        GET a => -ERR bucket `second` keeps siblings...
-        SET a 1 => -ERR bucket `second` keeps siblings...
+        GET a => -LIMIT bucket `second` keeps siblings...
+        SET a 1 => -LIMIT bucket `second` keeps siblings...
         SELECT 3 => +OK
-        GET a => -ERR bucket `third` of this database does not exist...
+        GET a => -LIMIT bucket `third` of this database does not exist...
         SELECT 0 => +OK
         PFADD h v => -ERR unknown command 'PFADD', torc has...
         FCALL f 0 => -ERR unknown command...
-        SET k v EX 9999999999 => -ERR invalid expire time in 'set' command: the limit is 36500 days",
+        SET k v EX 9999999999 => -LIMIT invalid expire time in 'set' command: the limit is 36500 days",
     );
 
     // HTTP sees the same keys, and changes of a value keep its content type.
@@ -114,14 +114,15 @@ fn comparisons_and_watches_guard_writes() {
         "MULTI => +OK
         SET k 1 => +QUEUED
         EXEC => *-1
-        WATCH \"\" => -ERR torc does not store the empty key
+        WATCH \"\" => -LIMIT torc does not store the empty key
         MULTI => +OK
         SET k 1 => +QUEUED
         EXEC => *-1
         MULTI => +OK
         SET k 1 => +QUEUED
-        SELECT 1 => -ERR a transaction can use only one database, so SELECT inside it must name the current one
+        SELECT 1 => -LIMIT a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT...
+        SELECT 0 => +OK
         WATCH lock never => +OK
         MULTI => +OK
         GET k => +QUEUED
@@ -146,7 +147,7 @@ fn an_expiry_over_the_limit_or_a_recreated_bucket_fails_the_whole_transaction() 
         client.expect(&format!(
             "MULTI => +OK
             SET k 1 => +QUEUED
-            {command} => -ERR invalid expire time...
+            {command} => -LIMIT invalid expire time...
             EXEC => -EXECABORT...
             EXISTS k => :0"
         ));
@@ -170,10 +171,11 @@ fn bucket_settings_and_rate_limits_apply() {
         FLUSHDB => -READONLY...
         MGET a b => [11 2]",
     );
-    let replies = client.try_pipeline(&vec!["GET a"; 2_000]).expect("replies");
+    // The node delays the commands that exceed the rate.
+    let replies = client.try_pipeline(&vec!["GET a"; 200]).expect("replies");
     let texts: BTreeSet<_> = replies.iter().map(super::client::Reply::text).collect();
-    let limited = "-TRYAGAIN nothing was written: the rate exceeds limits.rate";
-    assert_eq!(Vec::from_iter(texts), [limited, "11"]);
+    assert_eq!(Vec::from_iter(texts), ["11"]);
+    node.wait_metric("torc_shed_total", &[("reason", "rate")], |it| it > 0.0);
 }
 
 #[test]

@@ -79,7 +79,7 @@ fn pipelined_commands_take_effect_in_order_and_fail_alone() {
         assert_eq!(
             codes,
             [
-                "+OK", "+OK", "+OK", "-ERR", arity, ":0", "+OK", "[2 1 3]", ":1", ":0"
+                "+OK", "+OK", "+OK", "-LIMIT", arity, ":0", "+OK", "[2 1 3]", ":1", ":0"
             ]
         );
     }
@@ -121,7 +121,7 @@ fn multi_has_the_numbers_and_the_database_of_its_connection() {
         INCR n => +QUEUED
         EXEC => [+OK -ERR value is not an integer or out of range]
         MULTI => +OK
-        SELECT 1 => -ERR a transaction can use only one database, so SELECT inside it must name the current one
+        SELECT 1 => -LIMIT a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT Transaction discarded because of previous errors.",
     );
 }

@@ -1,5 +1,6 @@
 //! Unchanged Redis clients.
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
@@ -10,6 +11,7 @@ use super::Nodes;
 /// The exit code of `scripts/python.sh` when it cannot install its packages.
 const UNAVAILABLE: i32 = 69;
 const REQUIREMENTS: &str = "../../scripts/requirements.txt";
+pub(super) const APP_REQUIREMENTS: &str = "tests/services/resp/apps/requirements.txt";
 /// Where Debian installs Node's packages.
 const NODE_PATH: &str = "/usr/share/nodejs";
 
@@ -104,22 +106,23 @@ fn node_and_ruby_clients_work() {
     assert_eq!(ruby, expected);
 }
 
-/// Runs a file of this directory with pytest, in the environment that `requirements` describes.
-fn pytest(nodes: &Nodes, file: &str, requirements: &str) {
+/// Returns the command that runs a file of this directory with pytest, in the environment that `requirements` describes.
+pub(super) fn pytest_command(servers: &[SocketAddr], file: &str, requirements: &str) -> Command {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let urls: Vec<_> = nodes
-        .resp
-        .iter()
-        .map(|it| format!("redis://{it}/0"))
-        .collect();
-    let status = process::bound(&root.join("../../scripts/python.sh"))
+    let urls: Vec<_> = servers.iter().map(|it| format!("redis://{it}/0")).collect();
+    let mut command = process::bound(&root.join("../../scripts/python.sh"));
+    command
         .args(["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"])
         .arg(root.join("tests/services/resp").join(file))
         .env("REQUIREMENTS", root.join(requirements))
         .env("TORC_TEST_URL", &urls[0])
-        .env("TORC_TEST_URLS", urls.join(","))
-        .status()
-        .expect("run pytest");
+        .env("TORC_TEST_URLS", urls.join(","));
+    command
+}
+
+fn pytest(nodes: &Nodes, file: &str, requirements: &str) {
+    let status = pytest_command(&nodes.resp, file, requirements).status();
+    let status = status.expect("run pytest");
     if status.code() == Some(UNAVAILABLE) {
         return skip("the Python packages cannot be installed");
     }
@@ -139,11 +142,17 @@ mod heavy {
         let nodes = Nodes::start(2, "deadline = \"20s\"");
         pytest(&nodes, "apps/test_quick.py", REQUIREMENTS);
         if std::env::var_os("TORC_LONG").is_some() {
-            pytest(
-                &nodes,
-                "apps/test_long.py",
-                "tests/services/resp/apps/requirements.txt",
-            );
+            pytest(&nodes, "apps/test_long.py", APP_REQUIREMENTS);
         }
+    }
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn limits_raise_exceptions_in_three_clients() {
+        let nodes = Nodes::with_buckets(1, "", "redis,default");
+        pytest(&nodes, "apps/test_limits.py", APP_REQUIREMENTS);
     }
 }

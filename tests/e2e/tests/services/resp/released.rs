@@ -3,6 +3,14 @@
 use super::Nodes;
 use super::client::Reply;
 
+/// The replies that have been corrected since, as the changelog lists them.
+const CORRECTIONS: [(&str, &str); 4] = [
+    ("-ERR torc does not store", "-LIMIT torc does not store"),
+    ("-ERR this command must be", "-LIMIT this command must be"),
+    ("-ERR bucket `second`", "-LIMIT bucket `second`"),
+    ("SELECT 4 =>", "SELECT 16 =>"),
+];
+
 /// Formats a reply with the type bytes of all its parts.
 fn typed(reply: &Reply) -> String {
     match reply {
@@ -42,6 +50,8 @@ fn assert_unchanged(transcript: &str) {
     nodes.cluster.create_bucket_in_mode("second", "siblings");
     node.assert_command("bucket create third --read-only true", 0, "third");
     let mut client = nodes.client();
+    let correct = |text: String, (old, new)| text.replace(old, new);
+    let transcript = CORRECTIONS.into_iter().fold(transcript.to_owned(), correct);
     let lines = transcript.lines();
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (command, expected) = line.split_once(" => ").expect("an arrow");

@@ -154,6 +154,16 @@ def test_laravel_cache():
     }
 
 
+def test_laravel_queue():
+    assert run("php", "laravel_queue.php", name("laravel-queue")) == {
+        "after clearing the cache": [1, None],
+        "large job": "LIMIT",
+        "bulk with a large job": "LIMIT",
+        "bulk": 20_001,
+        "due jobs": [True, 1_400],
+    }
+
+
 def test_laravel_lock():
     assert_no_increment_is_lost("php", "laravel.php", name("laravel-lock"), "lock")
 

@@ -42,7 +42,7 @@ fn damage_stays_with_its_key_until_a_restore_replaces_it() {
         .and_then(|it| it.split('`').next())
         .expect("a key");
     client.expect(&format!(
-        "LRANGE {key} 0 -1 => -ERR the collection `{key}` is damaged..."
+        "LRANGE {key} 0 -1 => -DAMAGED the collection `{key}` is damaged..."
     ));
     let response = node
         .ask(&Request::get(&format!("/kv/second/{key}")))

@@ -20,6 +20,8 @@ pub(super) const NUMBER_BYTES: usize = 32;
 const SEARCH_STEP: u64 = 32;
 /// A run that has read this many ranges of a collection is likely to read more.
 const READ_AHEAD_AFTER: u64 = 16;
+/// It then asks for up to this many times as many entries, if it is far from its limit on data.
+const READ_AHEAD_FACTOR: usize = 32;
 /// A command that leaves a collection without pages deletes up to this many itself. The collector deletes more.
 const OWN_DELETES_MAX: usize = 64;
 
@@ -260,6 +262,8 @@ impl Open<'_, '_> {
     /// page, and would otherwise need a run for each.
     fn read_ahead(&mut self, ranks: Range<u64>) {
         if let Some(count @ READ_AHEAD_AFTER..) = self.db.ranges_read.remove(&self.key) {
+            let spare = self.db.context.limits.data_bytes / self.db.effects.data_bytes.max(1);
+            let count = count * (spare / 8).clamp(1, READ_AHEAD_FACTOR) as u64;
             let around = ranks.start.saturating_sub(count)..ranks.end + count;
             self.with_tree(|tree, pages| tree.range(pages, around));
         }

@@ -118,6 +118,32 @@ fn assert_lookups_and_scripts(fixture: &Fixture) {
     assert!(stream.contains(counters), "{stream}");
 }
 
+/// The previous release could not read a stream with consumer groups.
+fn assert_groups_are_refused(fixture: &Fixture) {
+    let reason = "cluster version 34 is required";
+    for command in [
+        "XGROUP CREATE jobs g 0 MKSTREAM",
+        "EVAL \"redis.pcall('xgroup', 'create', 'large-stream', 'g', 0)\" 0",
+    ] {
+        let reply = fixture.redis(2).inline(command).text();
+        assert!(reply.contains(reason), "{reply}");
+    }
+    let document = r#"{"type":"stream","items":[["counters","0","0"],["group","g","0","0"]]}"#;
+    let part = format!(r#"{{"key":"jobs","upload":"u","offset":0,"collection":{document}}}"#);
+    for request in [
+        Request::put("/kv/atomic/jobs", document)
+            .header("content-type", "application/vnd.torc.collection+json"),
+        Request::new("POST", "/kv/atomic/_upload").body(part),
+    ] {
+        let response = send(&fixture.cluster.nodes[0], &request);
+        assert!(
+            response.status == 409 && response.text().contains(reason),
+            "{}",
+            response.text()
+        );
+    }
+}
+
 fn assert_transactions_apply_once(fixture: &Fixture, node: &Node) {
     let repeat = |path: &str, name: &str| {
         let request = fixture.read_json(&format!("{name}.json"));
@@ -241,7 +267,13 @@ fn format_30_opens_intact_before_and_after_finalizing() {
     assert_intact(&fixture);
     assert_eq!(fixture.formats(), ["torc data, format 30\n"; 2]);
 
+    assert_groups_are_refused(&fixture);
     fixture.finalize_and_restart();
+    fixture.redis(2).expect(
+        "XGROUP CREATE large-stream g 99-1 => +OK
+         XREADGROUP GROUP g c COUNT 1 STREAMS large-stream > => [[large-stream [[100-1 [f v100]]]]]
+         XGROUP DESTROY large-stream g => :1",
+    );
     assert_intact(&fixture);
 
     let node = &fixture.cluster.nodes[1];

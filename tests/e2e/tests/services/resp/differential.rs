@@ -2,6 +2,8 @@
 //!
 //! `TORC_TEST_REDIS_SERVER` names another server than the installed one. `IFEQ`, `DELEX` and `DIGEST` need version 8.4.
 
+mod groups;
+
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -35,15 +37,16 @@ const SUBSCRIPTIONS: [&str; 9] = [
 /// The allowed difference between two TTLs, which covers the time between the two servers' commands.
 const TTL_SLACK_SECONDS: u64 = 100;
 
-struct Servers {
-    nodes: Nodes,
-    redis: SocketAddr,
+pub(super) struct Servers {
+    pub(super) nodes: Nodes,
+    pub(super) redis: SocketAddr,
     has_comparisons: bool,
+    is_7_0: bool,
     _service: Service,
 }
 
 impl Servers {
-    fn start(config: &str) -> Option<Self> {
+    pub(super) fn start(config: &str) -> Option<Self> {
         let given = std::env::var_os("TORC_TEST_REDIS_SERVER").map(PathBuf::from);
         if given.is_none() && lacks(&["redis-server"]) {
             return None;
@@ -61,6 +64,10 @@ impl Servers {
             nodes,
             redis,
             has_comparisons,
+            is_7_0: client
+                .inline("INFO server")
+                .text()
+                .contains("redis_version:7.0."),
             _service: service,
         })
     }
@@ -70,6 +77,7 @@ impl Servers {
             torc: self.nodes.client(),
             redis: Client::connect(self.redis),
             queued: None,
+            is_7_0: self.is_7_0,
         }
     }
 }
@@ -86,6 +94,7 @@ struct Pair {
     redis: Client,
     /// The names of the commands since `MULTI`.
     queued: Option<Vec<String>>,
+    is_7_0: bool,
 }
 
 impl Pair {
@@ -122,6 +131,9 @@ impl Pair {
                 if UNORDERED.split(' ').any(|it| it == name) =>
             {
                 a == b && sorted(ours, 1) == sorted(theirs, 1)
+            }
+            ("xinfo" | "xpending", Reply::List(..), _) => {
+                groups::agree(name, self.is_7_0, ours, theirs)
             }
             ("hgetall", Reply::List(a, ours), Reply::List(b, theirs)) => {
                 a == b && sorted(ours, 2) == sorted(theirs, 2)

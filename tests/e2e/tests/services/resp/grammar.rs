@@ -33,9 +33,13 @@ impl Grammar {
     }
 
     pub(super) fn command(&mut self, random: &mut Random) -> Command {
+        self.generate("COMMAND", random)
+    }
+
+    pub(super) fn generate(&mut self, rule: &str, random: &mut Random) -> Command {
         let mut command = Command::new();
         self.tick += 1;
-        self.expand("COMMAND", random, &mut command);
+        self.expand(rule, random, &mut command);
         command
     }
 
@@ -55,8 +59,11 @@ impl Grammar {
     }
 
     fn literal(&self, word: &str, random: &mut Random) -> String {
-        let past = (self.tick / 50).saturating_sub(random.below(30));
+        let age = random.below(30);
+        let past = (self.tick / 50).saturating_sub(age);
         let word = word.replace("TICK", &(self.tick / 50).to_string());
+        let recent = (self.tick / 50).saturating_sub(age % 4);
+        let word = word.replace("RECENT", &recent.to_string());
         let word = word.replace("PAST", &past.to_string());
         let Some((start, rest)) = word.split_once('#').filter(|it| !it.1.is_empty()) else {
             return word;

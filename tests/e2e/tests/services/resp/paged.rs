@@ -4,6 +4,7 @@ mod copies;
 mod damage;
 mod durability;
 mod follow;
+mod groups;
 mod removal;
 mod visibility;
 

@@ -30,7 +30,7 @@ fn change(client: &mut Client, random: &mut Random, round: usize, count: usize) 
         match if round == 0 {
             step % 5
         } else {
-            random.below(15)
+            random.below(19)
         } {
             0 => format!("RPUSH list {name}"),
             1 => format!("HSET hash f{number} {value}"),
@@ -46,6 +46,13 @@ fn change(client: &mut Client, random: &mut Random, round: usize, count: usize) 
             11 => format!("SREM set {name}"),
             12 => format!("ZREM zset {name}"),
             13 => format!("XDEL stream 0-{}", 5 * number + 4),
+            14 => format!(
+                "XREADGROUP GROUP g c{} COUNT 9 STREAMS stream >",
+                number % 3
+            ),
+            15 => format!("XACK stream g 0-{}", 5 * (number / 2) + 4),
+            16 => format!("XAUTOCLAIM stream g c{} 0 0-{number} COUNT 3", number % 3),
+            17 => format!("XGROUP DELCONSUMER stream g c{}", number % 3),
             _ => format!("EXPIREAT hash {}", 4_000_000_000 + number),
         }
     };
@@ -65,8 +72,11 @@ fn backups_and_mirrors_equal_their_collections_after_random_changes() {
             &mut client,
             &mut random,
             round,
-            if round == 0 { 3_000 } else { 15 },
+            if round == 0 { 3_000 } else { 19 },
         );
+        if round == 0 {
+            client.expect("XGROUP CREATE stream g 0 => +OK\nXREADGROUP GROUP g first COUNT 350 STREAMS stream > => [[stream ...");
+        }
         run(&nodes, "backup create dest -b atomic");
         run(&nodes, MIRROR);
         states.push(export(&nodes, "atomic"));
@@ -90,6 +100,15 @@ fn backups_and_mirrors_equal_their_collections_after_random_changes() {
             5
         );
     }
+    let [source, restored, mirrored] = [0, 2, 3].map(|database| {
+        client.expect(&format!("SELECT {database} => +OK"));
+        client.inline("XINFO STREAM stream FULL COUNT 0")
+    });
+    assert!(
+        source == restored && source == mirrored,
+        "TORC_SEED={}",
+        seed()
+    );
 }
 
 #[test]

@@ -10,7 +10,7 @@ use torc_e2e::workload::Random;
 
 use super::super::client::Reply;
 use super::super::collections::{fill_all, wait_used_bytes};
-use super::{CONFIG, Nodes, assert_list, element, export, fails, files, push, run};
+use super::{CONFIG, Nodes, assert_list, element, export, fails, files, groups, push, run};
 
 #[test]
 fn compaction_erases_the_removed_items_of_collections() {
@@ -126,6 +126,7 @@ fn full_disk_refuses_additions_to_collections_and_takes_removals() {
     let mut client = nodes.client();
     fill_all(&mut client);
     push(&mut client, "queue", 0..600);
+    groups::produce(&mut client, 200, 100);
     let ballast = disk.ballast(disk.free() - (62 << 20));
     let refusal = wait::until("a refusal", READY_MAX, || {
         let reply = client.inline("SET probe v").text();
@@ -146,6 +147,7 @@ fn full_disk_refuses_additions_to_collections_and_takes_removals() {
         RPUSH queue more => -OOM...",
     );
     assert_list(&mut client, "queue", 500..600);
+    groups::drain(&mut client, 200);
     fs::remove_file(ballast).expect("free space");
     wait::until("a push", READY_MAX, || {
         let reply = client.inline("RPUSH queue more").text();

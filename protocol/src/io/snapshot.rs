@@ -10,8 +10,10 @@ use crate::wire::snapshot::{Slot, Tracking};
 
 /// The maximum number of snapshots that a node holds.
 pub const SNAPSHOTS_MAX: usize = 32;
-/// The maximum number of temporary ones among them. Readers thus cannot keep a backup from taking one.
+/// The number of temporary ones among them that any bucket may use. Readers thus cannot keep a backup from taking one.
 pub const TEMPORARY_MAX: usize = 16;
+/// Further temporary ones. A bucket gets one only while it has fewer than remain, so it cannot take them all.
+pub const TEMPORARY_RESERVE: usize = 8;
 
 /// An operation on snapshots. Any shard serves it. Only a read uses the request's bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]

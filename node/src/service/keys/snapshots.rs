@@ -1,8 +1,10 @@
 //! Takes, lists, renews and deletes snapshots, and lists the keys that have changed between two.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use torc_client::api;
 use torc_protocol::client::{ClientError, ClientReply};
@@ -15,6 +17,7 @@ use torc_ring::auth::Role;
 use torc_ring::{BucketId, Config, NodeId};
 
 use super::scan::ITEM_BYTES;
+use super::turns::Turns;
 use super::{Access, KeyError, Keys, OpenBucket, Request};
 
 /// The maximum number of keys in a page of slots.
@@ -25,6 +28,8 @@ const TEMPORARY_TTL: Duration = Duration::from_secs(30);
 /// Readers thus delay writers for only a small part of the time.
 const TEMPORARY_REST_FACTOR: u32 = 20;
 const TEMPORARY_REST_MAX: Duration = Duration::from_secs(2);
+/// The maximum for a snapshot of another bucket, which must not wait until its deadline.
+const OTHER_BUCKET_REST_MAX: Duration = Duration::from_millis(500);
 
 /// A request for a snapshot.
 #[derive(Debug)]
@@ -37,26 +42,51 @@ pub(crate) struct NewSnapshot {
     pub(crate) tracking: Option<Tracking>,
 }
 
-/// Spaces out temporary snapshots. It holds the earliest time for the next, and is locked while one is taken.
+/// Spaces out temporary snapshots. Only one request of each bucket at a time competes with those of other buckets.
 #[derive(Debug)]
-pub(super) struct Pacer(tokio::sync::Mutex<Instant>);
+pub(super) struct Pacer {
+    turns: Turns<BucketId>,
+    /// The earliest time for the next snapshot of each bucket that has had one recently.
+    next_by_bucket: Mutex<HashMap<BucketId, Instant>>,
+    /// The earliest time for the next of any bucket. It is locked while one is taken.
+    next: tokio::sync::Mutex<Instant>,
+}
 
 impl Pacer {
     pub(super) fn new() -> Self {
-        Self(Instant::now().into())
+        Self {
+            turns: Turns::default(),
+            next_by_bucket: Mutex::default(),
+            next: Instant::now().into(),
+        }
     }
 
-    async fn run<F: Future>(&self, deadline: Instant, take: F) -> Result<F::Output, KeyError> {
+    async fn run<F: Future>(
+        &self,
+        bucket: BucketId,
+        deadline: Instant,
+        take: F,
+    ) -> Result<F::Output, KeyError> {
         let turn = timeout_at(deadline, async {
-            let next = self.0.lock().await;
+            let turn = self.turns.take(bucket).await;
+            let own = self.next_by_bucket.lock().get(&bucket).copied();
+            sleep_until(own.unwrap_or_else(Instant::now)).await;
+            let next = self.next.lock().await;
             sleep_until(*next).await;
-            next
+            (turn, next)
         });
-        let (mut next, began) = (turn.await.map_err(|_| KeyError::Busy)?, Instant::now());
+        let (_turn, mut next) = turn.await.map_err(|_| KeyError::Busy)?;
+        let mut rest = |time: Duration| {
+            let (now, mut by_bucket) = (Instant::now(), self.next_by_bucket.lock());
+            by_bucket.retain(|_, at| *at > now);
+            by_bucket.insert(bucket, now + time.min(TEMPORARY_REST_MAX));
+            *next = now + time.min(OTHER_BUCKET_REST_MAX);
+        };
         // This stands if the caller leaves.
-        *next = began + TEMPORARY_REST_MAX;
+        rest(TEMPORARY_REST_MAX);
+        let began = Instant::now();
         let result = take.await;
-        *next = Instant::now() + (began.elapsed() * TEMPORARY_REST_FACTOR).min(TEMPORARY_REST_MAX);
+        rest(began.elapsed() * TEMPORARY_REST_FACTOR);
         Ok(result)
     }
 }
@@ -98,8 +128,9 @@ impl Keys {
         name: &str,
     ) -> Result<api::Snapshot, KeyError> {
         request.caller.require_on(Role::Read, name, None)?;
+        let bucket = self.await_bucket(name, &mut request.timeout).await?.id();
         let op = SnapshotOp::Create {
-            buckets: vec![self.await_bucket(name, &mut request.timeout).await?.id()],
+            buckets: vec![bucket],
             ttl_us: TEMPORARY_TTL.as_micros() as u64,
             is_partial: false,
             is_temporary: true,
@@ -107,7 +138,10 @@ impl Keys {
         };
         let deadline = Instant::now() + request.timeout;
         let take = async { self.take_snapshot(request.until(deadline), op).await };
-        self.0.temporary_snapshots.run(deadline, take).await?
+        self.0
+            .temporary_snapshots
+            .run(bucket, deadline, take)
+            .await?
     }
 
     /// Renews or ends a temporary snapshot. The caller must have checked that the id is of that kind.
@@ -293,4 +327,23 @@ fn bucket_names(config: &Config, ids: &[BucketId]) -> Vec<String> {
     let mut names: Vec<String> = buckets.map(|it| it.name.clone()).collect();
     names.sort();
     names
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn another_bucket_does_not_queue_behind_a_crowd() {
+        let (pacer, order) = (Pacer::new(), Mutex::new(Vec::new()));
+        let deadline = Instant::now() + Duration::from_secs(60);
+        let take = async |bucket| {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+            order.lock().push(bucket);
+        };
+        join_all([1, 1, 1, 2].map(|it| pacer.run(BucketId(it), deadline, take(it)))).await;
+        assert!(order.lock()[..2].contains(&2), "{order:?}");
+    }
 }

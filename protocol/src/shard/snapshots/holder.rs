@@ -14,7 +14,7 @@ use torc_ring::{BucketId, NodeId, RingVersion};
 use super::quorums::Snapshot;
 use crate::io::pinned::{PinQuery, Pinned};
 use crate::io::shard::View;
-use crate::io::snapshot::{SNAPSHOTS_MAX, TEMPORARY_MAX};
+use crate::io::snapshot::{SNAPSHOTS_MAX, TEMPORARY_MAX, TEMPORARY_RESERVE};
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Difference, Owner, Timer};
@@ -217,6 +217,14 @@ impl Holder {
         self.held_since.is_some()
     }
 
+    /// Returns whether these buckets may have another temporary snapshot.
+    fn admits_temporary(&self, buckets: &[BucketId]) -> bool {
+        let temporary = self.entries.iter().filter(|(id, _)| id.is_temporary());
+        let all = temporary.clone().count();
+        let own = temporary.filter(|(_, it)| it.buckets == buckets).count();
+        all < TEMPORARY_MAX || all + own < TEMPORARY_MAX + TEMPORARY_RESERVE
+    }
+
     /// Answers a probe, or begins a hold.
     fn begin(&mut self, cx: &mut LocalCx<'_>, from: Sender, request: SnapshotRequest) {
         let topo = cx.topo;
@@ -228,11 +236,9 @@ impl Holder {
         if cx.now.mono >= from.deadline {
             return;
         }
-        let is_temporary =
-            matches!(&request, SnapshotRequest::Hold { id, .. } if id.is_temporary());
-        let temporary = self.entries.keys().filter(|id| id.is_temporary());
-        if self.entries.len() >= SNAPSHOTS_MAX || is_temporary && temporary.count() >= TEMPORARY_MAX
-        {
+        let exceeds_share = matches!(&request, SnapshotRequest::Hold { id, buckets, .. }
+            if id.is_temporary() && !self.admits_temporary(buckets));
+        if self.entries.len() >= SNAPSHOTS_MAX || exceeds_share {
             return from.ack(cx, ShardAck::Refused(SnapshotError::TooMany));
         }
         if self.spare.is_some_and(|spare| spare < SPARE_BYTES_MIN) {

@@ -148,6 +148,12 @@ fn readers_cannot_displace_or_end_other_snapshots() {
     let create = Request::new("POST", "/temporary-snapshots?bucket=default");
     let statuses: Vec<u16> = (0..17).map(|_| status(&cluster, 0, &create)).collect();
     assert_eq!((&statuses[..16], statuses[16]), (&[201; 16][..], 409));
+    for (bucket, share) in [("second", 4), ("third", 2)] {
+        ok(&cluster, &format!("bucket create {bucket}"));
+        let create = Request::new("POST", &format!("/temporary-snapshots?bucket={bucket}"));
+        let statuses: Vec<u16> = (0..=share).map(|_| status(&cluster, 0, &create)).collect();
+        assert_eq!(statuses, [vec![201; share], vec![409]].concat());
+    }
     assert_eq!(report(&cluster, "backup create dest")["consistent"], true);
     let id = take(&cluster);
     for (path, expected) in [("temporary-snapshots", 400), ("snapshots", 404)] {

@@ -25,6 +25,16 @@ pub(crate) struct Account {
     used: AtomicUsize,
 }
 
+/// A part of an account, which is given back when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Lease(Arc<Account>, usize);
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.0.give_back(self.1);
+    }
+}
+
 impl Account {
     /// Creates a pool, and returns its first account.
     pub(crate) fn in_new_pool(capacity: usize, reserve: usize) -> Self {
@@ -82,6 +92,11 @@ impl Account {
             pool.active.fetch_add(1, Relaxed);
         }
         is_taken
+    }
+
+    /// Like [`Self::take`], until the result is dropped.
+    pub(crate) fn lease(self: &Arc<Self>, amount: usize) -> Option<Lease> {
+        self.take(amount).then(|| Lease(Arc::clone(self), amount))
     }
 
     fn may_use_reserve(&self, pool_used: usize, amount: usize) -> bool {

@@ -65,6 +65,11 @@ impl MemoryBudget {
         self.units.used_by_all() * UNIT
     }
 
+    /// Returns the bytes that this account has reserved.
+    pub(crate) fn used(&self) -> usize {
+        self.units.used() * UNIT
+    }
+
     /// Returns whether this account has no reservation.
     pub(crate) fn is_unused(&self) -> bool {
         self.units.used() == 0
@@ -121,6 +126,13 @@ impl Drop for Share {
 }
 
 impl Share {
+    /// Releases what exceeds `bytes`.
+    pub(crate) fn shrink_to(&mut self, bytes: usize) {
+        let excess = self.units.saturating_sub(bytes.div_ceil(UNIT));
+        self.account.give_back(excess);
+        self.units -= excess;
+    }
+
     /// Attaches this reservation to `bytes`, until their last clone or slice is dropped.
     pub(crate) fn hold(self, bytes: Bytes) -> Bytes {
         struct Held(

@@ -10,6 +10,8 @@ use torc_ring::auth::SecretHash;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::backpressure::Backpressure;
+use super::program_costs::ProgramCosts;
+use super::stopped_scripts::StoppedScripts;
 use crate::config::Settings;
 use crate::fair_pool::Account;
 use crate::memory_budget::{BATCH_BYTES_MAX, MemoryBudget};
@@ -17,6 +19,8 @@ use crate::metrics::{BucketCounts, BucketMetrics};
 
 /// The number of distinct pages that are watched through one node. The reserve doubles it.
 pub(crate) const WATCHED_PAGES_MAX: usize = 1_024;
+/// The number of distinct patterns that have subscribers on one node. The reserve doubles it.
+const PATTERNS_MAX: usize = 4_096;
 /// The number of refusals that may be delayed at a time. The reserve doubles it.
 const DELAYED_REFUSALS_MAX: usize = 8_192;
 /// Idle tenants are dropped once there are this many.
@@ -41,6 +45,11 @@ pub(crate) struct Tenant {
     pub(crate) requests: Account,
     pub(crate) watches: Account,
     pub(crate) watched_pages: Account,
+    /// The distinct keys that its blocked Redis commands wait for.
+    pub(crate) watched_keys: Arc<Account>,
+    /// Its blocked Redis commands that have no watches.
+    pub(crate) pollers: Tally,
+    pub(crate) patterns: Arc<Account>,
     pub(crate) delayed_refusals: Account,
     pub(crate) memory: MemoryBudget,
     pub(crate) overdrafts: Overdrafts,
@@ -61,6 +70,21 @@ impl Overdrafts {
     }
 }
 
+/// A count that is kept by guards.
+#[derive(Debug, Default)]
+pub(crate) struct Tally(Arc<()>);
+
+impl Tally {
+    /// Adds one, until the result is dropped.
+    pub(crate) fn enter(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
 #[derive(Debug, Default)]
 struct Refusals {
     /// When the last one is due.
@@ -75,7 +99,11 @@ pub(crate) struct Tenants {
     pub(crate) common: Arc<Tenant>,
     /// Limits the long computations of all tenants.
     pub(crate) threads: Semaphore,
+    pub(crate) program_costs: ProgramCosts,
     pub(crate) metrics: Arc<BucketMetrics>,
+    pub(crate) stopped_scripts: StoppedScripts,
+    /// The subscriptions of all tenants to keyspace notifications, which torc does not send.
+    pub(crate) keyspace_subscriptions: Tally,
     shards: usize,
     /// The smallest and the largest size of the memory budget.
     memory_range: (usize, usize),
@@ -88,12 +116,22 @@ struct Known {
     prune_at: usize,
 }
 
+/// An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
+fn budget_min(settings: &Settings) -> usize {
+    (2 * BATCH_BYTES_MAX).max(settings.limits.value_bytes.saturating_mul(8))
+}
+
+/// Returns the size of the memory budget in bytes, while the node is far from `memory`.
+pub(crate) fn budget_max(settings: &Settings) -> usize {
+    settings.limits.bodies.max(budget_min(settings))
+}
+
 impl Tenants {
     pub(super) fn new(settings: &Settings) -> Self {
         let (limits, shards) = (&settings.limits, settings.shards.max(1));
         let pool = |capacity| Account::in_new_pool(capacity, capacity);
-        // An idle node has room for any one request: a batch, or a value with its JSON, each byte escaped.
-        let least = (2 * BATCH_BYTES_MAX).max(limits.value_bytes.saturating_mul(8));
+        // A shard takes four times `requests` of watches. This leaves room for those of HTTP, and for both reserves.
+        let watched_keys = limits.requests.max(1_024) * (2 * shards - 1);
         let common = Tenant {
             id: 0,
             bucket: Box::default(),
@@ -101,8 +139,11 @@ impl Tenants {
             requests: pool(limits.requests),
             watches: pool(limits.requests),
             watched_pages: pool(WATCHED_PAGES_MAX),
+            watched_keys: Account::in_new_pool(watched_keys, watched_keys / 2).into(),
+            pollers: Tally::default(),
+            patterns: pool(PATTERNS_MAX).into(),
             delayed_refusals: pool(DELAYED_REFUSALS_MAX),
-            memory: MemoryBudget::new(limits.bodies.max(least)),
+            memory: MemoryBudget::new(budget_max(settings)),
             threads: Semaphore::new(shards),
             backpressure: Backpressure::new(settings),
             overdrafts: Overdrafts::default(),
@@ -111,9 +152,12 @@ impl Tenants {
         Self {
             common: Arc::new(common),
             threads: Semaphore::new(2 * shards),
+            program_costs: ProgramCosts::default(),
             metrics: Arc::default(),
+            stopped_scripts: StoppedScripts::default(),
+            keyspace_subscriptions: Tally::default(),
             shards,
-            memory_range: (least, limits.bodies.max(least)),
+            memory_range: (budget_min(settings), budget_max(settings)),
             known: RwLock::new(Known {
                 by_hash: HashMap::new(),
                 prune_at: PRUNE_MIN,
@@ -162,6 +206,9 @@ impl Tenants {
             requests: common.requests.sibling(),
             watches: common.watches.sibling(),
             watched_pages: common.watched_pages.sibling(),
+            watched_keys: common.watched_keys.sibling().into(),
+            pollers: Tally::default(),
+            patterns: common.patterns.sibling().into(),
             delayed_refusals: common.delayed_refusals.sibling(),
             memory: common.memory.sibling(),
             threads: Semaphore::new(self.shards),

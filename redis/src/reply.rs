@@ -131,6 +131,11 @@ pub struct Output {
 }
 
 impl Output {
+    /// Returns whether a string of this length is sent without a copy.
+    pub fn shares(len: usize) -> bool {
+        len > COPY_BYTES_MAX
+    }
+
     /// Returns the number of unsent bytes.
     pub fn len(&self) -> usize {
         self.chunk_bytes + self.tail.len()

@@ -1,16 +1,26 @@
 //! `PUBLISH`, `PUBSUB`, and the commands that change a connection's subscriptions.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use torc_redis::args::is;
 use torc_redis::glob::Glob;
-use torc_redis::{Error, Protocol, Reply};
+use torc_redis::{Error, Protocol, Reply, quoted};
 
 use super::commands::{Command, Kind};
-use super::session::Session;
-use crate::service::keys::{Access, KeyError, Subscriber, authorize_channel};
+use super::session::{Session, args_bytes};
+use crate::memory_budget::{SMALL, Share};
+use crate::service::keys::{
+    Access, ITEM_WORK, Inbox, KeyError, Subscriber, authorize_channel, is_keyspace_channel,
+};
 
 /// Maximum number of channels in `PUBSUB NUMSUB`.
 const COUNTED_MAX: usize = 10_000;
+/// The memory of the confirmation or the count for one name, in bytes.
+const NAME_BYTES: usize = 256;
+/// The start of the patterns with which Traefik waits for keyspace notifications. After an error, it logs that and polls.
+/// Other such subscriptions are only reported, because programs that do not depend on them may fail on an error.
+const REFUSED_PATTERN: &[u8] = b"__keyspace*:";
 
 impl Session {
     /// Returns whether it may only change its subscriptions. RESP3 tells messages from replies, so it has no such mode.
@@ -45,9 +55,9 @@ impl Session {
         if args[1].len() > limit {
             return Err(KeyError::ValueTooLarge(limit).into());
         }
-        let messages = vec![(args[0].clone(), args[1].clone())];
-        let counts = self.keys().channels().publish(self.bucket_name(), messages);
-        Ok(Reply::count(counts.await[0]))
+        let channels = self.keys().channels();
+        let count = channels.try_publish(self.bucket_name(), &args[0], &args[1]);
+        Ok(Reply::count(count.await?))
     }
 
     pub(super) async fn pubsub(&self, args: &[Bytes]) -> Result<Reply, Error> {
@@ -55,7 +65,13 @@ impl Session {
         self.bucket().await?.require_collections()?;
         let (keys, all) = (self.keys(), Bytes::from_static(b"*"));
         Ok(match args {
-            [name, channels @ ..] if is(name, "numsub") && channels.len() <= COUNTED_MAX => {
+            [name, channels @ ..] if is(name, "numsub") => {
+                if channels.len() > COUNTED_MAX {
+                    return Err(Error::limit(format!(
+                        "PUBSUB NUMSUB takes at most {COUNTED_MAX} channels"
+                    )));
+                }
+                let _share = self.reserve_for_names(channels.len())?;
                 let counts = keys.channels().count_subscribers(
                     &self.caller,
                     self.bucket_name(),
@@ -100,31 +116,62 @@ impl Session {
     ) -> Result<Reply, Error> {
         let _slot = self.admit(Access::Read)?;
         self.bucket().await?.require_collections()?;
+        if let Some(name) = names.iter().find(|name| is_keyspace_channel(name)) {
+            let problem = format!(
+                "torc sends no keyspace notifications, so '{}' gets none; poll, or use the change stream",
+                quoted(name)
+            );
+            self.warn(&problem);
+            if is_pattern && names.iter().all(|it| it.starts_with(REFUSED_PATTERN)) {
+                return Err(Error::limit(problem));
+            }
+        }
+        let _share = self.reserve_for_names(names.len())?;
+        // Each byte of a pattern may fill a column of its table.
+        let work = args_bytes(names) * if is_pattern { ITEM_WORK / 4 } else { 8 };
+        let (keys, timeout) = (self.keys().clone(), self.request().timeout);
+        let add = || self.add_subscriptions(command, names, is_pattern);
+        keys.compute(work, timeout, add).await?
+    }
+
+    fn add_subscriptions(
+        &mut self,
+        command: &Command,
+        names: &[Bytes],
+        is_pattern: bool,
+    ) -> Result<Reply, Error> {
+        let bucket = self.bucket_name();
         for name in names {
-            authorize_channel(&self.caller, Access::Read, self.bucket_name(), name)?;
-            if let Some(glob) = is_pattern.then(|| Glob::new(name)).flatten() {
-                authorize_channel(
-                    &self.caller,
-                    Access::Read,
-                    self.bucket_name(),
-                    &glob.prefix(),
-                )?;
+            authorize_channel(&self.caller, Access::Read, bucket, name)?;
+            if is_pattern {
+                authorize_channel(&self.caller, Access::Read, bucket, &Glob::prefix_of(name))?;
             }
         }
         let earlier = self.subscriber.take();
-        let subscriber =
-            earlier.unwrap_or_else(|| Subscriber::new(self.keys(), self.id, &self.caller));
-        let subscriber = self.subscriber.insert(subscriber);
-        for name in names {
-            subscriber.add(name, is_pattern)?;
-            self.pushes
-                .push(confirmation(command, Some(name), subscriber.len()));
-        }
+        let subscriber = earlier.unwrap_or_else(|| Subscriber::new(self.keys(), &self.caller));
+        let counts = self.subscriber.insert(subscriber).add(names, is_pattern)?;
+        let confirm = |(name, count)| confirmation(command, Some(name), count);
+        self.pushes.extend(names.iter().zip(counts).map(confirm));
         Ok(self.pushes.pop().unwrap_or(Reply::Null))
     }
 
     /// Removes subscriptions, or all of one kind. The messages that have arrived precede the confirmations.
-    pub(super) fn unsubscribe(
+    pub(super) async fn unsubscribe(
+        &mut self,
+        command: &Command,
+        names: &[Bytes],
+        is_pattern: bool,
+    ) -> Result<Reply, Error> {
+        // Ending a subscription frees more than its confirmation takes.
+        let held = self.subscription_count();
+        let _share = self.reserve_for_names(names.len().saturating_sub(held))?;
+        let work = ITEM_WORK * if names.is_empty() { held } else { names.len() };
+        let (keys, timeout) = (self.keys().clone(), self.request().timeout);
+        let remove = || self.remove_subscriptions(command, names, is_pattern);
+        Ok(keys.compute(work, timeout, remove).await?)
+    }
+
+    fn remove_subscriptions(
         &mut self,
         command: &Command,
         names: &[Bytes],
@@ -134,55 +181,55 @@ impl Session {
             Some(subscriber) if names.is_empty() => subscriber.names(is_pattern),
             _ => names.to_vec(),
         };
-        let mut confirmations = Vec::new();
         for name in &names {
             if let Some(subscriber) = &mut self.subscriber {
                 subscriber.remove(name, is_pattern);
             }
-            confirmations.push(confirmation(command, Some(name), self.subscription_count()));
+            self.pushes
+                .push(confirmation(command, Some(name), self.subscription_count()));
         }
-        // The connection notices an overflow at its next check.
-        while let Ok(Some(message)) = self.next_message() {
-            self.pushes.push(message);
+        if let Some(inbox) = self.inbox() {
+            inbox.mark_due();
         }
-        let last = confirmations.pop();
-        self.pushes.append(&mut confirmations);
+        let last = self.pushes.pop();
         last.unwrap_or_else(|| confirmation(command, None, self.subscription_count()))
+    }
+
+    fn reserve_for_names(&self, count: usize) -> Result<Share, KeyError> {
+        let bytes = (count * NAME_BYTES).saturating_sub(SMALL);
+        self.keys()
+            .reserve(bytes.min(self.keys().memory().capacity() / 4))
+    }
+
+    pub(super) fn inbox(&self) -> Option<&Arc<Inbox>> {
+        self.subscriber.as_ref().map(Subscriber::inbox)
     }
 
     /// Returns the oldest message that has arrived. Fails once messages were dropped.
     pub(super) fn next_message(&self) -> Result<Option<Reply>, ()> {
-        while let Some(message) = self
-            .subscriber
-            .as_ref()
-            .map_or(Ok(None), Subscriber::take)?
-        {
-            // The connection may have changed its token since it subscribed.
-            if authorize_channel(
-                &self.caller,
-                Access::Read,
-                &message.bucket,
-                &message.channel,
-            )
-            .is_ok()
-            {
-                let kind = if message.pattern.is_some() {
-                    "pmessage"
-                } else {
-                    "message"
-                };
-                let strings = [kind.into()].into_iter().chain(message.pattern);
-                let strings = strings.chain([message.channel, message.payload]);
-                return Ok(Some(Reply::Push(strings.map(Reply::Bulk).collect())));
-            }
-        }
-        Ok(None)
+        let Some(inbox) = self.inbox() else {
+            return Ok(None);
+        };
+        // The connection may have changed its token since it subscribed.
+        let next = inbox.take(|it| {
+            authorize_channel(&self.caller, Access::Read, &it.bucket, &it.channel).is_ok()
+        })?;
+        Ok(next.map(|(pattern, message)| {
+            let kind = if pattern.is_some() {
+                "pmessage"
+            } else {
+                "message"
+            };
+            let strings = [kind.into()].into_iter().chain(pattern.as_deref().cloned());
+            let strings = strings.chain([message.channel.clone(), message.payload.clone()]);
+            Reply::Push(strings.map(Reply::Bulk).collect())
+        }))
     }
 
     /// Waits until there may be a message. It is cancel safe.
     pub(super) async fn message_arrival(&self) {
-        match &self.subscriber {
-            Some(subscriber) => subscriber.arrival().await,
+        match self.inbox() {
+            Some(inbox) => inbox.arrival().await,
             None => std::future::pending().await,
         }
     }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -20,6 +21,7 @@ use torc_redis::Output;
 use super::request::{ParseError, Parser};
 use crate::memory_budget::{SMALL, Share};
 use crate::service::Keys;
+use crate::service::keys::Inbox;
 
 const READ_BYTES: usize = 16 << 10;
 /// The memory of a connection that does not count against the budget; `limits.connections` bounds its total.
@@ -90,6 +92,8 @@ pub(super) struct Socket {
     dropped_bytes: u64,
     parser: Parser,
     pub(super) output: Output,
+    /// The source of the published messages in `output`, which are charged already.
+    pub(super) inbox: Option<Arc<Inbox>>,
     /// The memory of the part of a reply that is not in `output` yet.
     pub(super) pending_bytes: usize,
     /// Since when its buffers have not fit into the memory budget.
@@ -109,6 +113,7 @@ impl Socket {
             dropped_bytes: 0,
             parser: Parser::default(),
             output: Output::default(),
+            inbox: None,
             pending_bytes: 0,
             short_since: None,
             share: None,
@@ -164,12 +169,26 @@ impl Socket {
         let is_large = self.output.len() > ALLOWANCE_BYTES / 2;
         match poll_fn(|cx| self.poll_write(cx)).now_or_never() {
             Some(sent) => sent?,
-            None => Box::pin(self.flush_slowly(input_bytes_max)).await?,
+            None => Box::pin(self.flush_unless_evicted(input_bytes_max)).await?,
+        }
+        if let Some(inbox) = self.inbox.take() {
+            inbox.on_sent();
         }
         if is_large {
             self.output = Output::default();
         }
         Ok(())
+    }
+
+    /// A subscriber whose inbox is closed must release the messages in its output at once.
+    async fn flush_unless_evicted(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
+        let Some(inbox) = self.inbox.clone() else {
+            return self.flush_slowly(input_bytes_max).await;
+        };
+        tokio::select! {
+            result = self.flush_slowly(input_bytes_max) => result,
+            () = inbox.closed() => Err(SocketError::Unread),
+        }
     }
 
     /// Replies that do not fit into the memory budget must be read within one `deadline`. Closing at once would lose
@@ -298,7 +317,7 @@ impl Socket {
         let Ok(Ok(())) = timeout(LINGER, write).await else {
             return;
         };
-        (self.output, self.share) = (Output::default(), None);
+        (self.output, self.share, self.inbox) = (Output::default(), None, None);
         // A client that was refused for lack of memory has done nothing wrong, and may be slow to finish its command.
         let linger = if self.short_since.is_some() || self.has_lost_input() {
             self.keys.settings().limits.header_timeout.max(LINGER)
@@ -328,7 +347,8 @@ impl Socket {
     /// Reserves memory for the buffers and for `growth` more, until the next [`Self::receive`]. Returns whether it fits.
     pub(super) fn reserve_ahead(&mut self, growth: usize) -> bool {
         let is_counted = |chunk: &Bytes| chunk.len() > SMALL && self.keys.is_budgeted(chunk);
-        let output = self.output.held_bytes(is_counted);
+        let shared = self.inbox.as_deref().map_or(0, Inbox::shared_bytes);
+        let output = self.output.held_bytes(is_counted).saturating_sub(shared);
         let input = self.input.capacity() + self.backlog.held_bytes();
         let held = input + self.parser.held_bytes() + output + self.pending_bytes;
         let excess = (held + growth).saturating_sub(ALLOWANCE_BYTES);

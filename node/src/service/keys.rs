@@ -55,15 +55,18 @@ pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
-pub(crate) use self::channels::{Subscriber, authorize as authorize_channel};
+pub(crate) use self::channels::{
+    Inbox, Subscriber, authorize as authorize_channel, is_keyspace_channel,
+};
 pub(crate) use self::collections::shown;
 pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::error::{Access, KeyError, ModeError};
-pub(crate) use self::program::Observed;
+pub(crate) use self::program::{Allowance, Observed};
 pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
 pub(crate) use self::quota::{QuotaExceeded, Total};
 use self::range_watch::RangeWatches;
+pub(crate) use self::scripts::ScriptOwner;
 pub(crate) use self::snapshots::NewSnapshot;
 pub(crate) use self::token_scan::TokenScan;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
@@ -83,9 +86,10 @@ pub(crate) use crate::side::queue::PublishError;
 pub(crate) use crate::side::worker::MEDIA_TYPE as QUEUED_MEDIA_TYPE;
 use crate::status::NotReady;
 
-/// A node's key operations, and the tenant that is charged for them. Cheap to clone.
+/// A node's key operations, the tenant that is charged for them, and their [overtime](ClientRequest::overtime). Cheap to
+/// clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys(Arc<Inner>, Arc<Tenant>);
+pub(crate) struct Keys(Arc<Inner>, Arc<Tenant>, Duration);
 
 #[derive(Debug)]
 struct Inner {
@@ -185,7 +189,7 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
 impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         let tenant = Arc::clone(&runtime.tenants().common);
-        let scripts = Arc::new(scripts::Scripts::new());
+        let scripts = Arc::new(scripts::Scripts::new(runtime.settings().memory));
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
             pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
@@ -204,7 +208,7 @@ impl Keys {
             context_key: OnceLock::new(),
             logins: Logins::default(),
         };
-        Self(Arc::new(inner), tenant)
+        Self(Arc::new(inner), tenant, Duration::ZERO)
     }
 
     /// Returns the operations that are charged to this caller's use of the named bucket.
@@ -219,7 +223,13 @@ impl Keys {
     }
 
     fn with_tenant(&self, tenant: Arc<Tenant>) -> Self {
-        Self(Arc::clone(&self.0), tenant)
+        Self(Arc::clone(&self.0), tenant, self.2)
+    }
+
+    /// Returns operations that find out the outcome of an atomic write, for up to `deadline_max` after it has failed.
+    pub(crate) fn with_overtime(&self) -> Self {
+        let overtime = self.settings().deadline_max;
+        Self(Arc::clone(&self.0), Arc::clone(&self.1), overtime)
     }
 
     fn tenant(&self) -> &Tenant {
@@ -478,6 +488,7 @@ impl Keys {
     fn request(&self, request: Request<'_>, bucket: BucketId, op: ClientOp) -> ClientRequest {
         ClientRequest {
             deadline: self.deadline(request.timeout),
+            overtime: 0,
             trace: request.trace.clone(),
             bucket,
             op,
@@ -500,7 +511,10 @@ impl Keys {
     ) -> Result<ClientReply, KeyError> {
         let (caller, runtime) = (request.caller, self.runtime());
         let token = caller.hash.filter(|_| caller.enforced);
-        let request = self.request(request, bucket, op);
+        let mut request = self.request(request, bucket, op);
+        if request.op.is_write() {
+            request.overtime = self.2.as_micros() as u64;
+        }
         runtime.count_keys(&request);
         let reply = runtime.dispatch(self.tenant(), request, token).await;
         if let ClientReply::Failed(ClientError::Contended {

@@ -38,8 +38,8 @@ pub(super) const BULK_WINDOW: u32 = 4 * STREAM_WINDOW;
 pub(super) const UNI_STREAMS_MAX: u32 = 16;
 /// The same for a member in another region, where each stream stays open for a long round trip.
 pub(super) const WAN_UNI_STREAMS_MAX: u32 = 1_024;
-/// The stream of small frames, and queries.
-const BIDI_STREAMS_MAX: u32 = 4;
+/// The stream of small frames, and queries. Pub/sub has one query in flight for each bucket.
+const BIDI_STREAMS_MAX: u32 = 8;
 /// Bytes that a connection may have in flight, in each direction.
 const CONNECTION_WINDOW: u32 = 20 << 20;
 /// Requested socket buffer size; the kernel caps it at `net.core.[rw]mem_max`.

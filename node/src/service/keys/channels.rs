@@ -1,90 +1,79 @@
-//! Pub/sub: this node's subscribers, and the operations that reach those of all nodes.
+//! Pub/sub: the operations that reach the subscribers of all nodes.
 //!
 //! A message belongs to the bucket of its publisher's database. Any subscriber gets it whose token may read its channel
 //! there, as if that were a key.
+//!
+//! Invariant: matching and delivering run in short slices, and the long operations of a bucket run one at a time. So
+//! they keep no thread from other tasks, however many patterns and subscribers there are.
 
+mod inbox;
 mod peers;
+mod subscriber;
+mod topics;
 
-use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
+use tokio::time::timeout;
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
-use torc_ring::auth::{ApiToken, Role};
+use torc_ring::auth::Role;
 
-use self::peers::{Item, Peers};
+pub(crate) use self::inbox::Inbox;
+use self::inbox::{Inboxes, Message};
+use self::peers::{Answer, Blob, Item, Peers};
+pub(crate) use self::subscriber::{Subscriber, is_keyspace_channel};
+use self::topics::{Topic, Topics};
 use super::scripts::Scripts;
-use super::{Access, KeyError, Keys};
-use crate::memory_budget::{SMALL, Share};
+use super::turns::{Turn, Turns};
+use super::{Access, KeyError};
 use crate::runtime::RuntimeHandle;
 use crate::service::auth::Caller;
 
-/// Maximum memory of the messages that wait for one subscriber, in bytes.
-const INBOX_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of distinct patterns on a node. Every message is compared with each.
-const PATTERNS_MAX: usize = 4_096;
-/// The memory of a message or a subscription besides its strings, in bytes.
-const ENTRY_BYTES: usize = 256;
 /// Maximum total length of the names that one node reports, in bytes.
 const NAMES_BYTES_MAX: usize = 512 << 10;
+/// The work of one slice, in the steps of [`Glob::work`]. It takes about 0.1 ms.
+const SLICE_WORK: usize = 1 << 16;
+/// The work of looking up a name, or of queueing a message for one subscriber.
+const ENTRY_WORK: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Channels {
     runtime: RuntimeHandle,
     /// `SCRIPT FLUSH` reaches the members in the same way as a message.
     scripts: Arc<Scripts>,
-    /// By channel, and by pattern.
-    tables: RwLock<[HashMap<Bytes, Topic>; 2]>,
+    topics: Topics,
+    inboxes: Inboxes,
+    /// For the operations that take more than one slice, by bucket.
+    turns: Turns<Arc<str>>,
     peers: Peers,
 }
 
-#[derive(Debug)]
-struct Topic {
-    glob: Option<Glob>,
-    inboxes: HashMap<u64, Arc<Inbox>>,
+/// Divides one operation into slices.
+struct Slices<'a> {
+    turns: &'a Turns<Arc<str>>,
+    bucket: Arc<str>,
+    turn: Option<Turn<'a, Arc<str>>>,
+    work: usize,
 }
 
-/// A message for one subscriber.
-#[derive(Debug)]
-pub(crate) struct Message {
-    /// The pattern that has matched.
-    pub(crate) pattern: Option<Bytes>,
-    pub(crate) bucket: Arc<str>,
-    pub(crate) channel: Bytes,
-    pub(crate) payload: Bytes,
-}
+impl Slices<'_> {
+    /// Counts work, and returns whether the slice is over.
+    fn add(&mut self, work: usize) -> bool {
+        self.work += work;
+        self.work >= SLICE_WORK
+    }
 
-#[derive(Debug)]
-struct Inbox {
-    /// Charged for the messages.
-    keys: Keys,
-    /// The subscriber's token, if that is limited to a bucket or a prefix.
-    scope: Option<ApiToken>,
-    queue: Mutex<Queue>,
-    arrival: Notify,
-}
-
-#[derive(Debug, Default)]
-struct Queue {
-    messages: VecDeque<Message>,
-    bytes: usize,
-    share: Option<Share>,
-    has_overflowed: bool,
-}
-
-/// The subscriptions of one connection. They end when this is dropped.
-#[derive(Debug)]
-pub(crate) struct Subscriber {
-    id: u64,
-    inbox: Arc<Inbox>,
-    /// Its channels, and its patterns, each with its memory in bytes.
-    names: [HashMap<Bytes, usize>; 2],
-    bytes: usize,
-    share: Option<Share>,
+    /// Waits for the next slice.
+    async fn pause(&mut self) {
+        if self.turn.is_none() {
+            self.turn = Some(self.turns.take(Arc::clone(&self.bucket)).await);
+        }
+        self.work = 0;
+        tokio::task::yield_now().await;
+    }
 }
 
 /// Checks a channel's length, and the caller's permission for it.
@@ -96,59 +85,57 @@ pub(crate) fn authorize(
 ) -> Result<(), KeyError> {
     if channel.len() > KEY_LEN_MAX {
         let message = format!("a channel or pattern may have at most {KEY_LEN_MAX} bytes");
-        return Err(Error::invalid(message).into());
+        return Err(Error::limit(message).into());
     }
     Ok(caller.require_on(access.role(), bucket, Some(channel))?)
-}
-
-impl Message {
-    fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.channel.len() + self.payload.len()
-    }
-}
-
-impl Inbox {
-    /// Returns whether the subscriber can still get the message.
-    fn push(&self, message: Message) -> bool {
-        let mut queue = self.queue.lock();
-        queue.bytes += message.bytes();
-        let bytes = queue.bytes;
-        if queue.has_overflowed
-            || bytes > INBOX_BYTES_MAX
-            || (bytes > SMALL && !self.keys.memory().widen(&mut queue.share, bytes))
-        {
-            *queue = Queue::default();
-            queue.has_overflowed = true;
-        } else {
-            queue.messages.push_back(message);
-        }
-        self.arrival.notify_one();
-        !queue.has_overflowed
-    }
 }
 
 impl Channels {
     pub(super) fn new(runtime: RuntimeHandle, scripts: Arc<Scripts>) -> Self {
         Self {
+            inboxes: Inboxes::new(runtime.tenants().common.memory.clone()),
             runtime,
             scripts,
-            tables: RwLock::default(),
+            topics: Topics::default(),
+            turns: Turns::default(),
             peers: Peers::default(),
         }
     }
 
-    /// Sends messages that were authorized, and returns for each the number of subscribers that it has reached.
-    pub(crate) async fn publish(&self, bucket: &str, messages: Vec<(Bytes, Bytes)>) -> Vec<u64> {
+    /// Sends a message that was authorized, and returns the number of subscribers that it has reached.
+    ///
+    /// # Errors
+    /// If this node is overloaded. No subscriber gets the message then.
+    pub(crate) async fn try_publish(
+        &self,
+        bucket: &str,
+        channel: &Bytes,
+        payload: &Bytes,
+    ) -> Result<u64, KeyError> {
         let bucket = Arc::from(bucket);
-        let items = messages
-            .into_iter()
-            .map(|(channel, payload)| Item::Publish {
-                bucket: Arc::clone(&bucket),
-                channel: channel.into(),
-                payload: payload.into(),
-            });
-        let answers = self.broadcast(items.collect()).await;
-        answers.iter().map(|it| it.count).collect()
+        let mut slices = self.slices(Arc::clone(&bucket));
+        let find = self.find(&bucket, channel, true, &mut slices);
+        let (topics, mut count) = self.unless_busy(&bucket, find).await?;
+        if count > 0 {
+            let message = self.inboxes.admit(&bucket, channel, payload).await;
+            if !message.fits() {
+                self.runtime.metrics().on_shed_count("pubsub", 1);
+                return Err(KeyError::OutOfMemory);
+            }
+            count = deliver(&topics, &message, &mut slices).await;
+        }
+        drop(slices);
+        let item = Item::publish(&bucket, channel.clone(), payload.clone());
+        Ok(self.broadcast(vec![item], vec![count.into()]).await[0].count)
+    }
+
+    /// Sends the messages of a commit, which cannot be refused.
+    pub(crate) async fn publish(&self, bucket: &str, messages: Vec<(Bytes, Bytes)>) {
+        let bucket = Arc::from(bucket);
+        let item = |(channel, payload)| Item::publish(&bucket, channel, payload);
+        let items: Vec<_> = messages.into_iter().map(item).collect();
+        let own = self.answer(&items).await;
+        self.broadcast(items, own).await;
     }
 
     /// Returns the number of subscribers of each channel on all nodes, with or without those of patterns.
@@ -162,18 +149,15 @@ impl Channels {
         let (bucket, mut items) = (Arc::from(bucket), Vec::new());
         for channel in channels {
             authorize(caller, Access::Read, &bucket, channel)?;
-            items.push(Item::Count {
+            items.push(Arc::new(Item::Count {
                 bucket: Arc::clone(&bucket),
                 channel: channel.clone().into(),
                 has_patterns,
-            });
+            }));
         }
-        Ok(self
-            .broadcast(items)
-            .await
-            .iter()
-            .map(|it| it.count)
-            .collect())
+        let own = self.unless_busy(&bucket, self.answer(&items)).await?;
+        let answers = self.broadcast(items, own).await;
+        Ok(answers.iter().map(|it| it.count).collect())
     }
 
     /// Returns the channels or the patterns that have subscribers on any node, and match `filter`.
@@ -185,187 +169,173 @@ impl Channels {
     ) -> Result<BTreeSet<Bytes>, KeyError> {
         // Subscriptions belong to no bucket.
         caller.require_on(Role::Read, "", Some(b""))?;
-        let filter = filter.into();
-        let answer = self
-            .broadcast(vec![Item::Names {
-                are_patterns,
-                filter,
-            }])
-            .await
-            .remove(0);
+        let items = vec![Arc::new(Item::Names {
+            are_patterns,
+            filter: filter.into(),
+        })];
+        let own = self.unless_busy("", self.answer(&items)).await?;
+        let answer = self.broadcast(items, own).await.remove(0);
         if answer.count > 0 {
-            return Err(Error::invalid("too many names match").into());
+            return Err(Error::limit("too many names match").into());
         }
         Ok(answer.names.into_iter().map(|name| name.0).collect())
     }
 
     pub(super) async fn broadcast_flush(&self) {
-        self.broadcast(vec![Item::FlushScripts]).await;
+        let items = vec![Arc::new(Item::FlushScripts)];
+        let own = self.answer(&items).await;
+        self.broadcast(items, own).await;
     }
 
-    /// Passes the subscribers of a channel to `visit`, with the pattern that has matched.
-    fn visit(
+    /// Returns the number of a channel's subscribers on this node, as far as one slice finds them.
+    pub(super) fn estimate_subscribers(&self, bucket: &str, channel: &Bytes) -> u64 {
+        let (exact, patterns) = self.topics.candidates(bucket, channel, true);
+        let (mut count, mut work) = (0, 0);
+        for topic in exact.iter().chain(patterns.iter().flat_map(|it| it.iter())) {
+            count += topic.count(bucket, channel, &mut work);
+            if work >= SLICE_WORK {
+                break;
+            }
+        }
+        count
+    }
+
+    fn slices(&self, bucket: Arc<str>) -> Slices<'_> {
+        Slices {
+            turns: &self.turns,
+            bucket,
+            turn: None,
+            work: 0,
+        }
+    }
+
+    /// Runs work that has no effect, for up to one `deadline`.
+    async fn unless_busy<F: Future>(&self, bucket: &str, work: F) -> Result<F::Output, KeyError> {
+        let deadline = self.runtime.settings().deadline;
+        timeout(deadline, work).await.map_err(|_| {
+            self.runtime.metrics().on_shed_count("computations", 1);
+            let tenant = self
+                .runtime
+                .tenants()
+                .get(bucket, None, || !bucket.is_empty());
+            tenant.on_overload();
+            KeyError::Busy
+        })
+    }
+
+    /// Handles items on this node.
+    async fn answer(&self, items: &[Arc<Item>]) -> Vec<Answer> {
+        let slices = &mut self.slices(Item::bucket_of(items));
+        let mut answers = Vec::with_capacity(items.len());
+        for item in items {
+            answers.push(match &**item {
+                Item::Publish {
+                    bucket,
+                    channel,
+                    payload,
+                } => {
+                    let (topics, mut count) = self.find(bucket, &channel.0, true, slices).await;
+                    if count > 0 {
+                        let message = self.inboxes.admit(bucket, &channel.0, &payload.0).await;
+                        count = deliver(&topics, &message, slices).await;
+                    }
+                    count.into()
+                }
+                Item::Count {
+                    bucket,
+                    channel,
+                    has_patterns,
+                } => self
+                    .find(bucket, &channel.0, *has_patterns, slices)
+                    .await
+                    .1
+                    .into(),
+                Item::Names {
+                    are_patterns,
+                    filter,
+                } => {
+                    let names = self.names(*are_patterns, &filter.0, slices).await;
+                    Answer {
+                        count: names.is_none().into(),
+                        names: names.unwrap_or_default(),
+                    }
+                }
+                Item::FlushScripts => {
+                    self.scripts.clear();
+                    Answer::default()
+                }
+            });
+        }
+        answers
+    }
+
+    /// Returns the topics with subscribers that would get a message, and the number of those.
+    async fn find(
         &self,
         bucket: &str,
         channel: &Bytes,
         has_patterns: bool,
-        mut visit: impl FnMut(Option<&Bytes>, &Inbox),
-    ) {
-        let [channels, patterns] = &*self.tables.read();
-        let is_match = |topic: &Topic| topic.glob.as_ref().is_some_and(|it| it.matches(channel));
-        let matched = patterns
-            .iter()
-            .filter(|(_, topic)| has_patterns && is_match(topic));
-        let exact = channels.get(channel).map(|topic| (None, topic));
-        for (pattern, topic) in exact
-            .into_iter()
-            .chain(matched.map(|(name, it)| (Some(name), it)))
-        {
-            for inbox in topic.inboxes.values() {
-                if inbox
-                    .scope
-                    .as_ref()
-                    .is_none_or(|it| it.covers(bucket, Some(channel)))
-                {
-                    visit(pattern, inbox);
+        slices: &mut Slices<'_>,
+    ) -> (Vec<Arc<Topic>>, u64) {
+        let (exact, patterns) = self.topics.candidates(bucket, channel, has_patterns);
+        if slices.add(ENTRY_WORK + channel.len()) {
+            slices.pause().await;
+        }
+        let mut lists = vec![exact.as_slice()];
+        lists.extend(patterns.iter().map(|it| &it[..]));
+        let (mut found, mut total) = (Vec::new(), 0);
+        for list in lists {
+            for topic in list {
+                let mut work = 0;
+                let count = topic.count(bucket, channel, &mut work);
+                if count > 0 {
+                    found.push(Arc::clone(topic));
+                    total += count;
+                }
+                if slices.add(work) {
+                    slices.pause().await;
                 }
             }
         }
-    }
-
-    /// Returns the number of a channel's subscribers on this node.
-    pub(super) fn count(&self, bucket: &str, channel: &Bytes, has_patterns: bool) -> u64 {
-        let mut count = 0;
-        self.visit(bucket, channel, has_patterns, |_, _| count += 1);
-        count
-    }
-
-    fn deliver(&self, bucket: &Arc<str>, channel: &Bytes, payload: &Bytes) -> u64 {
-        let mut count = 0;
-        self.visit(bucket, channel, true, |pattern, inbox| {
-            count += u64::from(inbox.push(Message {
-                pattern: pattern.cloned(),
-                bucket: Arc::clone(bucket),
-                channel: channel.clone(),
-                payload: payload.clone(),
-            }));
-        });
-        count
+        (found, total)
     }
 
     /// Returns the channels or patterns that match, unless there are too many.
-    fn names(&self, are_patterns: bool, filter: &Glob) -> Option<Vec<Bytes>> {
-        let (tables, mut bytes) = (self.tables.read(), 0);
-        let names = tables[usize::from(are_patterns)].keys();
-        let bounded = names.filter(|name| filter.matches(name)).map(|name| {
-            bytes += name.len() + 4;
-            (bytes <= NAMES_BYTES_MAX).then(|| name.clone())
-        });
-        bounded.collect()
+    async fn names(
+        &self,
+        are_patterns: bool,
+        filter: &[u8],
+        slices: &mut Slices<'_>,
+    ) -> Option<Vec<Blob>> {
+        let (filter, mut names, mut bytes) = (Glob::new(filter)?, Vec::new(), 0);
+        let mut last = None;
+        while let Some(topic) = self.topics.next(are_patterns, last.as_deref()) {
+            let name = topic.name();
+            if filter.matches(name) {
+                bytes += name.len() + 4;
+                names.push(Blob(name.clone()));
+            }
+            if bytes > NAMES_BYTES_MAX {
+                return None;
+            }
+            if slices.add(ENTRY_WORK + filter.work(name.len())) {
+                slices.pause().await;
+            }
+            last = Some(topic);
+        }
+        Some(names)
     }
 }
 
-impl Subscriber {
-    /// Returns a subscriber without subscriptions. `id` is that of its connection.
-    pub(crate) fn new(keys: &Keys, id: u64, caller: &Caller) -> Self {
-        let inbox = Inbox {
-            keys: keys.clone(),
-            scope: caller.token().filter(|_| caller.is_scoped()).cloned(),
-            queue: Mutex::default(),
-            arrival: Notify::new(),
-        };
-        Self {
-            id,
-            inbox: Arc::new(inbox),
-            names: Default::default(),
-            bytes: 0,
-            share: None,
+/// Queues a message for the subscribers of these topics, and returns how many can get it.
+async fn deliver(topics: &[Arc<Topic>], message: &Arc<Message>, slices: &mut Slices<'_>) -> u64 {
+    let mut total = 0;
+    for topic in topics {
+        let count = topic.deliver(message);
+        total += count;
+        if slices.add(count * ENTRY_WORK) {
+            slices.pause().await;
         }
     }
-
-    /// Returns the number of its channels and patterns.
-    pub(crate) fn len(&self) -> usize {
-        self.names.iter().map(HashMap::len).sum()
-    }
-
-    pub(crate) fn names(&self, are_patterns: bool) -> Vec<Bytes> {
-        self.names[usize::from(are_patterns)]
-            .keys()
-            .cloned()
-            .collect()
-    }
-
-    /// Adds a subscription that was authorized.
-    pub(crate) fn add(&mut self, name: &Bytes, is_pattern: bool) -> Result<(), KeyError> {
-        let (keys, own) = (&self.inbox.keys, &mut self.names[usize::from(is_pattern)]);
-        if own.contains_key(name) {
-            return Ok(());
-        }
-        let glob = is_pattern
-            .then(|| torc_redis::args::glob(name))
-            .transpose()?;
-        let bytes = ENTRY_BYTES + name.len() + glob.as_ref().map_or(0, Glob::table_bytes);
-        if self.bytes + bytes > SMALL {
-            keys.widen(&mut self.share, self.bytes + bytes)?;
-        }
-        let table = &mut keys.channels().tables.write()[usize::from(is_pattern)];
-        if is_pattern && table.len() >= PATTERNS_MAX && !table.contains_key(name) {
-            let message = format!("a node takes at most {PATTERNS_MAX} distinct patterns");
-            return Err(Error::invalid(message).into());
-        }
-        let inboxes = HashMap::new();
-        let topic = table.entry(name.clone()).or_insert(Topic { glob, inboxes });
-        topic.inboxes.insert(self.id, Arc::clone(&self.inbox));
-        own.insert(name.clone(), bytes);
-        self.bytes += bytes;
-        Ok(())
-    }
-
-    pub(crate) fn remove(&mut self, name: &Bytes, is_pattern: bool) {
-        self.bytes -= self.names[usize::from(is_pattern)]
-            .remove(name)
-            .unwrap_or(0);
-        let table = &mut self.inbox.keys.channels().tables.write()[usize::from(is_pattern)];
-        if let Some(topic) = table.get_mut(name) {
-            topic.inboxes.remove(&self.id);
-            if topic.inboxes.is_empty() {
-                table.remove(name);
-            }
-        }
-    }
-
-    /// Waits until [`Self::take`] has a result. It is cancel safe.
-    pub(crate) async fn arrival(&self) {
-        let is_idle = |queue: &Queue| queue.messages.is_empty() && !queue.has_overflowed;
-        while is_idle(&self.inbox.queue.lock()) {
-            self.inbox.arrival.notified().await;
-        }
-    }
-
-    /// Removes and returns its oldest message.
-    ///
-    /// # Errors
-    /// Once messages were dropped, because too many had been waiting.
-    pub(crate) fn take(&self) -> Result<Option<Message>, ()> {
-        let mut queue = self.inbox.queue.lock();
-        if queue.has_overflowed {
-            return Err(());
-        }
-        let message = queue.messages.pop_front();
-        match &message {
-            Some(message) => queue.bytes -= message.bytes(),
-            None => *queue = Queue::default(),
-        }
-        Ok(message)
-    }
-}
-
-impl Drop for Subscriber {
-    fn drop(&mut self) {
-        for is_pattern in [false, true] {
-            for name in self.names(is_pattern) {
-                self.remove(&name, is_pattern);
-            }
-        }
-    }
+    total as u64
 }

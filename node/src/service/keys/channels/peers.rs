@@ -1,14 +1,15 @@
 //! Sends pub/sub messages and requests to all members, as queries that need [`torc_ring::Feature::Collections`].
 //!
-//! Invariant: a member gets the items of this node at most once and in order. One batch at a time is in flight to it, none
-//! is sent again, and it ignores a batch that a later one has overtaken.
+//! Invariant: a member gets this node's items of one bucket at most once and in order. One batch of them at a time is in
+//! flight to it, none is sent again, and it ignores a batch that a later one has overtaken. Each bucket has its own link
+//! to the member, so that its costly messages delay no others.
 //!
 //! A request waits for every member's answer, to count its subscribers. It stops waiting for a member that acknowledges no
 //! packets, long before the failure detector would, and waits for it again as soon as a packet arrives.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -16,21 +17,26 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until};
-use torc_ring::NodeId;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use torc_ring::{Feature, NodeId};
 
 use super::Channels;
+use crate::fair_pool::{Account, Lease};
 use crate::transport::{Activity, Query, QueryError, Transport};
 
 /// The first byte of a batch. Other queries are JSON.
 const TAG: u8 = 1;
 /// A batch takes no further items once it has this many bytes.
 const BATCH_BYTES: usize = 256 << 10;
-/// Maximum size of the items that wait for one member, in bytes. Further ones are dropped.
+/// Maximum size of the items that wait for one member, in bytes. Its links share that fairly, and drop further ones.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// How long a request waits for a member that has been responding, beyond a round trip.
 const WAIT: Duration = Duration::from_secs(1);
+/// How long a received batch waits for the previous one of its link, before it is dropped.
+const RECEIVED_WAIT: Duration = Duration::from_secs(5);
+/// How long the number of a link's last batch is kept. No query is delayed for that long.
+const RECEIVED_KEPT: Duration = Duration::from_secs(600);
 /// Gossip intervals without a packet after which a member is taken for dead or frozen.
 const SILENT_INTERVALS: u32 = 2;
 /// Bounds of that time. The lower one allows for a few lost packets.
@@ -74,7 +80,7 @@ pub(super) struct Answer {
 #[derive(Serialize, Deserialize)]
 struct Batch {
     from: NodeId,
-    /// Differs between the runs of the sender.
+    /// Differs between the runs of the sender, and between its links.
     run: u64,
     /// Rises within a run.
     number: u64,
@@ -82,13 +88,15 @@ struct Batch {
 }
 
 /// An item, the channel for its answer, and its place in the queue.
-type Queued = (Arc<Item>, oneshot::Sender<Answer>, OwnedSemaphorePermit);
+type Queued = (Arc<Item>, oneshot::Sender<Answer>, Lease);
+/// When a link's last batch arrived, and its number. That is locked while the batch is handled.
+type Received = (Instant, Arc<tokio::sync::Mutex<Option<u64>>>);
 
 #[derive(Debug)]
 struct Link {
     /// Bounded by `room`.
     queue: mpsc::UnboundedSender<Queued>,
-    room: Arc<Semaphore>,
+    room: Arc<Account>,
     health: Arc<Health>,
 }
 
@@ -144,23 +152,18 @@ impl Health {
     }
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Peers {
-    run: u64,
-    batches: Arc<AtomicU64>,
-    links: Mutex<HashMap<NodeId, Link>>,
-    /// The run and the number of each member's last batch.
-    received: Mutex<HashMap<NodeId, (u64, u64)>>,
+    /// By member and bucket. Only the buckets of Redis databases have one.
+    links: Mutex<HashMap<NodeId, HashMap<Arc<str>, Link>>>,
+    /// By sender and run.
+    received: Mutex<HashMap<(NodeId, u64), Received>>,
 }
 
-impl Default for Peers {
-    fn default() -> Self {
-        Self {
-            run: rand::random(),
-            batches: Arc::default(),
-            links: Mutex::default(),
-            received: Mutex::default(),
-        }
+impl From<u64> for Answer {
+    fn from(count: u64) -> Self {
+        let names = Vec::new();
+        Self { count, names }
     }
 }
 
@@ -185,6 +188,22 @@ impl TryFrom<String> for Blob {
 }
 
 impl Item {
+    pub(super) fn publish(bucket: &Arc<str>, channel: Bytes, payload: Bytes) -> Arc<Self> {
+        Arc::new(Self::Publish {
+            bucket: Arc::clone(bucket),
+            channel: channel.into(),
+            payload: payload.into(),
+        })
+    }
+
+    /// Returns the bucket of a request's items, or the empty name.
+    pub(super) fn bucket_of(items: &[Arc<Self>]) -> Arc<str> {
+        match items.first().map(|it| &**it) {
+            Some(Self::Publish { bucket, .. } | Self::Count { bucket, .. }) => Arc::clone(bucket),
+            _ => Arc::default(),
+        }
+    }
+
     fn bytes(&self) -> usize {
         256 + match self {
             Self::Publish {
@@ -197,20 +216,22 @@ impl Item {
     }
 }
 
-impl Peers {
+impl Link {
     /// Starts the task that sends to a member. It ends with the link.
-    fn connect(&self, transport: Transport, from: NodeId, to: NodeId, patience: Duration) -> Link {
+    fn open(
+        transport: Transport,
+        from: NodeId,
+        to: NodeId,
+        patience: Duration,
+        room: Account,
+    ) -> Self {
         let (queue, mut queued) = mpsc::unbounded_channel::<Queued>();
-        let link = Link {
+        let link = Self {
             queue,
-            room: Arc::new(Semaphore::new(QUEUED_BYTES_MAX)),
+            room: Arc::new(room),
             health: Arc::default(),
         };
-        let (run, batches, health) = (
-            self.run,
-            Arc::clone(&self.batches),
-            Arc::clone(&link.health),
-        );
+        let (run, mut number, health) = (rand::random(), 0, Arc::clone(&link.health));
         tokio::spawn(async move {
             while let Some(first) = queued.recv().await {
                 let (mut bytes, mut taken) = (first.0.bytes(), vec![first]);
@@ -220,7 +241,7 @@ impl Peers {
                     bytes += next.0.bytes();
                     taken.push(next);
                 }
-                let number = batches.fetch_add(1, Ordering::Relaxed);
+                number += 1;
                 let items = taken.iter().map(|it| Arc::clone(&it.0)).collect();
                 let mut request = vec![TAG];
                 serde_json::to_writer(
@@ -247,38 +268,12 @@ impl Peers {
 }
 
 impl Channels {
-    fn answer(&self, item: &Item) -> Answer {
-        let mut answer = Answer::default();
-        match item {
-            Item::Publish {
-                bucket,
-                channel,
-                payload,
-            } => answer.count = self.deliver(bucket, &channel.0, &payload.0),
-            Item::Count {
-                bucket,
-                channel,
-                has_patterns,
-            } => answer.count = self.count(bucket, &channel.0, *has_patterns),
-            Item::Names {
-                are_patterns,
-                filter,
-            } => {
-                let filter = torc_redis::args::glob(&filter.0).ok();
-                match filter.and_then(|filter| self.names(*are_patterns, &filter)) {
-                    Some(names) => answer.names.extend(names.into_iter().map(Blob)),
-                    None => answer.count = 1,
-                }
-            }
-            Item::FlushScripts => self.scripts.clear(),
-        }
-        answer
-    }
-
-    /// Returns for each item the combined answers of the members that respond in time, this node included.
-    pub(super) async fn broadcast(&self, items: Vec<Item>) -> Vec<Answer> {
-        let items: Vec<_> = items.into_iter().map(Arc::new).collect();
-        let mut answers: Vec<_> = items.iter().map(|item| self.answer(item)).collect();
+    /// Adds the answers of the members that respond in time to this node's `answers`.
+    pub(super) async fn broadcast(
+        &self,
+        items: Vec<Arc<Item>>,
+        mut answers: Vec<Answer>,
+    ) -> Vec<Answer> {
         let Some(transport) = self.runtime.parts().map(|it| &it.transport) else {
             return answers;
         };
@@ -310,6 +305,11 @@ impl Channels {
         };
         let patience = runtime.settings().gossip_interval * SILENT_INTERVALS;
         let patience = patience.clamp(SILENCE_MIN, SILENCE_MAX);
+        // Nodes from before this feature remember only one run of each sender.
+        let bucket = match view.config.require(Feature::CollectionUpkeep) {
+            Ok(()) => Item::bucket_of(items),
+            Err(_) => Arc::default(),
+        };
         let mut links = peers.links.lock();
         links.retain(|id, _| view.config.member(*id).is_some());
         for member in view
@@ -317,12 +317,19 @@ impl Channels {
             .all_members()
             .filter(|it| it.id != runtime.node())
         {
-            let connect = || peers.connect(transport.clone(), runtime.node(), member.id, patience);
-            let link = links.entry(member.id).or_insert_with(connect);
+            let links = links.entry(member.id).or_default();
+            if !links.contains_key(&bucket) {
+                let room = match links.values().next() {
+                    Some(other) => other.room.sibling(),
+                    None => Account::in_new_pool(QUEUED_BYTES_MAX, QUEUED_BYTES_MAX / 4),
+                };
+                let link = Link::open(transport.clone(), runtime.node(), member.id, patience, room);
+                links.insert(Arc::clone(&bucket), link);
+            }
+            let link = &links[&bucket];
             let mut answers = Vec::new();
             for (at, item) in items.iter().enumerate() {
-                let Ok(place) = Arc::clone(&link.room).try_acquire_many_owned(item.bytes() as u32)
-                else {
+                let Some(place) = link.room.lease(item.bytes()) else {
                     runtime.metrics().on_shed_count("pubsub", 1);
                     continue;
                 };
@@ -348,28 +355,54 @@ impl Channels {
         mut queries: mpsc::Receiver<Query>,
         others: mpsc::Sender<Query>,
     ) {
+        let mut batches = tokio::task::JoinSet::new();
         while let Some((request, reply)) = queries.recv().await {
-            match request.strip_prefix(&[TAG]) {
-                // The sender may have timed out.
-                Some(batch) => drop(reply.send(self.on_batch(batch).unwrap_or_default())),
-                None => drop(others.send((request, reply)).await),
+            if request.first() != Some(&TAG) {
+                drop(others.send((request, reply)).await);
+                continue;
             }
+            while batches.try_join_next().is_some() {}
+            let channels = Arc::clone(&self);
+            batches.spawn(async move {
+                // The sender may have timed out.
+                let _ = reply.send(channels.on_batch(request).await.unwrap_or_default());
+            });
         }
     }
 
-    fn on_batch(&self, text: &[u8]) -> Option<Bytes> {
-        let (batch, view): (Batch, _) = (serde_json::from_slice(text).ok()?, self.runtime.view()?);
-        let mut received = self.peers.received.lock();
-        received.retain(|id, _| view.config.member(*id).is_some());
-        if received
-            .get(&batch.from)
-            .is_some_and(|&(run, last)| run == batch.run && last >= batch.number)
-        {
+    async fn on_batch(&self, request: Bytes) -> Option<Bytes> {
+        let batch: Batch = serde_json::from_slice(&request[1..]).ok()?;
+        drop(request);
+        let last = self.peers.last_number(&batch);
+        let last = timeout(RECEIVED_WAIT, last.lock()).await.ok();
+        let Some(mut last) = last.filter(|last| **last < Some(batch.number)) else {
+            self.runtime
+                .metrics()
+                .on_shed_count("pubsub", batch.items.len() as u64);
             return None;
-        }
-        received.insert(batch.from, (batch.run, batch.number));
-        let answers: Vec<_> = batch.items.iter().map(|item| self.answer(item)).collect();
+        };
+        *last = Some(batch.number);
+        let answers = self.answer(&batch.items).await;
         Some(serde_json::to_vec(&answers).ok()?.into())
+    }
+}
+
+impl Peers {
+    /// Returns the number of the previous batch of the same link.
+    fn last_number(&self, batch: &Batch) -> Arc<tokio::sync::Mutex<Option<u64>>> {
+        let (mut received, link, now) = (
+            self.received.lock(),
+            (batch.from, batch.run),
+            Instant::now(),
+        );
+        if !received.contains_key(&link) {
+            received.retain(|_, (at, _)| now - *at < RECEIVED_KEPT);
+        }
+        let (at, number) = received
+            .entry(link)
+            .or_insert_with(|| (now, Arc::default()));
+        *at = now;
+        Arc::clone(number)
     }
 }
 

@@ -93,6 +93,27 @@ fn waiters_and_subscribers_hear_of_other_nodes() {
     }
 }
 
+#[test]
+fn subscriptions_to_keyspace_notifications_are_refused_or_reported() {
+    let nodes = Nodes::start(1, "");
+    let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
+    client.expect(
+        "CONFIG SET notify-keyspace-events KEA => -...
+        PSUBSCRIBE __keyspace*:traefik* => -LIMIT torc sends no keyspace notifications...
+        SUBSCRIBE __keyevent@0__:del => [subscribe __keyevent@0__:del :1]",
+    );
+    node.wait_command("status", "waits for keyspace notifications");
+    assert!(node.log().contains("torc sends no keyspace notifications"));
+    nodes.client().expect("PUBLISH __keyevent@0__:del k => :1");
+    assert_eq!(next(&mut client), "[message __keyevent@0__:del k]");
+    drop(client);
+    node.wait_metric(
+        "torc_finding",
+        &[("kind", "keyspace-notifications")],
+        |it| it == 0.0,
+    );
+}
+
 #[derive(Default)]
 struct Load {
     jobs: AtomicU64,

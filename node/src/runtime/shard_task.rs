@@ -303,6 +303,13 @@ impl Commits {
 }
 
 impl Task {
+    /// Returns whether an evaluation may run in the shard's turn.
+    fn is_quick(&self, evaluation: &Evaluation) -> bool {
+        let costs = &self.tools.handle.tenants().program_costs;
+        evaluation.work() <= INLINE_WORK_MAX
+            && !costs.is_costly(evaluation.bucket, Instant::now().into_std())
+    }
+
     fn due(&self) -> Option<Instant> {
         let due = self.shard.next_deadline()?;
         let now: Mono = self.tools.handle.now().mono;
@@ -483,8 +490,9 @@ impl Task {
                     let _ = mail.send(Mail::Control(Input::StepDone(id, step.await)));
                 });
             }
-            Output::Evaluate(mut evaluation) if evaluation.work() <= INLINE_WORK_MAX => {
-                evaluation.run();
+            Output::Evaluate(mut evaluation) if self.is_quick(&evaluation) => {
+                let costs = &self.tools.handle.tenants().program_costs;
+                costs.run(&mut evaluation);
                 self.shard.handle(now, Input::Evaluated(evaluation));
                 if !self.traces.is_empty() {
                     self.record_traces();

@@ -1,9 +1,12 @@
 //! Crowds of legal requests, over HTTP and the Redis protocol. Nodes must stay within their memory, answer every
 //! request, and keep serving other buckets.
 
+mod commands;
 mod crowd;
+mod pubsub;
 mod requests;
 mod uploads;
+mod waiting;
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -16,6 +19,7 @@ use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{Connection, Request};
 use torc_e2e::{wait, workload};
 
+use self::commands::Scale;
 use self::crowd::Crowd;
 use self::requests::Load;
 use self::uploads::{Uploads, is_readable_within};
@@ -64,6 +68,86 @@ fn quiet_requests(nodes: &[Node], time: Duration) -> Vec<u16> {
     statuses
 }
 
+/// Groups the loads that run at the same time.
+fn into_rounds<'a>(mut loads: Vec<&'a Load>, rng: &mut StdRng) -> Vec<Vec<&'a Load>> {
+    let mut rounds = Vec::new();
+    while !loads.is_empty() {
+        let count = if workload::is_long() {
+            rng.random_range(1..=3)
+        } else {
+            4
+        };
+        rounds.push(loads.split_off(loads.len().saturating_sub(count)));
+    }
+    rounds
+}
+
+/// Runs a crowd of each load, and checks the outcomes, the nodes' memory and the quiet bucket.
+fn run_rounds(nodes: &Nodes, rounds: Vec<Vec<&Load>>, rng: &mut StdRng) {
+    let is_long = workload::is_long();
+    let (mut quiet, uploads) = (Vec::new(), Uploads::of(nodes));
+    let late = &AtomicUsize::new(0);
+    for round in rounds {
+        let is_over = AtomicBool::new(false);
+        thread::scope(|scope| {
+            let _end = EndOnDrop(&is_over);
+            for load in round {
+                let most =
+                    (CROWD_BYTES / load.requests[0].len()).min(if is_long { 400 } else { 48 });
+                let (node, clients) = (rng.random_range(0..3), rng.random_range(most / 2..=most));
+                let (uploads, is_over) = (&uploads, &is_over);
+                scope.spawn(move || {
+                    let tally = Crowd {
+                        nodes,
+                        node,
+                        load,
+                        uploads,
+                    }
+                    .run(clients, is_over);
+                    eprintln!("{clients} × {}: {tally:?}", load.name);
+                    let is_expected = |it: &String| {
+                        load.outcomes.contains(&it.as_str())
+                            || requests::OVERLOAD.contains(&it.as_str())
+                    };
+                    assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
+                    late.fetch_add(tally.late + tally.disconnected, Ordering::Relaxed);
+                });
+            }
+            quiet.extend(quiet_requests(
+                &nodes.cluster.nodes,
+                Duration::from_secs(if is_long { 4 } else { 2 }),
+            ));
+        });
+        let peaks: Vec<_> = nodes
+            .cluster
+            .nodes
+            .iter()
+            .map(|it| it.usage().peak >> 20)
+            .collect();
+        let failed: Vec<_> = quiet
+            .iter()
+            .filter(|status| !matches!(status, 200 | 204))
+            .collect();
+        eprintln!(
+            "peaks in MiB: {peaks:?}; of {} quiet requests, these failed: {failed:?}",
+            quiet.len()
+        );
+        assert!(peaks.iter().all(|peak| peak << 20 <= MEMORY / 4 * 5));
+    }
+    let refused = quiet.iter().filter(|&&status| status == 429).count();
+    assert_eq!(refused, 0);
+    // Beside other tests, requests are late, time out and find their node not ready, whatever it does.
+    if is_long {
+        assert_eq!(late.load(Ordering::Relaxed), 0);
+        assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());
+    }
+    // Replicas that missed writes rehash their large values at 16 MiB/s. The long form has over 1 GiB of them.
+    let (began, timeout) = (Instant::now(), if is_long { "4m" } else { "30s" });
+    let status = format!("status --until healthy --timeout {timeout}");
+    nodes.cluster.nodes[0].assert_command(&status, 0, "healthy");
+    eprintln!("healthy after {:?}", began.elapsed());
+}
+
 mod heavy {
     use super::*;
 
@@ -78,72 +162,31 @@ mod heavy {
             .take(loads.len() * if is_long { 4 } else { 1 })
             .collect();
         order.shuffle(&mut rng);
-        let (mut quiet, uploads) = (Vec::new(), Uploads::of(&nodes));
-        let late = &AtomicUsize::new(0);
-        while !order.is_empty() {
-            let count = if is_long { rng.random_range(1..=3) } else { 4 };
-            let (round, is_over) = (
-                order.split_off(order.len().saturating_sub(count)),
-                AtomicBool::new(false),
-            );
-            thread::scope(|scope| {
-                let _end = EndOnDrop(&is_over);
-                for load in round {
-                    let most =
-                        (CROWD_BYTES / load.requests[0].len()).min(if is_long { 400 } else { 48 });
-                    let (node, clients) =
-                        (rng.random_range(0..3), rng.random_range(most / 2..=most));
-                    let (nodes, uploads, is_over) = (&nodes, &uploads, &is_over);
-                    scope.spawn(move || {
-                        let tally = Crowd {
-                            nodes,
-                            node,
-                            load,
-                            uploads,
-                        }
-                        .run(clients, is_over);
-                        eprintln!("{clients} × {}: {tally:?}", load.name);
-                        let is_expected = |it: &String| {
-                            load.outcomes.contains(&it.as_str())
-                                || requests::OVERLOAD.contains(&it.as_str())
-                        };
-                        assert!(tally.outcomes.keys().all(is_expected), "{}", load.name);
-                        late.fetch_add(tally.late + tally.disconnected, Ordering::Relaxed);
-                    });
-                }
-                quiet.extend(quiet_requests(
-                    &nodes.cluster.nodes,
-                    Duration::from_secs(if is_long { 4 } else { 2 }),
-                ));
-            });
-            let peaks: Vec<_> = nodes
-                .cluster
-                .nodes
-                .iter()
-                .map(|it| it.usage().peak >> 20)
-                .collect();
-            let failed: Vec<_> = quiet
-                .iter()
-                .filter(|status| !matches!(status, 200 | 204))
-                .collect();
-            eprintln!(
-                "peaks in MiB: {peaks:?}; of {} quiet requests, these failed: {failed:?}",
-                quiet.len()
-            );
-            assert!(peaks.iter().all(|peak| peak << 20 <= MEMORY / 4 * 5));
-        }
-        let refused = quiet.iter().filter(|&&status| status == 429).count();
-        assert_eq!(refused, 0);
-        // Beside other tests, requests are late, time out and find their node not ready, whatever it does.
-        if is_long {
-            assert_eq!(late.load(Ordering::Relaxed), 0);
-            assert!(quiet.iter().filter(|it| !matches!(it, 200 | 204)).count() * 100 < quiet.len());
-        }
-        // Replicas that missed writes rehash their large values at 16 MiB/s. The long form has over 1 GiB of them.
-        let (began, timeout) = (Instant::now(), if is_long { "4m" } else { "30s" });
-        let status = format!("status --until healthy --timeout {timeout}");
-        nodes.cluster.nodes[0].assert_command(&status, 0, "healthy");
-        eprintln!("healthy after {:?}", began.elapsed());
+        let rounds = into_rounds(order, &mut rng);
+        run_rounds(&nodes, rounds, &mut rng);
+    }
+
+    #[test]
+    fn crowds_of_any_command_stay_within_memory_and_spare_other_buckets() {
+        let (mut rng, is_long) = (StdRng::seed_from_u64(workload::seed()), workload::is_long());
+        // `FLUSHALL` must not reach the quiet bucket.
+        let nodes = Nodes::with_buckets(3, CONFIG, "atomic,default");
+        nodes.cluster.create_bucket_in_mode("third", "lww");
+        let scale = Scale {
+            members: 1_000,
+            member_bytes: if is_long { 4_096 } else { 512 },
+            value_bytes: 1 << 20,
+            wait: Duration::from_secs(1),
+        };
+        scale.prepare(&nodes);
+        let mut entries = commands::entries(&mut nodes.client());
+        let flush = entries.pop().expect("an entry").load(scale);
+        entries.shuffle(&mut rng);
+        let drawn = entries.iter().take(if is_long { usize::MAX } else { 8 });
+        let loads: Vec<_> = drawn.map(|it| it.load(scale)).collect();
+        let mut rounds = into_rounds(loads.iter().collect(), &mut rng);
+        rounds.extend(is_long.then(|| vec![&flush]));
+        run_rounds(&nodes, rounds, &mut rng);
     }
 
     #[test]
@@ -268,8 +311,12 @@ fn stalled_reader_of_a_batch_delays_no_other_read() {
 #[test]
 fn slow_readers_get_a_whole_reply_or_a_refusal() {
     const ITEMS: usize = 2_000;
-    let nodes = Nodes::start(1, "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"");
-    nodes.cluster.nodes[0].put("/kv/default/k?deadline=20s", vec![b'v'; 10_000]);
+    let nodes = Nodes::start(
+        1,
+        "deadline_max = \"2s\"\n[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"",
+    );
+    let put = Request::put("/kv/default/k", vec![b'v'; 10_000]);
+    requests::store(&nodes.cluster.nodes[0], &put);
     let command = encode(&[vec!["MGET"], vec!["k"; ITEMS]].concat());
     let mut clients: Vec<_> = (0..6).map(|_| nodes.client()).collect();
     for client in &mut clients {

@@ -16,7 +16,9 @@ const LONG_KEYS: usize = 10_000;
 const ARGS_MAX: usize = 16 * MIB / (48 + 8) - 2;
 /// The default of `deadline`, and the test's `deadline_max`.
 const DEADLINE: Duration = Duration::from_secs(2);
-const DEADLINE_MAX: Duration = Duration::from_secs(5);
+pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
+/// Over a limit, not done within `deadline_max`, or in conflict with another client's command.
+pub(super) const MAY_FAIL: &[&str] = &["ok", "-LIMIT", "-ERR", "-EXECABORT"];
 /// The outcomes that any request may have under overload.
 pub(super) const OVERLOAD: [&str; 5] = ["429", "503", "closed", "-TRYAGAIN", "-UNKNOWN"];
 
@@ -68,7 +70,8 @@ fn redis_load(
         name => matches!(name, "SCAN" | "KEYS" | "DBSIZE"),
     };
     Load {
-        deadline: if is_bulk { DEADLINE_MAX } else { DEADLINE },
+        // The last attempt begins within `deadline_max`.
+        deadline: DEADLINE_MAX + if is_bulk { DEADLINE_MAX } else { DEADLINE },
         name: format!("{name} in {bucket}"),
         protocol: Protocol::Redis {
             replies: 1 + commands.len(),
@@ -106,7 +109,7 @@ pub(super) fn wide_transactions(count: usize) -> Load {
 }
 
 /// Repeats a write until all of it is stored.
-fn store(node: &Node, request: &Request) -> Response {
+pub(super) fn store(node: &Node, request: &Request) -> Response {
     wait::until("a write", 2 * READY_MAX, || {
         let response = http::send(node.http, request, READY_MAX).map_err(|it| it.to_string())?;
         let is_stored = response.status < 300 && !response.text().contains("\"error\"");
@@ -294,8 +297,6 @@ pub(super) fn prepare(cluster: &Cluster, large_keys: usize) -> Vec<Load> {
 
 fn redis_loads(value: &str, large: &[String]) -> Vec<Load> {
     const OK: &[&str] = &["ok"];
-    // Over a limit, or not done within `deadline_max`.
-    const MAY_FAIL: &[&str] = &["ok", "-ERR", "-EXECABORT"];
     let absent = || (0..ARGS_MAX).map(|number| format!("{number:08}"));
     let multi = |commands: Vec<Vec<String>>| {
         [
@@ -340,7 +341,7 @@ fn redis_loads(value: &str, large: &[String]) -> Vec<Load> {
             &[command("SET", [large[0].clone(), value.to_owned()])],
         );
     }
-    let pattern = format!("*{}b", "a".repeat(512));
+    let pattern = format!("*{}b*", "a".repeat(512));
     let pairs = (0..256).flat_map(|it| [format!("set/{it}"), value[..MIB / 64].to_owned()]);
     let repeated = vec!["set/0".to_owned(); 2_000];
     for (name, bucket, outcomes, commands) in [

@@ -65,7 +65,7 @@ pub struct TimeFormat {
 }
 
 /// A command of the `SET` family.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[allow(missing_docs, reason = "named after the options of Redis")]
 pub struct Set {
     pub key: Bytes,

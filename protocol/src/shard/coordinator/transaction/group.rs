@@ -242,7 +242,7 @@ impl<'a> Group<'a> {
                 self.mark_contended();
             }
             pass = pass.max(self.reads.on_response(self.task, tag, response));
-            if self.reads.is_too_large() {
+            if self.reads.is_too_large(self.limits()) {
                 return Err(Halt::TooLarge(tag));
             }
         }

@@ -201,7 +201,7 @@ fn collections_count_against_the_quota_until_they_are_deleted_or_expire() {
 fn bootstrap_creates_the_databases_and_a_plain_node_warns() {
     let nodes = Nodes::with_buckets(1, "", "default,atomic");
     nodes.client().expect(
-        "HSET h a 1 => -ERR this command must be atomic...
+        "HSET h a 1 => -LIMIT this command must be atomic...
         SELECT 1 => +OK
         HSET h a 1 => :1",
     );

@@ -45,7 +45,7 @@ def test_commands(client):
     assert client.config_get("databases") == {"databases": "4"}
     assert client.client_info()["name"] == "python"
     assert client.command()["mset"]["step_count"] == 2
-    with pytest.raises(redis.ResponseError, match="no consumer groups, geo, HyperLogLog"):
+    with pytest.raises(redis.ResponseError, match="no geo, HyperLogLog"):
         client.pfadd("h", "v")
 
 

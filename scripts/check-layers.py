@@ -43,7 +43,7 @@ LAYERS = {
         " op self lines recovery tasks drive start expired withdrawal"
     ),
     "protocol/src/shard/coordinator/transaction": (
-        "work keys calls task holder reads plan group commit outcome run settle self"
+        "work keys pace calls task holder reads plan group commit outcome run settle self"
     ),
     "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",
     "cli/src": "support commands main self",

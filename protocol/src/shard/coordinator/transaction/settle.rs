@@ -3,19 +3,15 @@
 //!
 //! Invariant: a commit record is removed only after every Resolve is chosen.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 use torc_ring::Feature;
 
 use super::task::{TaskCx, Wake};
 use crate::conflict::register::{Decision, TxnReply, TxnRequest};
-use crate::io::transaction::NARROW_KEYS_MAX;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::intent::{Abort, Settle, Start, Verdict};
 use crate::shard::coordinator::register::Response;
 use crate::types::time::{MS, Mono, SECOND};
-use crate::types::version::Version;
 use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
@@ -25,28 +21,13 @@ const SETTLE_TIMEOUT: u64 = 2 * SECOND;
 const TIME_PER_KEY: u64 = 2 * MS;
 /// A call is forwarded, prepared and accepted.
 const CALL_ROUND_TRIPS: u64 = 3;
-const WIDE_COMMITS_MAX: usize = 32;
-
-/// The last attempts on many keys that are known to have committed. A primary's verdict lists all keys, so asking for it
-/// at each intent would take quadratic time. A commit is final, so this knowledge cannot become wrong.
-#[derive(Debug, Default)]
-pub(super) struct WideCommits(VecDeque<Version>);
-
-impl WideCommits {
-    fn add(&mut self, attempt: Version, keys: usize) {
-        if keys > NARROW_KEYS_MAX && !self.0.contains(&attempt) {
-            self.0.push_front(attempt);
-            self.0.truncate(WIDE_COMMITS_MAX);
-        }
-    }
-}
 
 /// Settles the task's attempt. `waiter` is a blocked operation that gets the primary's verdict.
 pub(crate) async fn run(task: TaskCx, waiter: Option<OpId>) {
     let (id, primary, start) = with_settle(&task, |it| (it.id, it.primary.clone(), it.start));
     let call_primary = |request: ProposerRequest| task.call(0, &primary, request, deadline(&task));
     let tell = |verdict| task.with(|_, it| it.actions.verdict = waiter.zip(Some(verdict)));
-    let has_committed = || task.with(|_, it| it.shared.wide_commits.0.contains(&id.version));
+    let has_committed = || task.with(|_, it| it.shared.wide_commits.contains(id.version));
     let commit = match start {
         Start::Resolve { commit } => commit,
         Start::Withdraw => {

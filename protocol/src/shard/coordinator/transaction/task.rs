@@ -5,19 +5,18 @@
 //!
 //! Invariant: a task gets exactly one result for each call that it has not cancelled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use torc_ring::{BucketId, Feature, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::calls::{Call, CallResult, Calls};
-use super::settle::WideCommits;
 use super::work::Batch;
 use crate::io::client::ClientReply;
 use crate::io::program::Evaluation;
 use crate::io::shard::Event;
-use crate::io::transaction::TxnEvent;
+use crate::io::transaction::{NARROW_KEYS_MAX, TxnEvent};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::intent::{Settle, Verdict};
 use crate::shard::coordinator::procedure::{Handle, State};
@@ -25,6 +24,7 @@ use crate::shard::effects::{Notice, RequestHeader};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::time::{Mono, SECOND};
+use crate::types::version::Version;
 use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
@@ -235,5 +235,25 @@ impl ContendedKeys {
 
     fn slot(bucket: BucketId, key: &[u8]) -> usize {
         xxh3_64_with_seed(key, bucket.0.into()) as usize % CONTENDED_SLOTS
+    }
+}
+
+const WIDE_COMMITS_MAX: usize = 32;
+
+/// The last attempts on many keys that are known to have committed. A primary's verdict lists all keys, so asking for it
+/// at each intent would take quadratic time. A commit is final, so this knowledge cannot become wrong.
+#[derive(Debug, Default)]
+pub(super) struct WideCommits(VecDeque<Version>);
+
+impl WideCommits {
+    pub(super) fn contains(&self, attempt: Version) -> bool {
+        self.0.contains(&attempt)
+    }
+
+    pub(super) fn add(&mut self, attempt: Version, keys: usize) {
+        if keys > NARROW_KEYS_MAX && !self.contains(attempt) {
+            self.0.push_front(attempt);
+            self.0.truncate(WIDE_COMMITS_MAX);
+        }
     }
 }

@@ -111,6 +111,11 @@ impl Error {
         self.status != 400 && (self.invites_retry() || self.text.starts_with("LOADING"))
     }
 
+    /// Returns whether the command had no effect, because disks or its bucket are full.
+    pub fn is_out_of_space(&self) -> bool {
+        self.status == 507
+    }
+
     /// Returns whether a write may have taken effect, or still may.
     pub fn is_unknown(&self) -> bool {
         self.status >= 500 && self.text.starts_with("UNKNOWN")

@@ -122,7 +122,11 @@ impl Stall {
 impl Session {
     /// Pauses before the next attempt of a command, or returns its error if there is to be none.
     pub(super) async fn await_retry(&self, error: Error) -> Result<(), Error> {
-        if error.is_transient() && Box::pin(self.pause(&error)).await? {
+        // On a full disk, pops pause until a compaction has made room.
+        let awaits_space = error.is_out_of_space()
+            && self.patience == Patience::Blocking
+            && self.began.elapsed() < self.keys().settings().deadline_max;
+        if (error.is_transient() || awaits_space) && Box::pin(self.pause(&error)).await? {
             return Ok(());
         }
         Err(error)

@@ -312,7 +312,7 @@ impl Session {
     pub(super) fn failed_exec(&self, name: &[u8], count: usize, error: Error) -> Reply {
         let may_be_phpredis =
             name == b"EXEC" && self.protocol == Protocol::Resp2 && self.client.library.is_empty();
-        let is_limit = error.is_over_limit || matches!(error.status, 423 | 507);
+        let is_limit = error.is_over_limit || error.is_out_of_space() || error.status == 423;
         if !may_be_phpredis || !is_limit || count == 0 {
             return error.into();
         }

@@ -109,7 +109,7 @@ impl Connection {
                     return Ok(reply);
                 }
                 Ok((_, Some(_))) => false,
-                Err(error) if error.is_transient() => true,
+                Err(error) if error.is_transient() || error.is_out_of_space() => true,
                 Err(error) => {
                     if error.is_unknown() {
                         self.stall.close_if_safe();

@@ -8,7 +8,6 @@ use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
 use torc_e2e::workload::Random;
 
-use super::super::client::Reply;
 use super::super::collections::{fill_all, wait_used_bytes};
 use super::{CONFIG, Nodes, assert_list, element, export, fails, files, groups, push, run};
 
@@ -103,15 +102,10 @@ fn sorted_set_that_filled_the_disk_is_drained() {
     assert!(count >= 2_000, "{count}");
     disk.ballast(disk.free().saturating_sub(50 << 20));
     for first in (0..count).step_by(50) {
-        let popped = wait::until("a compaction", READY_MAX, || {
-            let reply = client.inline("ZPOPMIN queue 50");
-            if reply.text().starts_with("-OOM") {
-                Err(first)
-            } else {
-                Ok(reply)
-            }
-        });
-        let members = popped.items().iter().step_by(2).map(Reply::text);
+        // It waits while a compaction makes room.
+        let popped = client.inline("BZMPOP 0 1 queue MIN COUNT 50");
+        let pairs = popped.items()[1].items().iter();
+        let members = pairs.map(|pair| pair.items()[0].text());
         assert!(members.eq((first..first + 50).map(member)), "at {first}");
     }
     client.expect("EXISTS queue => :0");

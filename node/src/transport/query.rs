@@ -46,6 +46,12 @@ pub(crate) struct Activity {
 }
 
 impl Transport {
+    /// Returns whether there is a connection on which a query could reach this peer.
+    pub(crate) fn is_linked(&self, node: NodeId) -> bool {
+        let peer = self.0.peer(node);
+        peer.is_some_and(|peer| !peer.is_cut() && peer.chosen.borrow().is_some())
+    }
+
     /// Returns a peer's activity and round trip; `None` without a connection.
     pub(crate) fn activity(&self, node: NodeId) -> Option<(Activity, Duration)> {
         let link = self.0.peer(node)?.chosen.borrow().clone()?;

@@ -19,10 +19,12 @@ use tokio::time::timeout;
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
+use torc_ring::Feature;
 use torc_ring::auth::Role;
 
 pub(crate) use self::inbox::Inbox;
 use self::inbox::{Inboxes, Message};
+pub(crate) use self::peers::RESEND_MAX;
 use self::peers::{Answer, Blob, Item, Peers};
 pub(crate) use self::subscriber::{Subscriber, is_keyspace_channel};
 use self::topics::{Topic, Topics};
@@ -181,6 +183,26 @@ impl Channels {
         Ok(answer.names.into_iter().map(|name| name.0).collect())
     }
 
+    /// Fails unless a majority of the members has no newer config than this node, which then knows of every bucket in use.
+    pub(crate) async fn confirm_config(&self) -> Result<(), Error> {
+        let unconfirmed = || Error::try_again(503, "this node may not know of all databases");
+        let view = self.runtime.view().ok_or_else(unconfirmed)?;
+        if !view.config.supports(Feature::ConsumerGroups) {
+            return Ok(());
+        }
+        let items = vec![Arc::new(Item::ConfirmConfig(view.config.version.0))];
+        let own = self.answer(&items).await;
+        let confirmed = self.broadcast(items, own).await[0].count as usize;
+        (confirmed > view.config.current.len() / 2)
+            .then_some(())
+            .ok_or_else(unconfirmed)
+    }
+
+    /// Tells all subscribers of this node that they may have missed messages.
+    pub(crate) fn disconnect_subscribers(&self) {
+        self.inboxes.close_all();
+    }
+
     pub(super) async fn broadcast_flush(&self) {
         let items = vec![Arc::new(Item::FlushScripts)];
         let own = self.answer(&items).await;
@@ -259,6 +281,15 @@ impl Channels {
                         count: names.is_none().into(),
                         names: names.unwrap_or_default(),
                     }
+                }
+                Item::ConfirmConfig(version) => {
+                    let view = self.runtime.view().filter(|_| !self.runtime.is_behind());
+                    let confirms = view.is_some_and(|it| {
+                        let mut members = it.config.current.iter();
+                        it.config.version.0 <= *version
+                            && members.any(|it| it.id == self.runtime.node())
+                    });
+                    u64::from(confirms).into()
                 }
                 Item::FlushScripts => {
                     self.scripts.clear();

@@ -237,6 +237,10 @@ impl Inboxes {
         inbox
     }
 
+    pub(super) fn close_all(&self) {
+        self.by_id.lock().values().for_each(|inbox| inbox.close());
+    }
+
     pub(super) fn remove(&self, inbox: &Inbox) {
         self.by_id.lock().remove(&inbox.id);
     }

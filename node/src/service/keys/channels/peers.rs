@@ -1,7 +1,7 @@
 //! Sends pub/sub messages and requests to all members, as queries that need [`torc_ring::Feature::Collections`].
 //!
 //! Invariant: a member gets this node's items of one bucket at most once and in order. One batch of them at a time is in
-//! flight to it, none is sent again, and it ignores a batch that a later one has overtaken. Each bucket has its own link
+//! flight to it. A batch is sent again while the member is briefly unreachable, and it ignores one that is not new. Each bucket has its own link
 //! to the member, so that its costly messages delay no others.
 //!
 //! A request waits for every member's answer, to count its subscribers. It stops waiting for a member that acknowledges no
@@ -18,7 +18,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use torc_ring::{Feature, NodeId};
 
 use super::Channels;
@@ -33,6 +33,9 @@ const BATCH_BYTES: usize = 256 << 10;
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// How long a request waits for a member that has been responding, beyond a round trip.
 const WAIT: Duration = Duration::from_secs(1);
+/// Once a member has been unreachable for this long, its items are dropped until it is back.
+pub(crate) const RESEND_MAX: Duration = Duration::from_secs(30);
+const RESEND_PAUSE: Duration = Duration::from_millis(50);
 /// How long a received batch waits for the previous one of its link, before it is dropped.
 const RECEIVED_WAIT: Duration = Duration::from_secs(5);
 /// How long the number of a link's last batch is kept. No query is delayed for that long.
@@ -68,6 +71,8 @@ pub(super) enum Item {
         filter: Blob,
     },
     FlushScripts,
+    /// The count is 1 if a current member has no config above this version. Needs [`Feature::ConsumerGroups`].
+    ConfirmConfig(u64),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -107,6 +112,8 @@ struct Health {
     is_overdue: AtomicBool,
     /// Its activity when it last fell silent.
     silent_at: watch::Sender<Option<Activity>>,
+    /// Since when no batch has reached it.
+    failing_since: watch::Sender<Option<Instant>>,
 }
 
 /// The answers that a request awaits from one member, each with the position of its item.
@@ -117,6 +124,33 @@ struct Awaited {
 }
 
 impl Health {
+    /// Sends a batch until it arrives. A subscriber of a frozen node stays connected, and so expects all messages.
+    async fn send(
+        &self,
+        transport: &Transport,
+        to: NodeId,
+        request: Bytes,
+        patience: Duration,
+    ) -> Option<Bytes> {
+        loop {
+            let result = self.query(transport, to, request.clone(), patience).await;
+            let has_failed = matches!(result, Err(QueryError::Unreachable | QueryError::Timeout));
+            let since =
+                has_failed.then(|| self.failing_since.borrow().unwrap_or_else(Instant::now));
+            self.failing_since.send_replace(since);
+            if since.is_none_or(|it| it.elapsed() >= RESEND_MAX) {
+                return result.ok();
+            }
+            sleep(RESEND_PAUSE).await;
+        }
+    }
+
+    /// Resolves once a batch has failed, and there is no connection to the member.
+    async fn disconnection(&self, transport: &Transport, member: NodeId) {
+        let is_away = |since: &Option<Instant>| since.is_some() && !transport.is_linked(member);
+        let _ = self.failing_since.subscribe().wait_for(is_away).await;
+    }
+
     /// Sends a batch, and watches for silence until the response arrives.
     async fn query(
         &self,
@@ -124,7 +158,7 @@ impl Health {
         to: NodeId,
         request: Bytes,
         patience: Duration,
-    ) -> Option<Bytes> {
+    ) -> Result<Bytes, QueryError> {
         let mut query = std::pin::pin!(transport.query(to, request));
         let result = loop {
             tokio::select! {
@@ -139,7 +173,7 @@ impl Health {
             self.is_overdue.store(false, Ordering::Relaxed);
             self.silent_at.send_if_modified(|at| at.take().is_some());
         }
-        result.ok()
+        result
     }
 
     /// Resolves while nothing has arrived from the member since it fell silent.
@@ -210,6 +244,7 @@ impl Item {
                 channel, payload, ..
             } => channel.0.len() + payload.0.len(),
             Self::Count { channel, .. } => channel.0.len(),
+            Self::ConfirmConfig(_) => 0,
             // Its answer is large, so it ends its batch.
             Self::Names { .. } | Self::FlushScripts => BATCH_BYTES,
         }
@@ -254,7 +289,7 @@ impl Link {
                     },
                 )
                 .expect("strings and numbers serialize");
-                let response = health.query(&transport, to, request.into(), patience).await;
+                let response = health.send(&transport, to, request.into(), patience).await;
                 let answers: Option<Vec<Answer>> =
                     response.and_then(|it| serde_json::from_slice(&it).ok());
                 for ((_, reply, _), answer) in taken.into_iter().zip(answers.unwrap_or_default()) {
@@ -291,6 +326,7 @@ impl Channels {
                 biased;
                 () = collect => {}
                 () = awaited.health.silence(transport, awaited.member) => {}
+                () = awaited.health.disconnection(transport, awaited.member) => {}
                 () = sleep_until(deadline) => awaited.health.is_overdue.store(true, Ordering::Relaxed),
             }
         }
@@ -375,6 +411,10 @@ impl Channels {
         drop(request);
         let last = self.peers.last_number(&batch);
         let last = timeout(RECEIVED_WAIT, last.lock()).await.ok();
+        if last.as_deref() == Some(&Some(batch.number)) {
+            // Only the response was lost.
+            return None;
+        }
         let Some(mut last) = last.filter(|last| **last < Some(batch.number)) else {
             self.runtime
                 .metrics()

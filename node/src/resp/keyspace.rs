@@ -29,6 +29,15 @@ impl Session {
         }
     }
 
+    /// Returns `None` if no node has used the selected database.
+    async fn selected_bucket(&self) -> Result<Option<OpenBucket>, Error> {
+        if let bucket @ Some(_) = self.bucket_if_used(self.database).await? {
+            return Ok(bucket);
+        }
+        self.keys().channels().confirm_config().await?;
+        self.bucket_if_used(self.database).await
+    }
+
     async fn scan(&self, args: &[Bytes]) -> Result<Reply, Error> {
         let cursor = cursor(&args[0])?;
         let (mut pattern, mut count, mut kind) = (&b"*"[..], SCAN_COUNT, None);
@@ -45,7 +54,7 @@ impl Session {
         }
         let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
-        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+        let Some(bucket) = self.selected_bucket().await? else {
             return Ok(Reply::Array(vec![
                 Reply::bulk("0"),
                 Reply::Array(Vec::new()),
@@ -108,7 +117,7 @@ impl Session {
     async fn matching_keys(&self, pattern: &[u8]) -> Result<Reply, Error> {
         let (glob, _table) = self.compile(pattern)?;
         let _slot = self.admit(Access::Read)?;
-        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+        let Some(bucket) = self.selected_bucket().await? else {
             return Ok(Reply::Array(Vec::new()));
         };
         let mut walk = self.keys().walk(self.request(), &bucket, &glob.prefix())?;
@@ -131,7 +140,7 @@ impl Session {
 
     async fn size(&self) -> Result<Reply, Error> {
         let _slot = self.admit(Access::Read)?;
-        let Some(bucket) = self.bucket_if_used(self.database).await? else {
+        let Some(bucket) = self.selected_bucket().await? else {
             return Ok(Reply::Integer(0));
         };
         let (mut walk, mut count) = (self.keys().walk(self.request(), &bucket, b"")?, 0);
@@ -166,6 +175,7 @@ impl Session {
 
     /// Returns the existing buckets of all databases. Fails if one cannot be flushed, before any is.
     async fn all_buckets(&self) -> Result<Vec<OpenBucket>, Error> {
+        self.keys().channels().confirm_config().await?;
         let mut buckets = Vec::new();
         for (number, name) in self.shared.databases.names().iter().enumerate() {
             match self.bucket_if_used(number).await {

@@ -15,6 +15,7 @@ use super::Shared;
 use super::client::{self, ClientInfo};
 use super::client_list::Listed;
 use super::commands::{Command, Kind};
+use super::phpredis::PhpTransaction;
 use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
@@ -50,6 +51,7 @@ pub(super) struct Session {
     pub(super) protocol: Protocol,
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
+    pub(super) php_transaction: Option<PhpTransaction>,
     pub(super) subscriber: Option<Subscriber>,
     /// The replies that precede that of the last command.
     pub(super) pushes: Vec<Reply>,
@@ -88,6 +90,7 @@ impl Session {
             protocol: Protocol::default(),
             client: ClientInfo::default(),
             transaction: Transaction::default(),
+            php_transaction: None,
             subscriber: None,
             pushes: Vec::new(),
             blocked: None,
@@ -215,7 +218,7 @@ impl Session {
     /// Runs a command, or queues it inside `MULTI`. `args` starts with its name.
     pub(super) async fn execute(&mut self, args: &[Bytes]) -> Reply {
         let (began, command) = (Instant::now(), Command::find(&args[0]));
-        let (was_queuing, queued) = (self.transaction.is_open(), self.transaction.len());
+        let was_queuing = self.transaction.is_open();
         let result = match self.check(command, args) {
             Ok(command) => self.dispatch_patiently(command, &args[1..]).await,
             Err(error) => Err(self.transaction.refuse(command, error)),
@@ -226,9 +229,9 @@ impl Session {
         let reply = result.unwrap_or_else(Reply::Error);
         let is_queued = was_queuing && self.transaction.is_open();
         self.record(command, &reply, (!is_queued).then_some(began));
-        match (command.map(|it| it.kind), reply) {
-            (Some(Kind::Exec), Reply::Error(error)) => self.failed_exec(&args[0], queued, error),
-            (_, reply) => reply,
+        match command {
+            Some(command) => self.adapt_to_phpredis(&args[0], command.kind, reply),
+            None => reply,
         }
     }
 

@@ -12,7 +12,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX};
 use torc_redis::args::integer;
-use torc_redis::{Db, Error, Op, Protocol, Reply};
+use torc_redis::{Db, Error, Op, Reply};
 use torc_ring::BucketId;
 
 use self::footprint::Footprint;
@@ -25,7 +25,7 @@ use crate::service::keys::{Access, Allowance, ITEM_WORK, KeyError, KeySet, Need,
 const COMMAND_BYTES: usize = 256;
 /// A transaction may compute for half a `deadline`, and as long again for every this many commands.
 const COMMANDS_PER_TIME_SLICE: usize = 10_000;
-const DISCARDED: Error =
+pub(super) const DISCARDED: Error =
     Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Debug, Default)]
@@ -115,7 +115,7 @@ impl Transaction {
         error
     }
 
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         match &self.state {
             State::Closed => 0,
             State::Queuing(queue) => queue.len(),
@@ -303,22 +303,6 @@ impl Session {
                 reply => return reply,
             }
         }
-    }
-
-    /// Returns the reply to an `EXEC` of `count` commands that has failed as a whole.
-    ///
-    /// phpredis does not expect an error here. It waits for the commands' replies or, in a pipeline, reports success.
-    /// So a client that looks like it gets a limit as the reply of the first command.
-    pub(super) fn failed_exec(&self, name: &[u8], count: usize, error: Error) -> Reply {
-        let may_be_phpredis =
-            name == b"EXEC" && self.protocol == Protocol::Resp2 && self.client.library.is_empty();
-        let is_limit = error.is_over_limit || error.is_out_of_space() || error.status == 423;
-        if !may_be_phpredis || !is_limit || count == 0 {
-            return error.into();
-        }
-        let mut replies = vec![error.into()];
-        replies.resize(count, DISCARDED.into());
-        Reply::Array(replies)
     }
 
     async fn try_exec(

@@ -1,7 +1,6 @@
 //! The limits that a transaction is known to exceed before it runs.
 //!
-//! phpredis raises an exception for a refused command, but not for a refused `EXEC`. So a command is refused when it is
-//! queued, if its arguments show that `EXEC` would fail.
+//! A command is refused when it is queued if its arguments show that `EXEC` would fail, so that the error points to it.
 
 use std::collections::HashMap;
 

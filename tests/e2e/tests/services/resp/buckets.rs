@@ -55,7 +55,7 @@ fn each_conflict_mode_serves_only_supported_commands() {
         );
     }
     client.expect(
-        "MULTI => +OK
+        "multi => +OK
         SET a 2 => -LIMIT this command must be atomic...
         EXEC => -EXECABORT...
         MGET a b => [1 $-1]
@@ -111,20 +111,20 @@ fn comparisons_and_watches_guard_writes() {
     );
     other.expect("SET lock 1 => +OK\nDEL lock => :1");
     client.expect(
-        "MULTI => +OK
+        "multi => +OK
         SET k 1 => +QUEUED
         EXEC => *-1
         WATCH \"\" => -LIMIT torc does not store the empty key
-        MULTI => +OK
+        multi => +OK
         SET k 1 => +QUEUED
         EXEC => *-1
-        MULTI => +OK
+        multi => +OK
         SET k 1 => +QUEUED
         SELECT 1 => -LIMIT a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT...
         SELECT 0 => +OK
         WATCH lock never => +OK
-        MULTI => +OK
+        multi => +OK
         GET k => +QUEUED
         SET k x => +QUEUED
         INCR k => +QUEUED
@@ -145,7 +145,7 @@ fn an_expiry_over_the_limit_or_a_recreated_bucket_fails_the_whole_transaction() 
         "EXPIREAT k 999999999999",
     ] {
         client.expect(&format!(
-            "MULTI => +OK
+            "multi => +OK
             SET k 1 => +QUEUED
             {command} => -LIMIT invalid expire time...
             EXEC => -EXECABORT...
@@ -155,7 +155,7 @@ fn an_expiry_over_the_limit_or_a_recreated_bucket_fails_the_whole_transaction() 
     client.expect("SET k 1 => +OK\nWATCH k => +OK");
     nodes.cluster.nodes[0].assert_command("bucket delete atomic --yes", 0, "");
     nodes.cluster.create_linearizable_bucket("atomic");
-    client.expect("MULTI => +OK\nSET k 2 => +QUEUED\nEXEC => *-1\nEXISTS k => :0");
+    client.expect("multi => +OK\nSET k 2 => +QUEUED\nEXEC => *-1\nEXISTS k => :0");
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn keys_of_one_exec_expire_together() {
     let mut client = nodes.client();
     client.expect(
         "SET old v => +OK
-        MULTI => +OK
+        multi => +OK
         SET a v EX 100 => +QUEUED
         SETEX b 100 v => +QUEUED
         EXPIRE old 100 => +QUEUED",

@@ -120,7 +120,7 @@ fn multi_has_the_numbers_and_the_database_of_its_connection() {
         SELECT 0 => +QUEUED
         INCR n => +QUEUED
         EXEC => [+OK -ERR value is not an integer or out of range]
-        MULTI => +OK
+        multi => +OK
         SELECT 1 => -LIMIT a transaction can use only one database, so SELECT inside it must name the current one
         EXEC => -EXECABORT Transaction discarded because of previous errors.",
     );

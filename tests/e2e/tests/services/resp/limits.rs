@@ -81,7 +81,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
         (encode(&["SET", "k", &"v".repeat(MIB)]), 16),
     ] {
         let mut client = connect(true);
-        client.expect("MULTI => +OK");
+        client.expect("multi => +OK");
         client.send(&command.repeat(count)).expect("send");
         let last = (0..count)
             .map(|_| client.receive().expect("a reply"))
@@ -94,7 +94,7 @@ fn bad_clients_are_refused_within_the_memory_budget() {
         client.expect("EXEC => -EXECABORT...");
     }
     // A short transaction whose replies would be large.
-    let mut lines = vec!["MULTI"];
+    let mut lines = vec!["multi"];
     lines.extend(["APPEND large \"\"", "GET large"].repeat(500));
     lines.push("exec");
     let last = good
@@ -193,13 +193,35 @@ fn transaction_refuses_a_command_over_a_limit_when_it_is_queued() {
         format!("DEL {}", list(1_300, &|key| format!("{key:01000}"))),
         format!("MSET {}", list(22, &|key| format!("{key} {half}"))),
     ] {
-        client.expect("MULTI => +OK");
+        client.expect("multi => +OK");
         assert_eq!(client.call(&["SET", "first", &half]).text(), "+QUEUED");
         let reply = client.call(&command.split(' ').collect::<Vec<_>>()).text();
         assert!(reply.starts_with("-LIMIT"), "{command:.30}: {reply}");
         client.expect("EXEC => -EXECABORT...");
     }
-    client.expect("DBSIZE => :0\nMULTI => +OK");
+    client.expect("DBSIZE => :0\nmulti => +OK");
     assert_eq!(client.call(&["RPUSH", "k", &half, &half]).text(), "+QUEUED");
     client.expect("EXEC => [:2]");
+}
+
+#[test]
+fn client_like_phpredis_gets_a_limit_inside_the_reply_of_exec() {
+    let discarded = "-EXECABORT Transaction discarded because of previous errors.";
+    let empty_key = "-LIMIT torc does not store the empty key";
+    Nodes::start(1, "").client().expect(&format!(
+        r#"MULTI => +OK
+        SET a 1 => +QUEUED
+        SET "" 1 => +QUEUED
+        EXEC => [{empty_key} {discarded}]
+        MULTI => +OK
+        EVAL "redis.call('rpush', 'a', string.rep('x', 2e6))" 0 => +QUEUED
+        EXEC => [-LIMIT...
+        MULTI => +OK
+        INCR a => +QUEUED
+        EXEC => [:1]
+        CLIENT SETINFO LIB-NAME other => +OK
+        MULTI => +OK
+        SET "" 1 => {empty_key}
+        EXEC => {discarded}"#
+    ));
 }

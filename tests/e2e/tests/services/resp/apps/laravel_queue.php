@@ -46,6 +46,9 @@ $large = str_repeat('x', 1_100_000);
 $seen['large job'] = error_code(fn () => queue('large')->push('Job', $large));
 $seen['bulk with a large job'] = error_code(fn () => queue('large')->bulk(['Job', 'Job'], $large));
 
+$error = error_code(fn () => $cache->putMany(['a' => $large, 'b' => 'small'], 600));
+$seen['after a refused transaction'] = [$error, $cache->add('b', 'x', 600), $cache->add('b', 'y', 600)];
+
 queue('bulk')->bulk(array_fill(0, 20_001, 'Job'));
 $seen['bulk'] = queue('bulk')->size();
 

@@ -159,6 +159,7 @@ def test_laravel_queue():
         "after clearing the cache": [1, None],
         "large job": "LIMIT",
         "bulk with a large job": "LIMIT",
+        "after a refused transaction": ["LIMIT", True, False],
         "bulk": 20_001,
         "due jobs": [True, 1_400],
     }

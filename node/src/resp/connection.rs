@@ -141,6 +141,22 @@ impl Connection {
         }
     }
 
+    /// Drops the commands of a client that has left while the node was frozen. It may have written through another since.
+    fn begin_command(&mut self) -> Result<(), End> {
+        self.session.begin_command().map_err(End::Refused)?;
+        if self
+            .session
+            .shared
+            .pauses
+            .has_just_resumed(self.session.began)
+            && self.socket.has_ended(self.command_bytes_max())?
+        {
+            let reason = "the client closed the connection while the node was stalled";
+            return Err(End::Refused(Error::try_again(503, reason)));
+        }
+        Ok(())
+    }
+
     /// Runs all complete commands, and sends their replies.
     async fn run_received(&mut self) -> Result<(), End> {
         loop {
@@ -163,7 +179,7 @@ impl Connection {
             self.run_batch().await?;
             match command.map_err(|error| self.refuse_input(error))? {
                 Some(args) => {
-                    self.session.begin_command().map_err(End::Refused)?;
+                    self.begin_command()?;
                     let command = Command::find(&args[0]);
                     let mut reply = self.execute(command, args).await?;
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
@@ -253,7 +269,7 @@ impl Connection {
 
     async fn run_batch(&mut self) -> Result<(), End> {
         while self.batch.len() > 0 {
-            self.session.begin_command().map_err(End::Refused)?;
+            self.begin_command()?;
             let (stall, bytes_max) = (&self.stall, self.command_bytes_max());
             let replies = {
                 let batch = pin!(self.session.run_batch(&mut self.batch));
@@ -285,7 +301,7 @@ impl Connection {
     /// Runs the collected reads. In a crowd that takes several rounds, and no reply waits for a later one.
     async fn run_reads(&mut self) -> Result<(), End> {
         while self.reads.len() > 0 {
-            self.session.begin_command().map_err(End::Refused)?;
+            self.begin_command()?;
             while let Err(error) = self.try_reads().await {
                 if let Err(error) = Box::pin(self.await_retry(error)).await? {
                     let reply = self.session.finish_read(&mut self.reads, error.into());

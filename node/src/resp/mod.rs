@@ -13,6 +13,8 @@ mod execute;
 mod info;
 mod key_counts;
 mod keyspace;
+mod pauses;
+mod phpredis;
 mod pipeline;
 mod pubsub;
 mod request;
@@ -46,6 +48,7 @@ struct Shared {
     route: Arc<RouteCounts>,
     address: SocketAddr,
     started: Instant,
+    pauses: pauses::Pauses,
     warnings: LogRateLimiter,
     /// The number of connections that are running several writes of a pipeline.
     pipelines: Arc<AtomicUsize>,

@@ -13,6 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use torc_redis::{Error, Protocol};
 
 use super::client_list::ClientList;
+use super::pauses::{Pauses, TICK};
 use super::request::TLS_HANDSHAKE;
 use super::session::Session;
 use super::socket::{LINGER, Socket, Stream};
@@ -31,7 +32,6 @@ use crate::tcp;
 const REFUSALS_MAX: usize = 64;
 /// Connections have no idle timeout, so TCP keepalive detects dead clients.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(120);
-const READY_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A shorter time without readiness keeps the connections, because reconnecting would take as long.
 const NOT_READY_GRACE: Duration = Duration::from_secs(2);
 const WARNINGS_PER_SECOND: u64 = 10;
@@ -85,6 +85,7 @@ impl Listener {
             route: handle.metrics().route("resp"),
             address: self.address,
             started: Instant::now(),
+            pauses: Pauses::new(Instant::now().into()),
             pipelines: Arc::default(),
             blocked: 0.into(),
             counters: databases.names().iter().map(|_| Arc::default()).collect(),
@@ -98,9 +99,9 @@ impl Listener {
         let mut port = Port {
             address: self.socket.local_addr().unwrap_or(self.address),
             socket: Some(self.socket),
-            ready_at: Instant::now(),
+            unready_for: Duration::ZERO,
         };
-        let mut checks = interval(READY_CHECK_INTERVAL);
+        let mut checks = interval(TICK);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let accepted = tokio::select! {
@@ -108,6 +109,9 @@ impl Listener {
                 () = stopped(stop.clone()) => break,
                 Some(_) = tasks.join_next() => continue,
                 _ = checks.tick() => {
+                    if shared.pauses.on_tick(Instant::now().into()) {
+                        shared.keys.channels().disconnect_subscribers();
+                    }
                     is_checked = is_checked || check_database(&handle);
                     let is_closed = !port.follow(handle.ready());
                     closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed);
@@ -169,8 +173,8 @@ fn check_database(handle: &Handle) -> bool {
 struct Port {
     address: SocketAddr,
     socket: Option<TcpListener>,
-    /// When the node was last ready, or started.
-    ready_at: Instant,
+    /// How long the node has not been ready. It counts ticks, so that a frozen node gets time to find its peers again.
+    unready_for: Duration,
 }
 
 impl Port {
@@ -183,11 +187,12 @@ impl Port {
 
     /// Opens or closes the socket by the node's readiness, and returns whether it is open.
     fn follow(&mut self, readiness: Result<(), NotReady>) -> bool {
-        if readiness.is_ok() {
-            self.ready_at = Instant::now();
-        }
+        self.unready_for = match readiness {
+            Ok(()) => Duration::ZERO,
+            Err(_) => self.unready_for + TICK,
+        };
         match (readiness, &self.socket) {
-            (Err(reason), Some(_)) if self.ready_at.elapsed() >= NOT_READY_GRACE => {
+            (Err(reason), Some(_)) if self.unready_for >= NOT_READY_GRACE => {
                 tracing::warn!(%reason, "refusing Redis connections until this node is ready");
                 self.socket = None;
             }

@@ -1,5 +1,6 @@
 //! Clients wait through frozen and cut-off nodes, and get the true outcome of each command.
 
+use std::net::Shutdown;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread;
@@ -108,6 +109,33 @@ fn cut_off_node_keeps_only_the_connections_that_write() {
     let replies = writes.map(|mut it| it.receive().expect("a reply"));
     assert_eq!(texts(&replies), ":1 :1");
     Client::connect(nodes.resp[1]).expect("GET n => 1");
+}
+
+#[test]
+fn resumed_node_catches_up_with_the_cluster() {
+    let nodes = Nodes::with_buckets(3, "", "redis");
+    let (frozen, mut other) = (&nodes.cluster.nodes[0], Client::connect(nodes.resp[1]));
+    let mut subscriber = nodes.client();
+    subscriber.expect("SUBSCRIBE news => [subscribe news :1]");
+    frozen.pause();
+    let abandoned = send(&nodes, "SET lock stale");
+    let stream = abandoned.drained_stream().expect("no reply");
+    stream.shutdown(Shutdown::Write).expect("close");
+    for number in 0..10 {
+        other.expect(&format!("PUBLISH news {number} => :0"));
+        thread::sleep(Duration::from_millis(300));
+    }
+    other.expect("SET lock new NX => +OK\nSELECT 7 => +OK\nSET k v => +OK");
+    let mut counter = send(&nodes, "SELECT 7\nDBSIZE");
+    frozen.resume();
+    assert!(abandoned.rest().starts_with("-TRYAGAIN"));
+    other.expect("SELECT 0 => +OK\nGET lock => new");
+    let replies = [(); 2].map(|()| counter.receive().expect("a reply"));
+    assert_eq!(texts(&replies), "+OK :1");
+    for number in 0..10 {
+        let message = subscriber.receive().expect("a message").text();
+        assert_eq!(message, format!("[message news {number}]"));
+    }
 }
 
 mod heavy {

@@ -77,10 +77,11 @@ pub enum Error {
         /// The node's explanation.
         detail: String,
     },
-    /// The cluster stayed unavailable after several attempts.
+    /// The cluster stayed unavailable after several attempts, or refused a whole request.
     #[error(
-        "the cluster is unavailable for record {record} and later (stored so far: {stored}); run \
-         the same command again to resume"
+        "the cluster {} record {record} and later (stored so far: {stored}); {}run the same command again to resume",
+        if is_refusal(.source.as_deref()) { "refuses" } else { "is unavailable for" },
+        if is_refusal(.source.as_deref()) { "remove the cause, and " } else { "" },
     )]
     Unavailable {
         /// The first record that is not stored.
@@ -91,6 +92,10 @@ pub enum Error {
         #[source]
         source: Option<Box<torc_client::Error>>,
     },
+}
+
+fn is_refusal(error: Option<&torc_client::Error>) -> bool {
+    error.is_some_and(|it| it.problem().is_some() && !it.is_clusters_fault())
 }
 
 fn location(record: u64) -> String {

@@ -289,6 +289,8 @@ fn call(
         return keyspace::keys(db, args);
     } else if is(name, "scan") {
         return keyspace::scan(db, args);
+    } else if is(name, "select") {
+        return Err(Error::limit("a script can use only its caller's database"));
     }
     let command = Command::find(name).ok_or_else(|| {
         let name = quoted(name);

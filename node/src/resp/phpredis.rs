@@ -2,7 +2,7 @@
 //!
 //! After a refused command it stays in `MULTI`, and its later calls seem to succeed. After an error in reply to `EXEC`
 //! it waits for the commands' replies or, in a pipeline, reports success. So a client that looks like it gets `QUEUED`
-//! for a command that only torc would refuse, and then the error as the reply of the transaction's first command.
+//! for a command that only torc would refuse, and then the error inside the reply of `EXEC`.
 
 use torc_redis::{Error, Protocol, Reply};
 
@@ -52,8 +52,10 @@ impl PhpTransaction {
             // Programs repeat a transaction if this is the reply of `EXEC`.
             (None, Reply::Error(error)) if !is_limit(&error) || self.queued == 0 => error.into(),
             (Some(error), _) | (None, Reply::Error(error)) => {
-                let mut replies = vec![error.into()];
-                replies.resize(self.queued, DISCARDED.into());
+                // phpredis raises the last error, and other clients the first.
+                let mut replies = vec![error.clone().into()];
+                replies.resize(self.queued - 1, DISCARDED.into());
+                replies.push(error.into());
                 Reply::Array(replies)
             }
             (None, reply) => reply,

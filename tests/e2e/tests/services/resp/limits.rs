@@ -212,7 +212,8 @@ fn client_like_phpredis_gets_a_limit_inside_the_reply_of_exec() {
         r#"MULTI => +OK
         SET a 1 => +QUEUED
         SET "" 1 => +QUEUED
-        EXEC => [{empty_key} {discarded}]
+        GET a => +QUEUED
+        EXEC => [{empty_key} {discarded} {empty_key}]
         MULTI => +OK
         EVAL "redis.call('rpush', 'a', string.rep('x', 2e6))" 0 => +QUEUED
         EXEC => [-LIMIT...

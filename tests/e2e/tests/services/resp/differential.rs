@@ -56,7 +56,7 @@ impl Servers {
         let mut command =
             std::process::Command::new(given.unwrap_or_else(|| program("redis-server")));
         command.args(["--port", &redis.port().to_string(), "--bind", "127.0.0.1"]);
-        command.args(["--save", "", "--databases", "2", "--hz", "500"]);
+        command.args(["--save", "", "--hz", "500"]);
         let service = Service::start("redis", nodes.cluster.folder(), &command);
         let mut client = wait::until("Redis", SERVICE_MAX, || Client::try_connect(redis));
         let has_comparisons = client.inline("DELEX k").text() == ":0";
@@ -239,7 +239,7 @@ impl Run {
                 "scan 0 match",
                 "scan 0 no 1",
                 "flushdb no",
-                "select 2",
+                "select 16",
                 "select -1",
                 "select x",
             ]),

@@ -42,7 +42,7 @@ def test_commands(client):
     assert list(client.scan_iter(count=1)) == [b"a", b"f"]
     assert client.delex("f", ifeq="0.3") == 1
     assert client.info()["server_name"] == "torc"
-    assert client.config_get("databases") == {"databases": "4"}
+    assert client.config_get("databases") == {"databases": "16"}
     assert client.client_info()["name"] == "python"
     assert client.command()["mset"]["step_count"] == 2
     with pytest.raises(redis.ResponseError, match="no geo, HyperLogLog"):

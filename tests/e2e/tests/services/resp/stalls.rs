@@ -92,7 +92,8 @@ fn error_codes_are_the_last_resort() {
     let (nodes, network) = start(3, &format!("deadline_max = \"2s\"\n{HASTY}"));
     nodes.client().expect("RPUSH jobs 1 => :1");
     cut_off(&nodes, &network, 0);
-    let (mut pop, mut client) = (send(&nodes, "BRPOP jobs 1"), nodes.client());
+    // The pop cannot read `none`, so it writes nothing and its outcome is never in doubt.
+    let (mut pop, mut client) = (send(&nodes, "BRPOP none jobs 1"), nodes.client());
     client.expect("GET n => -TRYAGAIN...\nINCR n => -UNKNOWN...");
     network.set_all(Link::default());
     assert_eq!(pop.receive().expect("a reply").text(), "[jobs 1]");

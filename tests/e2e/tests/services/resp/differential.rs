@@ -377,7 +377,9 @@ fn random_commands_get_the_replies_of_redis() {
         let mut run = Run::new(&servers, protocol, round);
         (0..steps(1_500)).for_each(|_| run.step());
         run.send_lines(1, &SUBSCRIPTIONS);
-        run.send_lines(0, &["reset", "flushdb", "unlink a", "quit"]);
+        run.send_lines(0, &["reset", "role", "wait 0 0", "wait 1 1", "wait 0 -1"]);
+        run.send_lines(0, &["set a 1", "flushall no", "flushall", "dbsize"]);
+        run.send_lines(0, &["flushdb", "unlink a", "quit"]);
         names.append(&mut run.names);
     }
     let (listed, grammar) = (

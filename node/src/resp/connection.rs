@@ -30,6 +30,8 @@ const READS_MAX: usize = 16;
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
 /// How often a waiting connection checks its token and its deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a connection that was opened during a pause of the node waits before its first command.
+const FIRST_POLL_WAIT: Duration = Duration::from_millis(20);
 /// How often a new connection checks whether its node has started.
 const LOADING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A command whose client has closed the connection is stopped once it has run this long.
@@ -100,6 +102,10 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
+    if connection.session.shared.pauses.has_just_resumed(now) {
+        // A new socket can be read before the runtime has polled it, and so before it is known to be closed.
+        sleep(FIRST_POLL_WAIT).await;
+    }
     // Few clients repeat a command after `LOADING`. A node that is slow to start closes its connections.
     while connection.session.refresh().is_ok()
         && connection.session.is_loading()

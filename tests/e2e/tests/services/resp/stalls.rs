@@ -119,17 +119,19 @@ fn resumed_node_catches_up_with_the_cluster() {
     let mut subscriber = nodes.client();
     subscriber.expect("SUBSCRIBE news => [subscribe news :1]");
     frozen.pause();
+    for number in 0..10 {
+        other.expect(&format!("PUBLISH news {number} => :..."));
+        thread::sleep(Duration::from_millis(300));
+    }
+    // A signal takes effect with a delay. By now, the node cannot read this before it resumes.
     let abandoned = send(&nodes, "SET lock stale");
     let stream = abandoned.drained_stream().expect("no reply");
     stream.shutdown(Shutdown::Write).expect("close");
-    for number in 0..10 {
-        other.expect(&format!("PUBLISH news {number} => :0"));
-        thread::sleep(Duration::from_millis(300));
-    }
     other.expect("SET lock new NX => +OK\nSELECT 7 => +OK\nSET k v => +OK");
     let mut counter = send(&nodes, "SELECT 7\nDBSIZE");
     frozen.resume();
-    assert!(abandoned.rest().starts_with("-TRYAGAIN"));
+    let reply = abandoned.rest();
+    assert!(reply.starts_with("-TRYAGAIN"), "{reply}");
     other.expect("SELECT 0 => +OK\nGET lock => new");
     let replies = [(); 2].map(|()| counter.receive().expect("a reply"));
     assert_eq!(texts(&replies), "+OK :1");

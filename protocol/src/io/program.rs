@@ -21,6 +21,10 @@ use crate::wire::message::OpId;
 
 /// The work for one step of a program is like that for parsing this many bytes.
 const STEP_WORK: usize = 256;
+/// Maximum number of [pages](Draft::page) that a commit writes under [`ProgramLimits::SHARED`].
+pub const PAGE_WRITES_MAX: usize = 10_000;
+/// Maximum total length of those pages, in bytes. A single value may be larger.
+pub const PAGE_WRITE_BYTES_MAX: usize = 64 << 20;
 /// The highest useful value of [`ProgramLimits::keys`]. It leaves some operations of a commit for pages.
 pub const PROGRAM_KEYS_MAX: usize = 50_000;
 /// Maximum number of keys and written pages in a commit, whose operations have 16-bit indexes.
@@ -64,9 +68,9 @@ impl ProgramLimits {
         key_bytes: TXN_KEY_BYTES_MAX,
         read_bytes: TXN_READ_BYTES_MAX,
         write_bytes: TXN_WRITE_BYTES_MAX,
-        pages: 10_000,
+        pages: PAGE_WRITES_MAX,
         page_read_bytes: 256 << 20,
-        page_write_bytes: 64 << 20,
+        page_write_bytes: PAGE_WRITE_BYTES_MAX,
     };
 }
 

@@ -96,6 +96,7 @@ features! {
     ExpiredStubs => "freeing the space of expired values while replicas are down",
     CollectionUpkeep => "copying collections in parts, and removing from them on a full disk",
     ConsumerGroups => "consumer groups",
+    LargeClusters => "the messages that keep large clusters and busy keys cheap",
 }
 
 impl Feature {

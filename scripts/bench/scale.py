@@ -32,6 +32,7 @@ import counters
 import data_rows
 import deployment_rows
 import fault_rows
+import queue_rows
 import resp_rows
 import rows as http_rows
 import tables
@@ -39,6 +40,7 @@ from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported
 from rows import Bench, Result, Row, Scale, Stage
 
 STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_rows.STAGES, *fault_rows.STAGES]
+STAGES += queue_rows.STAGES
 OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}

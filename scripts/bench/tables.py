@@ -41,6 +41,7 @@ COLUMNS = {
     "added_cpu_percent": "added CPU, % of a core",
     "logical_read_bytes": "read B/op",
     "disk_read_bytes": "disk B/op",
+    "written_bytes": "written B/op",
     "disk_reads": "disk reads/op",
     "amplification": "write amp.",
     "amplification_settled": "amp. settled",
@@ -120,6 +121,8 @@ AIMS = [
     Aim("count-cas", "record_reads", "≤", 5),
     Aim("count-transfer", "record_reads", "≤", 21.5),
     Aim("incr-hot", "per_second", "≥", 1, "incr"),
+    Aim("queue-script", "cpu_us", "≤", 4, "queue-set"),
+    Aim("hset-million", "cpu_us", "≤", 3, "hset-10"),
     Aim("failover", "gap_ms", "≤", 300),
     *(
         Aim(f"{mode}-{fault}", "p999_ms", "≤", 2, f"{mode}-healthy")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import batches
 import data_rows
+import queue_rows
 import resp_rows
 from clusters import BUCKET, Node, Server, Torc
 from rows import Bench, Load, Scale, changes_consumer
@@ -70,6 +71,12 @@ def other_requests(bench: Bench, cluster: Torc) -> None:
     changes_consumer(Bench(cluster, bench.generator, Scale(fixed_seconds=3), KEYS))
 
 
+def busy_keys(bench: Bench, _cluster: Torc) -> None:
+    """Database 1 is created as a linearizable bucket."""
+    queue_rows.repeat(["--dbnum", "1", *queue_rows.SCRIPT], 8, 1, bench)
+    queue_rows.repeat(["--dbnum", "1", "HSET", "hash", "__rand_int__", queue_rows.JOB], 8, KEYS, bench)
+
+
 def membership_changes(bench: Bench, cluster: Torc) -> None:
     stop(cluster.nodes[1])
     load(bench, Load("get=1,put=1", 5), LIGHT)
@@ -96,7 +103,7 @@ def train(binary: str, settings: dict[str, str], *parts: Callable[[Bench, Torc],
 def main() -> None:
     if len(sys.argv) != 2:
         raise SystemExit(__doc__)
-    train(sys.argv[1], {"durability": "fsync"}, common_requests)
+    train(sys.argv[1], {"durability": "fsync"}, common_requests, busy_keys)
     # With this memory, most reads miss the record cache.
     train(sys.argv[1], {"durability": "os", "memory": "256MiB"}, common_requests, other_requests, membership_changes)
 

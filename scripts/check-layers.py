@@ -40,10 +40,11 @@ LAYERS = {
         "resend latency context plan fanout quorums relay deletions intent"
         " get put forward list verify watch range_watch register proposer"
         " procedure request merge scan changes quiesce multi_step transaction"
-        " op self lines recovery tasks drive start expired withdrawal"
+        " op self lines recovery tasks delegation drive start expired withdrawal"
     ),
     "protocol/src/shard/coordinator/transaction": (
-        "work keys pace calls task holder reads plan group commit outcome run settle self"
+        "work keys pace calls homes lanes recent task holder reads plan offers group"
+        " commit outcome evaluate run origin settle self"
     ),
     "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",
     "cli/src": "support commands main self",

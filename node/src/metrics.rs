@@ -207,9 +207,9 @@ metrics! {
         ByLabel::with("op", ["put", "delete", "get", "list", "update", "transact", "scan", "list_live", "store"], Histogram::seconds);
 
     "torc_consensus_steps_total", "Reads, Paxos rounds and conflicts in linearizable buckets"
-    consensus: ByLabel<Counter, 9> = ByLabel::new(
+    consensus: ByLabel<Counter, 11> = ByLabel::new(
         "step",
-        ["fast_read", "slow_read", "quick_prepare", "prepare", "accept", "confirm", "archive", "conflict", "failover"],
+        ["fast_read", "slow_read", "quick_prepare", "prepare", "accept", "confirm", "archive", "conflict", "failover", "delegated", "taken_back"],
     );
 
     "torc_siblings", "Concurrent values of a key after a write to a siblings bucket"

@@ -161,6 +161,7 @@ pub async fn run(
             ..shard_settings(&settings, node, index, &bounds)?
         };
         let mut shard = Shard::new(of_shard, &opened.hints, now);
+        shard.set_decoder(Arc::new(handle.keys().clone()));
         restore(&mut shard, &trees, &marks);
         shards.spawn(shard_task::run(shard, tools(index), outlets));
     }

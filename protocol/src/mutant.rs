@@ -417,4 +417,14 @@ mutants! {
     SlowMinterChosen = 353,
     /// A cursor counts the logs that it has skipped in one zone as one, although they share keys.
     CrowdedZoneSkippedOnce = 354,
+    /// A home commits a delegated program without the consent of its origin.
+    CommitWithoutConsent = 355,
+    /// An origin takes its program back without aborting the attempt to which it has consented.
+    TakenBackWithoutAbort = 356,
+    /// A group that starts from the state of the previous one commits without conditions.
+    RecentStateUnchecked = 357,
+    /// A Resolve that waits for the next round is answered at once, and dropped.
+    WaitingResolveDropped = 358,
+    /// An evaluation that took unread keys for absent is kept, although one has a value.
+    WrongAbsenceKept = 359,
 }

@@ -202,6 +202,11 @@ impl Shard {
         }
     }
 
+    /// Lets this shard run the programs that others delegate to it. Without a decoder it returns them.
+    pub fn set_decoder(&mut self, decoder: Arc<dyn crate::io::program::Decoder>) {
+        self.coordinator.set_decoder(decoder);
+    }
+
     /// Handles one input.
     pub fn handle(&mut self, now: Now, input: Input) {
         self.set_time(now);
@@ -560,7 +565,7 @@ impl Shard {
         self.replica.logs.fit_to_config(local!(self));
         self.holder.expire(local!(self));
         self.snapshots.housekeeping(self.now.mono);
-        self.coordinator.housekeeping();
+        self.coordinator.housekeeping(self.now.mono);
         self.fx.tracer.housekeeping(self.now.mono);
         self.proposer.housekeeping(op!(self));
         self.route_notices();

@@ -17,6 +17,7 @@ use crate::wire::message::{PeerMessage, RecordKey};
 pub mod acceptor;
 pub mod change_log;
 pub mod cluster;
+pub mod delegation;
 pub mod floor;
 pub mod message;
 pub mod register;

@@ -46,6 +46,7 @@ impl Clock {
             });
             (result, has_read_time)
         };
+        draft.require_rerun();
         let now_ms = draft.now_ms();
         let stopped_at_ms = *self.stopped_at_ms.get_or_insert(now_ms);
         let (mut result, has_read_time) = run_at(draft, stopped_at_ms);

@@ -8,6 +8,7 @@ mod clock;
 mod collection;
 mod commands;
 mod db;
+pub mod delegation;
 pub mod document;
 mod error;
 pub mod float;

@@ -7,7 +7,9 @@
 use std::sync::Mutex;
 
 use bytes::Bytes;
-use torc_protocol::io::program::{Draft, DraftError, Need, Program, ProgramLimits, ProgramOutput};
+use torc_protocol::io::program::{
+    Draft, DraftError, Function, Need, Program, ProgramLimits, ProgramOutput,
+};
 
 use crate::{Clock, Context, Db, Effects, KeySet, Stop};
 
@@ -96,6 +98,30 @@ pub fn program<T: Send + 'static, E: Send + 'static>(
     value_bytes_max: usize,
     run: impl Fn(&mut Draft) -> Run<T, E> + Send + Sync + 'static,
 ) -> Program {
+    let function = move |draft: &mut Draft| {
+        let run = run(draft);
+        let is_ok = matches!(run, Ok(Ok(_)));
+        let output = ProgramOutput::new(Mutex::new(Some(run)));
+        if is_ok { Ok(output) } else { Err(output) }
+    };
+    with_function(keys, value_bytes_max, Box::new(function))
+}
+
+/// Returns a program that another node has delegated. Unless `run` returns its encoded output, it has no effect.
+pub fn delegated(
+    keys: &KeySet,
+    value_bytes_max: usize,
+    run: impl Fn(&mut Draft) -> Option<Bytes> + Send + Sync + 'static,
+) -> Program {
+    let function = move |draft: &mut Draft| {
+        run(draft)
+            .map(ProgramOutput::new)
+            .ok_or_else(|| ProgramOutput::new(()))
+    };
+    with_function(keys, value_bytes_max, Box::new(function))
+}
+
+fn with_function(keys: &KeySet, value_bytes_max: usize, function: Function) -> Program {
     Program {
         keys: keys.keys.clone(),
         steps: keys.steps,
@@ -103,12 +129,8 @@ pub fn program<T: Send + 'static, E: Send + 'static>(
         limits: ProgramLimits::SHARED,
         value_bytes_max,
         is_long: keys.is_slow,
-        function: Box::new(move |draft| {
-            let run = run(draft);
-            let is_ok = matches!(run, Ok(Ok(_)));
-            let output = ProgramOutput::new(Mutex::new(Some(run)));
-            if is_ok { Ok(output) } else { Err(output) }
-        }),
+        function,
+        encode: None,
     }
 }
 

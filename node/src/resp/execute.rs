@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use torc_protocol::register::{Addition, Expiry, Outcome, Tags};
-use torc_redis::{Blocked, Db, Error, ExpireIf, Guard, Op, Query, Reply, Returns, Set};
+use torc_redis::{Blocked, Error, ExpireIf, Guard, Op, Query, Reply, Returns, Set};
 use torc_ring::Feature;
 
 use super::commands::{Command, Kind};
@@ -199,8 +199,11 @@ impl Session {
         op: Op,
     ) -> Result<(Reply, Option<Blocked>), Error> {
         let (set, request) = self.key_set(op.key_count(), |set| set.add_op(&op)).await?;
-        let apply = move |db: &mut Db<'_>| Ok(op.apply(db));
-        Ok(self.keys().execute(request, bucket, set, apply).await?)
+        let run = self
+            .keys()
+            .execute_commands(request, bucket, set, [op.into()].into());
+        let (mut replies, blocked) = run.await?;
+        Ok((replies.remove(0), blocked))
     }
 
     pub(super) fn empty_key_set(&self) -> KeySet {

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use torc_protocol::transaction::NARROW_KEYS_MAX;
-use torc_redis::{Db, Error, Op, Reply};
+use torc_redis::{Error, Op, Reply};
 
 use super::commands::{Command, Kind};
 use super::session::{SHORT_ARGS_MAX, Session, args_bytes};
@@ -155,7 +155,7 @@ impl Session {
                 break;
             }
             keys.add_op(&op);
-            ops.push(op);
+            ops.push(Arc::new(op));
         }
         let count = ops.len();
         let is_crowded = self.shared.pipelines.load(Ordering::Relaxed) > PIPELINES_MAX;
@@ -163,10 +163,9 @@ impl Session {
             batch.alone = count;
             return Vec::new();
         }
-        let function = move |db: &mut Db<'_>| Ok(ops.iter().map(|op| op.apply(db)).collect());
         match self
             .keys()
-            .execute(self.request(), bucket, keys, function)
+            .execute_commands(self.request(), bucket, keys, ops.into())
             .await
         {
             Ok((replies, _)) => replies,

@@ -25,6 +25,8 @@ use crate::service::keys::{Access, Allowance, ITEM_WORK, KeyError, KeySet, Need,
 const COMMAND_BYTES: usize = 256;
 /// A transaction may compute for half a `deadline`, and as long again for every this many commands.
 const COMMANDS_PER_TIME_SLICE: usize = 10_000;
+/// A transaction with up to this many commands needs no time limit, and may run on another node.
+const SHORT_COMMANDS_MAX: usize = 64;
 pub(super) const DISCARDED: Error =
     Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
@@ -52,7 +54,7 @@ enum State {
 
 #[derive(Debug)]
 enum Queued {
-    Op(Op),
+    Op(Arc<Op>),
     Reply(Reply),
 }
 
@@ -72,7 +74,7 @@ impl Transaction {
             return None;
         };
         let ops = queue.iter().filter_map(|queued| match queued {
-            Queued::Op(op) => Some(op),
+            Queued::Op(op) => Some(&**op),
             Queued::Reply(_) => None,
         });
         let is_wide = ops.clone().map(Op::key_count).sum::<usize>() > NARROW_KEYS_MAX;
@@ -229,7 +231,7 @@ impl Session {
         let fits = node.compute(work, timeout, add).await?;
         bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
-        fits.map(|()| Queued::Op(op))
+        fits.map(|()| Queued::Op(op.into()))
     }
 
     pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, Error> {
@@ -338,6 +340,11 @@ impl Session {
             return Ok(Reply::NullArray);
         }
         transaction.check_bucket(bucket.id())?;
+        if watched.is_empty() && replies.is_empty() && ops.len() <= SHORT_COMMANDS_MAX {
+            let ops = ops.into_iter().cloned().collect();
+            let run = self.keys().execute_commands(request, &bucket, keys, ops);
+            return Ok(Reply::Array(run.await?.0));
+        }
         // Other clients may wait for its keys, or for its place in their group.
         let slices = 1 + (queue.len() / COMMANDS_PER_TIME_SLICE) as u32;
         let time_max = self.keys().settings().deadline / 2 * slices;

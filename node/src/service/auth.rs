@@ -135,7 +135,7 @@ impl Keys {
 }
 
 impl Caller {
-    fn new(keys: &Keys, hash: Option<blake3::Hash>, exposed: bool) -> Self {
+    pub(super) fn new(keys: &Keys, hash: Option<blake3::Hash>, exposed: bool) -> Self {
         let runtime = keys.runtime();
         let tokens = runtime.tokens();
         let grant = hash.and_then(|hash| tokens.grants.get(&hash).cloned());

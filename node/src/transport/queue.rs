@@ -274,6 +274,7 @@ pub(crate) fn payload_len(message: &PeerMessage) -> usize {
                 record: Some(record),
             } => record.as_bytes().len(),
             ReplyKind::Register(reply) => register_len(reply),
+            ReplyKind::Delegation(message) => message.weight(),
             ReplyKind::Scanned(page) => {
                 let len =
                     |it: &ScanEntry| it.key.0.len() + it.record.as_ref().map_or(0, Record::len);
@@ -305,6 +306,7 @@ fn written_len(request: &Request) -> usize {
         RequestKind::Acceptor { request, .. } => request.weight(),
         RequestKind::Proposer { request, .. } => request.weight(),
         RequestKind::Mint { write, .. } => write.record.len(),
+        RequestKind::Home(request) => request.weight(),
         _ => 0,
     }
 }

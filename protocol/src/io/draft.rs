@@ -92,6 +92,7 @@ pub struct Draft {
     missing: Missing,
     /// Whether the running program removes at least as much as it adds.
     is_shrinking: bool,
+    needs_rerun: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -254,6 +255,7 @@ impl Draft {
             pages: BTreeMap::new(),
             missing: Missing::default(),
             is_shrinking: false,
+            needs_rerun: false,
         }
     }
 
@@ -298,11 +300,32 @@ impl Draft {
         self.written_pages
     }
 
-    /// Returns whether a program has asked for a key that was not read. The whole evaluation is then discarded and repeated,
-    /// so programs should go on as if the key were absent, and find the other keys that they need.
+    /// Returns whether a program has asked for a key that was not read. The whole evaluation is then repeated, unless all
+    /// such keys are absent. So programs must go on as if they were, or call [`Self::require_rerun`].
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         !self.missing.keys.is_empty() || !self.missing.pages.is_empty()
+    }
+
+    /// Has an incomplete evaluation repeated, even if the keys that it has lacked are absent.
+    pub fn require_rerun(&mut self) {
+        self.needs_rerun = true;
+    }
+
+    /// Returns whether the evaluation is valid if the keys that it has lacked are absent.
+    pub(crate) fn is_valid_if_absent(&self) -> bool {
+        !self.needs_rerun && self.missing.pages.is_empty()
+    }
+
+    /// Adds a key that was read after the evaluation, so that the commit checks it. Returns false if the evaluation has
+    /// seen an earlier state of it.
+    pub(crate) fn add_stored(&mut self, key: Bytes, stored: Stored) -> bool {
+        self.slots
+            .entry(key)
+            .or_default()
+            .stored
+            .replace(stored)
+            .is_none()
     }
 
     /// Removes and returns the keys that programs have asked for.

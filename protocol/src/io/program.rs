@@ -32,6 +32,8 @@ const COMMIT_OPS_MAX: usize = 65_000;
 /// Maximum total [`commit_weight`] of the keys and pages that a commit writes. Its record lists them, and no release
 /// decodes more than 2 MiB of a register's intent and commit records.
 pub const COMMIT_WEIGHT_MAX: usize = 2_000 << 10;
+/// Maximum length of a delegated program's encoding, and of that of its output, in bytes.
+pub const DELEGATED_BYTES_MAX: usize = 16 << 10;
 /// A commit takes no further program once its pages have this many bytes.
 const SHARED_PAGE_BYTES: usize = 4 << 20;
 
@@ -106,6 +108,16 @@ impl KeyUse {
 /// only if it has declared a write. With `Err`, its writes are undone.
 pub type Function = Box<dyn Fn(&mut Draft) -> Result<ProgramOutput, ProgramOutput> + Send + Sync>;
 
+/// Returns a program in the form that a [`Decoder`] takes, if it has one.
+pub type Encoder = Box<dyn Fn() -> Option<Bytes> + Send + Sync>;
+
+/// Rebuilds the programs that other shards have delegated to this one.
+pub trait Decoder: fmt::Debug + Send + Sync {
+    /// Returns a program whose output is [`Bytes`], which the origin's client gets as its output. If this or the program
+    /// fails, the origin runs the original.
+    fn decode(&self, bucket: BucketId, encoded: &Bytes) -> Option<Program>;
+}
+
 /// A function on keys of one `linearizable` bucket, which takes effect atomically. Only identical ones are equal.
 pub struct Program {
     /// The keys.
@@ -122,6 +134,9 @@ pub struct Program {
     pub is_long: bool,
     /// The code.
     pub function: Function,
+    /// Lets the program run at the home of its busy keys, and on guesses of their state. So its result must depend only
+    /// on values: a commit does not notice that an absent key has had one in between.
+    pub encode: Option<Encoder>,
 }
 
 /// What a program returns. The core passes it on unread.
@@ -157,6 +172,25 @@ impl Program {
 
     pub(crate) fn width(&self) -> Result<Width, InvalidTransaction> {
         Width::of(&self.keys.keys(), 0, &self.limits)
+    }
+
+    /// Makes a decoded program fail unless its output can be sent. It then has writes only if its output is [`Bytes`].
+    pub(crate) fn into_delegated(self) -> Self {
+        let fits = |it: &ProgramOutput| {
+            it.get::<Bytes>()
+                .is_some_and(|it| it.len() <= DELEGATED_BYTES_MAX)
+        };
+        let function = self.function;
+        Self {
+            function: Box::new(move |draft| {
+                function(draft)
+                    .ok()
+                    .filter(fits)
+                    .ok_or_else(|| ProgramOutput::new(()))
+            }),
+            encode: Some(Box::new(|| None)),
+            ..self
+        }
     }
 
     /// Checks that a draft with this program's changes can be committed.
@@ -260,6 +294,9 @@ impl Evaluation {
                 .map(|it| it.value.len())
                 .sum();
             let result = (program.function)(draft);
+            if result.is_err() {
+                draft.require_rerun();
+            }
             if result.is_err() && !self.keeps_failed_writes {
                 draft.roll_back();
             }

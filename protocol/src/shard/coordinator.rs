@@ -17,6 +17,7 @@ use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 mod changes;
 pub(crate) mod context;
+mod delegation;
 mod deletions;
 mod drive;
 mod expired;
@@ -105,6 +106,7 @@ impl Coordinator {
             + self.streams
             + self.snapshots
             + self.parked.len()
+            + self.transactions.origins.len()
     }
 
     /// Returns the replicas that have not acknowledged a write that has its response, each with the write's start.
@@ -158,7 +160,8 @@ impl Coordinator {
         }
     }
 
-    pub(crate) fn housekeeping(&mut self) {
+    pub(crate) fn housekeeping(&mut self, now: Mono) {
+        self.transactions.shared.expire(now);
         while self
             .lingering
             .front()
@@ -169,6 +172,9 @@ impl Coordinator {
     }
 
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, mut reply: Reply) {
+        if let ReplyKind::Delegation(message) = reply.kind {
+            return self.on_delegation(cx, from, reply.op, message);
+        }
         if cx.topo.over_budget && reply.kind.value_mut().is_some() && self.shed_read(cx, reply.op) {
             return;
         }
@@ -334,6 +340,8 @@ impl Coordinator {
                 self.wake(cx, id, Wake::Stop);
             }
         }
+        // Delegated programs go back to their origins from now on.
+        self.transactions.decoder = None;
         // Writes acknowledged from now on do not wait for slow replicas either.
         self.lingering_max = 0;
         self.bound_lingering(cx);

@@ -74,7 +74,9 @@ impl Shard {
     pub(super) fn on_loopback(&mut self, message: PeerMessage) {
         let (own, count) = (self.topo.settings.index, self.topo.settings.count);
         let shard = match &message.body {
-            PeerBody::Request(request) if request.kind.key().is_some() => {
+            PeerBody::Request(request)
+                if request.kind.key().is_some() || matches!(request.kind, RequestKind::Home(_)) =>
+            {
                 request
                     .shards(self.topo.partition_bits(), count.into())
                     .start as u8
@@ -146,6 +148,8 @@ impl Shard {
         } else if let RequestKind::Proposer { .. } = request.kind {
             self.proposer
                 .on_request(op!(self), &self.floors, from, request);
+        } else if let RequestKind::Home(_) = request.kind {
+            self.coordinator.on_home_request(op!(self), from, request);
         } else if let RequestKind::Renew(lease) = request.kind {
             self.proposer.on_renew(op!(self), from, lease);
         } else if let RequestKind::Quiesce(bucket) = request.kind {

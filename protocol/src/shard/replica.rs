@@ -233,6 +233,7 @@ impl Replica {
             RequestKind::StandIn { .. }
             | RequestKind::Proposer { .. }
             | RequestKind::Renew(_)
+            | RequestKind::Home(_)
             | RequestKind::Snapshot(_)
             | RequestKind::Quiesce(_) => {
                 refuse(cx, &from, name, Refusal::NotOwner);
@@ -450,7 +451,10 @@ fn name_of(kind: &RequestKind) -> &'static str {
         }
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => log_server::OP,
         RequestKind::Acceptor { request, .. } => acceptor::name_of(request),
-        RequestKind::Mint { .. } | RequestKind::Proposer { .. } | RequestKind::Renew(_) => "write",
+        RequestKind::Mint { .. }
+        | RequestKind::Proposer { .. }
+        | RequestKind::Renew(_)
+        | RequestKind::Home(_) => "write",
     }
 }
 
@@ -486,6 +490,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
         | RequestKind::Quiesce(_)
         | RequestKind::Snapshot(_)
         | RequestKind::Renew(_)
+        | RequestKind::Home(_)
         | RequestKind::ReadLog(_)
         | RequestKind::AwaitLog(_) => {
             return Ok(());

@@ -14,6 +14,7 @@ use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
 use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::cluster::ClusterMessage;
+use crate::wire::delegation::{Delegation, HomeRequest};
 use crate::wire::floor::FloorMessage;
 use crate::wire::register::{AcceptorRequest, Lease, ProposerRequest, RegisterReply};
 use crate::wire::scan::{ScanPage, ScanRequest};
@@ -259,6 +260,8 @@ pub enum RequestKind {
     Renew(Lease),
     /// Take, read or end a snapshot.
     Snapshot(Box<SnapshotRequest>),
+    /// A request to the home of busy keys.
+    Home(Box<HomeRequest>),
 }
 
 impl RequestKind {
@@ -280,6 +283,7 @@ impl RequestKind {
             | Self::ReadLog(_)
             | Self::AwaitLog(_)
             | Self::Renew(_)
+            | Self::Home(_)
             | Self::Snapshot(_) => None,
         }
     }
@@ -292,6 +296,7 @@ impl Request {
         let number = match (&self.kind, self.kind.key()) {
             (_, Some(key)) => key.token.partition(partition_bits).0,
             (RequestKind::List { partition, .. }, _) => partition.0,
+            (RequestKind::Home(request), _) => request.token.partition(partition_bits).0,
             (
                 RequestKind::WatchRange { .. }
                 | RequestKind::Quiesce(_)
@@ -392,6 +397,8 @@ pub enum ReplyKind {
     Log(Box<LogPage>),
     /// Answers [`RequestKind::Snapshot`].
     Snapshot(Box<SnapshotReply>),
+    /// Follows [`RequestKind::Home`], in either direction.
+    Delegation(Box<Delegation>),
 }
 
 /// One page of a replica's keys.

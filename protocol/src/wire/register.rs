@@ -143,6 +143,9 @@ pub enum ProposerRequest {
     /// [`TxnRequest::Abort`], or [`TxnRequest::Status`] if a lease with the attempt's priority shows that it is making
     /// progress.
     AbortIfIdle(UpdateId, Hlc),
+    /// [`TxnRequest::Resolve`] of a commit, which may wait for the key's next request and share its round. Needs
+    /// [`torc_ring::Feature::LargeClusters`].
+    ResolveWithNext(UpdateId),
 }
 
 /// Who waits for a hold.
@@ -263,7 +266,7 @@ impl ProposerRequest {
             Self::Transaction(request) => request.priority(),
             Self::Hold { lease, .. } => Some(lease.priority),
             Self::HeldUpdate(priority, ..) => Some(*priority),
-            Self::Read | Self::Probe | Self::AbortIfIdle(..) => None,
+            Self::Read | Self::Probe | Self::AbortIfIdle(..) | Self::ResolveWithNext(_) => None,
         }
     }
 

@@ -7,6 +7,7 @@
 
 mod absent;
 mod config;
+mod delegation;
 mod fuzz_short;
 mod regions;
 mod released;

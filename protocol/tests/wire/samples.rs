@@ -846,6 +846,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::regions::catch_up())
         .chain(crate::transactions::replay_samples())
         .chain(crate::transactions::busy_key_samples())
+        .chain(crate::delegation::samples())
         .chain(crate::snapshots::samples())
         .chain(crate::absent::samples());
     bodies

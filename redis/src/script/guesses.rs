@@ -27,6 +27,10 @@ impl Guesses {
         }
     }
 
+    pub(super) fn are_possible(&self) -> bool {
+        self.left > 0
+    }
+
     /// Returns the reply that the script gets. It is a guess only if the run `is_discarded` anyway.
     pub(super) fn apply(
         &mut self,

@@ -190,6 +190,9 @@ impl Interpreter {
         let (keys, args) = (strings(&eval.keys)?, strings(&eval.args)?);
         let (protocol, mut began) = (db.context.protocol, Some(Instant::now()));
         let mut guesses = Guesses::new(eval.failed_runs.load(Ordering::Relaxed));
+        if guesses.are_possible() {
+            db.draft().require_rerun();
+        }
         let result = lua.scope(|scope| {
             let call = |lua: &Lua, (args, count, version): (Table, usize, u8)| {
                 let script_protocol = protocol_of(version);

@@ -133,6 +133,10 @@ impl Script {
     pub fn is_slow(&self) -> bool {
         self.is_slow.load(Ordering::Relaxed)
     }
+
+    pub(crate) fn assume_fast(&self) {
+        self.is_slow.store(false, Ordering::Relaxed);
+    }
 }
 
 impl Eval {

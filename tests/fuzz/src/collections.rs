@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use torc_protocol::io::program::Draft;
 use torc_redis::document::Document;
-use torc_redis::{Command, Context, Db, Eval, Limits, Op, PageSizes, Reply, Script};
+use torc_redis::{Command, Context, Db, Eval, Limits, Op, PageSizes, Reply, Script, delegation};
 
 const KEY: Bytes = Bytes::from_static(b"k");
 const SCRIPT: &str = "
@@ -35,9 +35,13 @@ fn to_json(document: &Document) -> serde_json::Value {
     serde_json::to_value(document).expect("JSON")
 }
 
-/// Takes the input as a head and as a document. A valid document survives storing.
+/// Takes the input as a head, as delegated commands or their replies, and as a document. A valid document survives storing.
 pub fn stored(data: &[u8]) {
     let _ = Document::of_head(Bytes::copy_from_slice(data));
+    let _ = (
+        delegation::Request::decode(data, |_, _| None),
+        delegation::decode_replies(data),
+    );
     let parsed = serde_json::from_slice::<Document>(data).ok();
     if let Some(head) = parsed.and_then(|it| it.to_head().ok()) {
         let first = Document::of_head(head).expect("a valid head");

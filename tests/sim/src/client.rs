@@ -25,6 +25,7 @@ mod answers;
 mod bank;
 mod collections;
 mod consumers;
+mod delegation;
 mod iterations;
 mod local;
 mod multi_step;
@@ -50,6 +51,7 @@ const GRACE: u64 = 400 * MS;
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     issued: u64,
+    pub(crate) codec: Arc<delegation::Codec>,
     /// The reply to the checker's last own request.
     pub(crate) last_reply: Option<ClientReply>,
     /// The number of requests sent to shards.
@@ -524,7 +526,7 @@ impl World {
             overtime,
             trace: multi_step::trace(id, &op),
             bucket,
-            op,
+            op: self.clients.codec.make_portable(op),
         };
         self.hand_over(node, partition, id, request, client.is_some());
         id
@@ -562,6 +564,8 @@ impl World {
 
     /// Checks a node's response.
     pub(crate) fn on_reply(&mut self, at: Place, id: RequestId, reply: &ClientReply) {
+        let decoded = self.clients.codec.decode_reply(reply);
+        let reply = decoded.as_ref().unwrap_or(reply);
         if self.is_traced() {
             let what = format!("{reply:?}");
             self.note(format_args!("n{} answers {id:?}: {what:.300}", at.node));

@@ -191,6 +191,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ValidationSkipped
         | Mutant::ReadPassesValidation
         | Mutant::HeldValueTrusted
+        | Mutant::CommitWithoutConsent
+        | Mutant::TakenBackWithoutAbort
+        | Mutant::RecentStateUnchecked
+        | Mutant::WaitingResolveDropped
+        | Mutant::WrongAbsenceKept
         | Mutant::WithdrawalIgnoresDecide
         | Mutant::FailureSkipsPrimary => &[I::Serializable, I::Order, I::Asserted],
         Mutant::RepairNotLogged
@@ -284,6 +289,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::RepairSkipsIndex => crate::plan::SCAN_SEEDS.start,
         _ if (Mutant::AbortWithoutReceipt..=Mutant::WithdrawalIgnoresDecide).contains(&mutant) => {
             crate::plan::TRANSACTION_SEEDS.start
+        }
+        _ if (Mutant::CommitWithoutConsent..=Mutant::WrongAbsenceKept).contains(&mutant) => {
+            crate::plan::BUSY_KEY_SEEDS.start
         }
         _ if (Mutant::RepairNotLogged..=Mutant::LogOutlivesSetting).contains(&mutant) => {
             crate::plan::CHANGES_SEEDS.start

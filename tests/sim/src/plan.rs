@@ -35,7 +35,7 @@ pub use self::registers::{LINEARIZABLE_SEEDS, RECEIPT_SEEDS};
 pub use self::scans::{MULTI_STEP_SEEDS, SCAN_SEEDS};
 pub use self::siblings::SIBLINGS_SEEDS;
 pub use self::snapshots::SNAPSHOT_SEEDS;
-pub use self::transactions::TRANSACTION_SEEDS;
+pub use self::transactions::{BUSY_KEY_SEEDS, TRANSACTION_SEEDS};
 pub use self::upgrades::{RELEASED_VERSIONS, UPGRADE_SEEDS, Upgrade};
 
 /// The seeds that draw long clock jumps. Every third has a `linearizable` bucket.

@@ -105,6 +105,7 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
         RequestKind::Quiesce(_) => Feature::ReadOnly,
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => Feature::ChangeStream,
         RequestKind::Renew(_) => Feature::BusyKeys,
+        RequestKind::Home(_) => Feature::LargeClusters,
         RequestKind::Snapshot(_) => Feature::Snapshots,
         RequestKind::Acceptor { request, .. } => match request {
             AcceptorRequest::Read { .. }
@@ -128,6 +129,7 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
             ProposerRequest::Hold { .. }
             | ProposerRequest::HeldUpdate(..)
             | ProposerRequest::AbortIfIdle(..) => Feature::BusyKeys,
+            ProposerRequest::ResolveWithNext(_) => Feature::LargeClusters,
             ProposerRequest::Transaction(request) => match **request {
                 TxnRequest::DecideWith(..) | TxnRequest::LookUp { .. } | TxnRequest::Expire(_) => {
                     Feature::TransactionReplay

@@ -6,6 +6,7 @@
 //! much memory, it runs a third time as a *large* one, of which a node has one at a time.
 
 mod admission;
+mod delegation;
 mod limits;
 
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ use torc_redis::{Blocked, Context, Db, Effects, Error, Stop};
 
 pub(super) use self::admission::LongPrograms;
 use self::admission::Permit;
+use self::delegation::Commands;
 pub(crate) use self::limits::Allowance;
 use self::limits::exceeded;
 use super::collections::NodeHost;
@@ -63,12 +65,13 @@ struct Attempt<F> {
 }
 
 /// One request's function, across its attempts.
-struct Execution<'a, F> {
+struct Execution<'a, T, F> {
     keys: &'a Keys,
     request: Request<'a>,
     bucket: &'a OpenBucket,
     host: NodeHost,
     function: Arc<F>,
+    commands: Option<Commands<T>>,
     is_writer: bool,
     began: Instant,
     seed: u64,
@@ -224,8 +227,20 @@ impl Keys {
         &self,
         request: Request<'_>,
         bucket: &OpenBucket,
+        keys: KeySet,
+        function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+    ) -> Result<(T, Option<Blocked>), KeyError> {
+        self.execute_function(request, bucket, keys, function, None)
+            .await
+    }
+
+    async fn execute_function<T: Send + 'static>(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
         mut keys: KeySet,
         function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
+        commands: Option<Commands<T>>,
     ) -> Result<(T, Option<Blocked>), KeyError> {
         bucket.authorize_all(request.caller, &keys)?;
         bucket.require_transactions()?;
@@ -238,6 +253,7 @@ impl Keys {
             bucket,
             host: NodeHost::new(self, request.caller, bucket),
             function: Arc::new(function),
+            commands,
             is_writer: keys.may_write(),
             began: Instant::now(),
             seed: rand::random(),
@@ -299,7 +315,7 @@ impl Keys {
     }
 }
 
-impl<T: Send + 'static, F> Executor for Execution<'_, F>
+impl<T: Send + 'static, F> Executor for Execution<'_, T, F>
 where
     F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
 {
@@ -377,7 +393,7 @@ where
     }
 }
 
-impl<'a, F> Execution<'a, F> {
+impl<'a, T: Send + 'static, F> Execution<'a, T, F> {
     fn remaining(&self) -> Request<'a> {
         self.request.until(self.began + self.request.timeout)
     }
@@ -392,7 +408,7 @@ impl<'a, F> Execution<'a, F> {
         }
     }
 
-    async fn submit<T: Send + 'static>(&self, keys: &mut KeySet, attempt: Arc<Attempt<F>>) -> Run<T>
+    async fn submit(&self, keys: &mut KeySet, attempt: Arc<Attempt<F>>) -> Run<T>
     where
         F: Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
     {
@@ -415,8 +431,12 @@ impl<'a, F> Execution<'a, F> {
         }
 
         let is_full = attempt.full.is_some();
+        let encode = self
+            .commands
+            .as_ref()
+            .map(|it| it.encoder(&attempt, keys, self.request.caller));
         let mut program = program::program(keys, value_bytes_max, move |it| attempt.run(it));
-        program.limits = node.allowance(keys).program;
+        (program.limits, program.encode) = (node.allowance(keys).program, encode);
         for key_use in program.keys.values_mut().filter(|_| is_full) {
             key_use.need = key_use.need.max(Need::Metadata);
         }
@@ -435,7 +455,19 @@ impl<'a, F> Execution<'a, F> {
             .await?
         {
             ClientReply::Executed(output) => {
-                program::take_run(&output).ok_or(KeyError::Internal)?
+                let from_home = || {
+                    let (result, blocked) = self.commands.as_ref()?.decode(&output)?;
+                    Some(Ok(Ok((
+                        result,
+                        Effects {
+                            blocked,
+                            ..Effects::default()
+                        },
+                    ))))
+                };
+                program::take_run(&output)
+                    .or_else(from_home)
+                    .ok_or(KeyError::Internal)?
             }
             // It has read too much. Only a script gets a higher limit for that.
             ClientReply::Transacted(TxnOutcome::Failed { .. }) if keys.script.is_some() => {

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
@@ -23,6 +24,8 @@ use crate::service::auth::Caller;
 const CACHE_BYTES: (u64, u64) = (2 << 20, 16 << 20);
 /// Compiling may take as long as parsing this many times as much JSON.
 const COMPILE_WORK: usize = 32;
+/// The pause after a script could not be fetched.
+const FETCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The scripts that this node has compiled.
 #[derive(Debug)]
@@ -30,6 +33,8 @@ pub(crate) struct Scripts {
     /// By [`ScriptOwner::database`].
     caches: RwLock<BTreeMap<Option<usize>, ScriptCache>>,
     cache_bytes: u64,
+    /// Held while a script is fetched for delegated commands.
+    fetching: Arc<tokio::sync::Mutex<()>>,
 }
 
 type ScriptCache = Cache<String, Arc<Script>, ScriptWeight>;
@@ -84,6 +89,7 @@ impl Scripts {
     pub(super) fn new(memory: u64) -> Self {
         Self {
             caches: RwLock::default(),
+            fetching: Arc::default(),
             cache_bytes: (memory / 256).clamp(CACHE_BYTES.0, CACHE_BYTES.1),
         }
     }
@@ -98,6 +104,43 @@ impl Scripts {
             .read()
             .get(&owner.database)?
             .get(&parse_sha(sha)?)
+    }
+
+    /// Returns the script of a delegated command. One that this node lacks is fetched for later commands.
+    pub(super) fn cached_or_fetch(
+        &self,
+        node: &Keys,
+        bucket: &OpenBucket,
+        database: usize,
+        sha: &str,
+    ) -> Option<Arc<Script>> {
+        let owner = ScriptOwner {
+            database: Some(database),
+            buckets: &[],
+        };
+        if let cached @ Some(_) = self.cached(owner, sha.as_bytes()) {
+            return cached;
+        }
+        let turn = Arc::clone(&self.fetching).try_lock_owned().ok()?;
+        let (node, bucket, sha) = (node.clone(), bucket.clone(), sha.to_owned());
+        tokio::spawn(async move {
+            let request = Request {
+                caller: &Caller::internal(),
+                trace: &Bytes::new(),
+                timeout: node.settings().deadline,
+            };
+            let find = move |db: &mut Db<'_>| registry::find(db, &sha);
+            if let Ok(Some(source)) =
+                with_registry(&node, request, &bucket, Access::Read, find).await
+                && let Ok(script) = compile(&node, request, &source).await
+            {
+                node.scripts().insert(owner, &script);
+            } else {
+                tokio::time::sleep(FETCH_PAUSE).await;
+            }
+            drop(turn);
+        });
+        None
     }
 
     fn insert(&self, owner: ScriptOwner<'_>, script: &Arc<Script>) {

@@ -65,7 +65,7 @@ impl TxnAction {
 }
 
 /// The state of a key just after one operation of a committed transaction.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct TxnResult {
     /// Whether the key had a value just before the operation.

@@ -217,6 +217,7 @@ impl Get {
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
+            | ReplyKind::Delegation(_)
             | ReplyKind::Snapshot(_)
             | ReplyKind::Log(_)
             | ReplyKind::Register(_)

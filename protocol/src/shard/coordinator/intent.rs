@@ -5,11 +5,13 @@ use bytes::Bytes;
 use crate::conflict::register::{Attempt, UpdateId};
 use crate::types::hlc::Hlc;
 use crate::types::rng::Rng;
-use crate::types::time::{MS, Mono};
+use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::OpId;
 
 /// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
 const ABORT_TIME_MAX: u64 = 500 * MS;
+/// The timeout of one call in overtime, in microseconds.
+pub(super) const INQUIRY_TIMEOUT: u64 = 5 * SECOND;
 /// The pause before a coordinator in overtime asks again, in microseconds.
 pub(super) const OVERTIME_PAUSE: u64 = 100 * MS;
 
@@ -84,6 +86,8 @@ pub(crate) struct Settle {
     /// After a commit, it resolves all keys and removes the commit record.
     pub(super) forgets: bool,
     pub(super) start: Start,
+    /// The keys that the next group of this shard is about to write.
+    pub(super) awaited: Vec<Bytes>,
 }
 
 impl Settle {
@@ -105,6 +109,7 @@ impl Settle {
             keys,
             forgets: true,
             start: Start::Ask(Abort::Always),
+            awaited: Vec::new(),
         }
     }
 

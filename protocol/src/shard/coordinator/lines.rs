@@ -14,8 +14,10 @@ use crate::io::transaction::NARROW_KEYS_MAX;
 use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::transaction::work::{Job, Line, Member, Work};
+use crate::shard::coordinator::transaction::work::{AlreadyReported, Line, Member, Work};
 use crate::types::time::{MS, SECOND};
+use crate::wire::Blob;
+use crate::wire::delegation::Delegation;
 use crate::wire::message::OpId;
 
 /// Requests with up to this many keys never wait for or share a group with wider ones.
@@ -71,6 +73,8 @@ impl Member {
             line: can_share.then_some(line),
             after: BTreeSet::new(),
             has_followers: false,
+            is_delegated: false,
+            origin: None,
         })
     }
 
@@ -141,7 +145,34 @@ impl Selection {
     }
 }
 
+/// Returns what the origin of a delegated program is told at its end.
+fn last_message(reply: &ClientReply) -> Option<Delegation> {
+    let output = match reply {
+        ClientReply::Executed(output) if output.get::<AlreadyReported>().is_some() => return None,
+        ClientReply::Executed(output) => output.get::<Bytes>(),
+        _ => None,
+    };
+    Some(output.map_or(Delegation::Returned, |it| {
+        Delegation::Finished(Blob(it.clone()))
+    }))
+}
+
 impl Coordinator {
+    /// Returns those of a group's keys for which later requests wait.
+    pub(super) fn awaited_keys(&self, members: &[OpId], keys: &[Bytes]) -> Vec<Bytes> {
+        let lines = &self.transactions.lines;
+        let line = match members.first().and_then(|id| self.ops.get(id)) {
+            Some(Op::Member(member)) => member.line,
+            _ => None,
+        };
+        let Some(line) = line.filter(|it| it.is_small && lines.waiting.contains_key(it)) else {
+            return Vec::new();
+        };
+        let last = |key: &Bytes| lines.last.get(&(line, key.clone()));
+        let is_awaited = |key: &&Bytes| last(key).is_some_and(|id| !members.contains(id));
+        keys.iter().filter(is_awaited).cloned().collect()
+    }
+
     fn member(&mut self, id: OpId) -> Option<&mut Member> {
         match self.ops.get_mut(&id) {
             Some(Op::Member(member)) => Some(member),
@@ -150,11 +181,8 @@ impl Coordinator {
     }
 
     /// Starts a request, or has it wait for the earlier ones on its keys.
-    pub(super) fn add_member(&mut self, cx: &mut OpCx<'_>, mut member: Box<Member>) {
+    pub(super) fn join_line(&mut self, cx: &mut OpCx<'_>, mut member: Box<Member>) {
         let (id, now) = (member.header.request.op, cx.now.mono);
-        if cx.topo.clock_fit && !member.work.is_read_only() {
-            member.priority = cx.fx.clock.mint(cx.now.wall).ok();
-        }
         let last = &mut self.transactions.lines.last;
         let earlier = member.places().filter_map(|place| last.insert(place, id));
         member.after = earlier.filter(|&earlier| earlier != id).collect();
@@ -173,8 +201,9 @@ impl Coordinator {
                 .entry(line)
                 .or_default()
                 .push(id);
+        } else if let Some(origin) = &mut member.origin {
+            origin.label = None;
         }
-        self.open += 1;
         self.ops.insert(id, Op::Member(member));
         if line.is_none() {
             self.start_group(cx, &[id]);
@@ -214,12 +243,26 @@ impl Coordinator {
                 continue;
             };
             line = line.or(member.line.filter(|_| member.has_followers));
-            member.header.answer(cx, 0, reply);
-            self.open -= 1;
+            if let Some(origin) = member.origin {
+                if let Some(message) = last_message(&reply) {
+                    cx.tell(origin.address, message);
+                }
+            } else {
+                member.header.answer(cx, 0, reply);
+                self.open -= 1;
+            }
             self.remove(cx, id);
         }
         for id in alone {
-            self.start_group(cx, &[id]);
+            if self
+                .member(id)
+                .is_some_and(|it| std::mem::take(&mut it.is_delegated))
+                && let Some(Op::Member(member)) = self.ops.remove(&id)
+            {
+                self.join_line(cx, member);
+            } else {
+                self.start_group(cx, &[id]);
+            }
         }
         if let Some(line) = line {
             self.advance(cx, line);
@@ -284,15 +327,7 @@ impl Coordinator {
             member.after.clear();
             origin
                 .get_or_insert_with(|| (member.header.bucket, member.header.request.trace.clone()));
-            let deadline = member.header.request.deadline;
-            jobs.push(Job {
-                member: id,
-                deadline,
-                overtime: member.header.caller.overtime,
-                priority: member.priority,
-                work: member.work.clone(),
-                is_withdrawn: member.is_withdrawn,
-            });
+            jobs.push(member.job());
         }
         if let Some((bucket, trace)) = origin {
             self.start_batch(cx, bucket, trace, jobs.into());

@@ -101,6 +101,8 @@ impl Proposer {
             ReplyKind::Register(RegisterReply::Waiting)
         } else if in_progress || request == ProposerRequest::Probe {
             ReplyKind::Register(RegisterReply::InProgress(in_progress))
+        } else if let Some(reply) = mutants::drop_resolve(cx.topo, &request) {
+            ReplyKind::Register(reply)
         } else if !cx.topo.clock_fit {
             ReplyKind::Refused(Refusal::ClockDrift)
         } else if !cx

@@ -253,6 +253,7 @@ impl Put {
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
+            | ReplyKind::Delegation(_)
             | ReplyKind::Snapshot(_)
             | ReplyKind::Log(_)
             | ReplyKind::Register(_)

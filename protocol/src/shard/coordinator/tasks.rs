@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::{swap, take};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use torc_ring::{BucketId, NodeId};
+use torc_ring::{BucketId, Feature, NodeId};
 
 use crate::io::client::ClientError;
-use crate::io::program::Evaluation;
+use crate::io::program::{Decoder, Evaluation};
 use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::intent::Settle;
@@ -34,7 +35,10 @@ type Results = VecDeque<(OpId, CallResult)>;
 /// The transactions of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Transactions {
-    shared: Shared,
+    pub(super) shared: Shared,
+    pub(super) decoder: Option<Arc<dyn Decoder>>,
+    /// The origins of the delegated programs that are here.
+    pub(super) origins: BTreeSet<(NodeId, OpId)>,
     settling: usize,
     pub(super) recoveries: Recoveries,
     pub(super) lines: Lines,
@@ -49,7 +53,12 @@ impl Transactions {
     /// Forgets an operation that has ended.
     pub(super) fn remove(&mut self, op: &Op) {
         match op {
-            Op::Member(member) => self.lines.remove(member),
+            Op::Member(member) => {
+                self.lines.remove(member);
+                if let Some(origin) = member.origin {
+                    self.origins.remove(&origin.address);
+                }
+            }
             Op::Task(task) if task.settling.is_some() => self.settling -= 1,
             Op::Task(task) => self.shared.forget(task),
             _ => {}
@@ -90,7 +99,7 @@ impl Coordinator {
         self.add_task(cx, Procedure::new(cx, task, |it| run::run(it, batch)));
     }
 
-    fn add_task(&mut self, cx: &mut OpCx<'_>, task: Box<Procedure<Task>>) -> OpId {
+    pub(super) fn add_task(&mut self, cx: &mut OpCx<'_>, task: Box<Procedure<Task>>) -> OpId {
         let id = task.header.request.op;
         self.ops.insert(id, Op::Task(task));
         self.resume_task(cx, id, None);
@@ -136,7 +145,12 @@ impl Coordinator {
         );
 
         let (bucket, trace) = (task.header.bucket, task.header.request.trace.clone());
-        let (actions, calls) = (take(&mut task.actions), task.calls.start(cx, bucket));
+        let (mut actions, calls) = (take(&mut task.actions), task.calls.start(cx, bucket));
+        if let (Some(settle), Some(Op::Task(task))) = (&mut actions.settle, self.ops.get(&id))
+            && cx.topo.supports(Feature::LargeClusters)
+        {
+            settle.awaited = self.awaited_keys(&task.members, &settle.keys);
+        }
         for op in actions.cancelled.into_iter().chain(is_done.then_some(id)) {
             self.remove(cx, op);
         }

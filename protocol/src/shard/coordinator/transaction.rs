@@ -1,17 +1,23 @@
 //! The procedures of transactions and programs. `docs/protocol.md`, section 9, has the rules.
 //!
 //! [`run`] takes a group of requests from its reads to its responses, [`commit`] commits its writes, and [`settle`]
-//! cleans up after an attempt.
+//! cleans up after an attempt. [`origin`] has a program run at the [home](homes) of its busy keys.
 
 pub(super) mod calls;
 mod commit;
+mod evaluate;
 mod group;
 mod holder;
+mod homes;
 mod keys;
+mod lanes;
+mod offers;
+pub(super) mod origin;
 mod outcome;
 mod pace;
 mod plan;
 mod reads;
+mod recent;
 pub(super) mod run;
 pub(super) mod settle;
 pub(super) mod task;

@@ -84,6 +84,7 @@ impl Verify {
             | ReplyKind::Scanned(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
+            | ReplyKind::Delegation(_)
             | ReplyKind::Snapshot(_)
             | ReplyKind::Log(_)
             | ReplyKind::Register(_)

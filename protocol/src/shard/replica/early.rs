@@ -88,6 +88,7 @@ impl EarlyRequests {
 fn weight(request: &Request) -> usize {
     match &request.kind {
         RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => record.len(),
+        RequestKind::Home(request) => request.weight(),
         RequestKind::Mint { write, .. } => write.record.len(),
         RequestKind::Acceptor { request, .. } => request.weight(),
         RequestKind::Proposer { request, .. } => request.weight(),

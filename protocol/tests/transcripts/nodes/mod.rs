@@ -192,6 +192,12 @@ impl Cluster {
         self.collect(id);
     }
 
+    pub fn set_decoder(&mut self, decoder: &Arc<dyn torc_protocol::io::program::Decoder>) {
+        for node in &mut self.nodes {
+            node.shard.set_decoder(Arc::clone(decoder));
+        }
+    }
+
     pub fn defer_timers(&mut self, id: NodeId) {
         self.node(id).shard.defer_timers();
     }

@@ -34,6 +34,7 @@ fn program(
         value_bytes_max: 4 << 20,
         limits: ProgramLimits::SHARED,
         is_long: false,
+        encode: None,
         function: Box::new(move |draft| function(draft).map(output).map_err(|()| output(0))),
     }))
 }

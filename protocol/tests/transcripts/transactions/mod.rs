@@ -13,6 +13,7 @@ use torc_ring::{BucketId, ClusterVersion, ConflictMode, Feature, NodeId, Partiti
 use crate::nodes::{Cluster, Tune};
 
 mod conditions;
+mod delegation;
 mod expiry;
 mod groups;
 mod late;

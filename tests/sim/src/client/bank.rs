@@ -20,6 +20,8 @@ pub(super) const OPENING_BALANCE: i64 = 2;
 /// The key numbers of the first account and of the first client's counter, beyond those of other clients.
 pub(super) const ACCOUNTS: u64 = 1_000;
 const COUNTERS: u64 = 2_000;
+/// The key number of the tally of tickets, which all clients share.
+const TICKETS: u64 = 3_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Bank {
@@ -35,6 +37,8 @@ struct Customer {
     committed: i64,
     in_doubt: i64,
     transfer: Option<Transfer>,
+    /// The least and the most tickets that it can have taken.
+    tickets: (i64, i64),
 }
 
 /// A transfer without a definite outcome.
@@ -59,6 +63,7 @@ pub(super) enum BankRequest {
     Transfer,
     /// A program of `programs`.
     Program,
+    Ticket,
 }
 
 fn balance(result: &TxnResult) -> i64 {
@@ -94,6 +99,12 @@ impl World {
             customer.in_doubt += i64::from(!transfer.is_retried);
             customer.transfer = Some(transfer);
             self.ask(Some(client), node, op, OpKind::Bank(BankRequest::Transfer));
+        } else if self.plan.has_busy_keys() && self.rng.chance(400) {
+            let op = ClientOp::Execute(programs::take_ticket(self.record_key(TICKETS).key, client));
+            self.customer(client).tickets.1 += 1;
+            self.ask(Some(client), node, op, OpKind::Bank(BankRequest::Ticket));
+        } else if self.plan.has_busy_keys() && self.rng.chance(900) {
+            self.run_program(client, node);
         } else if self.rng.chance(300) {
             self.audit(Some(client), node);
         } else if self.rng.chance(500) {
@@ -130,6 +141,20 @@ impl World {
             ClientOp::Execute(program),
             OpKind::Bank(BankRequest::Program),
         );
+    }
+
+    fn on_ticket(&mut self, client: usize, reply: &ClientReply) -> bool {
+        let (least, most) = &mut self.customer(client).tickets;
+        match reply {
+            ClientReply::Failed(error) => {
+                *most -= i64::from(!error.may_have_applied());
+                true
+            }
+            ClientReply::Executed(output) => output.get().is_some_and(|&count: &i64| {
+                std::mem::replace(least, count) < count && count <= *most
+            }),
+            _ => false,
+        }
     }
 
     fn on_executed(&mut self, client: usize, reply: &ClientReply) -> bool {
@@ -208,6 +233,7 @@ impl World {
         }
         let holds = match (request, client, reply) {
             (BankRequest::Program, Some(client), _) => self.on_executed(client, reply),
+            (BankRequest::Ticket, Some(client), _) => self.on_ticket(client, reply),
             (BankRequest::Transfer, Some(client), _) => self.on_transferred(client, reply),
             (_, _, ClientReply::Failed(error)) => !error.may_have_applied(),
             (

@@ -34,6 +34,7 @@ fn program(
         value_bytes_max: 32,
         limits: ProgramLimits::SHARED,
         is_long: false,
+        encode: None,
         function,
     })
 }
@@ -87,6 +88,24 @@ pub(super) fn count(counter: Bytes) -> Arc<Program> {
         Ok(ProgramOutput::new(Counted(Some(add(
             draft, &counter, 0, 1,
         )))))
+    };
+    program(keys, true, Box::new(function))
+}
+
+/// Returns a program on one key, which has two bytes for each client's number of tickets.
+pub(super) fn take_ticket(tally: Bytes, client: usize) -> Arc<Program> {
+    let keys = [tally.clone()];
+    let function = move |draft: &mut Draft| {
+        let mut all = draft
+            .get(&tally)
+            .map_or(vec![0; 32], |it| it.value.to_vec());
+        let own = &mut all.as_chunks_mut().0[client];
+        let count = u16::from_le_bytes(*own) + 1;
+        *own = count.to_le_bytes();
+        draft
+            .put(&tally, all.into(), Expiry::At(0))
+            .expect("it fits");
+        Ok(ProgramOutput::new(i64::from(count)))
     };
     program(keys, true, Box::new(function))
 }

@@ -75,7 +75,10 @@ fn observe(call: &mut Call, condition: Condition, seen: Option<torc_protocol::ve
 impl World {
     /// Sends a client's next transaction. Returns false if it is to send another request instead.
     pub(super) fn transaction_turn(&mut self, client: usize, node: usize) -> bool {
-        if self.plan.has_accounts() && client % 4 != 3 && !self.plan.majority_lost {
+        if self.plan.has_accounts()
+            && (client % 4 != 3 || self.plan.has_busy_keys())
+            && !self.plan.majority_lost
+        {
             self.bank_turn(client, node);
             return true;
         }

@@ -10,6 +10,8 @@ use crate::rng::Rng;
 /// The seeds that draw transactions. Of every eight, three have transfers between accounts, two have scans and
 /// multi-step operations, and one has sixteen clients on two keys and no faults. Every other one of those has accounts too.
 pub const TRANSACTION_SEEDS: Range<u64> = 20_000_000_000_000..21_000_000_000_000;
+/// The seeds in which many clients run programs on a few keys, so that most are delegated.
+pub const BUSY_KEY_SEEDS: Range<u64> = 21_000_000_000_000..22_000_000_000_000;
 
 impl Plan {
     pub(super) fn draw_transactions(&mut self) {
@@ -23,6 +25,10 @@ impl Plan {
         if self.races_validation() {
             // A validated key changes only if its hold is lost.
             self.faults.late_steps = 400;
+        }
+        if self.has_busy_keys() {
+            (self.keys, self.clients, self.ops_max) = (self.keys.min(5), 12, 1_000);
+            self.think = self.think.min(5 * MS);
         }
         if self.is_contended() {
             self.faults = Faults {
@@ -43,16 +49,23 @@ impl Plan {
             return regions.has_transactions;
         }
         TRANSACTION_SEEDS.contains(&self.seed)
+            || self.has_busy_keys()
             || (self.takes_snapshots() && self.seed % 8 < 3)
             || (self.follows_changes() && self.seed % 8 == 6)
             || (is_backed_up && super::READ_ONLY_SEEDS.contains(&self.seed))
+    }
+
+    pub(crate) fn has_busy_keys(&self) -> bool {
+        BUSY_KEY_SEEDS.contains(&self.seed)
     }
 
     /// Returns whether clients also transfer money between accounts.
     #[must_use]
     pub fn has_accounts(&self) -> bool {
         self.has_transactions()
-            && (self.seed % 8 < 3 || (self.is_contended() && self.seed % 16 == 15))
+            && (self.seed % 8 < 3
+                || self.has_busy_keys()
+                || (self.is_contended() && self.seed % 16 == 15))
     }
 
     /// Returns whether most transactions read one key and write another, overwrite the first, or read the second.
@@ -64,11 +77,13 @@ impl Plan {
     /// Returns whether some requests are withdrawn while they run, as after the revocation of a token.
     #[must_use]
     pub fn withdraws(&self) -> bool {
-        TRANSACTION_SEEDS.contains(&self.seed) && self.seed % 10 == 9 && !self.is_contended()
+        (TRANSACTION_SEEDS.contains(&self.seed) || self.has_busy_keys())
+            && self.seed % 10 == 9
+            && !self.is_contended()
     }
 
     pub(super) fn scans_among_transactions(&self) -> bool {
-        self.has_transactions() && matches!(self.seed % 8, 3 | 4)
+        self.has_transactions() && !self.has_busy_keys() && matches!(self.seed % 8, 3 | 4)
     }
 
     /// Returns whether all clients update the same two keys, and nothing fails.

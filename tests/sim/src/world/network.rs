@@ -240,7 +240,11 @@ impl World {
     /// Checks that a replica's response matches a request at its ring version, and matches its disk.
     fn observe_response(&mut self, at: Place, to: NodeId, reply: &Reply) {
         let node = at.node;
-        if matches!(reply.kind, ReplyKind::Refused(_) | ReplyKind::Changed) {
+        // Origins and homes are coordinators. Their messages report nothing that a replica stores.
+        if matches!(
+            reply.kind,
+            ReplyKind::Refused(_) | ReplyKind::Changed | ReplyKind::Delegation(_)
+        ) {
             return;
         }
         let this = &self.nodes[node];

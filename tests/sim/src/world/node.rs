@@ -430,6 +430,7 @@ impl World {
             *waiting.entry(total.target).or_default() += total.count;
         }
         let mut shard = Shard::new(settings, &totals, now);
+        shard.set_decoder(self.clients.codec.clone());
         for (bucket, partition, mark) in this.disk.visible.floors() {
             shard.restore_floor(bucket, partition, mark);
         }

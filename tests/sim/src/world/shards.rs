@@ -329,6 +329,8 @@ impl World {
             Event::Consensus { step: "conflict" } => "rare: proposers in conflict",
             Event::Consensus { step: "slow_read" } => "rare: read by consensus",
             Event::Consensus { step: "archive" } => "rare: receipt archive consulted",
+            Event::Consensus { step: "delegated" } => "rare: program ran at its home",
+            Event::Consensus { step: "taken_back" } => "rare: program taken back",
             Event::Transaction(event) => transaction_path(*event),
             Event::Hedged => "rare: hedged read",
             Event::ReadRepair { .. } => "rare: read repair",

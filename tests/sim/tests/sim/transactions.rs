@@ -2,7 +2,14 @@
 
 mod aside {
     use torc_sim::Plan;
-    use torc_sim::plan::TRANSACTION_SEEDS;
+    use torc_sim::plan::{BUSY_KEY_SEEDS, TRANSACTION_SEEDS};
+
+    #[test]
+    fn delegated_programs_take_effect_once_under_all_faults() {
+        let seeds = crate::seeds(BUSY_KEY_SEEDS.start, 16, 1_000);
+        let states = ["rare: program ran at its home", "rare: program taken back"];
+        crate::check_seeds(seeds, |seed| Plan::draw(seed, 500), &states);
+    }
 
     #[test]
     fn histories_are_strictly_serializable_under_all_faults() {

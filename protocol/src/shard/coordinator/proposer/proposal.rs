@@ -8,7 +8,7 @@ use torc_ring::{Feature, NodeId};
 
 use super::cache::{Cached, Chosen};
 use super::leases::LeaseId;
-use super::queue::{Holds, WAITER_BYTES, Waiter};
+use super::queue::{Holds, WAITER_BYTES, Waiter, resolve_delay};
 use super::stragglers::Round;
 use super::{mutants, prepare, replies};
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
@@ -286,6 +286,10 @@ impl Proposal {
         let granted = self.holds.grant(cx, &mut self.waiters, state);
         let mut wake = limit.into_iter().chain(granted).min();
         if self.waiters.len() < count && !self.has_waiters(cx) {
+            return false;
+        }
+        if let Some(until) = state.and(resolve_delay(cx.now.mono, &self.waiters)) {
+            self.park(cx, Some(until));
             return false;
         }
         for waiter in &mut self.waiters {

@@ -30,6 +30,8 @@ const WRITE_WAIT: u64 = 100 * MS;
 const READ_WAIT: u64 = 10 * MS;
 /// A Forget waits this many microseconds for a round that it can share.
 const FORGET_WAIT: u64 = 10 * MS;
+/// Likewise for [`ProposerRequest::ResolveWithNext`]. Watches of the key wait as long.
+const RESOLVE_WAIT: u64 = 25 * MS;
 
 /// A forwarded request.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ pub(super) struct Waiter {
     pub(super) priority: Option<Hlc>,
     /// Its coordinator has turned to another proposer.
     pub(super) is_abandoned: bool,
+    /// It is a Resolve that waits for another request.
+    awaits_next: bool,
     arrived: Mono,
     /// The last intent that it has waited for, and since when.
     blocker: Option<(Version, Mono)>,
@@ -63,7 +67,9 @@ impl Waiter {
         request: ProposerRequest,
     ) -> Self {
         let priority = request.priority();
+        let awaits_next = matches!(request, ProposerRequest::ResolveWithNext(_));
         let request = match request {
+            ProposerRequest::ResolveWithNext(id) => TxnRequest::Resolve { id, commit: true }.into(),
             ProposerRequest::HeldUpdate(_, id, update) => ProposerRequest::Update(id, update),
             request => request,
         };
@@ -76,6 +82,7 @@ impl Waiter {
             queued_at: None,
             priority,
             is_abandoned: false,
+            awaits_next,
             arrived: now,
             blocker: None,
         }
@@ -139,6 +146,14 @@ impl Waiter {
             cx.fx.event(Event::Transaction(TxnEvent::Waited));
         }
     }
+}
+
+/// Returns until when a Resolve waits for a request that shares its round. `None` if there is no such Resolve, or if that
+/// request has arrived.
+pub(super) fn resolve_delay(now: Mono, waiters: &[Waiter]) -> Option<Mono> {
+    let resolve = waiters.iter().find(|it| it.awaits_next)?;
+    let is_alone = waiters.iter().all(|it| it.awaits_next || it.is_forget());
+    Some(resolve.arrived.plus(RESOLVE_WAIT)).filter(|&until| is_alone && until > now)
 }
 
 impl Holds {

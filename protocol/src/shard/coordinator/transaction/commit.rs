@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
-use torc_ring::{Feature, NodeId};
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use torc_ring::Feature;
 
 use super::calls::CallResult;
 use super::group::{Ending, Group, Halt, PASSES_MAX, timeout};
@@ -19,20 +18,18 @@ use super::task::{IdSpace, TaskCx};
 use super::work::Work;
 use crate::conflict::register::{
     Attempt, Decide, DecideExtras, Decision, FailureCause, KEPT_RESULTS_MAX, Lifetime, Outcome,
-    TxnFailure, TxnReply, TxnRequest, UpdateId, fingerprint,
+    TxnFailure, TxnReply, TxnRequest, TxnResult, UpdateId, fingerprint,
 };
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::intent::{Deadlines, OVERTIME_PAUSE, Settle, backoff};
+use crate::shard::coordinator::intent::{
+    Deadlines, INQUIRY_TIMEOUT, OVERTIME_PAUSE, Settle, backoff,
+};
 use crate::shard::coordinator::register::Response;
 use crate::types::hlc::Hlc;
-use crate::types::time::{MS, SECOND};
-use crate::types::version::Version;
+use crate::types::time::MS;
 use crate::wire::register::ProposerRequest;
-
-/// The timeout of one call in overtime, in microseconds.
-const INQUIRY_TIMEOUT: u64 = 5 * SECOND;
 
 /// How a transaction commits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +37,7 @@ pub(super) enum Method {
     LockAll,
     /// Validates the keys that it only reads. Needs [`Feature::BusyKeys`].
     Validate,
-    /// As one update of its only key. It has no results.
+    /// As one update of its only key. Its result has only the digest.
     Update,
     /// It has failed already, and only records that under its idempotency key.
     Record(TxnFailure),
@@ -132,6 +129,12 @@ impl Commit<'_, '_> {
         loop {
             let mut result = self.attempt().await;
             self.close_attempt();
+            let has_committed = match result {
+                Ok((TxnEvent::Unknown, _)) => None,
+                Ok((event, _)) => Some(event == TxnEvent::Committed),
+                Err(_) => Some(false),
+            };
+            self.group.offers.close(self.task, has_committed);
             if let Err(Setback::PartlyExpired(at)) = result {
                 result = self.expire(at).await.and(Err(Setback::Conflict));
             }
@@ -178,6 +181,7 @@ impl Commit<'_, '_> {
         }
 
         // 2. Decide on the primary. This is the commit point.
+        self.group.await_consent().await?;
         let request = self.decide_request(&attempt, failure, is_refused);
         let results = match self.decide(attempt.id, request).await? {
             Some(Response::Reply(TxnReply::Committed { results, .. }, _)) => results,
@@ -233,26 +237,24 @@ impl Commit<'_, '_> {
         })
     }
 
-    /// Returns the id of a new attempt. Receipts are dropped per coordinator, and each shard knows only its own attempts.
-    fn open_id(&self, hlc: Hlc) -> UpdateId {
-        self.task.with(|cx, task| {
-            let shard = cx.topo.settings.index * u8::from(!cx.topo.has(Mutant::ShardsShareIds));
-            let token = || cx.record_key(task.header.bucket, self.primary()).token;
-            let (space, name) = match self.method {
-                Method::Update => (IdSpace::Updates(token()), &[shard, 2][..]),
-                _ if self.keys.all().count() > NARROW_KEYS_MAX => (IdSpace::Wide, &[shard, 1][..]),
-                _ => (IdSpace::Narrow, &[shard][..]),
-            };
-            let node = NodeId(xxh3_64_with_seed(name, cx.topo.node().0));
-            let earlier = task.attempt.replace((space, hlc));
-            assert!(earlier.is_none(), "a task has one attempt at a time");
-            task.shared.open_attempts.insert((space, hlc));
-            let oldest = task.shared.open_attempts.range((space, Hlc(0))..).next();
-            UpdateId {
-                version: Version { hlc, node },
-                oldest_open: oldest.map_or(hlc, |&(_, oldest)| oldest),
-            }
-        })
+    /// Returns the id of a new attempt, and offers that to the origins of delegated programs.
+    fn open_id(&mut self, hlc: Hlc) -> UpdateId {
+        let (task, primary, is_update) = (self.task, self.primary(), self.method == Method::Update);
+        if let Some(lane) = self.group.offers.take_lane(task) {
+            let id = task.open_id(IdSpace::Lane(lane), hlc);
+            self.group
+                .offers
+                .open(task, (id, lane), &primary, is_update);
+            return id;
+        }
+        let space = if is_update {
+            IdSpace::Updates(task.with(|cx, it| cx.record_key(it.header.bucket, primary).token))
+        } else if self.keys.all().count() > NARROW_KEYS_MAX {
+            IdSpace::Wide
+        } else {
+            IdSpace::Narrow
+        };
+        task.open_id(space, hlc)
     }
 
     /// Ends the running attempt, and drops its intents unless it is being settled already.
@@ -314,8 +316,8 @@ impl Commit<'_, '_> {
         attempt: &Attempt,
     ) -> Result<Option<TxnFailure>, Setback> {
         let (first, count) = (self.keys.first_locked(), self.keys.groups.len());
-        // Reads wait once the primary is locked, so that must be the last lock.
-        let split = first.max((self.method == Method::Validate).into());
+        // Reads wait once the primary is locked, so that is the last lock, unless the others are unlikely to wait.
+        let split = first.max((self.method == Method::Validate && !self.group.uses_recent).into());
         for tags in [split..count, first..split] {
             if let Some(failure) = self.lock(attempt, tags).await? {
                 return Ok(Some(failure));
@@ -513,8 +515,12 @@ impl Commit<'_, '_> {
     fn after_update(&mut self, outcome: Outcome) -> Result<Ending, Setback> {
         let failure = |cause| failed(TxnFailure { index: 0, cause });
         let ending = match outcome {
-            Outcome::Written(_) => {
-                let outcome = TxnOutcome::Committed(Vec::new());
+            Outcome::Written(digest) => {
+                let digest = Some(digest);
+                let outcome = TxnOutcome::Committed(vec![TxnResult {
+                    digest,
+                    ..TxnResult::default()
+                }]);
                 (TxnEvent::Committed, ClientReply::Transacted(outcome))
             }
             Outcome::ReadOnly => not_applied(ClientError::ReadOnly),

@@ -3,21 +3,28 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use torc_ring::Feature;
 
 use super::calls::CallResult;
 use super::holder::Holder;
+use super::offers::Offers;
 use super::reads::{Pass, Reads};
 use super::task::{TaskCx, Wake};
 use super::work::{Batch, Job, Work, uses_of};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent};
+use crate::mutant::Mutant;
 use crate::shard::coordinator::intent::Deadlines;
 use crate::shard::coordinator::register::Response;
 use crate::types::hlc::Hlc;
-use crate::types::time::Mono;
+use crate::types::time::{MS, Mono};
+use crate::wire::delegation::{HomeRequest, HomeRequestKind};
+use crate::wire::message::RequestKind;
 
 /// How often a pass is repeated without holds, within one lease, or in a validation.
 pub(super) const PASSES_MAX: u32 = 3;
+/// A home returns the programs of an origin that has not consented this many microseconds after the locks were taken.
+const CONSENT_TIMEOUT: u64 = 200 * MS;
 
 /// A response, and the event that counts it.
 pub(super) type Ending = (TxnEvent, ClientReply);
@@ -58,6 +65,11 @@ pub(super) struct Group<'a> {
     pub(super) pass_time: u64,
     /// When a call last ended.
     pub(super) progress_at: Mono,
+    /// All members are [portable](Work::is_portable) programs that write.
+    pub(super) is_portable: bool,
+    /// It has started from the state that earlier groups have left, without holds.
+    pub(super) uses_recent: bool,
+    pub(super) offers: Offers,
 }
 
 impl<'a> Group<'a> {
@@ -80,6 +92,11 @@ impl<'a> Group<'a> {
             reads: Reads::new(uses_of(&jobs)),
             deadlines,
             priority: jobs.iter().filter_map(|job| job.priority).min(),
+            is_portable: !is_read_only
+                && jobs.iter().all(|job| job.work.is_portable())
+                && task.supports(Feature::LargeClusters),
+            uses_recent: false,
+            offers: Offers::default(),
             jobs,
             read_priority: None,
             holder: None,
@@ -133,6 +150,60 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
+    /// Withdraws the delegated programs whose origins are about to take them back.
+    pub(super) fn return_late_programs(&mut self) -> Result<(), Halt> {
+        let now = self.task.now();
+        for job in &mut self.jobs {
+            job.is_withdrawn |= job.origin.is_some_and(|origin| origin.offer_by <= now);
+        }
+        self.check_withdrawn()
+    }
+
+    /// Waits until all origins have consented to the running attempt, or withdraws the programs of the others.
+    pub(super) async fn await_consent(&mut self) -> Result<(), Halt> {
+        if self.offers.missing.is_empty() || self.task.has(Mutant::CommitWithoutConsent) {
+            return Ok(());
+        }
+        let until = self
+            .task
+            .now()
+            .plus(CONSENT_TIMEOUT)
+            .min(self.deadlines.prepare);
+        while !self.offers.are_answered() && self.task.now() < until {
+            self.wait_for_any(Some(until)).await?;
+        }
+        for job in &mut self.jobs {
+            job.is_withdrawn |= job
+                .origin
+                .is_some_and(|it| self.offers.missing.contains(&it.address));
+        }
+        self.check_withdrawn()
+    }
+
+    /// Marks the keys for which it has had to wait as busy, and agrees on their label with their other users.
+    fn mark_busy(&self, tags: &[usize]) {
+        self.task.with(|cx, task| {
+            let (bucket, shared, now) = (task.header.bucket, &mut task.shared, cx.now.mono);
+            let keys = cx.tokens(bucket, (0..self.reads.len()).map(|tag| self.reads.key(tag)));
+            for &tag in tags {
+                shared.recent.mark_shared(bucket, self.reads.key(tag), now);
+                shared.busy.mark(keys[tag], keys[tag], now);
+            }
+            let lowest = tags.iter().map(|&tag| keys[tag]).min();
+            if let Some((token, label)) = lowest.zip(shared.busy.unite(&keys))
+                && let Some(home) = cx.other_home(bucket, token)
+            {
+                let kind = HomeRequestKind::MergeLabel(label);
+                let request = RequestKind::Home(Box::new(HomeRequest {
+                    bucket,
+                    token,
+                    kind,
+                }));
+                cx.fx.request(cx.now, home, &task.header.request, request);
+            }
+        });
+    }
+
     /// Ends its holds.
     pub(super) fn release(&mut self) {
         if let Some(holder) = self.holder.take() {
@@ -150,6 +221,15 @@ impl<'a> Group<'a> {
 
     /// Waits for a call, an evaluation or the time `until`. Every call ends by its deadline, so it needs no timer.
     pub(super) async fn wait(&mut self, until: Option<Mono>) -> Result<Wake, Halt> {
+        loop {
+            match self.wait_for_any(until).await? {
+                Wake::Message(..) => {}
+                wake => return Ok(wake),
+            }
+        }
+    }
+
+    async fn wait_for_any(&mut self, until: Option<Mono>) -> Result<Wake, Halt> {
         loop {
             let lease = self.holder.as_mut().filter(|_| !self.is_read_only);
             let due = lease.iter().map(|it| it.due).chain(until).min();
@@ -171,6 +251,10 @@ impl<'a> Group<'a> {
                         job.is_withdrawn |= members.contains(&job.member);
                     }
                     self.check_withdrawn()?;
+                }
+                (Wake::Message(from, message), _) => {
+                    self.offers.on_message(from, &message);
+                    return Ok(Wake::Message(from, message));
                 }
                 (wake, now) => {
                     self.progress_at = now;
@@ -230,7 +314,7 @@ impl<'a> Group<'a> {
 
     /// Waits for the calls that `reads` has started.
     pub(super) async fn collect(&mut self, ignores_errors: bool) -> Result<Pass, Halt> {
-        let mut pass = Pass::Same;
+        let (mut pass, mut busy) = (Pass::Same, Vec::new());
         while self.task.has_calls() {
             let (tag, response) = match self.next_result().await? {
                 (tag, Ok(response)) => (tag, response),
@@ -240,11 +324,15 @@ impl<'a> Group<'a> {
             // Holds prevent the conflicts that would show that they are still needed.
             if matches!(response, Response::Held(_, true)) && !self.is_read_only {
                 self.mark_contended();
+                busy.push(tag);
             }
             pass = pass.max(self.reads.on_response(self.task, tag, response));
             if self.reads.is_too_large(self.limits()) {
                 return Err(Halt::TooLarge(tag));
             }
+        }
+        if self.is_portable && self.is_narrow() && !busy.is_empty() {
+            self.mark_busy(&busy);
         }
         Ok(pass)
     }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::reads::Reads;
-use super::work::Work;
+use super::work::{AlreadyReported, Job, Origin, Work};
 use crate::conflict::register::{
     Action, Condition, Current, FailureCause, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnResult,
 };
@@ -110,14 +110,34 @@ impl Plan {
         } else {
             Action::Put
         };
+        let mut ops = evaluation.draft.into_ops(is_checked, put);
+        if let [first, .., last] = &evaluation.programs[..] {
+            choose_primary(&mut ops, |key| {
+                first.keys.contains_key(key) && last.keys.contains_key(key)
+            });
+        }
         Self {
             transaction: Arc::new(Transaction {
-                ops: evaluation.draft.into_ops(is_checked, put),
+                ops,
                 idempotency_key: None,
             }),
             parts: evaluation.outputs.into_iter().map(Part::Output).collect(),
             pins: 0,
         }
+    }
+
+    /// Removes the outputs of the delegated programs, which reach their origins in offers.
+    pub(super) fn take_delegated_outputs(&mut self, jobs: &[Job]) -> Vec<(Origin, Bytes)> {
+        let mut outputs = Vec::new();
+        for (job, part) in jobs.iter().zip(&mut self.parts) {
+            if let (Some(origin), Part::Output(Ok(output))) = (job.origin, part)
+                && let Some(encoded) = output.get::<Bytes>()
+            {
+                outputs.push((origin, encoded.clone()));
+                *output = ProgramOutput::new(AlreadyReported);
+            }
+        }
+        outputs
     }
 
     /// Returns the results of a plan that writes nothing. Programs need none.
@@ -150,6 +170,17 @@ impl Plan {
             Part::Output(Err(error)) => ClientReply::Failed(error.into()),
         };
         self.parts.into_iter().map(reply).collect()
+    }
+}
+
+/// Moves the cheapest primary to the front. That is a busy key, whose Forget can share a round with the next commit.
+fn choose_primary(ops: &mut [TxnOp], is_busy: impl Fn(&Bytes) -> bool) {
+    let busy = ops.iter().enumerate().filter(|(_, op)| is_busy(&op.key));
+    let sizes = busy.filter_map(|(index, op)| Some((op.action.update()?.weight(), index)));
+    // Without keys to validate, the primary is the only key that needs no intent. With them, it takes a round more.
+    let validates = ops.iter().any(|op| op.action.update().is_none());
+    if let Some((_, index)) = if validates { sizes.min() } else { sizes.max() } {
+        ops.swap(0, index);
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::calls::Call;
+use super::recent::Seen;
 use super::task::TaskCx;
 use crate::conflict::register::{Condition, Lifetime, TxnAction, TxnRequest, TxnResult, lifetime};
 use crate::io::draft::Stored;
@@ -36,16 +37,6 @@ struct Slot {
     seen: Option<Seen>,
     /// The value in a hold's reply may be outdated, so it is taken only once.
     was_held: bool,
-}
-
-#[derive(Debug)]
-struct Seen {
-    stored: Stored,
-    /// Identifies the state of a key without a value or tombstone, if that is known.
-    absence: Option<Absence>,
-    lifetime: Option<Lifetime>,
-    /// It comes from a read, and so was current at some moment of the request.
-    is_fresh: bool,
 }
 
 #[derive(Debug, Default)]
@@ -193,6 +184,64 @@ impl Reads {
     pub(super) fn is_too_large(&self, limits: &ProgramLimits) -> bool {
         // A single value may be larger.
         self.bytes > limits.read_bytes && self.len() > 1
+    }
+
+    /// Takes the unread keys as earlier groups have left them, if at least `needed` are known and no other shard seems to
+    /// use any. Returns whether it has.
+    pub(super) fn take_recent(&mut self, task: &TaskCx, needed: usize) -> bool {
+        task.with(|cx, task| {
+            let (bucket, recent) = (task.header.bucket, &mut task.shared.recent);
+            let (mut known, mut is_shared) = (Vec::new(), false);
+            for slot in self.slots.iter_mut().filter(|slot| slot.seen.is_none()) {
+                is_shared |= recent.is_shared(bucket, &slot.key);
+                if let Some(seen) = recent.take(bucket, &slot.key, cx.now.mono)
+                    && slot.is_needed()
+                    && seen.stored.expiry.is_none_or(|at| at > cx.topo.physical.0)
+                {
+                    known.push((slot, seen));
+                }
+            }
+            if is_shared || known.len() < needed.max(1) {
+                return false;
+            }
+            for (slot, seen) in known {
+                slot.seen = Some(seen);
+                self.bytes += slot.bytes();
+            }
+            true
+        })
+    }
+
+    /// Leaves the keys for the next group, as they are after a program's operations, of which each key has one.
+    pub(super) fn leave_recent(&self, task: &TaskCx, ops: &[TxnOp], results: &[TxnResult]) {
+        task.with(|cx, task| {
+            let (bucket, recent) = (task.header.bucket, &mut task.shared.recent);
+            for (index, op) in ops
+                .iter()
+                .enumerate()
+                .filter(|(_, op)| self.tag(&op.key).is_some())
+            {
+                let seen = match op.action.update() {
+                    Some(update) => results.get(index).and_then(|it| Seen::after(update, it)),
+                    None => self.seen(&op.key).and_then(Seen::detached),
+                };
+                match seen {
+                    Some(seen) => recent.insert(bucket, &op.key, seen, cx.now.mono),
+                    None => drop(recent.take(bucket, &op.key, cx.now.mono)),
+                }
+            }
+        });
+    }
+
+    /// Records that another shard has changed one of the keys since this one last used it.
+    pub(super) fn mark_shared(&self, task: &TaskCx) {
+        task.with(|cx, task| {
+            for slot in &self.slots {
+                task.shared
+                    .recent
+                    .mark_shared(task.header.bucket, &slot.key, cx.now.mono);
+            }
+        });
     }
 
     /// Forgets what was read.

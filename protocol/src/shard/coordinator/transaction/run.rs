@@ -1,12 +1,12 @@
 //! Runs the members of a group together: reads their keys once, evaluates them in order, and commits once.
 //!
-//! Writers first hold their keys, which only avoids conflicts: the commit tests or validates every key that they have
-//! read. Readers repeat passes until one finds no change, and hold their keys only if that takes too many.
+//! Writers first hold their keys, or take them as the previous group has left them. Either way, the commit tests or
+//! validates every key that they have read.
+//!
+//! Readers repeat passes until one finds no change, and hold their keys only if that takes too many.
 //!
 //! Invariant: no member is answered from an evaluation until a commit or a pass has confirmed what it read. If a shared
 //! commit fails without any effect, its members run again, apart from those that may be the cause.
-
-use std::sync::Arc;
 
 use torc_ring::Feature;
 
@@ -16,13 +16,12 @@ use super::holder::{Holder, reader_lease, wait_for_slot};
 use super::outcome;
 use super::plan::Plan;
 use super::reads::{Pass, Reads};
-use super::task::{TaskCx, Wake};
+use super::task::TaskCx;
 use super::work::{Batch, Job, Work, uses_of};
 use crate::conflict::register::{FailureCause, TxnFailure};
 use crate::io::client::{ClientError, ClientReply};
-use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need, ProgramLimits};
-use crate::io::shard::Output;
-use crate::io::transaction::{InvalidTransaction, TxnEvent, TxnOutcome};
+use crate::io::program::ProgramLimits;
+use crate::io::transaction::{TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::intent::backoff;
 use crate::types::time::MS;
@@ -77,6 +76,9 @@ impl Group<'_> {
                 replies => return replies,
             }
             self.task.event(TxnEvent::Aborted { cause: "conflict" });
+            if self.uses_recent {
+                self.reads.mark_shared(self.task);
+            }
             self.reads.clear();
             (self.retries, self.failed_passes) = (self.retries + 1, 0);
             if let Some(round) = self.retries.checked_sub(2) {
@@ -94,7 +96,12 @@ impl Group<'_> {
         if let Some(transaction) = self.only_transaction().filter(|_| !(may_collide && holds)) {
             return self.commit_plan(Plan::unpredicted(transaction)).await;
         }
-        if holds {
+        self.uses_recent = self.keeps_recent()
+            && self.retries == 0
+            && self
+                .reads
+                .take_recent(self.task, self.reads.unread().len() / 2);
+        if holds && !self.uses_recent {
             self.hold(self.deadlines.prepare).await?;
         }
         self.read_missing().await?;
@@ -104,6 +111,7 @@ impl Group<'_> {
                 return Ok(Vec::new());
             }
         }
+        self.return_late_programs()?;
         let plan = self.evaluate().await?;
         if plan.transaction.is_read_only() {
             self.confirm_plan(plan).await
@@ -127,6 +135,10 @@ impl Group<'_> {
             }
             self.pause(MS).await?;
         }
+    }
+
+    fn keeps_recent(&self) -> bool {
+        self.is_portable && self.is_narrow()
     }
 
     fn expects_rivals(&self) -> bool {
@@ -166,7 +178,8 @@ impl Group<'_> {
         outcome::restart(self.task, batch);
     }
 
-    async fn commit_plan(&mut self, plan: Plan) -> Replies {
+    async fn commit_plan(&mut self, mut plan: Plan) -> Replies {
+        self.offers.outputs = plan.take_delegated_outputs(&self.jobs);
         let ops = &plan.transaction.ops;
         let method = if ops.len() == 1 && matches!(self.jobs[0].work, Work::Program(_)) {
             Method::Update
@@ -184,6 +197,9 @@ impl Group<'_> {
                     && !self.task.with(|_, task| task.calls.has_failed_over)
                 {
                     self.holder = None;
+                }
+                if self.keeps_recent() {
+                    self.reads.leave_recent(self.task, ops, &results);
                 }
                 Ok(plan.into_replies(&results))
             }
@@ -208,6 +224,10 @@ impl Group<'_> {
             return Err(Halt::Conflict);
         }
         self.release();
+        if self.keeps_recent() {
+            self.reads
+                .leave_recent(self.task, &plan.transaction.ops, &[]);
+        }
         let results = plan.read_results(&self.reads);
         let replies = plan.into_replies(&results);
         // An earlier request with the idempotency key may be the very reason for a failure.
@@ -240,7 +260,7 @@ impl Group<'_> {
     }
 
     /// Reads until it has the values that all keys had at one moment.
-    async fn read_snapshot(&mut self) -> Result<(), Halt> {
+    pub(super) async fn read_snapshot(&mut self) -> Result<(), Halt> {
         self.read_missing().await?;
         let count = self.reads.len();
         let mut is_same = self.confirm((0..count).collect()).await?;
@@ -314,7 +334,7 @@ impl Group<'_> {
         }
     }
 
-    async fn read_missing(&mut self) -> Result<(), Halt> {
+    pub(super) async fn read_missing(&mut self) -> Result<(), Halt> {
         let unread = self.reads.unread();
         if !unread.is_empty() {
             self.pass(unread).await?;
@@ -341,83 +361,5 @@ impl Group<'_> {
             && self.reads.expire(self.task, self.deadlines.prepare);
         self.collect(false).await?;
         Ok(has_any)
-    }
-
-    /// Evaluates the members in order. Programs run again until they lack no key or page.
-    async fn evaluate(&mut self) -> Result<Plan, Halt> {
-        let (mut transactions, mut programs) = (Vec::new(), Vec::new());
-        for job in &self.jobs {
-            match &job.work {
-                Work::Transaction(transaction) => transactions.push(&**transaction),
-                Work::Program(program) => programs.push(Arc::clone(program)),
-            }
-        }
-        if programs.is_empty() {
-            return Ok(Plan::of_transactions(&transactions, &self.reads));
-        }
-        assert!(transactions.is_empty(), "a group has one kind of member");
-        let mut pages = Reads::default();
-        loop {
-            let ttl_ms = self.task.default_ttl_ms();
-            self.task.with(|cx, task| {
-                let draft = Draft::new(self.reads.all_stored(), cx.topo.physical.0 / MS, ttl_ms);
-                cx.fx.emit(Output::Evaluate(Box::new(Evaluation {
-                    bucket: task.header.bucket,
-                    task: task.header.request.op,
-                    draft: draft.with_pages(pages.all_stored()),
-                    programs: programs.clone(),
-                    outputs: Vec::new(),
-                    may_use_reserve: cx.topo.supports(Feature::CollectionUpkeep),
-                    keeps_failed_writes: cx.topo.has(Mutant::FailedProgramWrites),
-                })));
-            });
-            // A running evaluation counts as progress, however long it takes.
-            self.progress_at = self.deadlines.prepare;
-            let mut done = match self.wait(Some(self.deadlines.prepare)).await? {
-                Wake::Evaluated(done) if !done.outputs.is_empty() => done,
-                _ => return Err(Halt::Failed(ClientError::Overloaded)),
-            };
-            if !done.draft.is_incomplete() || self.task.has(Mutant::IncompleteEvaluationCommits) {
-                let is_checked = !self.task.has(Mutant::GroupCommitsUnchecked);
-                return Ok(Plan::of_programs(*done, is_checked));
-            }
-            let missing = done.draft.take_missing();
-            drop(done);
-            self.load(missing, &mut pages).await?;
-        }
-    }
-
-    /// Reads what an evaluation has lacked. Keys join the group's reads, so the commit or a pass confirms them like
-    /// declared ones. Pages are not confirmed: their programs recognize a wrong version.
-    async fn load(&mut self, mut missing: Missing, pages: &mut Reads) -> Result<(), Halt> {
-        self.check_time()?;
-        for key_use in missing.keys.values_mut() {
-            key_use.writes &= !self.is_read_only;
-        }
-        let value = KeyUse {
-            need: Need::Value,
-            writes: false,
-        };
-        let wanted = missing.pages.into_iter().map(|it| (it, value)).collect();
-        self.reads.extend(missing.keys);
-        pages.extend(wanted);
-        let checked = self.reads.check_keys(self.limits());
-        checked.map_err(|error| Halt::Failed(error.into()))?;
-        if pages.len() > self.limits().pages {
-            return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
-        }
-        pages.read(self.task, pages.unread(), None, self.deadlines.prepare);
-        while self.task.has_calls() {
-            let (tag, result) = self.next_result().await?;
-            pages.on_response(self.task, tag, result.map_err(|error| self.halt(error))?);
-            if pages.bytes() > self.limits().page_read_bytes {
-                return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
-            }
-        }
-        if self.is_read_only && !self.reads.unread().is_empty() {
-            self.read_snapshot().await
-        } else {
-            self.read_missing().await
-        }
     }
 }

@@ -76,7 +76,12 @@ pub(crate) async fn run(task: TaskCx, waiter: Option<OpId>) {
     let keys = with_settle(&task, |it| it.keys.clone());
     let resolve_by = deadline(&task).plus(TIME_PER_KEY * keys.len() as u64);
     for key in keys {
-        task.call(0, &key, TxnRequest::Resolve { id, commit }, resolve_by);
+        let request = if commit && with_settle(&task, |it| it.awaited.contains(&key)) {
+            ProposerRequest::ResolveWithNext(id)
+        } else {
+            TxnRequest::Resolve { id, commit }.into()
+        };
+        task.call(0, &key, request, resolve_by);
     }
     while task.has_calls() && !task.has(Mutant::ForgetBeforeResolve) {
         let is_resolved = matches!(next_reply(&task).await, Some(TxnReply::Removed { .. }));

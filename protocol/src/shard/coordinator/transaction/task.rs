@@ -8,15 +8,20 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::{BucketId, Feature, Token};
+use torc_ring::{BucketId, Feature, NodeId, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::calls::{Call, CallResult, Calls};
+use super::homes::BusyKeys;
+use super::lanes::Lanes;
+use super::recent::Recent;
 use super::work::Batch;
+use crate::conflict::register::UpdateId;
 use crate::io::client::ClientReply;
 use crate::io::program::Evaluation;
 use crate::io::shard::Event;
 use crate::io::transaction::{NARROW_KEYS_MAX, TxnEvent};
+use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::intent::{Settle, Verdict};
 use crate::shard::coordinator::procedure::{Handle, State};
@@ -25,6 +30,7 @@ use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
 use crate::types::time::{Mono, SECOND};
 use crate::types::version::Version;
+use crate::wire::delegation::Delegation;
 use crate::wire::message::OpId;
 use crate::wire::register::ProposerRequest;
 
@@ -38,6 +44,8 @@ pub(crate) enum Wake {
     Evaluated(Box<Evaluation>),
     /// These members of its group are withdrawn.
     Withdrawn(Vec<OpId>),
+    /// From the origin or the home of a delegated program.
+    Message(NodeId, Box<Delegation>),
 }
 
 /// A register keeps the receipts of a space until its oldest attempt has ended. So slow attempts have their own.
@@ -47,6 +55,8 @@ pub(super) enum IdSpace {
     Wide,
     /// The updates of the key with this token.
     Updates(Token),
+    /// See [`Lanes`].
+    Lane(OpId),
 }
 
 /// What the tasks of a shard share.
@@ -57,9 +67,12 @@ pub(crate) struct Shared {
     pub(super) changing: ChangingKeys,
     pub(super) contended: ContendedKeys,
     pub(super) wide_commits: WideCommits,
+    pub(super) recent: Recent,
+    pub(crate) busy: BusyKeys,
+    pub(crate) lanes: Lanes,
 }
 
-/// A group of clients' requests, or the settling of an attempt.
+/// A group of clients' requests, a delegated program, or the settling of an attempt.
 #[derive(Debug)]
 pub(crate) struct Task {
     pub(crate) header: OpHeader,
@@ -95,6 +108,12 @@ impl State for Task {
 }
 
 impl Shared {
+    pub(crate) fn expire(&mut self, now: Mono) {
+        self.recent.expire(now);
+        self.busy.expire(now);
+        self.lanes.expire(now);
+    }
+
     /// Closes the attempt of a task that is dropped because its bucket is deleted.
     pub(crate) fn forget(&mut self, task: &Task) {
         if let Some(attempt) = &task.attempt {
@@ -175,6 +194,28 @@ impl TaskCx {
 
     pub(super) fn default_ttl_ms(&self) -> Option<u64> {
         self.with(|cx, task| cx.topo.view.as_ref()?.bucket(task.header.bucket)?.ttl_ms)
+    }
+
+    /// Returns the id of a new attempt. Receipts are dropped per coordinator, and each shard knows only its own attempts.
+    pub(super) fn open_id(&self, space: IdSpace, hlc: Hlc) -> UpdateId {
+        self.with(|cx, task| {
+            let shard = cx.topo.settings.index * u8::from(!cx.topo.has(Mutant::ShardsShareIds));
+            let name = |name: &[u8]| NodeId(xxh3_64_with_seed(name, cx.topo.node().0));
+            let node = match space {
+                IdSpace::Narrow => name(&[shard]),
+                IdSpace::Wide => name(&[shard, 1]),
+                IdSpace::Updates(_) => name(&[shard, 2]),
+                IdSpace::Lane(lane) => name(&lane.0.to_be_bytes()),
+            };
+            let earlier = task.attempt.replace((space, hlc));
+            assert!(earlier.is_none(), "a task has one attempt at a time");
+            task.shared.open_attempts.insert((space, hlc));
+            let oldest = task.shared.open_attempts.range((space, Hlc(0))..).next();
+            UpdateId {
+                version: Version { hlc, node },
+                oldest_open: oldest.map_or(hlc, |&(_, oldest)| oldest),
+            }
+        })
     }
 
     /// Returns a new timestamp, or asks for the clock's bound to be raised.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use torc_ring::BucketId;
+use torc_ring::{BucketId, NodeId, Token};
 
 use crate::conflict::register::Addition;
 use crate::conflict::register::{Action, Condition, Expiry, TxnAction};
@@ -12,13 +12,31 @@ use crate::io::program::{KeyUse, Need, Program};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction};
 use crate::shard::coordinator::context::OpHeader;
 use crate::types::hlc::Hlc;
-use crate::types::time::Mono;
+use crate::types::time::{MS, Mono};
 use crate::wire::message::OpId;
 
 #[derive(Clone, Debug)]
 pub(crate) enum Work {
     Transaction(Arc<Transaction>),
     Program(Arc<Program>),
+}
+
+/// The shard that has delegated a program to this one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Origin {
+    pub(crate) address: (NodeId, OpId),
+    /// After this, the origin would probably take the program back before it commits.
+    pub(crate) offer_by: Mono,
+    /// The label of the program's keys, if they are still busy.
+    pub(crate) label: Option<Token>,
+}
+
+/// Replaces the output of a delegated program once its origin has been sent the verdict on its commit.
+pub(crate) struct AlreadyReported;
+
+/// Returns how long an origin waits for the home, if its request has this much time. Both are in microseconds.
+pub(crate) fn home_patience(time: u64) -> u64 {
+    (time / 2).min(750 * MS)
 }
 
 /// A member of a group.
@@ -32,6 +50,7 @@ pub(crate) struct Job {
     pub(crate) priority: Option<Hlc>,
     pub(crate) work: Work,
     pub(crate) is_withdrawn: bool,
+    pub(crate) origin: Option<Origin>,
 }
 
 /// The members with which a group starts.
@@ -75,9 +94,32 @@ pub(crate) struct Member {
     /// The requests that it waits for.
     pub(crate) after: BTreeSet<OpId>,
     pub(crate) has_followers: bool,
+    /// It is at its home, and in no line here.
+    pub(crate) is_delegated: bool,
+    /// Set if this shard is its home.
+    pub(crate) origin: Option<Origin>,
+}
+
+impl Member {
+    pub(crate) fn job(&self) -> Job {
+        Job {
+            member: self.header.request.op,
+            deadline: self.header.request.deadline,
+            overtime: self.header.caller.overtime,
+            priority: self.priority,
+            work: self.work.clone(),
+            is_withdrawn: self.is_withdrawn,
+            origin: self.origin,
+        }
+    }
 }
 
 impl Work {
+    /// See [`Program::encode`].
+    pub(super) fn is_portable(&self) -> bool {
+        matches!(self, Self::Program(program) if program.encode.is_some())
+    }
+
     pub(crate) fn is_read_only(&self) -> bool {
         match self {
             Self::Transaction(transaction) => transaction.is_read_only(),

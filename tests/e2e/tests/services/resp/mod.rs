@@ -7,6 +7,7 @@ pub(crate) mod client;
 mod clients;
 mod collections;
 mod databases;
+mod delegation;
 mod differential;
 mod endings;
 mod faults;

@@ -129,7 +129,7 @@ impl Collection {
             counters,
             records,
             paging,
-            tree: Tree::new(Node::decode(input)?),
+            tree: Tree::new(Node::decode(&input)?),
             is_dirty: false,
         })
     }

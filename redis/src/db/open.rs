@@ -43,7 +43,7 @@ impl Pages for Pager<'_, '_> {
         self.db.context.sizes
     }
 
-    fn read(&mut self, page: PageRef) -> Option<Node> {
+    fn read(&mut self, page: PageRef) -> Option<Bytes> {
         let (host, key) = (
             self.db.context.host,
             page_key(self.paging.generation, page.number),
@@ -60,11 +60,14 @@ impl Pages for Pager<'_, '_> {
                     .inspect(|bytes| host.cache_page(key, page.hash, bytes)),
             },
         };
-        let node = bytes.and_then(Node::decode);
-        if node.is_none() {
-            self.db.stop(Stop::Stale(self.owner.clone()));
+        if bytes.is_none() {
+            self.on_malformed();
         }
-        node
+        bytes
+    }
+
+    fn on_malformed(&mut self) {
+        self.db.stop(Stop::Stale(self.owner.clone()));
     }
 
     fn write(&mut self, mut number: u64, bytes: Bytes) -> PageRef {

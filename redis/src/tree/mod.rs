@@ -17,8 +17,11 @@ use std::ops::Range;
 use bytes::Bytes;
 
 pub(crate) use self::leaves::{Leaf, Leaves};
-use self::node::{Change, Child, Item, below, delta, merge};
+use self::node::{Change, Child, Item, Search, below, delta, merge};
 pub(crate) use self::node::{Node, PageRef, put_bytes, put_number, take_bytes, take_number};
+
+/// After this many lookups in encoded pages, a run is likely to make enough further ones to pay for decoding them.
+const SEARCHES_MAX: u8 = 2;
 
 /// The sizes at which nodes split. Trees that were built with other sizes stay valid.
 #[derive(Clone, Copy, Debug)]
@@ -47,7 +50,9 @@ impl PageSizes {
 pub(crate) trait Pages {
     fn sizes(&self) -> PageSizes;
     /// Returns `None` if this version of the page is not at hand.
-    fn read(&mut self, page: PageRef) -> Option<Node>;
+    fn read(&mut self, page: PageRef) -> Option<Bytes>;
+    /// Reports that a page which was read cannot be decoded.
+    fn on_malformed(&mut self);
     /// Stores a page, under a new number if `number` is 0.
     fn write(&mut self, number: u64, bytes: Bytes) -> PageRef;
     fn delete(&mut self, number: u64);
@@ -61,12 +66,31 @@ pub(crate) struct Tree {
     root: Node,
     /// The pages to delete.
     freed: Vec<u64>,
+    /// The number of lookups that have searched encoded pages.
+    searches: u8,
+}
+
+/// Finds a key's value in the subtree of a page, without decoding any. It stops at a page with a large element, which would
+/// count twice against the run's limit on data if it were decoded later.
+fn search(pages: &mut dyn Pages, mut page: PageRef, key: &[u8]) -> Search {
+    while page.bytes <= 2 * pages.sizes().page {
+        match pages.read(page).map(|bytes| Node::search(&bytes, key)) {
+            None => return Search::Done(None),
+            Some(Some(Search::Below(next))) => page = next,
+            Some(Some(done)) => return done,
+            Some(None) => break,
+        }
+    }
+    Search::Below(page)
 }
 
 impl Child {
     fn load(&mut self, pages: &mut dyn Pages) -> Option<&mut Node> {
         if self.node.is_none() {
-            self.node = pages.read(self.page).map(Box::new);
+            self.node = Node::decode(&pages.read(self.page)?).map(Box::new);
+            if self.node.is_none() {
+                pages.on_malformed();
+            }
         }
         self.node.as_deref_mut()
     }
@@ -141,8 +165,10 @@ impl Node {
 
 impl Tree {
     pub(crate) fn new(root: Node) -> Self {
-        let freed = Vec::new();
-        Self { root, freed }
+        Self {
+            root,
+            ..Self::default()
+        }
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -163,7 +189,14 @@ impl Tree {
                 return None;
             }
             let child = node.child_of(key);
-            node = node.children[child].load(pages)?;
+            let child = &mut node.children[child];
+            if child.node.is_none() && self.searches < SEARCHES_MAX {
+                self.searches += 1;
+                if let Search::Done(value) = search(pages, child.page, key) {
+                    return value;
+                }
+            }
+            node = child.load(pages)?;
         }
     }
 

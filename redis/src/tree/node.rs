@@ -1,5 +1,6 @@
 //! The nodes of a tree, and their encoding. `docs/format.md` has the layout.
 
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
@@ -51,6 +52,13 @@ pub(crate) struct PageRef {
     pub(crate) number: u64,
     pub(crate) hash: u64,
     pub(crate) bytes: usize,
+}
+
+/// The result of searching one encoded node for a key.
+pub(super) enum Search {
+    /// The key's value, or `None` if it has none.
+    Done(Option<Bytes>),
+    Below(PageRef),
 }
 
 impl Change {
@@ -175,26 +183,23 @@ impl Node {
     }
 
     /// Returns `None` unless all of `input` is a node.
-    pub(crate) fn decode(mut input: Bytes) -> Option<Self> {
-        let (input, mut node) = (&mut input, Self::default());
-        for _ in 0..take_number(input)? {
+    pub(crate) fn decode(input: &Bytes) -> Option<Self> {
+        let (mut reader, mut node) = (Reader(input), Self::default());
+        for _ in 0..reader.number()? {
+            let (low, count, page) = reader.child()?;
             node.children.push(Child {
-                low: take_bytes(input)?,
-                count: take_number(input)?,
-                page: PageRef {
-                    number: take_number(input)?,
-                    bytes: u32::try_from(take_number(input)?).ok()? as usize,
-                    hash: input.try_get_u64().ok()?,
-                },
+                low: input.slice_ref(low),
+                count,
+                page,
                 node: None,
                 is_dirty: false,
             });
         }
-        while !input.is_empty() {
-            let key = take_bytes(input)?;
-            let change = match take_number(input)? {
-                0 => Change::Insert(take_bytes(input)?),
-                1 => Change::Replace(take_bytes(input)?),
+        while !reader.0.is_empty() {
+            let key = input.slice_ref(reader.bytes()?);
+            let change = match reader.number()? {
+                0 => Change::Insert(input.slice_ref(reader.bytes()?)),
+                1 => Change::Replace(input.slice_ref(reader.bytes()?)),
                 tag => Change::Remove((tag - 2).try_into().ok()?),
             };
             node.items.push(Item { key, change });
@@ -202,9 +207,64 @@ impl Node {
         node.is_sorted().then_some(node)
     }
 
+    /// Looks for a key without decoding the node. Returns `None` if the part that it reads is malformed.
+    pub(super) fn search(input: &Bytes, key: &[u8]) -> Option<Search> {
+        let (mut reader, mut below) = (Reader(input), None);
+        for _ in 0..reader.number()? {
+            let (low, _, page) = reader.child()?;
+            if below.is_none() || low <= key {
+                below = Some(page);
+            }
+        }
+        while !reader.0.is_empty() {
+            let order = reader.bytes()?.cmp(key);
+            let value = match reader.number()? {
+                0 | 1 => Some(reader.bytes()?),
+                _ => None,
+            };
+            match order {
+                Ordering::Less => {}
+                Ordering::Equal => return Some(Search::Done(value.map(|it| input.slice_ref(it)))),
+                Ordering::Greater => break,
+            }
+        }
+        Some(below.map_or(Search::Done(None), Search::Below))
+    }
+
     pub(super) fn is_sorted(&self) -> bool {
         let bounded = self.children.get(1..).unwrap_or_default();
         self.items.is_sorted_by(|a, b| a.key < b.key) && bounded.is_sorted_by(|a, b| a.low < b.low)
+    }
+}
+
+/// The unread part of an encoded node.
+struct Reader<'a>(&'a [u8]);
+
+impl<'a> Reader<'a> {
+    fn number(&mut self) -> Option<u64> {
+        if let [byte @ ..0x80, rest @ ..] = self.0 {
+            self.0 = rest;
+            return Some((*byte).into());
+        }
+        let len = 1 + self.0.iter().take(10).position(|byte| *byte < 0x80)?;
+        let digits = self.0.split_off(..len)?.iter().rev();
+        Some(digits.fold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f)))
+    }
+
+    fn bytes(&mut self) -> Option<&'a [u8]> {
+        let len = usize::try_from(self.number()?).ok()?;
+        self.0.split_off(..len)
+    }
+
+    /// Returns a child's lowest key, its count and its page.
+    fn child(&mut self) -> Option<(&'a [u8], u64, PageRef)> {
+        let (low, count) = (self.bytes()?, self.number()?);
+        let page = PageRef {
+            number: self.number()?,
+            bytes: u32::try_from(self.number()?).ok()? as usize,
+            hash: self.0.try_get_u64().ok()?,
+        };
+        Some((low, count, page))
     }
 }
 
@@ -218,9 +278,9 @@ pub(crate) fn put_number(out: &mut Vec<u8>, mut number: u64) {
 }
 
 pub(crate) fn take_number(input: &mut Bytes) -> Option<u64> {
-    let len = 1 + input.iter().take(10).position(|byte| *byte < 0x80)?;
-    let digits = input[..len].iter().rev();
-    let number = digits.fold(0, |sum, byte| sum << 7 | u64::from(byte & 0x7f));
+    let mut reader = Reader(input);
+    let number = reader.number()?;
+    let len = input.len() - reader.0.len();
     input.advance(len);
     Some(number)
 }

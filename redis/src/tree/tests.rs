@@ -21,13 +21,17 @@ impl Pages for Store {
         self.sizes
     }
 
-    fn read(&mut self, page: PageRef) -> Option<Node> {
+    fn read(&mut self, page: PageRef) -> Option<Bytes> {
         if !self.fetched.contains(&page.number) {
             self.missing.insert(page.number);
             return None;
         }
         assert_eq!(self.pages[&page.number].len(), page.bytes);
-        Some(Node::decode(self.pages[&page.number].clone()).unwrap())
+        Some(self.pages[&page.number].clone())
+    }
+
+    fn on_malformed(&mut self) {
+        panic!("a page is malformed");
     }
 
     fn write(&mut self, mut number: u64, page: Bytes) -> PageRef {
@@ -67,7 +71,7 @@ impl Store {
     fn run<T>(&mut self, function: impl Fn(&mut Tree, &mut Self) -> T) -> T {
         self.fetched.clear();
         loop {
-            let mut tree = Tree::new(Node::decode(self.root.clone()).unwrap());
+            let mut tree = Tree::new(Node::decode(&self.root).unwrap());
             let result = function(&mut tree, self);
             if self.missing.is_empty() {
                 let mut root = Vec::new();
@@ -89,7 +93,7 @@ impl Store {
     }
 
     fn reachable(&self, node: &Bytes) -> usize {
-        let children = Node::decode(node.clone()).unwrap().children;
+        let children = Node::decode(node).unwrap().children;
         let below = |child: &Child| 1 + self.reachable(&self.pages[&child.page.number]);
         children.iter().map(below).sum()
     }
@@ -124,12 +128,23 @@ proptest! {
             });
             let range = model.clone().into_iter().skip(start as usize).take(count as usize).collect();
             prop_assert_eq!(found, (model.len() as u64, model.range(..key(first)).count() as u64, range));
+            for key in [key(first), key(first * 7 % 440)] {
+                prop_assert_eq!(store.run(|tree, store| tree.get(store, &key)), model.get(&key).cloned());
+            }
             prop_assert_eq!(store.reachable(&store.root), store.pages.len());
         }
         let all = store.run(|tree, store| tree.range(store, 0..u64::MAX));
         prop_assert_eq!(all, Vec::from_iter(model.clone()));
         store.set(&model.into_keys().map(|key| (key, None)).collect::<Vec<_>>());
         prop_assert_eq!(store.pages.len(), 0);
+    }
+}
+
+proptest! {
+    #[test]
+    fn search_takes_any_bytes_and_every_node(bytes in prop::collection::vec(prop_oneof![9 => 0..3_u8, 1 => any::<u8>()], 0..24)) {
+        let bytes = Bytes::from(bytes);
+        prop_assert!(Node::search(&bytes, &[1]).is_some() || Node::decode(&bytes).is_none());
     }
 }
 

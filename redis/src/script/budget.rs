@@ -1,10 +1,11 @@
 //! The time and memory that the running script has left.
 
 use std::cell::Cell;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use mlua::Lua;
 
+use super::stopwatch::Stopwatch;
 use crate::{Error, Stop};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +22,8 @@ enum State {
 /// Once it is exhausted, it stays so until the next run, and no error can be caught.
 #[derive(Debug)]
 pub(super) struct Budget {
-    deadline: Cell<Instant>,
+    watch: Cell<Stopwatch>,
+    time: Cell<Duration>,
     /// Maximum length of a string that a library function builds, in bytes.
     bytes: Cell<usize>,
     /// The interpreter's memory limit, and the use at which all its garbage is collected.
@@ -33,7 +35,8 @@ pub(super) struct Budget {
 impl Budget {
     pub(super) fn new() -> Self {
         Self {
-            deadline: Instant::now().into(),
+            watch: Stopwatch::start(false).into(),
+            time: Cell::default(),
             bytes: Cell::new(0),
             memory_limit: Cell::new(0),
             collect_at: Cell::new(0),
@@ -41,8 +44,15 @@ impl Budget {
         }
     }
 
-    pub(super) fn begin(&self, lua: &Lua, time: Duration, bytes: usize) -> mlua::Result<()> {
-        self.deadline.set(Instant::now() + time);
+    pub(super) fn begin(
+        &self,
+        lua: &Lua,
+        watch: Stopwatch,
+        time: Duration,
+        bytes: usize,
+    ) -> mlua::Result<()> {
+        self.watch.set(watch);
+        self.time.set(time);
         self.bytes.set(bytes);
         self.state.set(State::Running);
         self.memory_limit.set(lua.used_memory() + bytes);
@@ -69,13 +79,13 @@ impl Budget {
 
     /// Leaves at most this much time.
     pub(super) fn shorten(&self, time: Duration) {
-        self.deadline
-            .set(self.deadline.get().min(Instant::now() + time));
+        self.time
+            .set(self.time.get().min(self.watch.get().used() + time));
     }
 
     /// Fails if the script must end.
     pub(super) fn check(&self) -> mlua::Result<()> {
-        if Instant::now() > self.deadline.get() {
+        if self.watch.get().exceeds(self.time.get()) {
             self.end(State::OutOfTime);
         }
         match self.state.get() {

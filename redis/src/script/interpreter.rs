@@ -13,6 +13,7 @@ use torc_protocol::rng::Rng;
 
 use super::budget::Budget;
 use super::guesses::Guesses;
+use super::stopwatch::Stopwatch;
 use super::{CHUNK_NAME, Eval, Script, bit, cjson, cmsgpack, convert, keyspace, strings};
 use crate::args::{format_double, is};
 use crate::{Command, Db, Error, Protocol, Reply, Stop, quoted};
@@ -42,12 +43,12 @@ thread_local! {
 }
 
 /// Runs a script for at most `time`. A script that fails keeps its earlier writes, as in Redis.
-pub(super) fn run(eval: &Eval, db: &mut Db<'_>, time: Duration) -> Reply {
+pub(super) fn run(eval: &Eval, db: &mut Db<'_>, watch: Stopwatch, time: Duration) -> Reply {
     let result = IDLE
         .take()
         .map_or_else(Interpreter::new, Ok)
         .and_then(|mut it| {
-            let result = it.run(eval, db, time);
+            let result = it.run(eval, db, watch, time);
             if let Some(stop) = it.budget.exceeded() {
                 let is_incomplete = db.draft().is_incomplete();
                 db.stop(if is_incomplete {
@@ -174,9 +175,15 @@ impl Interpreter {
         })
     }
 
-    fn run(&mut self, eval: &Eval, db: &mut Db<'_>, time: Duration) -> mlua::Result<Reply> {
+    fn run(
+        &mut self,
+        eval: &Eval,
+        db: &mut Db<'_>,
+        watch: Stopwatch,
+        time: Duration,
+    ) -> mlua::Result<Reply> {
         let (lua, budget, script) = (&self.lua, &*self.budget, &eval.script);
-        budget.begin(lua, time, db.context.limits.script_bytes)?;
+        budget.begin(lua, watch, time, db.context.limits.script_bytes)?;
         if !self.functions.contains_key(&script.sha) {
             let chunk = lua.load(&script.bytecode).set_mode(ChunkMode::Binary);
             self.functions

@@ -12,18 +12,20 @@ mod interpreter;
 mod keyspace;
 mod pattern;
 pub mod registry;
+mod stopwatch;
 mod strings;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::chunk::ChunkMode;
 use mlua::{Lua, LuaOptions, StdLib};
 
+use self::stopwatch::Stopwatch;
 use crate::args::integer;
 use crate::{Db, Error, Reply, Stop, quoted};
 
@@ -170,18 +172,20 @@ impl Eval {
     }
 
     pub(crate) fn run(&self, db: &mut Db<'_>) -> Reply {
-        let (began, limit) = (Instant::now(), db.context.limits.script_time);
+        let limit = db.context.limits.script_time;
+        let is_short = limit <= 2 * SLOW;
         // Others of the same group need not find out again that it is too slow for them.
-        if self.script.is_slow() && limit <= 2 * SLOW {
+        if self.script.is_slow() && is_short {
             db.stop(Stop::ScriptTime);
             return Reply::Null;
         }
-        let reply = interpreter::run(self, db, limit.saturating_sub(db.script_time));
+        let watch = Stopwatch::start(is_short);
+        let reply = interpreter::run(self, db, watch, limit.saturating_sub(db.script_time));
         if matches!(reply, Reply::Error(_)) && db.draft().is_incomplete() {
             self.failed_runs.fetch_add(1, Ordering::Relaxed);
         }
-        db.script_time += began.elapsed();
-        (self.script.is_slow).store(began.elapsed() > SLOW, Ordering::Relaxed);
+        db.script_time += watch.used();
+        (self.script.is_slow).store(watch.cpu_time() > SLOW, Ordering::Relaxed);
         reply
     }
 }

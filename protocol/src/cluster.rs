@@ -36,6 +36,7 @@ use std::sync::Arc;
 
 use torc_ring::{ClusterVersion, Config, ConfigVersion, NodeId};
 
+pub use self::peers::PINGS_PER_SECOND;
 pub use self::start::Freshness;
 
 use self::agree::Verdict;
@@ -178,7 +179,12 @@ impl Cluster {
                 obstacles,
             } => self.drive.on_own_obstacles(ring, shard, obstacles),
             ClusterInput::HintsCleared(ring) => self.holders.on_cleared(ring),
-            ClusterInput::Admin(id, request) => self.admin().on_request(id, request),
+            ClusterInput::Admin(id, request) => {
+                // Operators decide by the members' silence whether a node is safe to stop.
+                cx.peers.watch_all(now.mono);
+                self.admin().on_request(id, request);
+            }
+            ClusterInput::Suspects(nodes) => cx.peers.set_suspects(nodes),
             ClusterInput::Dialled(node, reached) => self.probes.on_dialled(cx, node, reached),
             ClusterInput::Propose(config) => {
                 self.votes.propose(cx, config);
@@ -237,6 +243,12 @@ impl Cluster {
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.cx.is_serving()
+    }
+
+    /// Returns when a member last sent a message, or was presumed to be reachable.
+    #[must_use]
+    pub fn reached_at(&self, member: NodeId) -> Option<Mono> {
+        self.cx.peers.alive_at(member)
     }
 
     /// Returns how far this node can rely on its config.
@@ -404,13 +416,19 @@ impl Cluster {
         self.admin().tick();
     }
 
-    /// Pings all peers if that is due, and runs the work that shares this timer.
+    /// Runs a round of pings if that is due, and runs the work that shares this timer.
     fn tick_pings(&mut self) {
         let cx = &mut self.cx;
-        let Some(peers) = cx.peers.due_pings(&mut cx.fx, cx.now.mono) else {
+        if cx.peers.ping_at() > cx.now.mono {
             return;
-        };
-        for peer in peers {
+        }
+        if !cx.is_serving() || self.drive.is_driving() || self.trust.is_in_doubt(cx) {
+            cx.peers.watch_all(cx.now.mono);
+        }
+        for peer in cx
+            .peers
+            .start_round(&mut cx.fx, cx.configs.latest_version(), cx.now)
+        {
             cx.ping(peer);
         }
         cx.peers

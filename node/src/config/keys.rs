@@ -189,7 +189,7 @@ keys! {
     /// All of these settings must match on every node.
     FLOOR_INTERVAL: Key<Duration> = ("floor.interval", Time(0..=30 * DAY), "\"30m\"");
 
-    /// Time between gossip rounds.
+    /// Time between gossip rounds. A member is marked down after 10 silent rounds, and 2 more for each doubling of the cluster beyond 4 nodes.
     GOSSIP_INTERVAL: Key<Duration> = ("gossip.interval", Time(10..=60 * SECOND), "\"100ms\"");
 
     /// Size of RocksDB's block cache. Default: derived from `memory`.

@@ -91,6 +91,7 @@ pub(crate) async fn run(
         tally: ShardTally::default(),
         gossip: None,
         dead: Vec::new(),
+        suspects: Vec::new(),
         meter: Meter::default(),
         applied: ConfigVersion(0),
         operators: BTreeMap::new(),
@@ -111,7 +112,6 @@ pub(crate) async fn run(
         let mut view = task.gossip.as_ref().map(|(_, view)| view.clone());
         tokio::select! {
             Some((from, message)) = outlets.peers.recv() => {
-                task.detector.heard(from);
                 if let PeerBody::Cluster(body) = message.body {
                     task.input(ClusterInput::Peer { from, hlc: message.hlc, message: body });
                 }
@@ -174,6 +174,8 @@ struct ClusterTask {
     tally: ShardTally,
     gossip: Option<(Gossip, watch::Receiver<GossipView>)>,
     dead: Vec<NodeId>,
+    /// The members that are dead or have no connection.
+    suspects: Vec<NodeId>,
     meter: Meter,
     applied: ConfigVersion,
     operators: BTreeMap<AdminId, oneshot::Sender<Result<AdminReply, AdminError>>>,
@@ -388,7 +390,9 @@ impl ClusterTask {
         let mut seen = receiver.borrow_and_update().clone();
         let own = self.tools.handle.node();
         if let Some(load) = self.meter.sample(&self.tools.handle) {
-            gossip.set_load(load);
+            if self.meter.should_gossip(load, view.config.current.len()) {
+                gossip.set_load(load);
+            }
             self.detector.on_load(load, &seen);
         }
         seen.loads.extend(self.meter.load().map(|load| (own, load)));
@@ -427,9 +431,30 @@ impl ClusterTask {
             self.to_shards(|| Input::Liveness(dead.clone()));
             self.tools.handle.update_state(|state| state.set_dead(dead));
         }
+        self.check_links();
         self.exchange_reports(seen.reports);
         for (node, version) in newer {
             self.input(ClusterInput::NewerConfig(node, version));
+        }
+    }
+
+    /// Tells the state machine which members to ping in every round, and the detector when each was last reached.
+    fn check_links(&mut self) {
+        let (now, instant) = (self.tools.handle.now().mono, std::time::Instant::now());
+        let (own, mut suspects) = (self.tools.handle.node(), Vec::new());
+        for id in self.dialled.iter().map(|it| it.id).filter(|id| *id != own) {
+            if self.dead.contains(&id) || !self.tools.transport.is_linked(id) {
+                suspects.push(id);
+            }
+            let silence = self.cluster.reached_at(id).map(|at| now.since(at));
+            if let Some(at) = silence.and_then(|it| instant.checked_sub(Duration::from_micros(it)))
+            {
+                self.detector.heard(id, at);
+            }
+        }
+        if suspects != self.suspects {
+            self.suspects.clone_from(&suspects);
+            self.input(ClusterInput::Suspects(suspects));
         }
     }
 

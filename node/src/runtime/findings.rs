@@ -75,9 +75,9 @@ impl Detector {
         }
     }
 
-    /// Records a message that came directly from `peer`.
-    pub(super) fn heard(&mut self, peer: NodeId) {
-        self.links.heard(peer, Instant::now());
+    /// Records when `peer` was last reached directly.
+    pub(super) fn heard(&mut self, peer: NodeId, at: Instant) {
+        self.links.heard(peer, at);
     }
 
     /// Compares a new sample of this node's load with those of the other live members.

@@ -41,10 +41,10 @@ pub(super) struct LinkMonitor {
 }
 
 impl LinkMonitor {
-    /// Records a message that came directly from `peer`.
-    pub(super) fn heard(&mut self, peer: NodeId, now: Instant) {
+    /// Records when `peer` was last reached directly.
+    pub(super) fn heard(&mut self, peer: NodeId, at: Instant) {
         if let Some(link) = self.links.get_mut(&peer) {
-            link.heard_at = now;
+            link.heard_at = link.heard_at.max(at);
         }
     }
 

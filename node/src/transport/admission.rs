@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use torc_ring::{Config, NodeId};
+use torc_ring::{Config, Feature, NodeId};
 
 use super::hello::Hello;
 use super::peer::{Link, Peer, Role};
 use super::{Build, Inner, Reason, Transport};
 
-/// A live peer sends or acknowledges several keep-alives in this time.
+/// A live peer acknowledges a packet in this time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -49,6 +49,10 @@ impl Transport {
                 }
             }
         }
+    }
+
+    pub(crate) fn supports(&self, feature: Feature) -> bool {
+        self.0.state.read().version >= feature.version()
     }
 
     pub(crate) fn refusals(&self) -> Vec<Refusal> {
@@ -178,6 +182,7 @@ impl Link {
         // Packets that are already in flight prove nothing.
         tokio::time::sleep(PROBE_INTERVAL).await;
         let before = received();
+        self.probe();
         while self.connection.close_reason().is_none() && Instant::now() < deadline {
             if received() > before {
                 return true;

@@ -43,8 +43,8 @@ const TRUST_LEN: usize = 1 << 20;
 const GUEST_LEN_MAX: usize = 4 << 20;
 /// Timeout for receiving a non-member's single-message stream.
 const GUEST_TIME: Duration = Duration::from_secs(5);
-/// Maximum gossip message length in bytes. chitchat uses 57 bytes per node generation, including those of the last few
-/// minutes. That exceeds a UDP datagram when 600 nodes restart, but fits here even when 1,000 restart many times.
+/// Maximum gossip message length in bytes. A full digest takes 57 bytes per member, and in releases up to 0.4.0 also per
+/// restart of the last few minutes.
 pub(super) const GOSSIP_LEN_MAX: usize = 1 << 20;
 /// First byte of a stream with a single message.
 pub(super) const KIND_MESSAGE: u8 = 1;
@@ -268,6 +268,7 @@ fn admit(
         out: tokio::sync::Mutex::new(out),
         active_ms: AtomicU64::new(inner.clock_ms()),
         counted: parking_lot::Mutex::default(),
+        watchdog: parking_lot::Mutex::default(),
     });
     let peer = loop {
         let peer = inner.peer_for(hello.node, &link)?;
@@ -400,7 +401,6 @@ fn start_stream(
     stream: RecvStream,
     streams: &mut JoinSet<()>,
 ) {
-    link.active_ms.store(inner.clock_ms(), Ordering::Relaxed);
     let (inner, peer, link) = (inner.clone(), peer.clone(), link.clone());
     streams.spawn(async move {
         match receive_stream(&inner, &peer, &link, stream).await {
@@ -420,6 +420,7 @@ async fn receive_stream(
 ) -> Result<(), End> {
     let mut kind = [0; 1];
     exact(link, &mut from, &mut kind).await?;
+    link.active_ms.store(inner.clock_ms(), Ordering::Relaxed);
     match kind[0] {
         KIND_MESSAGE => {
             let mut len = [0; PREFIX_LEN];

@@ -1,8 +1,8 @@
 //! Gossip: liveness and a few dozen bytes of status per node. It makes no decisions (protocol, section 4).
 //!
 //! chitchat (Scuttlebutt reconciliation) spreads heartbeats and status. Its messages use streams of the authenticated
-//! peer connections, never plain UDP, and pass only between members (docs/adr/0003). A member whose heartbeat has not
-//! advanced within `patience` is reported dead. If chitchat's server exits, it is restarted with a higher generation.
+//! peer connections, never plain UDP, and pass only between members (docs/adr/0003). `runner` runs the
+//! exchanges, and `detector` finds dead members. If chitchat's task exits, it is restarted with a higher generation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,43 +10,28 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use chitchat::{
-    Chitchat, ChitchatConfig, ChitchatHandle, ChitchatId, FailureDetectorConfig, spawn_chitchat,
-};
 use parking_lot::Mutex;
-use rand::seq::IteratorRandom;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::timeout;
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
-use tracing::warn;
 
-use self::carrier::Carrier;
+use self::detector::Detector;
+use self::runner::Runner;
 use crate::status::{Load, Report};
 use crate::transport::Transport;
 
-mod carrier;
+mod detector;
+mod message;
+mod reconciler;
+mod runner;
 
 /// Capacity of the queue of incoming gossip. Further messages are dropped; the next round repeats their content.
 const ARRIVALS_MAX: usize = 256;
-/// The chitchat key of a node's `News`.
-const NEWS_KEY: &str = "news";
-/// The chitchat key of a node's load.
-const LOAD_KEY: &str = "load";
-/// The key of a node's address and findings.
-const REPORT_KEY: &str = "report";
 /// Bits of a generation that count restarts of chitchat within one process.
 const RESTART_BITS: u32 = 16;
-/// Wait before chitchat is started again.
-const RESTART_WAIT: Duration = Duration::from_millis(200);
-/// How long chitchat remembers a dead node.
-const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// Graceful shutdown timeout.
 const STOP_TIME: Duration = Duration::from_secs(1);
-/// Round trips that a member in another region may be silent beyond `patience`: a lost heartbeat takes about three.
-const SILENT_ROUND_TRIPS: u32 = 4;
-/// Sampling window of chitchat's own failure detector, in intervals. That detector only paces its rounds.
-const SAMPLES: usize = 100;
 
 /// Gossip settings.
 #[derive(Clone, Debug)]
@@ -57,7 +42,7 @@ pub struct GossipSettings {
     pub cluster: ClusterId,
     /// Time between rounds.
     pub interval: Duration,
-    /// Silence after which a node counts as dead; ten intervals are usual.
+    /// Silence after which a node counts as dead; ten intervals are usual. Clusters of more than four members add to it.
     pub patience: Duration,
     /// Must rise at each start of the node, below 2^48: a counter on disk, or seconds since 1970.
     pub generation: u64,
@@ -172,19 +157,24 @@ pub async fn start(
         task: Mutex::new(None),
     });
     let runner = Runner {
-        carrier: Carrier::new(transport.clone(), arrivals, settings.interval),
+        arrivals,
         transport,
         news: shared.news.subscribe(),
         load: shared.load.subscribe(),
         report: shared.report.subscribe(),
         members: shared.members.subscribe(),
-        stop: shared.stop.subscribe(),
         view,
-        heartbeats: BTreeMap::new(),
-        looked_at: Instant::now(),
+        detector: Detector::new(settings.interval, settings.patience, Instant::now()),
+        shown: BTreeMap::new(),
         settings,
     };
-    *shared.task.lock() = Some(tokio::spawn(runner.run()));
+    let mut stop = shared.stop.subscribe();
+    *shared.task.lock() = Some(tokio::spawn(async move {
+        tokio::select! {
+            () = runner.run() => {}
+            _ = stop.changed() => {}
+        }
+    }));
     Ok(Gossip(shared))
 }
 
@@ -203,9 +193,10 @@ impl Gossip {
 
     /// Publishes this node's report with the next round.
     pub fn set_report(&self, report: &Report) {
-        self.0
-            .report
-            .send_replace(serde_json::to_string(report).unwrap_or_default());
+        let report = serde_json::to_string(report).unwrap_or_default();
+        if *self.0.report.borrow() != report {
+            self.0.report.send_replace(report);
+        }
     }
 
     /// Sets the members to gossip with and monitor. The list may include this node.
@@ -220,7 +211,7 @@ impl Gossip {
         });
     }
 
-    /// Subscribes to the current view and its changes.
+    /// Subscribes to the current view and its changes. A change of loads alone wakes no subscriber.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<GossipView> {
         self.0.view.clone()
@@ -234,216 +225,6 @@ impl Gossip {
             && timeout(STOP_TIME, &mut task).await.is_err()
         {
             task.abort();
-        }
-    }
-}
-
-/// A member's heartbeat, and when it last advanced.
-#[derive(Debug)]
-struct Heartbeat {
-    /// Generation of the node's chitchat and its heartbeat, once heard.
-    value: Option<(u64, chitchat::Heartbeat)>,
-    moved_at: Instant,
-    /// Whether it advanced while observed. The first value heard may be stale gossip about a dead node.
-    moved: bool,
-}
-
-struct Runner {
-    settings: GossipSettings,
-    transport: Transport,
-    carrier: Carrier,
-    news: watch::Receiver<News>,
-    load: watch::Receiver<Load>,
-    report: watch::Receiver<String>,
-    members: watch::Receiver<Vec<NodeId>>,
-    stop: watch::Receiver<bool>,
-    view: watch::Sender<GossipView>,
-    heartbeats: BTreeMap<NodeId, Heartbeat>,
-    looked_at: Instant,
-}
-
-impl Runner {
-    async fn run(mut self) {
-        let mut restarts = 0;
-        while !*self.stop.borrow() {
-            match spawn_chitchat(self.config(restarts), Vec::new(), &self.carrier).await {
-                Ok(handle) => {
-                    let outcome = self.watch_over(&handle).await;
-                    handle.abort();
-                    match outcome {
-                        Ok(()) => return,
-                        Err(error) => warn!(%error, restarts, "gossip stopped; restarting it"),
-                    }
-                }
-                Err(error) => warn!(%error, "failed to start gossip; retrying"),
-            }
-            restarts = (restarts + 1).min((1 << RESTART_BITS) - 1);
-            sleep(RESTART_WAIT).await;
-        }
-    }
-
-    fn config(&self, restarts: u64) -> ChitchatConfig {
-        let advertise = self.transport.advertised();
-        let generation = (self.settings.generation << RESTART_BITS) | restarts;
-        ChitchatConfig {
-            chitchat_id: ChitchatId::new(self.settings.node.to_string(), generation, advertise),
-            cluster_id: self.settings.cluster.to_string(),
-            gossip_interval: self.settings.interval,
-            listen_addr: advertise,
-            // No seeds: `greet` contacts members that chitchat does not know, at the addresses of their connections.
-            seed_nodes: Vec::new(),
-            failure_detector_config: FailureDetectorConfig {
-                sampling_window_size: SAMPLES,
-                initial_interval: self.settings.interval,
-                max_interval: self.settings.patience,
-                dead_node_grace_period: FORGET_AFTER,
-                ..FailureDetectorConfig::default()
-            },
-            marked_for_deletion_grace_period: FORGET_AFTER,
-            catchup_callback: None,
-            extra_liveness_predicate: None,
-        }
-    }
-
-    /// Maintains the view until gossip is stopped or chitchat's server exits.
-    async fn watch_over(&mut self, handle: &ChitchatHandle) -> Result<(), anyhow::Error> {
-        let ended = handle.termination_watcher();
-        tokio::pin!(ended);
-        let mut tick = interval(self.settings.interval);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                result = &mut ended => return result.and_then(|()| Err(anyhow::anyhow!("no reason given"))),
-                _ = self.stop.changed() => {
-                    let _ = handle.initiate_shutdown();
-                    return Ok(());
-                }
-                _ = tick.tick() => {}
-                _ = self.news.changed() => self.carrier.on_change(),
-                _ = self.members.changed() => self.carrier.on_change(),
-            }
-            let news = self.news.borrow_and_update().encode();
-            let load = self.load.borrow_and_update().encode();
-            let members = self.members.borrow_and_update().clone();
-            let own = self.settings.node;
-            let remote = self.transport.remote_members();
-            let view = handle
-                .with_chitchat(|chitchat| {
-                    let own_state = chitchat.self_node_state();
-                    own_state.set(NEWS_KEY, &news);
-                    own_state.set(LOAD_KEY, &load);
-                    own_state.set(REPORT_KEY, &*self.report.borrow());
-                    self.look(
-                        chitchat,
-                        members.iter().copied().filter(|node| *node != own),
-                        &remote,
-                    )
-                })
-                .await;
-            self.greet(handle, &view, &members);
-            if !remote.is_empty() {
-                // chitchat picks peers at random, so just after a cut a whole round may go to the other side.
-                let local = view.live.iter().filter(|node| !remote.contains_key(node));
-                self.gossip_with_one(handle, local);
-            }
-            self.view.send_if_modified(|current| {
-                let changed = *current != view;
-                *current = view;
-                changed
-            });
-        }
-    }
-
-    /// Derives the members' liveness and status from chitchat's state. `remote` has the round trips to other regions.
-    fn look(
-        &mut self,
-        chitchat: &Chitchat,
-        members: impl Iterator<Item = NodeId>,
-        remote: &BTreeMap<NodeId, Duration>,
-    ) -> GossipView {
-        let now = Instant::now();
-        // If this process was paused, the others' silence during the pause says nothing about them.
-        let pause = now
-            .duration_since(self.looked_at)
-            .saturating_sub(self.settings.interval);
-        self.looked_at = now;
-        let mut states = BTreeMap::new();
-        for (id, state) in chitchat.node_states() {
-            if let Ok(node) = id.node_id.parse::<NodeId>() {
-                let newest = states.entry(node).or_insert((id.generation_id, state));
-                if newest.0 <= id.generation_id {
-                    *newest = (id.generation_id, state);
-                }
-            }
-        }
-        let mut view = GossipView::default();
-        let mut heartbeats = BTreeMap::new();
-        for node in members {
-            let state = states.get(&node);
-            let value = state.map(|(generation, state)| (*generation, state.heartbeat()));
-            let mut heartbeat = self.heartbeats.remove(&node).unwrap_or(Heartbeat {
-                value,
-                moved_at: now,
-                moved: false,
-            });
-            if pause > self.settings.interval {
-                heartbeat.moved_at = (heartbeat.moved_at + pause).min(now);
-            }
-            if value > heartbeat.value {
-                let moved = heartbeat.value.is_some();
-                heartbeat = Heartbeat {
-                    value,
-                    moved_at: now,
-                    moved,
-                };
-            }
-            let rtt = remote.get(&node).copied().unwrap_or_default();
-            let patience = self.settings.patience + rtt * SILENT_ROUND_TRIPS;
-            if now.duration_since(heartbeat.moved_at) > patience {
-                heartbeat.moved = false;
-                view.dead.push(node);
-            } else if heartbeat.moved {
-                view.live.push(node);
-            }
-            if let Some(news) = state
-                .and_then(|(_, state)| state.get(NEWS_KEY))
-                .and_then(News::decode)
-            {
-                view.news.insert(node, news);
-            }
-            if let Some(load) = state
-                .and_then(|(_, state)| state.get(LOAD_KEY))
-                .and_then(Load::decode)
-            {
-                view.loads.insert(node, load);
-            }
-            let report =
-                state.and_then(|(_, state)| serde_json::from_str(state.get(REPORT_KEY)?).ok());
-            view.reports.extend(report.map(|report| (node, report)));
-            heartbeats.insert(node, heartbeat);
-        }
-        self.heartbeats = heartbeats;
-        view
-    }
-
-    /// Starts a round with one member that is not live, so that new and returning members are detected within a few
-    /// intervals.
-    fn greet(&self, handle: &ChitchatHandle, view: &GossipView, members: &[NodeId]) {
-        let silent = members
-            .iter()
-            .filter(|node| **node != self.settings.node && view.live.binary_search(node).is_err());
-        self.gossip_with_one(handle, silent);
-    }
-
-    /// Starts a round with a random one of `nodes` that is connected.
-    fn gossip_with_one<'a>(
-        &self,
-        handle: &ChitchatHandle,
-        nodes: impl Iterator<Item = &'a NodeId>,
-    ) {
-        let connected = nodes.filter_map(|node| self.transport.address_of(*node));
-        if let Some(address) = connected.choose(&mut rand::rng()) {
-            let _ = handle.gossip(address);
         }
     }
 }
@@ -474,6 +255,7 @@ mod tests {
     use std::sync::OnceLock;
 
     use tempfile::TempDir;
+    use tokio::time::sleep;
     use torc_protocol::message::PeerMessage;
     use torc_ring::Member;
 
@@ -519,6 +301,10 @@ mod tests {
         let settings = TransportSettings::new(listen, NodeId(id), identity);
         let inbound = Arc::new(GossipOnly(OnceLock::from(inbox)));
         let transport = Transport::start(settings, Arc::new(Uncounted), inbound).unwrap();
+        // The first node starts exchanges in the full encoding.
+        if id > 1 {
+            transport.0.state.write().version = torc_ring::ClusterVersion::LATEST;
+        }
         let settings = GossipSettings {
             node: NodeId(id),
             cluster: ClusterId(7),
@@ -552,13 +338,16 @@ mod tests {
                 .set_members(&members.iter().map(|member| member.id).collect::<Vec<_>>());
         }
 
-        async fn sees(&mut self, what: &str, condition: impl FnMut(&GossipView) -> bool) {
-            let seen = timeout(PATIENCE, self.view.wait_for(condition)).await;
-            assert!(
-                seen.is_ok_and(|view| view.is_ok()),
-                "{what}, seen by {}",
-                self.member.name
-            );
+        async fn sees(&mut self, what: &str, condition: impl Fn(&GossipView) -> bool) {
+            let start = Instant::now();
+            while !condition(&self.view.borrow_and_update()) {
+                assert!(
+                    start.elapsed() < PATIENCE,
+                    "{what}, seen by {}",
+                    self.member.name
+                );
+                sleep(Duration::from_millis(5)).await;
+            }
         }
     }
 
@@ -587,12 +376,12 @@ mod tests {
             hlc_bound: 6,
             ..News::default()
         };
-        nodes[2].gossip.set_news(news);
         let load = Load {
             requests: 7,
             ..Load::default()
         };
         nodes[2].gossip.set_load(load);
+        nodes[2].gossip.set_news(news);
         for node in &mut nodes[..2] {
             node.sees("news", |view| view.news.get(&NodeId(3)) == Some(&news))
                 .await;

@@ -22,6 +22,7 @@ mod renewal;
 mod sender;
 mod tls;
 mod wan;
+mod watchdog;
 
 #[cfg(test)]
 mod tests;
@@ -61,8 +62,6 @@ const BULK_ROOM: usize = 512 << 20;
 const SPARE_IDLE: Duration = Duration::from_secs(3);
 /// Idle timeout of a connection with a guest (a non-member).
 const GUEST_IDLE: Duration = Duration::from_secs(300);
-/// Interval between checks for idle connections.
-const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between logs of the same failure for the same peer.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum failures remembered for log deduplication.
@@ -595,10 +594,10 @@ impl Peer {
     }
 }
 
-/// Closes idle connections that are no longer needed.
+/// Closes the connections that are dead, or idle and no longer needed.
 async fn sweep(inner: std::sync::Weak<Inner>) {
     loop {
-        sleep(SWEEP_INTERVAL).await;
+        sleep(watchdog::CHECK_INTERVAL).await;
         let Some(inner) = inner.upgrade() else { return };
         let peers: Vec<_> = {
             let state = inner.state.read();
@@ -611,6 +610,11 @@ async fn sweep(inner: std::sync::Weak<Inner>) {
         for peer in peers {
             let chosen = peer.chosen.borrow().as_ref().map(|link| link.id);
             for link in peer.links() {
+                link.close_if_silent();
+                if !peer.is_member() {
+                    // A dead guest must not keep its place.
+                    link.probe();
+                }
                 let idle = Duration::from_millis(
                     now.saturating_sub(link.active_ms.load(Ordering::Relaxed)),
                 );

@@ -62,6 +62,7 @@ pub(super) struct Link {
     pub(super) active_ms: AtomicU64,
     /// The part of its traffic that its region's total already includes.
     pub(super) counted: Mutex<super::Traffic>,
+    pub(super) watchdog: Mutex<super::watchdog::Watchdog>,
 }
 
 impl Link {
@@ -186,6 +187,8 @@ impl Peer {
         if self.is_remote() {
             link.tune_for_wan();
         }
+        // The peer may have dialled because it has closed these.
+        links.all.iter().for_each(|old| old.probe());
         links.all.push(link.clone());
         *self.refusal.lock() = None;
         self.choose(own, &links);

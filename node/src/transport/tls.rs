@@ -1,5 +1,5 @@
-//! QUIC settings: mutual TLS 1.3 with the cluster's CA, no 0-RTT (it can be replayed), flow control windows that bound
-//! memory, and fast detection of dead peers.
+//! QUIC settings: mutual TLS 1.3 with the cluster's CA, no 0-RTT (it can be replayed), and flow control windows that
+//! bound memory.
 //!
 //! Small frames must never wait behind large values. The bulk streams together have at most [`BULK_WINDOW`] bytes in
 //! flight, less than the connection's window, which leaves flow control credit for the higher-priority stream of small frames.
@@ -23,13 +23,14 @@ use crate::pki::{self, Identity};
 
 /// Identifies the handshake version, so that TLS itself refuses an incompatible peer.
 pub(super) const ALPN: &[u8] = b"torc-peer/1";
-/// Interval of keep-alives.
-const KEEP_ALIVE: Duration = Duration::from_millis(500);
+/// Silence after which a keep-alive is sent. Linux forgets a UDP flow through a firewall after 30 s or more.
+const KEEP_ALIVE: Duration = Duration::from_secs(25);
 /// The longest time that a peer may delay an acknowledgement. A lost packet that no other follows is resent after this
 /// and a round trip, so QUIC's default of 25 ms would set the tail latency on a lossy link.
 const ACK_DELAY_MAX: Duration = Duration::from_millis(3);
-/// Idle timeout in milliseconds, after which a silent peer's connection is closed.
-const IDLE_MS_MAX: u32 = 3_000;
+/// Idle timeout in milliseconds; `watchdog` closes a dead peer's connection much sooner. Releases up to 0.4.0 negotiate
+/// 3 s, and send the keep-alives for that.
+const IDLE_MS_MAX: u32 = 60_000;
 /// Bytes that one stream may have in flight: a value of the default maximum size needs no window update.
 pub(super) const STREAM_WINDOW: u32 = 2 << 20;
 /// Bytes that all streams of large messages to one peer may have in flight.

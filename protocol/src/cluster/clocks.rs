@@ -105,6 +105,13 @@ impl Clocks {
         );
     }
 
+    /// Keeps the peer's sample usable, as if its clock had kept pace until `now`.
+    pub(super) fn renew(&mut self, peer: NodeId, now: Mono) {
+        if let Some(sample) = self.samples.get_mut(&peer) {
+            sample.at = now;
+        }
+    }
+
     /// Drops the samples of all peers for which `keep` is false.
     pub fn retain(&mut self, keep: impl Fn(NodeId) -> bool) {
         self.samples.retain(|peer, _| keep(*peer));

@@ -86,7 +86,7 @@ impl Context {
         if self.is_alive(node) {
             return self.peers.stalled_since(node, self.now.mono);
         }
-        let since = self.peers.heard_at(node).or(self.peers.behind_since(node));
+        let since = self.peers.alive_at(node).or(self.peers.behind_since(node));
         Some(since.unwrap_or(self.now.mono))
     }
 

@@ -1,4 +1,9 @@
 //! Periodic pings, by which members exchange config versions, clock bounds and clock readings.
+//!
+//! A round pings a few members in turn, and every member about which there is doubt. It presumes that the others are
+//! alive and that their clocks have kept pace. So an idle node sends the same number of pings at any cluster size.
+//!
+//! Invariant: nothing is presumed of a member that has left a ping unanswered, or that gossip suspects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,14 +13,22 @@ use super::effects::{After, Effects, put_number};
 use crate::cluster::clocks::Clocks;
 use crate::io::cluster::ClusterEvent;
 use crate::io::store::{StateKey, Write};
+use crate::mutant::Mutant;
 use crate::types::hlc::Hlc;
-use crate::types::time::{Mono, Now, SECOND, Wall};
+use crate::types::time::{MS, Mono, Now, SECOND, Wall};
 use crate::wire::cluster::Standing;
 
-/// Ping interval per peer, in microseconds. It grows with cluster size above [`PING_PEERS`]
-/// members.
+/// The interval between rounds, in microseconds. It grows by this much for every [`PING_PEERS`] members.
 const PING_EVERY: u64 = SECOND;
 const PING_PEERS: u64 = 64;
+/// A clock sample must outlast two rounds.
+const PING_EVERY_MAX: u64 = 4 * SECOND;
+/// The members that are pinged in turn, per second.
+pub const PINGS_PER_SECOND: usize = 5;
+/// How long all members are pinged after [`Peers::watch_all`], in microseconds.
+const WATCH_TIME: u64 = 5 * SECOND;
+/// A round trip that exceeds the smoothed one by this much is measured again in the next round, in microseconds.
+const ROUND_TRIP_RISE: u64 = 40 * MS;
 /// A peer's bound is persisted once it has risen by this much, in microseconds. Memory always holds
 /// the newest, so a smaller rollback goes unnoticed only if all reachable members have restarted.
 const BOUND_STEP: u64 = 60 * SECOND;
@@ -32,6 +45,10 @@ pub(super) struct Peers {
     forgotten: BTreeSet<NodeId>,
     clocks: Clocks,
     ping_at: Mono,
+    /// The last member that was pinged in turn.
+    turn: Option<NodeId>,
+    watch_until: Mono,
+    suspects: BTreeSet<NodeId>,
     next_seq: u64,
     foreign: BTreeSet<NodeId>,
 }
@@ -46,8 +63,11 @@ struct Peer {
     bound_durable: Hlc,
     ping: Option<(u64, Mono)>,
     heard: Option<Mono>,
+    /// The last round that left it out.
+    presumed: Option<Mono>,
     /// In microseconds. It falls at once and rises slowly, because queues and lost packets only add to a sample.
     round_trip: Option<u64>,
+    is_round_trip_rising: bool,
 }
 
 impl Peers {
@@ -67,6 +87,9 @@ impl Peers {
             forgotten: BTreeSet::new(),
             clocks: Clocks::default(),
             ping_at: now,
+            turn: None,
+            watch_until: now,
+            suspects: BTreeSet::new(),
             next_seq: 1,
             foreign: BTreeSet::new(),
         }
@@ -87,11 +110,17 @@ impl Peers {
         self.known.get(&node).and_then(|peer| peer.heard)
     }
 
-    /// Whether the member was heard from within `micros`, or within three ping intervals if that is
+    /// When the member was last heard from, or presumed to be alive.
+    pub(super) fn alive_at(&self, node: NodeId) -> Option<Mono> {
+        let peer = self.known.get(&node)?;
+        peer.heard.max(peer.presumed)
+    }
+
+    /// Whether [`Self::alive_at`] is within `micros`, or within three rounds if that is
     /// longer, as in large clusters.
     pub(super) fn heard_within(&self, node: NodeId, micros: u64, now: Mono) -> bool {
         let patience = micros.max(3 * self.ping_every());
-        self.heard_at(node)
+        self.alive_at(node)
             .is_some_and(|at| now.since(at) <= patience)
     }
 
@@ -124,9 +153,9 @@ impl Peers {
         self.known.get(&node)?.round_trip
     }
 
-    /// The ping interval per peer, in microseconds.
+    /// The interval between rounds, in microseconds.
     pub(super) fn ping_every(&self) -> u64 {
-        PING_EVERY * (1 + self.known.len() as u64 / PING_PEERS)
+        PING_EVERY_MAX.min(PING_EVERY * (1 + self.known.len() as u64 / PING_PEERS))
     }
 
     pub(super) fn was_heard(&self, peer: NodeId) -> bool {
@@ -206,14 +235,49 @@ impl Peers {
         }
     }
 
-    /// If a round of pings is due, schedules the next one and returns the peers to ping.
-    pub(super) fn due_pings(&mut self, fx: &mut Effects, now: Mono) -> Option<Vec<NodeId>> {
-        if self.ping_at > now {
-            return None;
-        }
+    pub(super) fn set_suspects(&mut self, suspects: Vec<NodeId>) {
+        self.suspects = suspects.into_iter().collect();
+    }
+
+    /// Lets the next few rounds ping every member.
+    pub(super) fn watch_all(&mut self, now: Mono) {
+        self.watch_until = now.plus(WATCH_TIME);
+    }
+
+    /// Schedules the next round, and returns the peers to ping in this one.
+    pub(super) fn start_round(
+        &mut self,
+        fx: &mut Effects,
+        latest: ConfigVersion,
+        now: Now,
+    ) -> Vec<NodeId> {
         let every = self.ping_every();
-        self.ping_at = now.plus(fx.rng.between(every * 9 / 10, every * 11 / 10));
-        Some(self.known.keys().copied().collect())
+        self.ping_at = now
+            .mono
+            .plus(fx.rng.between(every * 9 / 10, every * 11 / 10));
+        let mut in_turn: Vec<NodeId> = self.known.keys().copied().collect();
+        if now.mono < self.watch_until {
+            return in_turn;
+        }
+        let next = in_turn.partition_point(|&id| id <= self.turn.unwrap_or(fx.node));
+        in_turn.rotate_left(next);
+        in_turn.truncate(PINGS_PER_SECOND * (every / SECOND) as usize);
+        self.turn = in_turn.last().copied();
+        let mut due = Vec::new();
+        for (&id, peer) in &mut self.known {
+            let is_in_doubt = peer.ping.is_some()
+                || self.suspects.contains(&id)
+                || peer.applied < latest
+                || peer.is_round_trip_rising
+                || self.clocks.offset(id, now).is_none();
+            if in_turn.contains(&id) || (is_in_doubt && !fx.has(Mutant::SilentMemberPresumed)) {
+                due.push(id);
+            } else {
+                peer.presumed = Some(now.mono);
+                self.clocks.renew(id, now.mono);
+            }
+        }
+        due
     }
 
     /// Records that a ping is sent, and returns its sequence number.
@@ -243,6 +307,9 @@ impl Peers {
         self.clocks.record(from, wall, sent, now);
         if let Some(peer) = self.known.get_mut(&from) {
             let sample = now.mono.since(sent);
+            peer.is_round_trip_rising = peer
+                .round_trip
+                .is_some_and(|known| sample > known + ROUND_TRIP_RISE);
             peer.round_trip = Some(
                 peer.round_trip
                     .map_or(sample, |known| sample.min((3 * known + sample) / 4)),
@@ -309,8 +376,8 @@ mod tests {
 
     #[test]
     fn large_clusters_ping_less_often() {
-        let every = [1, 63, 64, 200].map(|count| of(count).ping_every() / PING_EVERY);
-        assert_eq!(every, [1, 1, 2, 4]);
+        let every = [1, 63, 64, 200, 999].map(|count| of(count).ping_every() / PING_EVERY);
+        assert_eq!(every, [1, 1, 2, 4, 4]);
     }
 
     #[test]

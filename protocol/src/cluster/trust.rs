@@ -109,6 +109,13 @@ impl ClockTrust {
         }
     }
 
+    /// Returns whether this clock or a known other one may be wrong. Old samples then say little about the rest.
+    pub(super) fn is_in_doubt(&self, cx: &Context) -> bool {
+        let drift_max = cx.settings.drift_warn.min(cx.settings.drift_max);
+        let mut known = cx.peers.clocks().known(cx.now);
+        self.level != Trust::Confirmed || known.any(|(_, offset)| offset.unsigned_abs() > drift_max)
+    }
+
     fn voter_clocks(cx: &Context) -> Option<VoterClocks> {
         let voters = cx.latest()?.voters().map(|member| member.id);
         Some(cx.peers.clocks().of_voters(voters, cx.node, cx.now))

@@ -265,6 +265,8 @@ pub enum ClusterInput {
     },
     /// A shard learned that this peer has this config version.
     NewerConfig(NodeId, ConfigVersion),
+    /// The members that gossip marks down, or that have no connection with this node. It replaces the previous list.
+    Suspects(Vec<NodeId>),
     /// The outcome of [`ClusterOutput::Commit`].
     Committed(CommitId, Result<(), StoreError>),
     /// All shards have drained everything below this ring version.

@@ -22,6 +22,7 @@ mod joint;
 mod many_buckets;
 mod multi_step;
 mod nodes;
+mod pings;
 mod queued;
 mod quick_prepare;
 mod read_only;

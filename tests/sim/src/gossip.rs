@@ -1,5 +1,6 @@
 //! Simulated gossip. Its information is late, partial, inconsistent between nodes, and sometimes wrong.
 
+use torc_protocol::cluster::PINGS_PER_SECOND;
 use torc_protocol::cluster_io::ClusterInput;
 use torc_protocol::shard_io::Input;
 use torc_protocol::time::MS;
@@ -40,7 +41,7 @@ impl World {
             .collect();
         let mut believed = self.nodes[node].believed_dead.clone();
         believed.retain(|id| members.contains(id));
-        for id in members {
+        for &id in &members {
             let gone = self.index_of(id).is_none_or(|other| {
                 !self.nodes[other].is_up()
                     || self.nodes[other].paused_until > self.now
@@ -61,6 +62,10 @@ impl World {
         if believed != self.nodes[node].believed_dead {
             self.nodes[node].believed_dead.clone_from(&believed);
             self.mail_all(node, || Input::Liveness(believed.iter().copied().collect()));
+            // A smaller cluster pings all members in every round.
+            if members.len() > PINGS_PER_SECOND {
+                self.mail_cluster(node, ClusterInput::Suspects(believed.into_iter().collect()));
+            }
         }
     }
 

@@ -146,6 +146,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::SwitchAwaitsAbsent
         | Mutant::TargetMajorityUnchecked
         | Mutant::JoinerAwaitsAbsent
+        | Mutant::SilentMemberPresumed
         | Mutant::ChangeNotAmended
         | Mutant::NoFallbacksWhileMoving
         | Mutant::FloorAwaitsAllMembers
@@ -302,9 +303,10 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         _ if (Mutant::SnapshotWithoutHold..Mutant::GatheredWriteSkipped).contains(&mutant) => {
             crate::plan::SNAPSHOT_SEEDS.start
         }
-        Mutant::SwitchAwaitsAbsent | Mutant::ChangeNotAmended | Mutant::FloorAwaitsAllMembers => {
-            crate::plan::LARGE_SEEDS.start
-        }
+        Mutant::SilentMemberPresumed
+        | Mutant::SwitchAwaitsAbsent
+        | Mutant::ChangeNotAmended
+        | Mutant::FloorAwaitsAllMembers => crate::plan::LARGE_SEEDS.start,
         _ => 0,
     }
 }

@@ -1,0 +1,72 @@
+//! A node of a large cluster pings few members, and all of those about which there is doubt.
+
+use torc_protocol::cluster::PINGS_PER_SECOND;
+use torc_protocol::cluster_io::{ClusterEvent, ClusterInput};
+use torc_protocol::time::{MS, SECOND};
+
+use crate::world::{Flags, Weather, World};
+
+const SIZE: usize = 26;
+/// The longest time between two rounds, and a round trip.
+const ROUND: u64 = 1_110 * MS;
+
+fn idle() -> World {
+    let mut world = World::new(1, Weather::CALM);
+    world.add(Flags::Bootstrap, 0);
+    for _ in 1..SIZE {
+        world.add(Flags::Join(vec![0]), 0);
+    }
+    assert!(world.run_till(120 * SECOND, World::is_formed));
+    world.run(8 * SECOND);
+    world
+}
+
+#[test]
+fn idle_node_pings_few_members_until_an_operator_asks() {
+    let mut world = idle();
+    world.nodes[0].events.clear();
+    world.run(18 * SECOND);
+    let events = world.nodes[0].events.iter();
+    let pongs = events.filter(|it| matches!(it, ClusterEvent::PeerClock { .. }));
+    assert!((16..=21).contains(&(pongs.count() / PINGS_PER_SECOND)));
+    let reached = world.nodes[0].time_reached.expect("a time");
+    assert!(reached.0 + ROUND >= world.time(0).wall.0);
+
+    let longest_silence = |world: &mut World| {
+        let status = world.status(0);
+        assert!(status.absent.is_empty());
+        status.nodes.iter().filter_map(|it| it.silent_us).max()
+    };
+    assert!(
+        longest_silence(&mut world) > Some(ROUND),
+        "silence is never presumed"
+    );
+    world.run(ROUND);
+    assert!(longest_silence(&mut world) <= Some(ROUND));
+}
+
+#[test]
+fn dead_member_is_absent_as_soon_as_in_a_small_cluster_and_also_without_gossip() {
+    let mut world = idle();
+    let dead = world.nodes[0].id;
+    world.crash(0);
+    for node in 1..SIZE / 2 {
+        world.input(node, ClusterInput::Suspects(vec![dead]));
+    }
+    for nodes in [1..SIZE / 2, SIZE / 2..SIZE] {
+        world.run(5 * ROUND);
+        for node in nodes {
+            assert_eq!(world.status(node).absent, [dead].into());
+        }
+    }
+}
+
+#[test]
+fn one_differing_clock_has_all_clocks_compared() {
+    let mut world = idle();
+    for node in (1..SIZE).filter(|it| it % 3 != 0) {
+        world.nodes[node].clock_ahead = 3_600_000_000;
+    }
+    world.run(2 * ROUND);
+    assert!((0..SIZE).step_by(3).all(|node| !world.nodes[node].trusted));
+}

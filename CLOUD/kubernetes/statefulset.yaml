@@ -30,6 +30,7 @@ spec:
         app.kubernetes.io/name: torc
       annotations:
         checksum/config: 0e45941be2c3ca736180908ddde7bb8aaeaf51cd61c0df14ecfdb1530a2ddede
+        prometheus.io/param_peers: few
         prometheus.io/path: /metrics
         prometheus.io/port: "9081"
         prometheus.io/scheme: https

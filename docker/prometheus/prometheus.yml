@@ -11,6 +11,8 @@ scrape_configs:
   # Nodes: the three of compose.yaml by name, and whatever else has one of the network's names for nodes
   # that were added later (docs/side-services.md).
   - job_name: torc
+    # Without it, the number of series grows with the square of the nodes.
+    params: {peers: [few]}
     static_configs:
       - targets: [node-1:9081, node-2:9081, node-3:9081]
     dns_sd_configs:

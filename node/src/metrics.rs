@@ -8,6 +8,7 @@ mod backups;
 mod buckets;
 mod change_logs;
 mod export;
+mod few_peers;
 mod process;
 mod quotas;
 mod regions;
@@ -424,7 +425,7 @@ impl Metrics {
     /// Removes the series of nodes that are no longer members.
     pub fn forget_all_but(&self, members: &BTreeSet<NodeId>) {
         self.peer_reply.retain(members);
-        self.peer_bytes.members.retain(members);
+        self.peer_bytes.retain(members);
     }
 
     /// Counts a refused peer connection or message. `reason` must come from a small fixed set.

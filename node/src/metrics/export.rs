@@ -107,7 +107,11 @@ impl<T: Export> Export for ByPeer<T> {
     const TYPE: MetricType = T::TYPE;
 
     fn export(&self, mut out: MetricEncoder<'_>, scrape: &Scrape) -> fmt::Result {
-        for (peer, series) in self.snapshot() {
+        for (peer, series) in self
+            .snapshot()
+            .into_iter()
+            .filter(|it| scrape.is_named(it.0))
+        {
             series.export(out.encode_family(&[("peer", scrape.name(peer))])?, scrape)?;
         }
         Ok(())
@@ -118,17 +122,20 @@ impl Export for PeerBytes {
     const TYPE: MetricType = MetricType::Counter;
 
     fn export(&self, mut out: MetricEncoder<'_>, scrape: &Scrape) -> fmt::Result {
-        let mut both = |peer: &str, counts: &[Counter; 2]| -> fmt::Result {
+        let mut both = |peer: &str, counts: [u64; 2]| -> fmt::Result {
             for (direction, count) in ["out", "in"].into_iter().zip(counts) {
                 let labels = [("direction", direction), ("peer", peer)];
-                counter(&mut out.encode_family(&labels)?, count.value())?;
+                counter(&mut out.encode_family(&labels)?, count)?;
             }
             Ok(())
         };
-        for (peer, counts) in self.members.snapshot() {
-            both(&scrape.name(peer), &counts)?;
+        if scrape.named_peers.is_some() {
+            return both(super::few_peers::ALL, self.total());
         }
-        both("guests", &self.guests)
+        for (peer, counts) in self.members.snapshot() {
+            both(&scrape.name(peer), counts.each_ref().map(Counter::value))?;
+        }
+        both("guests", self.guests.each_ref().map(Counter::value))
     }
 }
 

@@ -1,6 +1,6 @@
 //! Renders one scrape: the counters, and a snapshot of the node's state.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -44,6 +44,8 @@ pub struct Scrape {
     pub(crate) binary: String,
     pub(crate) ready: bool,
     pub(crate) node: NodeId,
+    /// The peers that get series of their own; `None` for all.
+    pub(crate) named_peers: Option<BTreeSet<NodeId>>,
     /// Measured round trip of each peer that is connected.
     pub(crate) rtt: Vec<(NodeId, Duration)>,
     /// Bytes sent to and received from each other region.
@@ -94,9 +96,9 @@ impl Scrape {
     fn peers(&self, out: &mut Out<'_>) -> fmt::Result {
         let help = "Smoothed network round-trip time to the peer";
         let mut rtt = out.family("torc_peer_rtt_seconds", help, MetricType::Gauge)?;
-        for &(peer, time) in &self.rtt {
-            rtt.encode_family(&[("peer", self.name(peer))])?
-                .encode_gauge(&time.as_secs_f64())?;
+        for (peer, seconds) in self.by_peer(self.rtt.iter().map(|it| (it.0, it.1.as_secs_f64()))) {
+            rtt.encode_family(&[("peer", peer)])?
+                .encode_gauge(&seconds)?;
         }
         let help = "UDP payload exchanged with another region, including retransmissions";
         let mut wan = out.family("torc_wan_bytes", help, MetricType::Counter)?;
@@ -111,10 +113,11 @@ impl Scrape {
             "How far the peer's clock is ahead of this node's",
             MetricType::Gauge,
         )?;
-        for &(peer, micros) in &self.state.drift {
+        let offsets = self.state.drift.iter();
+        for (peer, seconds) in self.by_peer(offsets.map(|it| (it.0, it.1 as f64 / MICROS))) {
             drift
-                .encode_family(&[("peer", self.name(peer))])?
-                .encode_gauge(&(micros as f64 / MICROS))?;
+                .encode_family(&[("peer", peer)])?
+                .encode_gauge(&seconds)?;
         }
         Ok(())
     }

@@ -302,6 +302,8 @@ pub(super) struct PeerBytes {
     pub(super) members: ByPeer<[Counter; 2]>,
     /// All non-members together, since their number is unbounded.
     pub(super) guests: [Counter; 2],
+    /// The bytes of former members, which keep the total from falling.
+    former: RwLock<[u64; 2]>,
 }
 
 impl PeerBytes {
@@ -309,7 +311,28 @@ impl PeerBytes {
         Self {
             members: ByPeer::new(Default::default),
             guests: Default::default(),
+            former: RwLock::default(),
         }
+    }
+
+    /// Removes the counters of non-members.
+    pub(super) fn retain(&self, members: &BTreeSet<NodeId>) {
+        let mut former = self.former.write();
+        for (peer, counts) in self.members.snapshot() {
+            if !members.contains(&peer) {
+                *former = [0, 1].map(|at| former[at] + counts[at].value());
+            }
+        }
+        self.members.retain(members);
+    }
+
+    /// Returns the bytes sent to and received from all nodes.
+    pub(super) fn total(&self) -> [u64; 2] {
+        let (former, members) = (self.former.read(), self.members.snapshot());
+        [0, 1].map(|at| {
+            let current: u64 = members.iter().map(|it| it.1[at].value()).sum();
+            former[at] + current + self.guests[at].value()
+        })
     }
 }
 

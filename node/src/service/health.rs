@@ -126,6 +126,7 @@ impl Scrape {
         let peers = parts.map_or_else(Vec::new, |parts| parts.transport.peers());
         Self {
             metrics: handle.shared_metrics(),
+            named_peers: None,
             side: gauges(handle.side()),
             view: handle.view(),
             state: handle.state(),

@@ -15,6 +15,8 @@ spec:
   endpoints:
     - port: admin
       path: /metrics
+      # Without it, the number of series grows with the square of the nodes.
+      params: {peers: [few]}
       {{- if .Values.security.enabled }}
       scheme: https
       authorization:

@@ -3,7 +3,7 @@
 {{- $hasGrown := ne $templateSize (toString .Values.storage.size) }}
 {{- $affinity := .Values.affinity | default dict }}
 {{- if and .Values.zones $affinity.nodeAffinity }}{{ fail "set either zones or affinity.nodeAffinity" }}{{ end }}
-{{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9081" "prometheus.io/path" "/metrics" "prometheus.io/scheme" (include "torc.scheme" .) }}
+{{- $scrape := dict "prometheus.io/scrape" "true" "prometheus.io/port" "9081" "prometheus.io/path" "/metrics" "prometheus.io/param_peers" "few" "prometheus.io/scheme" (include "torc.scheme" .) }}
 {{- $checksum := dict "checksum/config" (include (print .Template.BasePath "/config.yaml") . | sha256sum) -}}
 apiVersion: apps/v1
 kind: StatefulSet

@@ -23,11 +23,18 @@ const EVENTS_DEFAULT: usize = 50;
 ///
 /// OpenMetrics if `Accept` requests it, otherwise the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "health",
+    params(("peers" = Option<String>, Query, description = "With `few`, only three peers have series of their own")),
     responses((status = 200, description = "All series", content((String = "text/plain"), (String = "application/openmetrics-text")))),
 )]
 pub(crate) fn metrics(call: &Call<'_>) -> Response<Body> {
+    let mut scrape = Scrape::of(call.handle());
+    // Scrapers may add parameters of their own, so others are ignored.
+    let mut parameters = call.parts.uri.query().unwrap_or("").split('&');
+    if parameters.any(|it| it == "peers=few") {
+        scrape.limit_peers();
+    }
     // Encoding into memory cannot fail.
-    let text = Scrape::of(call.handle()).encode().unwrap_or_default();
+    let text = scrape.encode().unwrap_or_default();
     let offered = ["text/plain", "application/openmetrics-text"];
     let (text, kind) = match headers::accepts(call.heads.accept, &offered) {
         Some(1) => (

@@ -176,8 +176,9 @@ fn configuration(text: &str, scraped: &Scraped) -> String {
         assert!(head.contains(&from), "prometheus.yml has no {from:?}");
         head = head.replace(&from, &format!("{name}: 1s"));
     }
+    assert!(jobs.contains("params: {peers: [few]}"), "{jobs}");
     let configs = [
-        json!({"job_name": "torc", "file_sd_configs": [{"files": [NODES_FILE], "refresh_interval": "5s"}]}),
+        json!({"job_name": "torc", "params": {"peers": ["few"]}, "file_sd_configs": [{"files": [NODES_FILE], "refresh_interval": "5s"}]}),
         json!({"job_name": "torc-workers", "static_configs": [{"targets": scraped.workers}]}),
         json!({"job_name": "torc-autoscaler", "static_configs": [{"targets": scraped.autoscaler}]}),
     ];

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
@@ -22,7 +23,7 @@ use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
 use super::socket::{Socket, SocketError};
 use super::stall::Stall;
 use crate::memory_budget::SMALL;
-use crate::service::keys::{Access, KeyError};
+use crate::service::keys::{Access, KeyError, Subscriber};
 
 /// Maximum reads of one pipeline in flight.
 const READS_MAX: usize = 16;
@@ -134,6 +135,10 @@ fn long_running(session: &Session, command: &Command, args: &[Bytes]) -> Option<
     is_long.then(|| command.access().unwrap_or(Access::Read))
 }
 
+fn changes_subscriptions(name: &[u8]) -> bool {
+    Command::find(name).is_some_and(|it| matches!(it.kind, Kind::Subscribe { .. }))
+}
+
 fn invites_retry(reply: &Reply) -> bool {
     matches!(reply, Reply::Error(error) if error.invites_retry())
 }
@@ -169,7 +174,17 @@ impl Connection {
             if self.session.subscriber.is_some() {
                 Box::pin(self.send_messages()).await?;
             }
-            let command = match self.next_command() {
+            let command = self.next_command();
+            if self.socket.is_held() {
+                // Further subscriptions begin at once, because some clients do not wait for confirmations. Any other
+                // command could cause a message for them.
+                match &command {
+                    Ok(None) => return Ok(()),
+                    Ok(Some(args)) if changes_subscriptions(&args[0]) => {}
+                    _ => self.flush().await?,
+                }
+            }
+            let command = match command {
                 Ok(Some(args))
                     if !self.session.transaction.is_open()
                         && !self.session.is_only_subscriber() =>
@@ -195,6 +210,10 @@ impl Connection {
                     }
                     while self.session.inbox().is_some_and(|it| it.has_due()) {
                         Box::pin(self.send_messages()).await?;
+                    }
+                    let subscriber = self.session.subscriber.as_mut();
+                    if let Some(revocation) = subscriber.and_then(Subscriber::take_revocation) {
+                        self.socket.hold = Some(revocation);
                     }
                     for push in std::mem::take(&mut self.session.pushes) {
                         self.socket.output.push(push, self.session.protocol);
@@ -376,7 +395,8 @@ impl Connection {
     }
 
     fn is_flush_due(&self) -> bool {
-        self.socket.output.len() >= SMALL || self.active_at > self.flushed_at + REPLY_DELAY_MAX
+        let is_late = self.active_at > self.flushed_at + REPLY_DELAY_MAX;
+        self.socket.output.len() >= SMALL || (is_late && !self.socket.is_held())
     }
 
     /// Runs a command that may take long, unless its client leaves.
@@ -495,7 +515,7 @@ impl Connection {
         End::Refused(Error::invalid(format!("Protocol error: {reason}")))
     }
 
-    /// Waits for more input, or for a message.
+    /// Waits for more input, for a message, or until held replies may be sent.
     async fn wait(
         &mut self,
         mut stop: Pin<&mut impl Future<Output = ()>>,
@@ -506,6 +526,7 @@ impl Connection {
             self.session.refresh().map_err(End::Refused)?;
             self.charge_buffers();
         }
+        let mut hold = self.socket.hold.clone().map(|it| Box::pin(it.completion()));
         let bytes = loop {
             tokio::select! {
                 biased;
@@ -514,7 +535,11 @@ impl Connection {
                     check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
                     self.check()?;
                 }
-                received = self.socket.receive() => break received?,
+                received = self.socket.receive() => match received {
+                    Err(SocketError::Closed) if hold.is_some() => return Err(End::Orderly),
+                    received => break received?,
+                },
+                Some(()) = OptionFuture::from(hold.as_mut()) => return Ok(()),
                 () = self.session.message_arrival() => return Ok(()),
             }
         };

@@ -21,7 +21,7 @@ use torc_redis::Output;
 use super::request::{ParseError, Parser};
 use crate::memory_budget::{SMALL, Share};
 use crate::service::Keys;
-use crate::service::keys::Inbox;
+use crate::service::keys::{Inbox, Revocation};
 
 const READ_BYTES: usize = 16 << 10;
 /// The memory of a connection that does not count against the budget; `limits.connections` bounds its total.
@@ -94,6 +94,8 @@ pub(super) struct Socket {
     pub(super) output: Output,
     /// The source of the published messages in `output`, which are charged already.
     pub(super) inbox: Option<Arc<Inbox>>,
+    /// What the confirmation of a subscription in `output` waits for.
+    pub(super) hold: Option<Revocation>,
     /// The memory of the part of a reply that is not in `output` yet.
     pub(super) pending_bytes: usize,
     /// Since when its buffers have not fit into the memory budget.
@@ -114,6 +116,7 @@ impl Socket {
             parser: Parser::default(),
             output: Output::default(),
             inbox: None,
+            hold: None,
             pending_bytes: 0,
             short_since: None,
             share: None,
@@ -164,8 +167,17 @@ impl Socket {
         }
     }
 
+    /// Returns whether the replies may not be sent yet.
+    pub(super) fn is_held(&self) -> bool {
+        self.hold.as_ref().is_some_and(|it| !it.is_complete())
+    }
+
     /// Sends all replies. Meanwhile it buffers up to `input_bytes_max` of input.
     pub(super) async fn flush(&mut self, input_bytes_max: usize) -> Result<(), SocketError> {
+        if let Some(hold) = self.hold.clone() {
+            Box::pin(hold.completion()).await;
+            self.hold = None;
+        }
         let is_large = self.output.len() > ALLOWANCE_BYTES / 2;
         match poll_fn(|cx| self.poll_write(cx)).now_or_never() {
             Some(sent) => sent?,

@@ -56,7 +56,7 @@ pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
 pub(crate) use self::channels::{
-    Inbox, RESEND_MAX, Subscriber, authorize as authorize_channel, is_keyspace_channel,
+    Inbox, RESEND_MAX, Revocation, Subscriber, authorize as authorize_channel, is_keyspace_channel,
 };
 pub(crate) use self::collections::shown;
 pub(crate) use self::compute::ITEM_WORK;

@@ -7,6 +7,9 @@
 //! they keep no thread from other tasks, however many patterns and subscribers there are.
 
 mod inbox;
+mod leases;
+mod link;
+mod notices;
 mod peers;
 mod subscriber;
 mod topics;
@@ -15,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
@@ -24,7 +27,9 @@ use torc_ring::auth::Role;
 
 pub(crate) use self::inbox::Inbox;
 use self::inbox::{Inboxes, Message};
-pub(crate) use self::peers::RESEND_MAX;
+use self::leases::Grants;
+pub(crate) use self::leases::Revocation;
+pub(crate) use self::link::RESEND_MAX;
 use self::peers::{Answer, Blob, Item, Peers};
 pub(crate) use self::subscriber::{Subscriber, is_keyspace_channel};
 use self::topics::{Topic, Topics};
@@ -51,6 +56,7 @@ pub(crate) struct Channels {
     /// For the operations that take more than one slice, by bucket.
     turns: Turns<Arc<str>>,
     peers: Peers,
+    grants: Grants,
 }
 
 /// Divides one operation into slices.
@@ -101,6 +107,7 @@ impl Channels {
             topics: Topics::default(),
             turns: Turns::default(),
             peers: Peers::default(),
+            grants: Grants::new(Instant::now()),
         }
     }
 
@@ -280,6 +287,7 @@ impl Channels {
                     Answer {
                         count: names.is_none().into(),
                         names: names.unwrap_or_default(),
+                        lease: None,
                     }
                 }
                 Item::ConfirmConfig(version) => {
@@ -291,6 +299,20 @@ impl Channels {
                     });
                     u64::from(confirms).into()
                 }
+                Item::Lease(holder) => {
+                    // The next process must know from its config that there may be leases.
+                    let view = self
+                        .runtime
+                        .view()
+                        .filter(|it| it.config.supports(Feature::LargeClusters));
+                    Answer {
+                        lease: view.and_then(|_| {
+                            self.grants
+                                .grant(*holder, Instant::now(), || self.topics.summary())
+                        }),
+                        ..Answer::default()
+                    }
+                }
                 Item::FlushScripts => {
                     self.scripts.clear();
                     Answer::default()
@@ -298,6 +320,21 @@ impl Channels {
             });
         }
         answers
+    }
+
+    /// Disconnects the subscribers of channels whose messages another node has dropped until that time.
+    async fn on_dropped(&self, bucket: Arc<str>, channels: Option<Vec<Blob>>, at: Instant) {
+        let Some(channels) = channels else {
+            return self.inboxes.on_dropped(&bucket, at);
+        };
+        let slices = &mut self.slices(Arc::clone(&bucket));
+        for Blob(channel) in channels {
+            for topic in self.find(&bucket, &channel, true, slices).await.0 {
+                if slices.add(topic.on_dropped(&bucket, &channel, at)) {
+                    slices.pause().await;
+                }
+            }
+        }
     }
 
     /// Returns the topics with subscribers that would get a message, and the number of those.

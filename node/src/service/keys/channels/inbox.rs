@@ -47,6 +47,7 @@ type Delivery = (Option<Arc<Bytes>>, Arc<Message>);
 #[derive(Debug)]
 pub(crate) struct Inbox {
     pub(super) id: u64,
+    opened_at: Instant,
     /// Charged for the queue, without the messages.
     memory: MemoryBudget,
     /// The subscriber's token, if that is limited to a bucket or a prefix.
@@ -147,6 +148,12 @@ impl Inbox {
         !queue.is_closed
     }
 
+    pub(super) fn close_if_open_at(&self, at: Instant) {
+        if self.opened_at <= at {
+            self.close();
+        }
+    }
+
     fn close(&self) {
         self.queue.lock().close();
         self.change.notify_one();
@@ -228,6 +235,7 @@ impl Inboxes {
     pub(super) fn open(&self, memory: MemoryBudget, scope: Option<ApiToken>) -> Arc<Inbox> {
         let inbox = Arc::new(Inbox {
             id: self.next_id.fetch_add(1, Ordering::Relaxed),
+            opened_at: Instant::now(),
             memory,
             scope,
             queue: Mutex::default(),
@@ -235,6 +243,15 @@ impl Inboxes {
         });
         self.by_id.lock().insert(inbox.id, Arc::clone(&inbox));
         inbox
+    }
+
+    /// Disconnects the subscribers that could have got any message of a bucket at that time.
+    pub(super) fn on_dropped(&self, bucket: &str, at: Instant) {
+        for inbox in self.by_id.lock().values() {
+            if inbox.only_bucket().is_none_or(|it| it == bucket) {
+                inbox.close_if_open_at(at);
+            }
+        }
     }
 
     pub(super) fn close_all(&self) {

@@ -1,15 +1,16 @@
-//! Sends pub/sub messages and requests to all members, as queries that need [`torc_ring::Feature::Collections`].
+//! Sends pub/sub messages and requests to the members, as queries that need [`torc_ring::Feature::Collections`].
 //!
 //! Invariant: a member gets this node's items of one bucket at most once and in order. One batch of them at a time is in
 //! flight to it. A batch is sent again while the member is briefly unreachable, and it ignores one that is not new. Each bucket has its own link
 //! to the member, so that its costly messages delay no others.
 //!
-//! A request waits for every member's answer, to count its subscribers. It stops waiting for a member that acknowledges no
+//! A member is skipped if its lease excludes the channel.
+//! A request waits for each other member's answer, to count its subscribers. It stops waiting for a member that acknowledges no
 //! packets, long before the failure detector would, and waits for it again as soon as a packet arrives.
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -17,25 +18,25 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
-use torc_ring::{Feature, NodeId};
+use torc_ring::{ConfigVersion, Feature, NodeId};
 
 use super::Channels;
-use crate::fair_pool::{Account, Lease};
-use crate::transport::{Activity, Query, QueryError, Transport};
+use super::leases::{Fingerprint, HeldLease, Revocation};
+use super::link::{Health, Link, RESEND_PAUSE};
+use super::notices::{self, Notice};
+use crate::fair_pool::Account;
+use crate::transport::{Query, Transport};
 
-/// The first byte of a batch. Other queries are JSON.
-const TAG: u8 = 1;
+/// The first byte of a batch. Queries for monitoring are JSON.
+pub(super) const TAG: u8 = 1;
 /// A batch takes no further items once it has this many bytes.
-const BATCH_BYTES: usize = 256 << 10;
+pub(super) const BATCH_BYTES: usize = 256 << 10;
 /// Maximum size of the items that wait for one member, in bytes. Its links share that fairly, and drop further ones.
 const QUEUED_BYTES_MAX: usize = 32 << 20;
 /// How long a request waits for a member that has been responding, beyond a round trip.
 const WAIT: Duration = Duration::from_secs(1);
-/// Once a member has been unreachable for this long, its items are dropped until it is back.
-pub(crate) const RESEND_MAX: Duration = Duration::from_secs(30);
-const RESEND_PAUSE: Duration = Duration::from_millis(50);
 /// How long a received batch waits for the previous one of its link, before it is dropped.
 const RECEIVED_WAIT: Duration = Duration::from_secs(5);
 /// How long the number of a link's last batch is kept. No query is delayed for that long.
@@ -73,6 +74,8 @@ pub(super) enum Item {
     FlushScripts,
     /// The count is 1 if a current member has no config above this version. Needs [`Feature::ConsumerGroups`].
     ConfirmConfig(u64),
+    /// Requests a lease for this member. Needs [`Feature::LargeClusters`].
+    Lease(NodeId),
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -80,41 +83,22 @@ pub(super) struct Answer {
     pub(super) count: u64,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) names: Vec<Blob>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) lease: Option<Vec<Fingerprint>>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Batch {
-    from: NodeId,
+pub(super) struct Batch {
+    pub(super) from: NodeId,
     /// Differs between the runs of the sender, and between its links.
-    run: u64,
+    pub(super) run: u64,
     /// Rises within a run.
-    number: u64,
-    items: Vec<Arc<Item>>,
+    pub(super) number: u64,
+    pub(super) items: Vec<Arc<Item>>,
 }
 
-/// An item, the channel for its answer, and its place in the queue.
-type Queued = (Arc<Item>, oneshot::Sender<Answer>, Lease);
 /// When a link's last batch arrived, and its number. That is locked while the batch is handled.
 type Received = (Instant, Arc<tokio::sync::Mutex<Option<u64>>>);
-
-#[derive(Debug)]
-struct Link {
-    /// Bounded by `room`.
-    queue: mpsc::UnboundedSender<Queued>,
-    room: Arc<Account>,
-    health: Arc<Health>,
-}
-
-/// The reasons not to wait for a member.
-#[derive(Debug, Default)]
-struct Health {
-    /// It has let a request time out although packets arrive, and has not responded since.
-    is_overdue: AtomicBool,
-    /// Its activity when it last fell silent.
-    silent_at: watch::Sender<Option<Activity>>,
-    /// Since when no batch has reached it.
-    failing_since: watch::Sender<Option<Instant>>,
-}
 
 /// The answers that a request awaits from one member, each with the position of its item.
 struct Awaited {
@@ -123,81 +107,27 @@ struct Awaited {
     answers: Vec<(usize, oneshot::Receiver<Answer>)>,
 }
 
-impl Health {
-    /// Sends a batch until it arrives. A subscriber of a frozen node stays connected, and so expects all messages.
-    async fn send(
-        &self,
-        transport: &Transport,
-        to: NodeId,
-        request: Bytes,
-        patience: Duration,
-    ) -> Option<Bytes> {
-        loop {
-            let result = self.query(transport, to, request.clone(), patience).await;
-            let has_failed = matches!(result, Err(QueryError::Unreachable | QueryError::Timeout));
-            let since =
-                has_failed.then(|| self.failing_since.borrow().unwrap_or_else(Instant::now));
-            self.failing_since.send_replace(since);
-            if since.is_none_or(|it| it.elapsed() >= RESEND_MAX) {
-                return result.ok();
-            }
-            sleep(RESEND_PAUSE).await;
-        }
-    }
-
-    /// Resolves once a batch has failed, and there is no connection to the member.
-    async fn disconnection(&self, transport: &Transport, member: NodeId) {
-        let is_away = |since: &Option<Instant>| since.is_some() && !transport.is_linked(member);
-        let _ = self.failing_since.subscribe().wait_for(is_away).await;
-    }
-
-    /// Sends a batch, and watches for silence until the response arrives.
-    async fn query(
-        &self,
-        transport: &Transport,
-        to: NodeId,
-        request: Bytes,
-        patience: Duration,
-    ) -> Result<Bytes, QueryError> {
-        let mut query = std::pin::pin!(transport.query(to, request));
-        let result = loop {
-            tokio::select! {
-                biased;
-                result = &mut query => break result,
-                activity = transport.silence(to, patience) => {
-                    self.silent_at.send_replace(Some(activity));
-                }
-            }
-        };
-        if result != Err(QueryError::Timeout) {
-            self.is_overdue.store(false, Ordering::Relaxed);
-            self.silent_at.send_if_modified(|at| at.take().is_some());
-        }
-        result
-    }
-
-    /// Resolves while nothing has arrived from the member since it fell silent.
-    async fn silence(&self, transport: &Transport, member: NodeId) {
-        let is_silent = |at: &Option<Activity>| {
-            at.is_some_and(|at| transport.activity(member).is_none_or(|now| now.0 == at))
-        };
-        // It fails only without a sender, which `self` holds.
-        let _ = self.silent_at.subscribe().wait_for(is_silent).await;
-    }
+#[derive(Debug, Default)]
+struct Member {
+    /// By bucket. Only the buckets of Redis databases have one.
+    links: HashMap<Arc<str>, Link>,
+    lease: Arc<Mutex<HeldLease>>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// By member and bucket. Only the buckets of Redis databases have one.
-    links: Mutex<HashMap<NodeId, HashMap<Arc<str>, Link>>>,
+    /// The other members, as of this config.
+    members: Mutex<(ConfigVersion, HashMap<NodeId, Member>)>,
     /// By sender and run.
     received: Mutex<HashMap<(NodeId, u64), Received>>,
 }
 
 impl From<u64> for Answer {
     fn from(count: u64) -> Self {
-        let names = Vec::new();
-        Self { count, names }
+        Self {
+            count,
+            ..Self::default()
+        }
     }
 }
 
@@ -238,67 +168,24 @@ impl Item {
         }
     }
 
-    fn bytes(&self) -> usize {
+    /// Returns the channel whose subscribers it is for.
+    pub(super) fn channel(&self) -> Option<&Bytes> {
+        match self {
+            Self::Publish { channel, .. } | Self::Count { channel, .. } => Some(&channel.0),
+            _ => None,
+        }
+    }
+
+    pub(super) fn bytes(&self) -> usize {
         256 + match self {
             Self::Publish {
                 channel, payload, ..
             } => channel.0.len() + payload.0.len(),
             Self::Count { channel, .. } => channel.0.len(),
-            Self::ConfirmConfig(_) => 0,
+            Self::ConfirmConfig(_) | Self::Lease(_) => 0,
             // Its answer is large, so it ends its batch.
             Self::Names { .. } | Self::FlushScripts => BATCH_BYTES,
         }
-    }
-}
-
-impl Link {
-    /// Starts the task that sends to a member. It ends with the link.
-    fn open(
-        transport: Transport,
-        from: NodeId,
-        to: NodeId,
-        patience: Duration,
-        room: Account,
-    ) -> Self {
-        let (queue, mut queued) = mpsc::unbounded_channel::<Queued>();
-        let link = Self {
-            queue,
-            room: Arc::new(room),
-            health: Arc::default(),
-        };
-        let (run, mut number, health) = (rand::random(), 0, Arc::clone(&link.health));
-        tokio::spawn(async move {
-            while let Some(first) = queued.recv().await {
-                let (mut bytes, mut taken) = (first.0.bytes(), vec![first]);
-                while bytes < BATCH_BYTES
-                    && let Ok(next) = queued.try_recv()
-                {
-                    bytes += next.0.bytes();
-                    taken.push(next);
-                }
-                number += 1;
-                let items = taken.iter().map(|it| Arc::clone(&it.0)).collect();
-                let mut request = vec![TAG];
-                serde_json::to_writer(
-                    &mut request,
-                    &Batch {
-                        from,
-                        run,
-                        number,
-                        items,
-                    },
-                )
-                .expect("strings and numbers serialize");
-                let response = health.send(&transport, to, request.into(), patience).await;
-                let answers: Option<Vec<Answer>> =
-                    response.and_then(|it| serde_json::from_slice(&it).ok());
-                for ((_, reply, _), answer) in taken.into_iter().zip(answers.unwrap_or_default()) {
-                    // The request may have stopped waiting.
-                    let _ = reply.send(answer);
-                }
-            }
-        });
-        link
     }
 }
 
@@ -346,38 +233,49 @@ impl Channels {
             Ok(()) => Item::bucket_of(items),
             Err(_) => Arc::default(),
         };
-        let mut links = peers.links.lock();
-        links.retain(|id, _| view.config.member(*id).is_some());
-        for member in view
-            .config
-            .all_members()
-            .filter(|it| it.id != runtime.node())
-        {
-            let links = links.entry(member.id).or_default();
+        let ((version, members), now) = (&mut *peers.members.lock(), Instant::now());
+        if *version < view.config.version {
+            let ids = view.config.all_members().map(|it| it.id);
+            let others = ids.filter(|id| *id != runtime.node());
+            *members = others
+                .map(|id| (id, members.remove(&id).unwrap_or_default()))
+                .collect();
+            *version = view.config.version;
+        }
+        for (&member, Member { links, lease }) in members {
+            let is_wanted = |item: &Item| {
+                item.channel()
+                    .is_none_or(|it| !lease.lock().excludes(it, now))
+            };
+            let mut wanted = items
+                .iter()
+                .enumerate()
+                .filter(|it| is_wanted(it.1))
+                .peekable();
+            if wanted.peek().is_none() {
+                continue;
+            }
             if !links.contains_key(&bucket) {
                 let room = match links.values().next() {
                     Some(other) => other.room.sibling(),
                     None => Account::in_new_pool(QUEUED_BYTES_MAX, QUEUED_BYTES_MAX / 4),
                 };
-                let link = Link::open(transport.clone(), runtime.node(), member.id, patience, room);
+                let ends = (runtime.node(), member);
+                let link = Link::open(transport.clone(), ends, patience, room, Arc::clone(lease));
                 links.insert(Arc::clone(&bucket), link);
             }
-            let link = &links[&bucket];
-            let mut answers = Vec::new();
-            for (at, item) in items.iter().enumerate() {
-                let Some(place) = link.room.lease(item.bytes()) else {
-                    runtime.metrics().on_shed_count("pubsub", 1);
-                    continue;
-                };
-                let (reply, answer) = oneshot::channel();
-                if link.queue.send((Arc::clone(item), reply, place)).is_ok() {
-                    answers.push((at, answer));
+            let (link, mut answers) = (&links[&bucket], Vec::new());
+            for (at, item) in wanted {
+                match link.push(item) {
+                    Some(answer) => answers.push((at, answer)),
+                    None => runtime.metrics().on_shed_count("pubsub", 1),
                 }
             }
-            if !link.health.is_overdue.load(Ordering::Relaxed) {
+            let health = Arc::clone(link.health());
+            if !health.is_overdue.load(Ordering::Relaxed) {
                 awaited.push(Awaited {
-                    member: member.id,
-                    health: Arc::clone(&link.health),
+                    member,
+                    health,
                     answers,
                 });
             }
@@ -385,7 +283,28 @@ impl Channels {
         awaited
     }
 
-    /// Answers the members' batches, and passes other queries on. Runs until it is aborted.
+    /// Call it after adding subscriptions. Returns what their confirmations must wait for.
+    pub(super) fn revoke_leases(&self) -> Option<Revocation> {
+        let (transport, own) = (&self.runtime.parts()?.transport, self.runtime.node());
+        let view = self
+            .runtime
+            .view()
+            .filter(|it| it.config.supports(Feature::LargeClusters));
+        let members = view.iter().flat_map(|it| it.config.all_members());
+        let others = members.map(|it| it.id).filter(|id| *id != own);
+        let revoke = |holder| {
+            let (transport, notice) = (transport.clone(), Notice::Revoke(own).encode());
+            async move {
+                while transport.query(holder, notice.clone()).await.is_err() {
+                    sleep(RESEND_PAUSE).await;
+                }
+            }
+        };
+        self.grants
+            .on_subscription(self.topics.created(), Instant::now(), others, revoke)
+    }
+
+    /// Answers the members' batches and notices, and passes other queries on. Runs until it is aborted.
     pub(crate) async fn serve_queries(
         self: Arc<Self>,
         mut queries: mpsc::Receiver<Query>,
@@ -393,17 +312,41 @@ impl Channels {
     ) {
         let mut batches = tokio::task::JoinSet::new();
         while let Some((request, reply)) = queries.recv().await {
-            if request.first() != Some(&TAG) {
+            if !matches!(request.first(), Some(&(TAG | notices::TAG))) {
                 drop(others.send((request, reply)).await);
                 continue;
             }
             while batches.try_join_next().is_some() {}
             let channels = Arc::clone(&self);
             batches.spawn(async move {
+                let response = match request[0] {
+                    TAG => channels.on_batch(request).await,
+                    _ => channels.on_notice(&request[1..]).await,
+                };
                 // The sender may have timed out.
-                let _ = reply.send(channels.on_batch(request).await.unwrap_or_default());
+                let _ = reply.send(response.unwrap_or_default());
             });
         }
+    }
+
+    async fn on_notice(&self, notice: &[u8]) -> Option<Bytes> {
+        match serde_json::from_slice(notice).ok()? {
+            Notice::Revoke(from) => {
+                if let Some(member) = self.peers.members.lock().1.get(&from) {
+                    member.lease.lock().revoke();
+                }
+            }
+            Notice::Dropped {
+                bucket,
+                channels,
+                age_ms,
+            } => {
+                if let Some(at) = Instant::now().checked_sub(Duration::from_millis(age_ms)) {
+                    self.on_dropped(bucket, channels, at).await;
+                }
+            }
+        }
+        Some(Bytes::from_static(b"{}"))
     }
 
     async fn on_batch(&self, request: Bytes) -> Option<Bytes> {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use torc_redis::Error;
 
 use super::inbox::Inbox;
+use super::leases::Revocation;
 use super::topics::Topic;
 use crate::memory_budget::{SMALL, Share};
 use crate::runtime::tenants::Tally;
@@ -28,6 +29,7 @@ pub(crate) struct Subscriber {
     subscriptions: [HashMap<Bytes, Subscription>; 2],
     bytes: usize,
     share: Option<Share>,
+    revocation: Option<Revocation>,
 }
 
 #[derive(Debug)]
@@ -54,6 +56,7 @@ impl Subscriber {
             subscriptions: Default::default(),
             bytes: 0,
             share: None,
+            revocation: None,
         }
     }
 
@@ -91,7 +94,13 @@ impl Subscriber {
                 Err(_) => self.remove(topic.name(), are_patterns),
             }
         }
+        self.revocation = self.keys.channels().revoke_leases();
         reserved.map(|()| counts)
+    }
+
+    /// Returns what the confirmations of the last [`Self::add`] must wait for.
+    pub(crate) fn take_revocation(&mut self) -> Option<Revocation> {
+        self.revocation.take()
     }
 
     fn reserve(&mut self) -> Result<(), KeyError> {

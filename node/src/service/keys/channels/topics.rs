@@ -10,11 +10,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::RwLock;
+use tokio::time::Instant;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
 
 use super::ENTRY_WORK;
 use super::inbox::{Inbox, Message};
+use super::leases::{Fingerprint, TOPICS_MAX};
 use crate::fair_pool::{Account, Lease};
 
 /// A channel or a pattern, and the only bucket whose messages are compared with it. That is empty for all buckets.
@@ -31,12 +33,15 @@ struct Tables {
     by_id: [BTreeMap<Id, (Arc<Topic>, usize)>; 2],
     /// By bucket and prefix.
     patterns: HashMap<Box<str>, BTreeMap<Vec<u8>, Patterns>>,
+    /// The number of topics that were ever created.
+    created: u64,
 }
 
 /// A channel or a pattern, with its subscribers.
 #[derive(Debug)]
 pub(super) struct Topic {
     id: Id,
+    fingerprint: Fingerprint,
     pattern: Option<Box<Pattern>>,
     inboxes: RwLock<HashMap<u64, Arc<Inbox>>>,
 }
@@ -82,6 +87,15 @@ impl Topic {
             .count() as u64
     }
 
+    /// Disconnects the subscribers that should have got a matching message at that time, and returns the work done.
+    pub(super) fn on_dropped(&self, bucket: &str, channel: &[u8], at: Instant) -> usize {
+        let inboxes = self.inboxes.read();
+        for inbox in inboxes.values().filter(|it| it.may_read(bucket, channel)) {
+            inbox.close_if_open_at(at);
+        }
+        inboxes.len() * ENTRY_WORK
+    }
+
     /// Queues a message that matches, and returns how many subscribers can get it.
     pub(super) fn deliver(&self, message: &Arc<Message>) -> usize {
         let (pattern, mut count) = (self.pattern.as_ref().map(|it| &it.text), 0);
@@ -108,7 +122,11 @@ impl Topics {
         let glob = is_pattern
             .then(|| torc_redis::args::glob(name))
             .transpose()?;
-        let Tables { by_id, patterns } = &mut *self.0.write();
+        let Tables {
+            by_id,
+            patterns,
+            created,
+        } = &mut *self.0.write();
         let entry = match by_id[usize::from(is_pattern)].entry(id.clone()) {
             Entry::Occupied(entry) => {
                 let (topic, users) = entry.into_mut();
@@ -129,8 +147,14 @@ impl Topics {
             })),
         };
         let inboxes = RwLock::default();
+        let fingerprint = match &pattern {
+            Some(pattern) => Fingerprint::of_prefix(&pattern.glob.prefix()),
+            None => Fingerprint::of_channel(name),
+        };
+        *created += 1;
         let topic = Arc::new(Topic {
             id,
+            fingerprint,
             pattern,
             inboxes,
         });
@@ -146,7 +170,9 @@ impl Topics {
     /// Ends a use of a topic. The inbox gets none of its messages afterwards.
     pub(super) fn release(&self, topic: &Arc<Topic>, inbox: &Inbox) {
         topic.inboxes.write().remove(&inbox.id);
-        let Tables { by_id, patterns } = &mut *self.0.write();
+        let Tables {
+            by_id, patterns, ..
+        } = &mut *self.0.write();
         let table = &mut by_id[usize::from(topic.pattern.is_some())];
         let (_, users) = table.get_mut(&topic.id).expect("it was acquired");
         *users -= 1;
@@ -183,6 +209,21 @@ impl Topics {
         }
         let exact = tables.by_id[0].get(&(channel.clone(), Box::default()));
         (exact.map(|(topic, _)| Arc::clone(topic)), patterns)
+    }
+
+    /// Returns the number of topics that were ever created.
+    pub(super) fn created(&self) -> u64 {
+        self.0.read().created
+    }
+
+    /// Returns the fingerprints of all topics, unless there are too many, and [`Self::created`].
+    pub(super) fn summary(&self) -> Option<(Vec<Fingerprint>, u64)> {
+        let Tables { by_id, created, .. } = &*self.0.read();
+        let all = by_id
+            .iter()
+            .flat_map(BTreeMap::values)
+            .map(|it| it.0.fingerprint);
+        (by_id[0].len() + by_id[1].len() <= TOPICS_MAX).then(|| (all.collect(), *created))
     }
 
     /// Returns the first channel or pattern, or the one that follows `last`.

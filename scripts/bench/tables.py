@@ -38,6 +38,12 @@ COLUMNS = {
     "elapsed_seconds": "time s",
     "cpu_seconds": "CPU s",
     "idle_cpu_percent": "idle CPU %/node",
+    "idle_peer_bytes": "idle peer B/s/node",
+    "idle_wire_bytes": "idle wire B/s/node",
+    "idle_datagrams": "idle datagrams/s/node",
+    "datagrams": "datagrams/op",
+    "series": "series",
+    "series_few": "series with peers=few",
     "added_cpu_percent": "added CPU, % of a core",
     "logical_read_bytes": "read B/op",
     "disk_read_bytes": "disk B/op",
@@ -57,6 +63,7 @@ SUMMARY = [
     *("per_second", "p99_ms", "cpu_us", "switches", "amplification", "amplification_settled", "idle_cpu_percent"),
     *("gap_ms", "lag_ms", "added_cpu_percent", "elapsed_seconds", "cpu_seconds", "peak_of_memory", "disk_mib"),
     *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written", "p999_ms"),
+    *("idle_wire_bytes", "datagrams", "series_few"),
 ]
 RATIOS = ["per_second", "p50_ms", "p99_ms", "cpu_us", "switches", "amplification", "idle_cpu_percent", "cpu_seconds"]
 TOTALS = ["succeeded", "errors", "refused", "unknown_outcomes", "missing"]
@@ -101,6 +108,9 @@ AIMS = [
     Aim("nodes-30", "cpu_us_net", "≤", 2.5, "nodes-3"),
     Aim("idle", "idle_cpu_percent", "≤", 0.5),
     Aim("nodes-30", "idle_cpu_percent", "≤", 1),
+    *(Aim("size-24-idle", field, "≤", 2, "size-6-idle") for field in ("idle_peer_bytes", "idle_wire_bytes")),
+    Aim("size-30-publish", "datagrams", "≤", 1.2, "size-3-publish"),
+    Aim("size-60-idle", "series_few", "≤", 1.05, "size-12-idle"),
     Aim("idle-large", "idle_cpu_percent", "≤", 1.5),
     Aim("prefix-latency", "p50_ms", "≤", 2, "get-latency"),
     Aim("ycsb-e", "per_second", "≥", 1, other_subject="etcd"),

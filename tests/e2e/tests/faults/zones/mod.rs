@@ -1,5 +1,7 @@
 //! Six nodes in three zones, so that most requests reach a node that is no replica of their key.
 
+mod growth;
+mod pubsub;
 #[allow(dead_code)] // The Redis tests use the rest.
 #[path = "../../services/resp/client.rs"]
 mod redis;
@@ -9,7 +11,7 @@ use std::fs;
 use std::time::Instant;
 
 use nix::sys::signal::Signal;
-use torc_e2e::cluster::{Cluster, Formation, Node, READY_MAX, STOP_MAX};
+use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, STOP_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::workload::is_long;
 use torc_e2e::{ports, shim, wait};
@@ -29,6 +31,10 @@ impl Zones {
     fn start(size: usize, durability: &'static str, prepare: impl FnOnce(&mut Cluster)) -> Self {
         let mut options = options(durability, "");
         delay_detection(&mut options);
+        Self::start_with(size, options, prepare)
+    }
+
+    fn start_with(size: usize, options: Options, prepare: impl FnOnce(&mut Cluster)) -> Self {
         let mut cluster = Cluster::empty(options);
         let mut listeners = Vec::new();
         for zone in ZONES.into_iter().cycle().take(size) {
@@ -51,15 +57,19 @@ impl Zones {
 
     fn with_traffic() -> (Self, Traffic) {
         let zones = Self::start(6, "os", |_| {});
+        let traffic = zones.start_traffic();
+        (zones, traffic)
+    }
+
+    fn start_traffic(&self) -> Traffic {
         for (bucket, flags) in BUCKETS {
             let create = format!("bucket create {bucket} {flags}");
-            zones.cluster.nodes[0].assert_command(&create, 0, bucket);
+            self.cluster.nodes[0].assert_command(&create, 0, bucket);
         }
-        for node in &zones.cluster.nodes {
+        for node in &self.cluster.nodes {
             node.wait_command("bucket list", BUCKETS[BUCKETS.len() - 1].0);
         }
-        let traffic = Traffic::start(zones.listeners.clone());
-        (zones, traffic)
+        Traffic::start(self.listeners.clone())
     }
 
     fn listeners_without(&self, absent: &[usize]) -> Vec<Listeners> {

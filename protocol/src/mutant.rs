@@ -417,8 +417,6 @@ mutants! {
     SlowMinterChosen = 353,
     /// A cursor counts the logs that it has skipped in one zone as one, although they share keys.
     CrowdedZoneSkippedOnce = 354,
-    /// A member is presumed to be alive between its turns, although it answers no ping.
-    SilentMemberPresumed = 360,
     /// A home commits a delegated program without the consent of its origin.
     CommitWithoutConsent = 355,
     /// An origin takes its program back without aborting the attempt to which it has consented.
@@ -429,4 +427,6 @@ mutants! {
     WaitingResolveDropped = 358,
     /// An evaluation that took unread keys for absent is kept, although one has a value.
     WrongAbsenceKept = 359,
+    /// A member is presumed to be alive between its turns, although it answers no ping.
+    SilentMemberPresumed = 360,
 }

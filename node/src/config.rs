@@ -142,6 +142,14 @@ impl Settings {
                     .to_owned(),
             );
         }
+        for (number, name) in self.resp_buckets.iter().enumerate() {
+            if let Some(first) = self.resp_buckets[..number].iter().position(|it| it == name) {
+                risks.push(format!(
+                    "Redis databases {first} and {number} share the bucket `{name}`, so FLUSHDB in one empties both; \
+                     name each bucket once in `resp_buckets`"
+                ));
+            }
+        }
         let needed = memory::compaction_space(self.storage.write_buffer as u64);
         if let Some(needed) = needed.filter(|it| self.storage.reserve < *it)
             && !self.storage.write_buffer_grows

@@ -43,6 +43,7 @@ fn risky_settings_are_named() {
     assert!(risks("legacy_api = true").contains("any web page"));
     let origins = "legacy_api = true\n[cors]\norigins = [\"https://app.example\"]";
     assert_eq!(risks(origins), "");
+    assert!(risks("resp_buckets = \"a,b,a\"").contains("databases 0 and 2 share"));
     let buffer = "memory = \"512MiB\"\n[storage]\nwrite_buffer = \"256MiB\"";
     assert!(risks(buffer).ends_with("set `storage.reserve` to 4GiB"));
     assert_eq!(risks(&format!("{buffer}\nreserve = \"4GiB\"")), "");

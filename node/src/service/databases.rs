@@ -28,9 +28,18 @@ pub(crate) struct Databases {
     creating: Arc<Mutex<()>>,
 }
 
+/// A derived name is never a configured one, or two databases would share their keys.
 fn names(configured: &[String]) -> Vec<String> {
     let stem = &configured[0];
-    let derive = |number| format!("{stem:.STEM_LEN_MAX$}-db{number}");
+    let derive = |number| {
+        let mut name = format!("{stem:.STEM_LEN_MAX$}-db{number}");
+        let (mut attempt, stem_len) = (1, STEM_LEN_MAX - "-16".len());
+        while configured.contains(&name) {
+            attempt += 1;
+            name = format!("{stem:.stem_len$}-db{number}-{attempt}");
+        }
+        name
+    };
     let derived = (configured.len()..DATABASES_MIN).map(derive);
     configured.iter().cloned().chain(derived).collect()
 }
@@ -137,6 +146,15 @@ mod tests {
     use torc_ring::config::is_bucket_name;
 
     use super::names;
+
+    #[test]
+    fn derived_name_avoids_the_configured_ones() {
+        let all = names(&["redis", "redis-db3", "redis-db3-2"].map(str::to_owned));
+        assert_eq!(all[3..5], ["redis-db3-3", "redis-db4"]);
+        // Shortening this name and adding the suffix gives the name itself.
+        let all = names(&["x".repeat(59) + "-db15"]);
+        assert!(all[15] != all[0] && is_bucket_name(&all[15]));
+    }
 
     #[test]
     fn every_list_gives_at_least_16_valid_names() {

@@ -425,10 +425,11 @@ fn subcommand(
     }
 }
 
-fn subcommand_syntax(command: &str, args: &[Bytes]) -> Error {
+/// Redis refers to its `HELP` subcommand here, which torc does not have.
+fn subcommand_syntax(options: &str, args: &[Bytes]) -> Error {
     let name = quoted(&args[0]);
     Error::invalid(format!(
-        "unknown subcommand or wrong number of arguments for '{name}'. Try {command} HELP."
+        "unknown subcommand or wrong number of arguments for '{name}'. Its options are {options}."
     ))
 }
 

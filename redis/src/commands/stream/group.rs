@@ -24,13 +24,17 @@ pub(super) fn run(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
     let action = subcommand("xgroup", &SUBCOMMANDS, args)?;
     let (key, name) = (&args[1], &args[2]);
     let (mut options, mut creates_stream, mut entries_read) = (args.iter().skip(4), false, None);
+    let bad_option = || match action {
+        "create" => subcommand_syntax("[MKSTREAM] [ENTRIESREAD count]", args),
+        _ => subcommand_syntax("[ENTRIESREAD count]", args),
+    };
     while let Some(option) = options.next() {
         if action == "create" && is(option, "mkstream") {
             creates_stream = true;
             continue;
         }
         let given = options.next().filter(|_| is(option, "entriesread"));
-        entries_read = match integer(given.ok_or_else(|| subcommand_syntax("XGROUP", args))?)? {
+        entries_read = match integer(given.ok_or_else(bad_option)?)? {
             ..-1 => {
                 return Err(Error::fixed(
                     "ERR value for ENTRIESREAD must be positive or -1",
@@ -48,7 +52,7 @@ pub(super) fn run(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
     let top = stream.last_id();
     let new_group = || {
         let last_id = match &args[3][..] {
-            _ if args.len() > 7 => return Err(subcommand_syntax("XGROUP", args)),
+            _ if args.len() > 7 => return Err(bad_option()),
             b"$" => top,
             end @ (b"-" | b"+") if action == "setid" => Id::parse_bound(end, false)?,
             id => Id::parse(id, 0)?,

@@ -40,7 +40,7 @@ pub(super) fn run(db: &mut Db<'_>, args: &[Bytes]) -> Outcome {
             let count = u64::try_from(integer(given)?).unwrap_or(FULL_COUNT);
             stream_details(stream, if count == 0 { u64::MAX } else { count })
         }
-        _ => return Err(subcommand_syntax("XINFO", args)),
+        _ => return Err(subcommand_syntax("[FULL [COUNT count]]", args)),
     };
     let counters = stream.counters();
     let mut fields = vec![

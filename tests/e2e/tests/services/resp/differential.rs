@@ -161,7 +161,15 @@ impl Pair {
             }
             (_, Reply::Line(a), Reply::Line(b)) => {
                 let is_shared = |prefix| a.starts_with(prefix) && b.starts_with(prefix);
+                // Where Redis refers to `HELP`, torc lists the options.
+                let cause = |line: &str| {
+                    let help = line
+                        .rsplit_once(" Try X")
+                        .filter(|it| it.1.ends_with(" HELP."));
+                    Some(help.or(line.rsplit_once(" Its options are "))?.0.to_owned())
+                };
                 EXTENDED_ERRORS.into_iter().any(is_shared)
+                    || (cause(a).is_some() && cause(a) == cause(b))
             }
             _ => false,
         }

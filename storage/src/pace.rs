@@ -2,8 +2,11 @@
 //!
 //! Most such reads hit the page cache and take microseconds, less than a round trip to another thread. The only way to
 //! find out is to try. So the read runs inline, and the kernel's count of voluntary context switches (`getrusage(2)`,
-//! `ru_nvcsw`) shows whether it blocked; preemption does not count. A read that blocked suspends inline reads for
-//! [`REST`] times its duration, and one that is still blocked keeps other threads from starting any.
+//! `ru_nvcsw`) shows whether it blocked; preemption does not count. A read that is still blocked keeps other threads from starting any.
+//!
+//! Blocked time is paid from a credit, and inline reads are suspended while that is negative. Each read that does not block
+//! earns the cost of the round trip that it has saved. So occasional misses on a fast disk move no other reads, while frequent
+//! or long ones move nearly all.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,8 +14,13 @@ use std::time::{Duration, Instant};
 #[cfg(target_os = "linux")]
 use nix::sys::resource::{UsageWho, getrusage};
 
-/// Backoff factor. On a disk that is always slow, a thread blocks for 1 / (`REST` + 1) of the time.
+/// Time also earns credit, at one part in this many. A thread blocks for about that share of its time on a disk that is
+/// always slow.
 const REST: u64 = 50;
+/// The CPU time of a read's round trip to another thread, in microseconds.
+const ROUND_TRIP: u64 = 50;
+/// The maximum credit in microseconds. A single longer wait suspends inline reads.
+const CREDIT_MAX: u64 = 10_000;
 /// Maximum backoff in microseconds, since the data may have entered the page cache meanwhile.
 const REST_MAX: u64 = 30_000_000;
 /// A read in progress for longer than this, in microseconds, counts as blocked.
@@ -24,8 +32,8 @@ const INSTANT: u64 = 20;
 #[derive(Debug)]
 pub(crate) struct Pace {
     start: Instant,
-    /// End of the backoff, in microseconds after `start`.
-    rests_until: AtomicU64,
+    /// When time alone will have restored the maximum credit, in microseconds after `start`.
+    full_at: AtomicU64,
     /// Start of the watched read in progress, in microseconds after `start`; 0 if there is none.
     reading_since: AtomicU64,
 }
@@ -34,7 +42,7 @@ impl Pace {
     pub(crate) fn new() -> Self {
         Self {
             start: Instant::now(),
-            rests_until: AtomicU64::new(0),
+            full_at: AtomicU64::new(0),
             reading_since: AtomicU64::new(0),
         }
     }
@@ -44,7 +52,7 @@ impl Pace {
         let begin = self.now();
         let other = self.reading_since.load(Ordering::Relaxed);
         let other_waits = other > 0 && begin > other + QUICK;
-        if other_waits || begin < self.rests_until.load(Ordering::Relaxed) {
+        if other_waits || !self.has_credit(begin) {
             return None;
         }
         let is_watched = other == 0 && self.watch(begin);
@@ -55,11 +63,25 @@ impl Pace {
             self.reading_since.store(0, Ordering::Relaxed);
         }
         // Without the count, assume that the read blocked.
-        if end - begin >= INSTANT && (before.is_none() || before != waits()) {
-            let rest = (end - begin).saturating_mul(REST).min(REST_MAX);
-            self.rests_until.fetch_max(end + rest, Ordering::Relaxed);
-        }
+        let has_blocked = end - begin >= INSTANT && (before.is_none() || before != waits());
+        self.account(end, has_blocked.then_some(end - begin));
         Some(result)
+    }
+
+    fn has_credit(&self, now: u64) -> bool {
+        self.full_at.load(Ordering::Relaxed) <= now + CREDIT_MAX * REST
+    }
+
+    /// Accounts for a read that has just ended, and has blocked for this many microseconds.
+    fn account(&self, now: u64, blocked: Option<u64>) {
+        let update = |full_at: u64| match blocked {
+            Some(micros) => Some((full_at.max(now) + micros * REST).min(now + REST_MAX)),
+            // With full credit, the threads do not write to shared memory.
+            None => (full_at > now).then(|| full_at.saturating_sub(ROUND_TRIP * REST)),
+        };
+        let _ = self
+            .full_at
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, update);
     }
 
     /// Publishes this read's start time to other threads. Returns false if another read is being watched.
@@ -109,18 +131,37 @@ mod tests {
         });
     }
 
-    #[test]
-    fn backoff_is_a_multiple_of_blocked_time() {
-        let pace = Pace::new();
-        let wait = Duration::from_millis(2);
-        let begin = pace.now();
-        assert_eq!(pace.read(|| std::thread::sleep(wait)), Some(()));
-        let until = pace.rests_until.load(Ordering::Relaxed);
-        assert!(until >= begin + wait.as_micros() as u64 * REST, "{until}");
-        while pace.read(|| ()).is_none() {
-            std::thread::sleep(Duration::from_millis(1));
+    /// Starts a read every 100 µs for ten seconds. Returns the percentages of inline reads and of blocked time.
+    fn shares(misses_one_in: u64, wait: u64) -> (u64, u64) {
+        let (pace, mut inline, mut blocked) = (Pace::new(), 0, 0);
+        for read in 0..100_000 {
+            if pace.has_credit(read * 100 + blocked) {
+                inline += 1;
+                let wait = (inline % misses_one_in == 0).then_some(wait);
+                blocked += wait.unwrap_or(0);
+                pace.account(read * 100 + blocked, wait);
+            }
         }
-        assert!(pace.now() >= until, "a read ran during the backoff");
+        (inline / 1_000, blocked / 100_000)
+    }
+
+    #[test]
+    fn occasional_misses_move_no_reads() {
+        assert_eq!([shares(10, 200).0, shares(1_000, 5_000).0], [100, 100]);
+    }
+
+    #[test]
+    fn frequent_or_long_misses_block_the_thread_only_briefly() {
+        for (misses_one_in, wait) in [(1, 100), (2, 1_000), (10, 10_000), (100, 50_000)] {
+            assert_eq!(shares(misses_one_in, wait).1, 2, "{misses_one_in}, {wait}");
+        }
+    }
+
+    #[test]
+    fn one_long_wait_suspends_inline_reads() {
+        let pace = Pace::new();
+        pace.read(|| std::thread::sleep(Duration::from_micros(2 * CREDIT_MAX)));
+        assert!(!pace.has_credit(CREDIT_MAX * REST));
     }
 
     #[test]
@@ -140,8 +181,7 @@ mod tests {
     #[test]
     fn backoff_stays_within_its_maximum() {
         let pace = Pace::new();
-        pace.read(|| std::thread::sleep(Duration::from_millis(40)));
-        let until = pace.rests_until.load(Ordering::Relaxed);
-        assert!(until <= pace.now() + REST_MAX);
+        pace.account(0, Some(3_600_000_000));
+        assert!(!pace.has_credit(REST_MAX / 2) && pace.has_credit(REST_MAX));
     }
 }

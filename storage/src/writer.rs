@@ -13,6 +13,7 @@ use crate::commit::{Backend, Waiting};
 use crate::fold::is_large_operand;
 use crate::options::Durability;
 use crate::pending::Source;
+use crate::recent::Lookup;
 use crate::rocks::Inner;
 use crate::schema::{self, HINTS, INDEX, RECORDS, STATE};
 use crate::space::{self, WritesAllowed};
@@ -93,7 +94,12 @@ impl Writer {
                 (!record.as_ref().is_some_and(needs_entry)).then_some(key)
             }
             Write::IndexRetire { key, deletion } => {
-                holds_deletion(&self.inner.db.stored(key).ok()??, *deletion).then_some(key)
+                // The acceptor has just read and written the register, so it is usually cached.
+                let record = match self.inner.lookups.recent.look(key) {
+                    Lookup::Hit(record) => record,
+                    Lookup::Miss(_) => self.inner.db.stored(key).ok()??,
+                };
+                holds_deletion(&record, *deletion).then_some(key)
             }
             _ => None,
         }

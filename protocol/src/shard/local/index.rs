@@ -120,7 +120,13 @@ impl IndexedKeys {
                     continue;
                 }
             } else if !topo.has(Mutant::DeletedKeyKeepsEntry) {
+                // A deleted register keeps the entry of its value until the deletion is chosen.
+                let is_register = live.is_some_and(|it| it.kind() == Kind::Register);
+                let has_entry = is_register && self.has_entry(key, None);
                 self.forget(key);
+                if has_entry {
+                    continue;
+                }
             }
             let key = key.clone();
             writes.push(match (live, is_newest) {

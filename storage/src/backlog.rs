@@ -17,6 +17,7 @@ use crate::space::WritesAllowed;
 
 /// Number of level 0 SST files in one column family that counts as a backlog (RocksDB's default stop trigger).
 const TABLES_MAX: u64 = 36;
+const _: () = assert!(crate::level0::FILES_MAX < TABLES_MAX);
 /// How long a backlog may last without a working compaction before it counts as stuck.
 const PATIENCE: Duration = Duration::from_secs(2);
 /// RocksDB retries a failed compaction every second, so one that runs this soon after a failure does not count

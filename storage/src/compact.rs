@@ -7,7 +7,7 @@ use crate::garbage::Scope;
 use crate::properties::Properties;
 use crate::rocks::Inner;
 use crate::schema::{self, FAMILIES, RECORDS, STATE};
-use crate::tune::{self, TABLES_SLOW};
+use crate::tune;
 
 /// Why a compaction did not finish.
 #[derive(Debug, thiserror::Error)]
@@ -44,32 +44,22 @@ pub(crate) fn compact(inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), 
     if !tight {
         return flush_and_compact(inner, scope, rewrite);
     }
+    limit_compactions(inner, usual.min(free / 2));
     // A manual flush waits while level 0 is crowded, which on a full disk only this flush can end.
-    let result = set_limits(inner, i32::MAX as u64, usual.min(free / 2))
-        .and_then(|()| flush_and_compact(inner, scope, rewrite));
-    set_limits(inner, TABLES_SLOW, usual).and(result)
+    let result = inner
+        .slowdown
+        .lifted(&inner.db, || flush_and_compact(inner, scope, rewrite));
+    limit_compactions(inner, usual);
+    result
 }
 
-fn set_limits(
-    inner: &Inner,
-    slowdown_files: u64,
-    compaction_bytes: u64,
-) -> Result<(), CompactError> {
-    let (files, bytes) = (slowdown_files.to_string(), compaction_bytes.to_string());
-    let options = [
-        ("level0_slowdown_writes_trigger", files.as_str()),
-        ("max_compaction_bytes", bytes.as_str()),
-    ];
-    let results = FAMILIES.map(|name| {
-        // The compactions of records always follow the free space: see `tune::Sizes`.
-        let options = if name == RECORDS {
-            &options[..1]
-        } else {
-            &options
-        };
-        inner.db.set_options_cf(inner.db.family(name), options)
-    });
-    Ok(results.into_iter().collect::<Result<(), _>>()?)
+fn limit_compactions(inner: &Inner, bytes: u64) {
+    // The compactions of records always follow the free space: see `tune::Sizes`.
+    for family in FAMILIES.into_iter().filter(|it| *it != RECORDS) {
+        inner
+            .db
+            .set_numbers(family, &[("max_compaction_bytes", bytes)]);
+    }
 }
 
 fn flush_and_compact(inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {

@@ -59,9 +59,19 @@ impl Database {
         }
     }
 
-    /// RocksDB applies the options even if it cannot record them in its OPTIONS file, which torc never reads.
     pub(crate) fn set_record_options(&self, options: &[(&str, &str)]) {
-        if let Err(error) = self.db.set_options_cf(self.family(RECORDS), options) {
+        self.set_family_options(RECORDS, options);
+    }
+
+    pub(crate) fn set_numbers(&self, family: &str, options: &[(&str, u64)]) {
+        let texts: Vec<_> = options.iter().map(|it| (it.0, it.1.to_string())).collect();
+        let options: Vec<_> = texts.iter().map(|it| (it.0, it.1.as_str())).collect();
+        self.set_family_options(family, &options);
+    }
+
+    /// RocksDB applies the options even if it cannot record them in its OPTIONS file, which torc never reads.
+    fn set_family_options(&self, family: &str, options: &[(&str, &str)]) {
+        if let Err(error) = self.db.set_options_cf(self.family(family), options) {
             tracing::warn!(%error, "failed to record RocksDB's options");
         }
     }

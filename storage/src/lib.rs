@@ -30,6 +30,7 @@ mod gather;
 mod hints;
 mod index;
 mod key_list;
+mod level0;
 mod log_file;
 mod lookup;
 mod maintenance;

@@ -1,5 +1,5 @@
 //! The store's maintenance thread. It syncs the mark and, under [`Durability::Interval`], the WAL. It also
-//! probes the disk, detects stuck compactions, and resizes the memtable.
+//! probes the disk, detects stuck compactions, and resizes the memtable and level 0.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -9,11 +9,13 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::backlog::Backlog;
 use crate::error::FatalStep;
+use crate::level0::{self, Workload};
 use crate::options::Durability;
 use crate::pending::Source;
 use crate::properties::Properties;
 use crate::rocks::Inner;
-use crate::tune::Sizes;
+use crate::schema::{INDEX, RECORDS};
+use crate::tune::{self, Sizes};
 
 /// How often the mark is synced when it has changed: the window in which a power cut may hide a loss.
 pub(crate) const TICK: Duration = Duration::from_millis(100);
@@ -97,7 +99,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             backlog.look(&inner);
-            resizer.data_bytes = resizer.data_bytes.max(Properties::disk_bytes(&inner));
+            resizer.sample(&inner);
         }
         resizer.update(&inner);
     }
@@ -107,21 +109,35 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
 struct Resizer {
     /// The most data that the store has held since it was opened.
     data_bytes: u64,
+    record_sst_bytes: u64,
+    workload: Workload,
     current: Option<Sizes>,
 }
 
 impl Resizer {
+    fn sample(&mut self, inner: &Inner) {
+        self.data_bytes = self.data_bytes.max(Properties::disk_bytes(inner));
+        self.record_sst_bytes = Properties::record_sst_bytes(inner);
+        if let Some(sizes) = self.current {
+            self.workload.sample(&inner.rocks, sizes.memtable_bytes);
+        }
+    }
+
     fn update(&mut self, inner: &Inner) {
-        let sizes = Sizes::new(
-            &inner.options,
-            self.data_bytes,
-            inner.space.free_and_full().0,
-        );
-        if self.current.replace(sizes) != Some(sizes) {
-            let options = sizes.to_options();
-            inner
-                .db
-                .set_record_options(&options.each_ref().map(|(name, it)| (*name, it.as_str())));
+        let (db, free) = (&inner.db, inner.space.free_and_full().0);
+        let mut sizes = Sizes::new(&inner.options, self.data_bytes, free);
+        let capacity = level0::capacity(sizes.memtable_bytes, self.record_sst_bytes, free);
+        inner.slowdown.set_capacity(db, capacity);
+        if self.workload.is_write_heavy() && capacity > level0::FILES {
+            sizes.level0_tables = capacity;
+        }
+        let before = self.current.replace(sizes);
+        if before != Some(sizes) {
+            db.set_numbers(RECORDS, &sizes.to_options());
+        }
+        let files = |sizes: Sizes| sizes.level0_tables.max(level0::FILES);
+        if before.map_or(level0::FILES, files) != files(sizes) {
+            db.set_numbers(INDEX, &tune::index_level0(&inner.options, files(sizes)));
         }
     }
 }

@@ -51,6 +51,11 @@ impl Properties {
         tables.iter().sum::<u64>() + inner.db.blob_bytes().total
     }
 
+    /// Returns the bytes of the records that are not in memtables or blob files.
+    pub(crate) fn record_sst_bytes(inner: &Inner) -> u64 {
+        property(inner, names::LIVE_SST_FILES_SIZE, RECORDS)
+    }
+
     pub(crate) fn of(inner: &Inner) -> Self {
         let of_family = |name, family| property(inner, name, family);
         let sum = |name| FAMILIES.iter().map(|family| of_family(name, family)).sum();

@@ -22,6 +22,7 @@ use crate::commit::{self, Committer, Deliver, Limits, Observe};
 use crate::database::Database;
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::index::Gaps;
+use crate::level0::Slowdown;
 use crate::lookup::Lookups;
 use crate::maintenance::MaintenanceThread;
 use crate::mark::{self, Mark, Progress};
@@ -37,7 +38,7 @@ use crate::recovery;
 use crate::schema::{RECORDS, States};
 use crate::space::{Space, WritesAllowed};
 use crate::stall::Stall;
-use crate::tune::{self, TABLES_SLOW};
+use crate::tune;
 use crate::usage::Usage;
 use crate::writer::Writer;
 
@@ -85,6 +86,7 @@ pub(crate) struct Inner {
     pub(crate) mark: Mark,
     pub(crate) space: Space,
     pub(crate) stall: Stall,
+    pub(crate) slowdown: Slowdown,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) options: Options,
     /// Set by a [`Fatal`] that did not exit the process. All further writes fail.
@@ -163,6 +165,7 @@ impl Store {
             gaps: Gaps::default(),
             pending: PendingWrites::new(),
             stall: Stall::default(),
+            slowdown: Slowdown::new(),
             reclaimer: Reclaimer::default(),
             mark,
             space: Space::new(options.path.clone(), options.reserve),
@@ -323,8 +326,8 @@ impl Store {
         }
     }
 
-    /// Runs a query for a thread that should not block: from memory, or from the disk if no recent read has
-    /// blocked. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
+    /// Runs a query for a thread that should not block: from memory, or from the disk while few reads
+    /// block. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
             Query::Scan(request) => crate::index::short_scan(&self.inner, request).map(Ok),
@@ -490,7 +493,7 @@ pub(crate) fn join(thread: JoinHandle<()>) {
 impl Inner {
     fn flush(&self) {
         // RocksDB would block until compactions make room for another level 0 file.
-        if backlog::tables(self) >= TABLES_SLOW - 1 {
+        if backlog::tables(self) >= self.slowdown.files() - 1 {
             return;
         }
         if let Err(error) = self.db.flush_all() {

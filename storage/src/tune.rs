@@ -11,7 +11,7 @@ use crate::background;
 use crate::blobs::BLOB_BYTES_MIN;
 use crate::options::Options;
 use crate::schema::{CHANGES, HINTS, INDEX, RECORDS, STATE};
-use crate::{merge, place, space, write_buffer};
+use crate::{level0, merge, place, space, write_buffer};
 
 /// Number of successive merge operands of a key in the memtable at which they are folded into one value. Bounds
 /// the merge work of reading a hot key.
@@ -23,17 +23,13 @@ const ALWAYS_FOLD: &str = "strict_max_successive_merges=true";
 const TOTAL_ORDER: &str = "prefix_seek_opt_in_only=true";
 /// Memtable size of the column families with little traffic.
 const SMALL_BUFFER: usize = 1 << 20;
-/// Number of level 0 files of records that triggers a compaction. Keys are hashes, so every such compaction
-/// rewrites the whole next level, and collecting more files makes that rarer.
-const LEVEL0_TABLES: u64 = 8;
-/// The same on a disk with little free space, which must hold the compaction's output.
-const LEVEL0_TABLES_CRAMPED: u64 = 4;
-/// A disk has ample space if this many memtables fit. A level 0 compaction then needs at most an eighth of it.
-const AMPLE_MEMTABLES: u64 = 16 * LEVEL0_TABLES;
+/// Keeps a block compressed if that saves a sixteenth. The headers of small, incompressible values save about a tenth,
+/// which is less than RocksDB's default demands.
+const COMPRESS_HEADERS: &str = "compression_opts={max_compressed_bytes_per_kb=960}";
+/// A disk has ample space if this many memtables fit.
+const AMPLE_MEMTABLES: u64 = level0::SPACE_PER_FILE * level0::FILES;
 /// Maximum size of the SST and blob files that compactions write, which keeps each step below level 0 small.
 const FILE_BYTES_MAX: usize = 64 << 20;
-/// Number of level 0 files at which writes slow down (RocksDB's default, which the flush on close checks).
-pub(crate) const TABLES_SLOW: u64 = 20;
 /// Flushed WALs that are kept for reuse.
 pub(crate) const RECYCLED_WALS: usize = 4;
 /// RocksDB reserves a whole memtable's worth of disk space at a WAL's first write. Above this, that wastes too much.
@@ -103,7 +99,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks.set_compression_type(DBCompressionType::Lz4);
     rocks.set_prefix_extractor(background::between_keys());
     // Writes are throttled, but never stopped indefinitely: see `backlog`.
-    rocks.set_level_zero_slowdown_writes_trigger(TABLES_SLOW as i32);
+    rocks.set_level_zero_slowdown_writes_trigger(level0::slowdown_files(level0::FILES) as i32);
     rocks.set_level_zero_stop_writes_trigger(i32::MAX);
     rocks.set_hard_pending_compaction_bytes_limit(0);
     rocks.set_max_write_buffer_number(crate::stall::ROCKSDB_MEMTABLES_MAX);
@@ -118,7 +114,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks.set_merge_operator(merge::NAME, merge::full_merge, merge::full_merge);
             rocks.set_max_successive_merges(SUCCESSIVE_MERGES_MAX);
             rocks = rocks
-                .get_options_from_string(sizes + ALWAYS_FOLD)
+                .get_options_from_string(format!("{sizes}{ALWAYS_FOLD};{COMPRESS_HEADERS}"))
                 .expect("RocksDB knows the options");
             // After running out of space, RocksDB resumes only when the memtable that it was opened with fits
             // (`ReserveDiskBuffer`). That must not take more than deletes leave free. The next memtable has the usual size.
@@ -134,8 +130,7 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
             rocks.set_blob_cache(cache);
         }
         INDEX => {
-            // Large enough that it does not force flushes of all families before the records' memtable is full.
-            let buffer = (options.write_buffer / 4).max(SMALL_BUFFER);
+            let buffer = index_buffer(options);
             rocks.set_write_buffer_size(buffer);
             rocks.set_target_file_size_base(buffer as u64);
             rocks.set_max_bytes_for_level_base(buffer as u64);
@@ -166,6 +161,20 @@ pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     rocks
 }
 
+/// Large enough that it does not force flushes of all families before the records' memtable is full.
+fn index_buffer(options: &Options) -> usize {
+    (options.write_buffer / 4).max(SMALL_BUFFER)
+}
+
+/// Returns the options of the index for a level 0 of records with this many files. Scans read all of its files, so it gets half as many.
+pub(crate) fn index_level0(options: &Options, files: u64) -> [(&'static str, u64); 2] {
+    let next_level = index_buffer(options) as u64 * files / level0::FILES;
+    [
+        ("level0_file_num_compaction_trigger", files / 2),
+        ("max_bytes_for_level_base", next_level),
+    ]
+}
+
 fn has_ample_space(options: &Options, free: u64) -> bool {
     // Half suffices: free space has changed since the memtable was sized from it.
     options.write_buffer.max(SMALL_BUFFER) as u64 / 2 <= free / AMPLE_MEMTABLES
@@ -174,8 +183,8 @@ fn has_ample_space(options: &Options, free: u64) -> bool {
 /// The options of records that follow the stored data and the free disk space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
-    memtable_bytes: u64,
-    level0_tables: u64,
+    pub(crate) memtable_bytes: u64,
+    pub(crate) level0_tables: u64,
     file_bytes: u64,
     compaction_bytes: u64,
 }
@@ -186,12 +195,12 @@ impl Sizes {
         Self {
             memtable_bytes: write_buffer::size(options, data_bytes, free),
             level0_tables: if has_ample_space(options, free) {
-                LEVEL0_TABLES
+                level0::FILES
             } else {
-                LEVEL0_TABLES_CRAMPED
+                level0::FILES_CRAMPED
             },
             file_bytes: file_bytes(options).min(fitting),
-            compaction_bytes: compaction_bytes_max(options).min(LEVEL0_TABLES_CRAMPED * fitting),
+            compaction_bytes: compaction_bytes_max(options).min(level0::FILES_CRAMPED * fitting),
         }
     }
 
@@ -200,7 +209,7 @@ impl Sizes {
         Self::new(options, data_bytes, free_bytes(&options.path))
     }
 
-    pub(crate) fn to_options(self) -> [(&'static str, String); 6] {
+    pub(crate) fn to_options(self) -> [(&'static str, u64); 6] {
         [
             (
                 "write_buffer_size",
@@ -218,7 +227,6 @@ impl Sizes {
             // It also ends an output file that overlaps this much of the next level, which keeps the next step small.
             ("max_compaction_bytes", self.compaction_bytes),
         ]
-        .map(|(name, value)| (name, value.to_string()))
     }
 }
 

@@ -429,4 +429,8 @@ mutants! {
     WrongAbsenceKept = 359,
     /// A member is presumed to be alive between its turns, although it answers no ping.
     SilentMemberPresumed = 360,
+    /// A replica cuts a page down to its share, but reports the position of the whole page.
+    TrimmedPageKeepsPosition = 380,
+    /// A refill that reaches the end of its own range counts as the end of the scan's range.
+    RefillEndsRange = 381,
 }

@@ -14,7 +14,7 @@ use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, Request, RequestK
 use torc_protocol::record::Record;
 use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncEntry};
 use torc_protocol::wire::register::RegisterReply;
-use torc_protocol::wire::scan::ScanEntry;
+use torc_protocol::wire::scan::{PackedPage, ScanEntry};
 use torc_protocol::wire::{self, WireError};
 
 use super::frame::PREFIX_LEN;
@@ -275,7 +275,7 @@ pub(crate) fn payload_len(message: &PeerMessage) -> usize {
             } => record.as_bytes().len(),
             ReplyKind::Register(reply) => register_len(reply),
             ReplyKind::Delegation(message) => message.weight(),
-            ReplyKind::Scanned(page) => {
+            ReplyKind::Scanned(page) | ReplyKind::ScannedShare(PackedPage(page)) => {
                 let len =
                     |it: &ScanEntry| it.key.0.len() + it.record.as_ref().map_or(0, Record::len);
                 page.entries.iter().map(len).sum()

@@ -36,6 +36,7 @@ mod log_server;
 mod minter;
 mod mutants;
 mod scanner;
+mod share;
 mod watches;
 mod write;
 
@@ -221,7 +222,11 @@ impl Replica {
             RequestKind::Acceptor { key, request } => {
                 self.acceptor.on_request(cx, from, key, request);
             }
-            RequestKind::Scan(request) => self.scanner.scan(cx, from, request),
+            RequestKind::Scan(request) => self.scanner.scan(cx, from, request, None),
+            RequestKind::ScanShare(request) => {
+                self.scanner
+                    .scan(cx, from, Box::new(request.scan), Some(request.share));
+            }
             RequestKind::WatchRange {
                 bucket,
                 range,
@@ -445,7 +450,7 @@ fn name_of(kind: &RequestKind) -> &'static str {
             digest_only: true, ..
         } => "digest",
         RequestKind::List { .. } | RequestKind::Snapshot(_) => "list",
-        RequestKind::Scan(_) => "scan",
+        RequestKind::Scan(_) | RequestKind::ScanShare(_) => "scan",
         RequestKind::Watch { .. } | RequestKind::WatchRange { .. } | RequestKind::Quiesce(_) => {
             "watch"
         }
@@ -483,9 +488,11 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
         RequestKind::List {
             bucket, partition, ..
         } => (*bucket, *partition),
+        RequestKind::ScanShare(it) if cx.topo.is_to_come(it.scan.bucket) => return Err(stale(cx)),
         RequestKind::Scan(request) if cx.topo.is_to_come(request.bucket) => return Err(stale(cx)),
         RequestKind::StandIn { .. }
         | RequestKind::Scan(_)
+        | RequestKind::ScanShare(_)
         | RequestKind::WatchRange { .. }
         | RequestKind::Quiesce(_)
         | RequestKind::Snapshot(_)

@@ -104,6 +104,16 @@ impl KeyRange {
         Some(key.slice(..skipped + at + width))
     }
 
+    /// Returns the position after a key and its folder, or `None` if no key remains.
+    pub(crate) fn position_after(&self, key: &Bytes) -> Option<Bytes> {
+        let mut rest = self.clone();
+        match self.folder(key) {
+            Some(folder) => rest.pass_folder(&folder),
+            None => rest.pass_key(key),
+        }
+        rest.position()
+    }
+
     /// Moves past a key.
     pub fn pass_key(&mut self, key: &Bytes) {
         if self.reverse {

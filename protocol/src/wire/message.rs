@@ -17,7 +17,7 @@ use crate::wire::cluster::ClusterMessage;
 use crate::wire::delegation::{Delegation, HomeRequest};
 use crate::wire::floor::FloorMessage;
 use crate::wire::register::{AcceptorRequest, Lease, ProposerRequest, RegisterReply};
-use crate::wire::scan::{ScanPage, ScanRequest};
+use crate::wire::scan::{PackedPage, ScanPage, ScanRequest, ShareRequest};
 use crate::wire::snapshot::{SnapshotReply, SnapshotRequest};
 use crate::wire::sync::SyncMessage;
 
@@ -262,6 +262,8 @@ pub enum RequestKind {
     Snapshot(Box<SnapshotRequest>),
     /// A request to the home of busy keys.
     Home(Box<HomeRequest>),
+    /// The node's part of a page. Replaces [`Self::Scan`] with [`torc_ring::Feature::LargeClusters`].
+    ScanShare(Box<ShareRequest>),
 }
 
 impl RequestKind {
@@ -278,6 +280,7 @@ impl RequestKind {
             | Self::Watch { key, .. } => Some(key),
             Self::List { .. }
             | Self::Scan(_)
+            | Self::ScanShare(_)
             | Self::WatchRange { .. }
             | Self::Quiesce(_)
             | Self::ReadLog(_)
@@ -399,6 +402,8 @@ pub enum ReplyKind {
     Snapshot(Box<SnapshotReply>),
     /// Follows [`RequestKind::Home`], in either direction.
     Delegation(Box<Delegation>),
+    /// Answers [`RequestKind::ScanShare`].
+    ScannedShare(PackedPage),
 }
 
 /// One page of a replica's keys.
@@ -457,6 +462,14 @@ pub enum Refusal {
 }
 
 impl ReplyKind {
+    /// Returns the page of a scan, whichever encoding it had.
+    pub(crate) fn into_page(self) -> Option<ScanPage> {
+        match self {
+            Self::Scanned(page) | Self::ScannedShare(PackedPage(page)) => Some(page),
+            _ => None,
+        }
+    }
+
     /// Returns the record that this reply carries for a read.
     pub fn value_mut(&mut self) -> Option<&mut Record> {
         match self {

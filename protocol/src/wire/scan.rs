@@ -1,15 +1,20 @@
 //! Messages of ordered scans.
 
+use std::collections::BTreeSet;
+
 use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
 use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
-use torc_ring::BucketId;
+use bytes::Bytes;
+use torc_ring::{BucketId, Config, NodeId};
 
 use crate::conflict::Summary;
 use crate::types::key_range::{BOUND_LEN_MAX, KeyRange};
 use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::{Blob, Frame};
+
+mod packed;
 
 /// Asks a node for the first keys of a range, across all partitions that it holds.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
@@ -55,6 +60,61 @@ pub struct ScanEntry {
     /// The live value, if it was requested and is small.
     pub record: Option<Record>,
 }
+
+impl ScanEntry {
+    /// Returns the bytes of a live key and its value, whether or not the value is included.
+    pub(crate) fn weight(&self) -> usize {
+        self.live
+            .map_or(0, |it| self.key.0.len() + it.value_len as usize)
+    }
+}
+
+/// Asks a node for its part of a page. Needs [`torc_ring::Feature::LargeClusters`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShareRequest {
+    /// What the node reads.
+    pub scan: ScanRequest,
+    /// What it sends of that.
+    pub share: Share,
+}
+
+/// Limits on one node's page, besides the number of its keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Share {
+    /// The page ends with the entry at which the live keys and their values exceed this many bytes. That entry has no value.
+    pub bytes: u32,
+    /// Unless the page reaches the end of the range, live keys beyond this number include only tiny values.
+    pub likely_keys: u32,
+    /// A bitmap over the config's current members. If it has replicas of a key, only one of them sends the value: the
+    /// coordinator, or else the first.
+    pub senders: Bytes,
+}
+
+impl Share {
+    pub(crate) fn sender_bitmap(config: &Config, senders: &BTreeSet<NodeId>) -> Bytes {
+        let mut bitmap = vec![0; config.current.len().div_ceil(8)];
+        for (at, member) in config.current.iter().enumerate() {
+            bitmap[at / 8] |= u8::from(senders.contains(&member.id)) << (at % 8);
+        }
+        bitmap.into()
+    }
+
+    pub(crate) fn has_sender(&self, config: &Config, node: NodeId) -> bool {
+        let is_set = |at: usize| {
+            self.senders
+                .get(at / 8)
+                .is_some_and(|it| it & (1 << (at % 8)) != 0)
+        };
+        config
+            .current
+            .binary_search_by_key(&node, |it| it.id)
+            .is_ok_and(is_set)
+    }
+}
+
+/// The response to a [`ShareRequest`]: a page in a compact encoding.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PackedPage(pub ScanPage);
 
 impl Encode for KeyRange {
     fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {

@@ -5,7 +5,7 @@ use torc_ring::{BucketId, NodeId, Quorum, RingVersion, Token};
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, OpId, RecordKey};
-use crate::wire::scan::ScanRequest;
+use crate::wire::scan::{ScanRequest, ShareRequest};
 
 /// The top 32 bits of a token. Changes are tracked by slot, and backups index their keys by it.
 pub type Slot = u32;
@@ -129,6 +129,8 @@ pub enum SnapshotRequest {
     Scan(SnapshotId, ScanRequest),
     /// Keys in token order. The reply is `Scanned`, and its position is the last token and key examined.
     List(SnapshotId, TokenRequest),
+    /// The node's part of a page in byte order. The reply is `ScannedShare`.
+    ScanShare(SnapshotId, ShareRequest),
 }
 
 impl SnapshotRequest {
@@ -143,7 +145,11 @@ impl SnapshotRequest {
     pub fn is_for_all_shards(&self) -> bool {
         !matches!(
             self,
-            Self::Describe(_) | Self::Read { .. } | Self::Scan(..) | Self::List(..)
+            Self::Describe(_)
+                | Self::Read { .. }
+                | Self::Scan(..)
+                | Self::ScanShare(..)
+                | Self::List(..)
         )
     }
 }

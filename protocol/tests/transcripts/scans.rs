@@ -15,6 +15,7 @@ use torc_ring::{BucketId, ClusterVersion, Config, ConflictMode, Feature, NodeId}
 use crate::nodes::{A, B, C, Cluster, D, delete, put, stored};
 
 mod dead_keys;
+mod shares;
 mod votes;
 
 const BUCKET: BucketId = BucketId(1);
@@ -265,7 +266,7 @@ fn scan_hedges_later_while_pages_are_slow() {
     let slow_page = |cluster: &mut Cluster| {
         let scans = |cluster: &Cluster| {
             let lost = cluster.lost_requests(A).into_iter();
-            lost.filter(|(_, it)| matches!(it.kind, RequestKind::Scan(_)))
+            lost.filter(|(_, it)| matches!(it.kind, RequestKind::ScanShare(_)))
                 .count()
         };
         let before = scans(cluster);
@@ -276,7 +277,7 @@ fn scan_hedges_later_while_pages_are_slow() {
         cluster.heal();
         cluster.deliver_lost(|message| {
             let request = message.body.request();
-            request.is_some_and(|it| matches!(it.kind, RequestKind::Scan(_)))
+            request.is_some_and(|it| matches!(it.kind, RequestKind::ScanShare(_)))
         });
         let reply = cluster.reply(request);
         assert!(matches!(reply, Some(ClientReply::Scanned { .. })));

@@ -12,6 +12,7 @@ mod fuzz_short;
 mod regions;
 mod released;
 mod samples;
+mod shares;
 mod size;
 mod snapshots;
 mod transactions;

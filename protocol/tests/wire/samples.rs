@@ -848,6 +848,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::transactions::busy_key_samples())
         .chain(crate::delegation::samples())
         .chain(crate::snapshots::samples())
+        .chain(crate::shares::samples())
         .chain(crate::absent::samples());
     bodies
         .map(|(name, body)| {

@@ -156,6 +156,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::FloorOfNoAnswer => &[I::Order, I::Readable],
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches
+        | Mutant::TrimmedPageKeepsPosition
+        | Mutant::RefillEndsRange
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt
         | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
@@ -279,6 +281,8 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::CollectedByOrderingTime => crate::plan::CLOCK_SEEDS.start,
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches
+        | Mutant::TrimmedPageKeepsPosition
+        | Mutant::RefillEndsRange
         | Mutant::ScanTrustsNewest
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt

@@ -5,6 +5,7 @@ use torc_protocol::message::{PeerBody, ReplyKind, RequestKind};
 use torc_protocol::register::{TxnReply, TxnRequest};
 use torc_protocol::time::SECOND;
 use torc_protocol::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
+use torc_protocol::wire::snapshot::SnapshotRequest;
 use torc_ring::{ClusterVersion, Feature};
 
 use crate::check::{Invariant, Violation};
@@ -80,6 +81,7 @@ fn feature_of(body: &PeerBody) -> Option<Feature> {
         PeerBody::Request(request) => return feature_of_request(&request.kind),
         PeerBody::Relay(_) => Feature::Regions,
         PeerBody::Reply(reply) => match &reply.kind {
+            ReplyKind::ScannedShare(_) => Feature::LargeClusters,
             ReplyKind::Register(RegisterReply::Waiting) => Feature::ProposerTurns,
             ReplyKind::Register(RegisterReply::Queued) => Feature::BusyKeys,
             ReplyKind::Register(RegisterReply::Transaction(reply)) => match **reply {
@@ -105,7 +107,10 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
         RequestKind::Quiesce(_) => Feature::ReadOnly,
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => Feature::ChangeStream,
         RequestKind::Renew(_) => Feature::BusyKeys,
-        RequestKind::Home(_) => Feature::LargeClusters,
+        RequestKind::Home(_) | RequestKind::ScanShare(_) => Feature::LargeClusters,
+        RequestKind::Snapshot(request) if matches!(**request, SnapshotRequest::ScanShare(..)) => {
+            Feature::LargeClusters
+        }
         RequestKind::Snapshot(_) => Feature::Snapshots,
         RequestKind::Acceptor { request, .. } => match request {
             AcceptorRequest::Read { .. }

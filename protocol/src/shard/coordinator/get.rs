@@ -215,6 +215,7 @@ impl Get {
             ReplyKind::StoodIn
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
+            | ReplyKind::ScannedShare(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
             | ReplyKind::Delegation(_)

@@ -251,6 +251,7 @@ impl Put {
             | ReplyKind::Digest { .. }
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
+            | ReplyKind::ScannedShare(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
             | ReplyKind::Delegation(_)

@@ -12,6 +12,31 @@ use crate::shard::coordinator::fanout::{Fanout, Query};
 use crate::shard::topology::placement_key;
 use crate::types::quorum::{Need, Tally};
 
+/// The number of a bucket's partitions that each node replicates, in either ring.
+#[derive(Debug)]
+pub(crate) struct PartitionCounts(BTreeMap<NodeId, u32>);
+
+impl PartitionCounts {
+    pub(crate) fn new(view: &View, bucket: &Bucket) -> Arc<Self> {
+        let mut counts = BTreeMap::new();
+        for index in 0..view.ring.partitions() {
+            let owners = view.ring.owners_of(bucket, PartitionId(index as u16));
+            let target = owners.target.unwrap_or_default().iter();
+            for &node in target
+                .filter(|it| !owners.current.contains(it))
+                .chain(owners.current)
+            {
+                *counts.entry(node).or_default() += 1;
+            }
+        }
+        Arc::new(Self(counts))
+    }
+
+    pub(super) fn of(&self, node: NodeId) -> u32 {
+        self.0.get(&node).copied().unwrap_or(0)
+    }
+}
+
 /// Partitions grouped by their replicas. A small cluster has few groups, however many partitions it has.
 #[derive(Debug)]
 struct Groups {
@@ -19,6 +44,7 @@ struct Groups {
     representatives: Vec<PartitionId>,
     /// The group of each partition.
     of_partition: Vec<usize>,
+    counts: Arc<PartitionCounts>,
 }
 
 impl Groups {
@@ -41,6 +67,7 @@ impl Groups {
         Self {
             of_partition: (0..view.ring.partitions()).map(group_of).collect(),
             representatives,
+            counts: PartitionCounts::new(view, bucket),
         }
     }
 }
@@ -103,6 +130,12 @@ impl Quorums {
 
     pub(crate) fn needs(&self) -> &[Need] {
         &self.needs
+    }
+
+    /// Returns how the keys are spread; `None` if they all have the same replicas.
+    pub(super) fn counts(&self) -> Option<Arc<PartitionCounts>> {
+        let groups = self.groups.as_ref().filter(|_| self.needs.len() > 1)?;
+        Some(Arc::clone(&groups.counts))
     }
 
     pub(super) fn of(&self, partition: PartitionId) -> &Need {

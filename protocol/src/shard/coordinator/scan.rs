@@ -1,4 +1,4 @@
-//! Coordinates one page of an ordered scan. It asks each node once, merges the sorted responses, and
+//! Coordinates one page of an ordered scan. It asks each node for its share, merges the sorted responses, and
 //! reads the keys on which the replicas disagree as a `Get` would.
 //!
 //! Invariant: a page covers only keys that a read quorum of their partition has examined.
@@ -7,6 +7,8 @@ use bytes::Bytes;
 use torc_ring::{Bucket, NodeId};
 
 use self::gather::Gather;
+pub(crate) use self::query::PageQuery;
+pub(crate) use self::refill::refill;
 use crate::io::client::{ClientReply, ScanOp};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
@@ -19,6 +21,8 @@ use crate::types::quorum::{Need, Verdict};
 use crate::wire::scan::ScanEntry;
 
 mod gather;
+mod query;
+mod refill;
 
 /// The maximum number of reads in flight. Registers that have expired share their messages and fsyncs.
 const READS_MAX: usize = 256;
@@ -40,6 +44,7 @@ async fn read_page(
 ) -> Result<ClientReply, Interrupt> {
     let mut gather = request.with(|cx, own| Gather::start(cx, own, bucket, op))?;
     gather.run(request).await?;
+    refill(request, &gather.fanout.query, &mut gather.pages).await?;
 
     let is_register = has_registers(bucket);
     // A consensus read has judged expiry already.

@@ -82,6 +82,7 @@ impl Verify {
             | ReplyKind::StoodIn
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)
+            | ReplyKind::ScannedShare(_)
             | ReplyKind::Indexing { .. }
             | ReplyKind::Quiesced { .. }
             | ReplyKind::Delegation(_)

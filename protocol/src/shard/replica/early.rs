@@ -96,6 +96,7 @@ fn weight(request: &Request) -> usize {
         | RequestKind::Watch { .. }
         | RequestKind::List { .. }
         | RequestKind::Scan(_)
+        | RequestKind::ScanShare(_)
         | RequestKind::Quiesce(_)
         | RequestKind::Renew(_)
         | RequestKind::Snapshot(_)

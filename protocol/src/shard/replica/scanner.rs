@@ -21,7 +21,7 @@ use crate::types::hidden::is_hidden;
 use crate::types::key_range::KeyRange;
 use crate::types::time::Mono;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind};
-use crate::wire::scan::{ScanPage, ScanRequest};
+use crate::wire::scan::{PackedPage, ScanPage, ScanRequest, Share};
 
 /// The maximum number of scans in flight in one shard. Each may hold a page in memory.
 const SCANS_MAX: usize = 256;
@@ -32,9 +32,9 @@ const WATCHES_MAX: usize = 4_096;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
-    reads: BTreeMap<ReadId, (Requester, Box<ScanRequest>)>,
+    reads: BTreeMap<ReadId, (Requester, Box<ScanRequest>, Option<Share>)>,
     /// Pages that wait for an fsync.
-    syncing: BTreeMap<CommitId, (Requester, ScanPage)>,
+    syncing: BTreeMap<CommitId, (Requester, ReplyKind)>,
     /// The keys to sweep once a commit has merged their deletions.
     deletions: BTreeMap<CommitId, Vec<RecordKey>>,
     /// The added indexes that are known to be complete on this node.
@@ -46,7 +46,7 @@ pub(crate) struct Scanner {
 impl Scanner {
     fn has_room(&self, bucket: BucketId) -> bool {
         let total = self.reads.len() + self.syncing.len();
-        let own = self.reads.values().filter(|(_, it)| it.bucket == bucket);
+        let own = self.reads.values().filter(|(_, it, _)| it.bucket == bucket);
         total < SCANS_MAX || (total < SCANS_MAX + SCANS_RESERVE && own.count() < SCANS_RESERVE / 4)
     }
 
@@ -55,6 +55,7 @@ impl Scanner {
         cx: &mut LocalCx<'_>,
         from: Requester,
         request: Box<ScanRequest>,
+        share: Option<Share>,
     ) {
         if !self.has_room(request.bucket) {
             return refuse(cx, &from, "scan", Refusal::Overloaded);
@@ -70,7 +71,7 @@ impl Scanner {
             Some(_) => Query::Scan(request.clone()),
         };
         let id = cx.fx.read(Owner::Scanner, query);
-        self.reads.insert(id, (from, request));
+        self.reads.insert(id, (from, request, share));
     }
 
     pub(crate) fn on_read(
@@ -79,7 +80,7 @@ impl Scanner {
         id: ReadId,
         result: Result<Found, StoreError>,
     ) {
-        let Some((from, request)) = self.reads.remove(&id) else {
+        let Some((from, request, share)) = self.reads.remove(&id) else {
             return;
         };
         // Under a newer ring, partitions may have been dropped during the read.
@@ -90,15 +91,22 @@ impl Scanner {
             return refuse(cx, &from, "scan", Refusal::Expired);
         }
         match (result, cx.topo.index_origin(request.bucket)) {
-            (Ok(Found::Scan { page, orphans }), _) => {
+            (Ok(Found::Scan { mut page, orphans }), _) => {
                 sweep(cx, orphans);
-                if !may_have_unsynced_votes(cx, request.bucket, &page) {
-                    accept(cx, &from, "scan", ReplyKind::Scanned(page));
+                let needs_fsync = may_have_unsynced_votes(cx, request.bucket, &page);
+                let reply = if let Some((share, view)) = share.zip(cx.topo.view.as_ref()) {
+                    share.trim(cx.topo, view, from.node, &request, &mut page);
+                    ReplyKind::ScannedShare(PackedPage(page))
+                } else {
+                    ReplyKind::Scanned(page)
+                };
+                if !needs_fsync {
+                    accept(cx, &from, "scan", reply);
                 } else if cx.topo.closing {
-                    reply_without_votes(cx, &from, page);
+                    reply_without_votes(cx, &from, reply);
                 } else {
                     let id = cx.commit(Owner::Scanner, Vec::new(), Sync::Fsync);
-                    self.syncing.insert(id, (from, page));
+                    self.syncing.insert(id, (from, reply));
                 }
             }
             (Ok(Found::State(bytes)), Some(IndexOrigin::Added(version))) => {
@@ -107,7 +115,7 @@ impl Scanner {
                         self.built
                             .retain(|&id, _| cx.topo.index_origin(id).is_some());
                         self.built.insert(request.bucket, version);
-                        self.scan(cx, from, request);
+                        self.scan(cx, from, request, share);
                     }
                     Some(token) => {
                         let permille = ((u128::from(token.0) * 1_000) >> 64) as u16;
@@ -130,8 +138,8 @@ impl Scanner {
             sweep(cx, keys);
         }
         match self.syncing.remove(&id) {
-            Some((from, page)) if ok => accept(cx, &from, "scan", ReplyKind::Scanned(page)),
-            Some((from, page)) => reply_without_votes(cx, &from, page),
+            Some((from, reply)) if ok => accept(cx, &from, "scan", reply),
+            Some((from, reply)) => reply_without_votes(cx, &from, reply),
             None => {}
         }
     }
@@ -191,7 +199,8 @@ fn may_have_unsynced_votes(cx: &LocalCx<'_>, bucket: BucketId, page: &ScanPage) 
 }
 
 /// Makes the coordinator read each key from its acceptors.
-fn reply_without_votes(cx: &mut LocalCx<'_>, from: &Requester, mut page: ScanPage) {
+fn reply_without_votes(cx: &mut LocalCx<'_>, from: &Requester, reply: ReplyKind) {
+    let mut page = reply.into_page().expect("only pages have votes");
     for entry in &mut page.entries {
         (entry.is_vote, entry.record) = (false, None);
     }

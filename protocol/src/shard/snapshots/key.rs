@@ -12,7 +12,7 @@ use bytes::Bytes;
 use torc_ring::NodeId;
 
 use super::quorums::BucketSnapshot;
-use super::readers::{Responses, gather};
+use super::readers::{Responses, SnapshotQuery, gather};
 use crate::conflict::register::State;
 use crate::conflict::sibling_set::without_collected;
 use crate::io::client::{ClientError, ClientReply};
@@ -21,7 +21,6 @@ use crate::shard::coordinator::request::{Answer, RequestCx};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::wire::message::ReplyKind;
-use crate::wire::snapshot::SnapshotRequest;
 
 /// A replica's record, and its floor.
 type Stored = (Option<Record>, Hlc);
@@ -87,12 +86,7 @@ async fn read_record(
         let merged = records.values().filter(|it| !is_absent || is_dead(it));
         is_complete.then(|| merge(&merged.collect::<Vec<_>>()))
     };
-    let query = SnapshotRequest::Read {
-        id,
-        key,
-        digest_only: false,
-    };
-    gather(request, &groups, query, decide).await
+    gather(request, &groups, SnapshotQuery::Key(id, key), decide).await
 }
 
 /// Merges the replicas' records. A version up to the highest floor counts only if a replica with that floor has it.

@@ -4,23 +4,26 @@
 //! are read singly. Invariant: a page shows each key as [`key::read`] does.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_ring::{NodeId, Token};
 
 use super::key;
 use super::quorums::{BucketSnapshot, Groups, partitions};
-use super::readers::{Responses, gather};
+use super::readers::{Responses, SnapshotQuery, gather, ranked};
 use crate::io::client::{ClientError, ClientReply, ListedKey, ScanItem, ScanOp};
 use crate::io::snapshot::Part;
 use crate::shard::coordinator::merge::{Agreement, Interrupt, Merge, Page};
 use crate::shard::coordinator::procedure::Procedure;
+use crate::shard::coordinator::quorums::PartitionCounts;
 use crate::shard::coordinator::request::{Answer, Class, Read, Request, RequestCx};
+use crate::shard::coordinator::scan::{PageQuery, refill};
 use crate::types::key_range::KeyRange;
 use crate::wire::Blob;
-use crate::wire::message::{Cursor, ReplyKind};
-use crate::wire::scan::{ScanEntry, ScanPage, ScanRequest};
-use crate::wire::snapshot::{SnapshotRequest, TokenRequest, tokens_of};
+use crate::wire::message::Cursor;
+use crate::wire::scan::{ScanEntry, ScanPage};
+use crate::wire::snapshot::{TokenRequest, tokens_of};
 
 /// The maximum number of single reads in flight.
 const READS_MAX: usize = 16;
@@ -35,16 +38,22 @@ pub(super) async fn scan(request: &RequestCx, bucket: &BucketSnapshot, mut op: S
     if op.values {
         op.bytes = Some(op.bytes.unwrap_or(usize::MAX).min(VALUE_BYTES_MAX));
     }
-    let id = bucket.snapshot_id();
-    let query = ScanRequest {
-        bucket: bucket.id,
-        range: op.range.clone(),
-        limit: op.limit.clamp(1, u32::MAX as usize) as u32,
-        values: op.values,
-        now_micros: id.micros,
+    let (id, view) = (bucket.snapshot_id(), bucket.view());
+    let groups = match view.ring.partition_of_prefix(bucket.id, &op.range.prefix) {
+        Some(partition) => bucket.groups([partition]),
+        None => bucket.groups(partitions(view)),
     };
-    let groups = bucket.groups(partitions(bucket.view()));
-    let pages = gather_pages(request, &groups, SnapshotRequest::Scan(id, query)).await?;
+    let query = request.with(|cx, _| {
+        let mut query = PageQuery::new(cx, Arc::clone(view), bucket.id, op.clone(), Some(id));
+        let quorums = groups.tallies();
+        if quorums.len() > 1 {
+            let counts = PartitionCounts::new(view, bucket.settings());
+            query.divide(counts, &ranked(cx, &groups), &quorums);
+        }
+        query
+    });
+    let mut pages = gather_pages(request, &groups, SnapshotQuery::Scan(query.clone())).await?;
+    refill(request, &query, &mut pages).await.map_err(failure)?;
     let (items, next) = merge(request, bucket, &groups, pages, &op, 0).await?;
     Ok(ClientReply::Scanned { items, next })
 }
@@ -71,7 +80,7 @@ pub(super) async fn list(
         limit: limit.clamp(1, u32::MAX as usize) as u32,
     };
     let groups = bucket.groups(touched);
-    let query = SnapshotRequest::List(bucket.snapshot_id(), query);
+    let query = SnapshotQuery::List(bucket.clone(), query);
     let mut pages = gather_pages(request, &groups, query).await?;
 
     // Token order is the byte order of places. A scan continues at the last place with a zero byte appended.
@@ -118,14 +127,11 @@ pub(super) fn token_place(token: Token, key: &[u8]) -> Bytes {
 async fn gather_pages(
     request: &RequestCx,
     groups: &Groups,
-    query: SnapshotRequest,
+    query: SnapshotQuery,
 ) -> Result<Vec<(NodeId, ScanPage)>, ClientError> {
     let pages = |responses: &Responses| {
         let all = responses.responses();
-        let pages = all.filter_map(|(node, reply)| match &reply.kind {
-            ReplyKind::Scanned(page) => Some((node, page.clone())),
-            _ => None,
-        });
+        let pages = all.filter_map(|(node, reply)| Some((node, reply.kind.clone().into_page()?)));
         let is_met = groups.is_met(|node| responses.response(node).is_some());
         is_met.then(|| pages.collect())
     };
@@ -150,9 +156,12 @@ async fn merge(
             let same = || reports.iter().filter(|it| it.1.digest == entry.digest);
             entry.is_vote && groups.is_met(|node| same().any(|it| it.0 == node))
         });
-        match agreed.map(|entry| (entry.live, &entry.record)) {
+        match agreed.map(|entry| (entry.live, entry.digest)) {
             Some((None, _)) => Agreement::Absent,
-            Some((Some(summary), record)) => Agreement::Live(summary, record.clone()),
+            Some((Some(summary), digest)) => {
+                let mut same = reports.iter().filter(|it| it.1.digest == digest);
+                Agreement::Live(summary, same.find_map(|it| it.1.record.clone()))
+            }
             None => Agreement::Differs {
                 has_deleted_vote: false,
             },
@@ -169,8 +178,12 @@ async fn merge(
         let body = |request| key::read(request, bucket.clone(), key);
         Ok(Read::Procedure(Procedure::new(cx, state, body)))
     });
-    page.await.map_err(|interrupt| match interrupt {
+    page.await.map_err(failure)
+}
+
+fn failure(interrupt: Interrupt) -> ClientError {
+    match interrupt {
         Interrupt::Failed(error) => error,
         Interrupt::NewRing(_) => unreachable!("a snapshot keeps its ring"),
-    })
+    }
 }

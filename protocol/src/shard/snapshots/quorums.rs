@@ -156,8 +156,14 @@ impl BucketSnapshot {
         self.snapshot.descriptor.id
     }
 
-    pub(super) fn view(&self) -> &View {
+    pub(super) fn view(&self) -> &Arc<View> {
         &self.snapshot.view
+    }
+
+    pub(super) fn settings(&self) -> &Bucket {
+        self.view()
+            .bucket(self.id)
+            .expect("checked by `into_bucket`")
     }
 
     pub(super) fn record_key(&self, key: Bytes) -> RecordKey {
@@ -172,7 +178,7 @@ impl BucketSnapshot {
     /// overlap every write quorum, it takes all of them.
     pub(super) fn groups(&self, partitions: impl IntoIterator<Item = PartitionId>) -> Groups {
         let (view, counted) = (self.view(), &self.snapshot.descriptor.nodes);
-        let bucket = view.bucket(self.id).expect("checked by `into_bucket`");
+        let bucket = self.settings();
         let mut all = Groups::default();
         for partition in partitions {
             let groups = Groups::overlapping(view, bucket, partition, self.w);

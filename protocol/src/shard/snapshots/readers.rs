@@ -5,54 +5,81 @@ use std::collections::BTreeSet;
 use torc_ring::NodeId;
 
 use super::poll::{after, is_dead};
-use super::quorums::Groups;
+use super::quorums::{BucketSnapshot, Groups};
 use crate::io::client::ClientError;
 use crate::shard::coordinator::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, ValueFrom};
 use crate::shard::coordinator::request::{RequestCx, Wake};
+use crate::shard::coordinator::scan::PageQuery;
+use crate::types::snapshot_id::SnapshotId;
 use crate::types::time::MS;
-use crate::wire::message::{Reply, ReplyKind, RequestKind};
-use crate::wire::snapshot::{SnapshotError, SnapshotReply, SnapshotRequest};
+use crate::wire::message::{RecordKey, Reply, ReplyKind, RequestKind};
+use crate::wire::snapshot::{SnapshotError, SnapshotReply, SnapshotRequest, TokenRequest};
 
 /// The time after which the remaining nodes are asked, and the interval at which silent ones are asked again.
 const HEDGE: u64 = 100 * MS;
 const RESEND: u64 = 500 * MS;
 
-pub(super) type Responses = Fanout<SnapshotRequest>;
+pub(super) type Responses = Fanout<SnapshotQuery>;
 
-impl Query for SnapshotRequest {
+#[derive(Debug)]
+pub(super) enum SnapshotQuery {
+    Key(SnapshotId, RecordKey),
+    Scan(PageQuery),
+    List(BucketSnapshot, TokenRequest),
+}
+
+impl Query for SnapshotQuery {
     type Response = Reply;
 
-    fn request(fanout: &Responses, _: &OpCx<'_>, _: NodeId, with_value: bool) -> RequestKind {
-        let mut query = Box::new(fanout.query.clone());
-        if let Self::Read { digest_only, .. } = &mut *query {
-            *digest_only = !with_value;
-        }
-        RequestKind::Snapshot(query)
+    fn request(fanout: &Responses, cx: &OpCx<'_>, node: NodeId, with_value: bool) -> RequestKind {
+        let request = match &fanout.query {
+            Self::Key(id, key) => SnapshotRequest::Read {
+                id: *id,
+                key: key.clone(),
+                digest_only: !with_value,
+            },
+            Self::Scan(query) => return query.request_for(cx, node, with_value),
+            Self::List(bucket, list) => {
+                let (view, mut list) = (bucket.view(), list.clone());
+                list.ranges
+                    .retain(|it| view.keeps(node, bucket.id, view.ring.partition(it.0)));
+                SnapshotRequest::List(bucket.snapshot_id(), list)
+            }
+        };
+        RequestKind::Snapshot(Box::new(request))
     }
+}
+
+/// Returns the nodes of `groups` that are still members, in order of preference.
+pub(super) fn ranked(cx: &OpCx<'_>, groups: &Groups) -> Vec<NodeId> {
+    let (topo, mut nodes) = (cx.topo, Vec::from_iter(groups.nodes()));
+    nodes.retain(|&node| topo.view.iter().any(|it| it.config.member(node).is_some()));
+    nodes.sort_by_key(|&it| {
+        (
+            topo.dead.contains(&it),
+            it != topo.node(),
+            cx.latency.round_trip(it),
+        )
+    });
+    nodes
 }
 
 /// Collects responses until `decide` has a result.
 pub(super) async fn gather<T>(
     request: &RequestCx,
     groups: &Groups,
-    query: SnapshotRequest,
+    query: SnapshotQuery,
     decide: impl Fn(&Responses) -> Option<T>,
 ) -> Result<T, ClientError> {
-    let has_digests = matches!(query, SnapshotRequest::Read { .. });
+    let has_digests = matches!(query, SnapshotQuery::Key(..));
+    let nodes = request.with(|cx, _| ranked(cx, groups));
     // The nodes that have sent more than a digest, and those that still may.
-    let (mut answered, mut open) = (BTreeSet::new(), groups.nodes());
+    let (mut answered, mut open) = (
+        BTreeSet::new(),
+        nodes.iter().copied().collect::<BTreeSet<_>>(),
+    );
     let mut fanout = request.with(|cx, own| {
-        let (topo, latency) = (cx.topo, &cx.latency);
-        open.retain(|&node| topo.view.iter().any(|it| it.config.member(node).is_some()));
-        let mut nodes: Vec<_> = open.iter().copied().collect();
-        nodes.sort_by_key(|&it| {
-            (
-                topo.dead.contains(&it),
-                it != topo.node(),
-                latency.round_trip(it),
-            )
-        });
         let (mut fanout, expected) = (Fanout::new(query, nodes), &mut groups.tallies());
         fanout.ask_enough(cx, &own.header.request, expected, ValueFrom::First);
         fanout
@@ -96,7 +123,7 @@ pub(super) async fn gather<T>(
         }
         match &reply.kind {
             ReplyKind::Digest { .. } if open.contains(&from) => fanout.on_response(from, reply),
-            ReplyKind::Full { .. } | ReplyKind::Scanned(_) => {
+            ReplyKind::Full { .. } | ReplyKind::Scanned(_) | ReplyKind::ScannedShare(_) => {
                 open.remove(&from);
                 answered.insert(from);
                 fanout.on_response(from, reply);

@@ -37,7 +37,7 @@ pub(super) fn action(kind: &RequestKind) -> Option<Action> {
             | AcceptorRequest::Confirm(_) => Action::Accept,
             AcceptorRequest::Deleted(_) | AcceptorRequest::Archive { .. } => return None,
         },
-        RequestKind::List { .. } | RequestKind::Scan(_) => Action::Scan,
+        RequestKind::List { .. } | RequestKind::Scan(_) | RequestKind::ScanShare(_) => Action::Scan,
         _ => return None,
     })
 }
@@ -60,7 +60,10 @@ pub(super) fn result(action: Action, reply: &ReplyKind) -> Option<CallResult> {
             Done("stored", Some(*stored))
         }
         (Action::Hint, ReplyKind::StoodIn) => Done("stored", None),
-        (Action::Scan, ReplyKind::Listed(_) | ReplyKind::Scanned(_)) => Done("listed", None),
+        (
+            Action::Scan,
+            ReplyKind::Listed(_) | ReplyKind::Scanned(_) | ReplyKind::ScannedShare(_),
+        ) => Done("listed", None),
         (Action::Scan, ReplyKind::Indexing { .. }) => Failed("building its index"),
         _ => return None,
     })

@@ -478,7 +478,7 @@ impl Cluster {
                         self.sync_bytes += len;
                     }
                     if let PeerBody::Reply(reply) = &message.body
-                        && let ReplyKind::Scanned(_) = reply.kind
+                        && let ReplyKind::Scanned(_) | ReplyKind::ScannedShare(_) = reply.kind
                     {
                         self.scan_bytes +=
                             wire::encode(&message, &mut BytesMut::new()).expect("encodes");

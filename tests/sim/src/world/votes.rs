@@ -6,7 +6,7 @@ use torc_protocol::record::Record;
 use torc_protocol::register::RegisterReply;
 use torc_protocol::time::MS;
 use torc_protocol::version::Version;
-use torc_protocol::wire::scan::ScanPage;
+use torc_protocol::wire::scan::{PackedPage, ScanPage};
 use torc_ring::NodeId;
 
 use super::World;
@@ -33,7 +33,9 @@ impl World {
         let node = this.member.id;
         let asked = self.ballots.request((node, to, reply.op, reply.ring));
         let votes = match (&reply.kind, asked) {
-            (ReplyKind::Scanned(page), _) => self.votes_in(page),
+            (ReplyKind::Scanned(page) | ReplyKind::ScannedShare(PackedPage(page)), _) => {
+                self.votes_in(page)
+            }
             (ReplyKind::Register(RegisterReply::Vote { ballot, .. }), Some((key, _))) => {
                 ballot.map(|ballot| (key, ballot)).into_iter().collect()
             }

@@ -1,9 +1,11 @@
 //! Collects pages from enough nodes to form a read quorum of every partition.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use torc_ring::{Bucket, NodeId};
 
+use super::query::PageQuery;
 use crate::io::client::{ClientError, ScanOp};
 use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::fanout::{Fanout, Query, RETRY_OLDER, ValueFrom, worst_shortfall};
@@ -14,26 +16,30 @@ use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::time::Mono;
 use crate::wire::message::{Refusal, ReplyKind, RequestKind};
-use crate::wire::scan::{ScanPage, ScanRequest};
+use crate::wire::scan::{PackedPage, ScanPage};
 
 /// The round trips to another region that a hedge waits for. The second covers a lost packet.
 const ROUND_TRIPS: u64 = 2;
 
-impl Query for ScanRequest {
+impl Query for PageQuery {
     type Response = ();
 
-    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, _: NodeId, with_value: bool) -> RequestKind {
-        RequestKind::Scan(Box::new(Self {
-            values: with_value && fanout.query.values,
-            ..fanout.query.clone()
-        }))
+    fn request(
+        fanout: &Fanout<Self>,
+        cx: &OpCx<'_>,
+        node: NodeId,
+        with_value: bool,
+    ) -> RequestKind {
+        fanout.query.request_for(cx, node, with_value)
     }
 }
 
 #[derive(Debug)]
 pub(super) struct Gather {
-    pub(super) fanout: Fanout<ScanRequest>,
+    pub(super) fanout: Fanout<PageQuery>,
     pub(super) quorums: Quorums,
+    /// The responses and refusals in each quorum.
+    tallies: Vec<Tally>,
     /// In order of arrival.
     pub(super) pages: Vec<(NodeId, ScanPage)>,
     /// The time at which the nodes with an older config are asked again.
@@ -58,27 +64,27 @@ impl Gather {
             cx.check_available(need, &[])?;
         }
         own.required = quorums.needs()[0].tally().required();
-        let request = ScanRequest {
-            bucket: bucket.id,
-            range: op.range.clone(),
-            limit: op.limit.clamp(1, u32::MAX as usize) as u32,
-            values: op.values,
-            now_micros: cx.topo.physical.0,
-        };
         let nodes = quorums.needs().iter().flat_map(Need::nodes);
         let nodes: BTreeSet<NodeId> = nodes.copied().collect();
         let rings_of = |node| match quorums.needs() {
             [only] => only.rings_of(node),
             _ => 0,
         };
+        let ranked = cx.rank(nodes.into_iter(), rings_of);
+        let tallies: Vec<_> = quorums.needs().iter().map(Need::tally).collect();
+        let mut query = PageQuery::new(cx, Arc::clone(view), bucket.id, op.clone(), None);
+        if let Some(counts) = quorums.counts() {
+            query.divide(counts, &ranked, &tallies);
+        }
         let mut gather = Self {
-            fanout: Fanout::new(request, cx.rank(nodes.into_iter(), rings_of)),
+            fanout: Fanout::new(query, ranked),
             quorums,
+            tallies,
             pages: Vec::new(),
             retry_at: None,
             indexed_permille: None,
         };
-        gather.ask_enough(cx, &own.header.request, gather.tallies());
+        gather.ask_enough(cx, &own.header.request, gather.tallies.clone());
         gather.back_off(cx, &own.header.request);
         Ok(gather)
     }
@@ -99,7 +105,7 @@ impl Gather {
                 Wake::NewRing(bucket) => return Err(Interrupt::NewRing(bucket)),
                 _ => {}
             }
-            let verdicts: Vec<_> = self.tallies().iter().map(Tally::verdict).collect();
+            let verdicts: Vec<_> = self.tallies.iter().map(Tally::verdict).collect();
             if verdicts.contains(&Verdict::Unreachable) {
                 return Err(self.error().into());
             } else if !verdicts.contains(&Verdict::Pending) {
@@ -118,10 +124,6 @@ impl Gather {
             .page_overdue_after(self.fanout.query.bucket, cx.now.mono)
             .min(left / 2);
         self.fanout.hedge_at = self.fanout.hedge_at.max(cx.now.mono.plus(wait));
-    }
-
-    fn tallies(&self) -> Vec<Tally> {
-        self.quorums.tallies(&self.fanout)
     }
 
     /// Asks nodes until their responses would complete `expected`. Returns whether it asked any.
@@ -144,7 +146,10 @@ impl Gather {
     /// Asks substitutes for a node that has refused.
     fn replace(&mut self, cx: &mut OpCx<'_>, header: &RequestHeader, refused: NodeId) {
         self.fanout.on_refusal(refused);
-        let mut expected = self.tallies();
+        for tally in &mut self.tallies {
+            tally.fail(refused);
+        }
+        let mut expected = self.tallies.clone();
         for node in self.fanout.pending() {
             for tally in &mut expected {
                 tally.ack(node);
@@ -165,7 +170,7 @@ impl Gather {
             return;
         };
         match kind {
-            ReplyKind::Scanned(page) => {
+            ReplyKind::Scanned(page) | ReplyKind::ScannedShare(PackedPage(page)) => {
                 cx.latency.observe_page(
                     from,
                     self.fanout.query.bucket,
@@ -173,6 +178,9 @@ impl Gather {
                     cx.now.mono.since(asked_at),
                 );
                 self.fanout.on_response(from, ());
+                for tally in &mut self.tallies {
+                    tally.ack(from);
+                }
                 self.pages.push((from, page));
             }
             ReplyKind::Refused(Refusal::RingVersion { config }) => {
@@ -195,7 +203,7 @@ impl Gather {
             self.fanout.send_retries(cx, header);
         }
         if now >= self.fanout.hedge_at {
-            if !self.ask_enough(cx, header, self.tallies()) {
+            if !self.ask_enough(cx, header, self.tallies.clone()) {
                 self.fanout.resend(cx, header);
             }
             self.back_off(cx, header);
@@ -206,7 +214,7 @@ impl Gather {
     fn error(&self) -> ClientError {
         match self.indexed_permille {
             Some(permille) => ClientError::Indexing { permille },
-            None => worst_shortfall(self.tallies()),
+            None => worst_shortfall(self.tallies.clone()),
         }
     }
 }

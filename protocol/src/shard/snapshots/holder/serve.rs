@@ -14,7 +14,7 @@ use crate::shard::snapshots::page::token_place;
 use crate::types::record::Record;
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::{Refusal, ReplyKind};
-use crate::wire::scan::ScanPage;
+use crate::wire::scan::{PackedPage, ScanPage, ShareRequest};
 use crate::wire::snapshot::{
     Description, ShardAck, Slot, SnapshotError, SnapshotReply, SnapshotRequest,
 };
@@ -33,6 +33,7 @@ pub(super) struct Read {
     id: SnapshotId,
     bucket: BucketId,
     digest_only: bool,
+    share: Option<Box<ShareRequest>>,
 }
 
 impl Holder {
@@ -53,7 +54,8 @@ impl Holder {
                 );
             }
             SnapshotRequest::Read { id, key, .. } => (*id, key.bucket),
-            SnapshotRequest::Scan(id, scan) => (*id, scan.bucket),
+            SnapshotRequest::Scan(id, scan)
+            | SnapshotRequest::ScanShare(id, ShareRequest { scan, .. }) => (*id, scan.bucket),
             SnapshotRequest::List(id, list) => (*id, list.bucket),
             _ => return,
         };
@@ -64,6 +66,10 @@ impl Holder {
             return from.reply(cx, SnapshotReply::Gone);
         };
         let mut digest_only = false;
+        let share = match &request {
+            SnapshotRequest::ScanShare(_, share) => Some(Box::new(share.clone())),
+            _ => None,
+        };
         let (read, weight) = match request {
             SnapshotRequest::Read {
                 key,
@@ -74,13 +80,16 @@ impl Holder {
                 let partition = entry.view.ring.partition(key.token);
                 (PinRead::Record(key, partition), 1)
             }
-            SnapshotRequest::Scan(_, scan) => match entry.view.config.layout(bucket).index {
-                Some(IndexOrigin::Creation) => (PinRead::Scan(scan, None), PAGE_WEIGHT),
-                Some(IndexOrigin::Added(version)) => {
-                    (PinRead::Scan(scan, Some(version)), PAGE_WEIGHT)
+            SnapshotRequest::Scan(_, scan)
+            | SnapshotRequest::ScanShare(_, ShareRequest { scan, .. }) => {
+                match entry.view.config.layout(bucket).index {
+                    Some(IndexOrigin::Creation) => (PinRead::Scan(scan, None), PAGE_WEIGHT),
+                    Some(IndexOrigin::Added(version)) => {
+                        (PinRead::Scan(scan, Some(version)), PAGE_WEIGHT)
+                    }
+                    None => return from.reply(cx, SnapshotReply::NotIndexed),
                 }
-                None => return from.reply(cx, SnapshotReply::NotIndexed),
-            },
+            }
             SnapshotRequest::List(_, list) => (PinRead::List(list, id.micros), PAGE_WEIGHT),
             _ => return,
         };
@@ -93,6 +102,7 @@ impl Holder {
             id,
             bucket,
             digest_only,
+            share,
         };
         self.reads.insert(cx.fx.read(Owner::Snapshots, query), read);
     }
@@ -139,7 +149,13 @@ impl Holder {
                 let kind = ReplyKind::Full { record };
                 cx.fx.answer_at(from.node, from.op, from.ring, floor, kind);
             }
-            Pinned::Scanned(Some(page)) => from.answer(cx, ReplyKind::Scanned(page)),
+            Pinned::Scanned(Some(mut page)) => match read.share.as_deref() {
+                Some(ShareRequest { scan, share }) => {
+                    share.trim(cx.topo, &entry.view, from.node, scan, &mut page);
+                    from.answer(cx, ReplyKind::ScannedShare(PackedPage(page)));
+                }
+                None => from.answer(cx, ReplyKind::Scanned(page)),
+            },
             Pinned::Scanned(None) => from.reply(cx, SnapshotReply::NotIndexed),
             Pinned::Listed(mut entries, reached) => {
                 entries.retain(|(key, _)| !entry.view.is_internal(key));

@@ -36,6 +36,7 @@ import queue_rows
 import resp_rows
 import rows as http_rows
 import size_rows
+import store_rows
 import tables
 from clusters import BenchError, Cluster, Etcd, Nginx, Server, Torc, Unsupported, Valkey
 from rows import Bench, Result, Row, Scale, Stage
@@ -43,6 +44,7 @@ from rows import Bench, Result, Row, Scale, Stage
 STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_rows.STAGES, *fault_rows.STAGES]
 STAGES += size_rows.STAGES
 STAGES += queue_rows.STAGES
+STAGES += store_rows.STAGES
 OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}

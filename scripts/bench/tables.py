@@ -34,6 +34,7 @@ COLUMNS = {
     "keys_written": "RocksDB keys/op",
     "switches": "switches/op",
     "peer_bytes": "peer B/op",
+    "peer_bytes_per_byte": "peer B/scanned B",
     "block_misses": "block cache misses/op",
     "elapsed_seconds": "time s",
     "cpu_seconds": "CPU s",
@@ -62,8 +63,8 @@ COLUMNS = {
 SUMMARY = [
     *("per_second", "p99_ms", "cpu_us", "switches", "amplification", "amplification_settled", "idle_cpu_percent"),
     *("gap_ms", "lag_ms", "added_cpu_percent", "elapsed_seconds", "cpu_seconds", "peak_of_memory", "disk_mib"),
-    *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written", "p999_ms"),
     *("idle_wire_bytes", "datagrams", "series_few"),
+    *("fsyncs", "allocations", "system_calls", "record_reads", "keys_written", "p999_ms", "peer_bytes_per_byte"),
 ]
 RATIOS = ["per_second", "p50_ms", "p99_ms", "cpu_us", "switches", "amplification", "idle_cpu_percent", "cpu_seconds"]
 TOTALS = ["succeeded", "errors", "refused", "unknown_outcomes", "missing"]
@@ -95,6 +96,14 @@ AIMS = [
     Aim("get", "per_second", "≥", 6, other_subject="etcd"),
     Aim("get", "per_second", "≥", 0.6, other_subject="nginx"),
     Aim("get-large", "cpu_us", "≤", 2, "get-small"),
+    Aim("get-partly-evicted", "cpu_us", "≤", 2.5, "get-few"),
+    Aim("scan-expired-linearizable", "cpu_us", "≤", 3, "scan-expired"),
+    *(Aim(row, "amplification_settled", "≤", 8) for row in ("load-one-node", "growth-load-10x")),
+    *(
+        Aim(f"scan-{case}-on-{nodes}", "peer_bytes_per_byte", "≤", 3)
+        for nodes in (3, 15, 30)
+        for case in ("1k", "100", "skewed", "short", "short-100", "snapshot", "dead")
+    ),
     Aim("load-large", "amplification", "≤", 3.5),
     Aim("load-large", "amplification_settled", "≤", 3.5),
     Aim("put-large", "per_second", "≥", 0.8, "put"),

@@ -85,6 +85,8 @@ impl Gather {
             indexed_permille: None,
         };
         gather.ask_enough(cx, &own.header.request, gather.tallies.clone());
+        let asked: BTreeSet<NodeId> = gather.fanout.asked().collect();
+        gather.fanout.query.on_asked(&asked);
         gather.back_off(cx, &own.header.request);
         Ok(gather)
     }

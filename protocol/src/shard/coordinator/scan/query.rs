@@ -40,6 +40,8 @@ pub(crate) struct PageQuery {
     /// The nodes that share the work of sending values, and their [`Share::senders`].
     senders: BTreeSet<NodeId>,
     sender_bitmap: Bytes,
+    /// The nodes that send no values even if they are asked again.
+    keys_only: BTreeSet<NodeId>,
 }
 
 impl PageQuery {
@@ -60,6 +62,7 @@ impl PageQuery {
             counts: None,
             senders: BTreeSet::new(),
             sender_bitmap: Bytes::new(),
+            keys_only: BTreeSet::new(),
         }
     }
 
@@ -80,6 +83,14 @@ impl PageQuery {
                 .map(|&at| ranked[at])
                 .collect();
             self.sender_bitmap = Share::sender_bitmap(&self.view.config, &self.senders);
+        }
+    }
+
+    /// Takes the nodes that were asked first. Among many nodes some are always late, and a resend must not make them
+    /// substitutes.
+    pub(super) fn on_asked(&mut self, nodes: &BTreeSet<NodeId>) {
+        if !self.senders.is_empty() {
+            self.keys_only = nodes - &self.senders;
         }
     }
 
@@ -126,7 +137,7 @@ impl PageQuery {
             bucket: self.bucket,
             range: self.op.range.clone(),
             limit,
-            values: with_value && self.op.values,
+            values: with_value && self.op.values && !self.keys_only.contains(&node),
             now_micros: self.now_micros,
         };
         let is_trimmed = node != cx.topo.node() && cx.topo.supports(Feature::LargeClusters);

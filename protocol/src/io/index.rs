@@ -22,6 +22,7 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 const READ_BYTES_MAX: usize = 16 << 20;
 /// A larger value is never included; the coordinator reads it separately, under the memory budget.
 const INLINE_BYTES_MAX: usize = 128 << 10;
+const _: () = assert!(QUERY_KEYS_MAX <= crate::wire::scan::packed::ENTRIES_MAX);
 
 /// Read access to the index and records of one bucket.
 #[allow(clippy::missing_errors_doc, reason = "each fails when the store does")]

@@ -14,7 +14,7 @@ use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::{Blob, Frame};
 
-mod packed;
+pub(crate) mod packed;
 
 /// Asks a node for the first keys of a range, across all partitions that it holds.
 #[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]

@@ -16,15 +16,13 @@ use torc_ring::{BucketId, NodeId};
 
 use super::{PackedPage, ScanEntry, ScanPage, ScanRequest, Share, ShareRequest};
 use crate::conflict::Summary;
-use crate::io::memory_store::QUERY_KEYS_MAX;
 use crate::types::key_range::{BOUND_LEN_MAX, KeyRange};
 use crate::types::record::Record;
 use crate::types::version::{Digest, Version};
 use crate::wire::{Blob, Frame};
 
 /// The maximum number of entries in a page, which bounds the memory of its expanded keys.
-const ENTRIES_MAX: usize = 4_096;
-const _: () = assert!(QUERY_KEYS_MAX <= ENTRIES_MAX);
+pub(crate) const ENTRIES_MAX: usize = 4_096;
 /// The maximum number of node ids that later digests can refer to.
 const NODES_MAX: usize = 127;
 /// Decoded keys share allocations of this many bytes.

@@ -429,6 +429,14 @@ mutants! {
     WrongAbsenceKept = 359,
     /// A member is presumed to be alive between its turns, although it answers no ping.
     SilentMemberPresumed = 360,
+    /// A restarted node regards all partitions as vacant until they are written.
+    SurveySkipped = 370,
+    /// A stripe's inventory counts as a session for the partitions in which the peer has records.
+    OccupiedPartitionSkipped = 371,
+    /// A new replica inherits nothing in the trees for which the replicas list a mark.
+    StripeMarksIgnored = 372,
+    /// A replica confirms that it has caught up in a stripe without checking its vacant partitions.
+    VacantPartitionsConfirmed = 373,
     /// A replica cuts a page down to its share, but reports the position of the whole page.
     TrimmedPageKeepsPosition = 380,
     /// A refill that reaches the end of its own range counts as the end of the scan's range.

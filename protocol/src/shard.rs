@@ -175,11 +175,14 @@ impl Shard {
     /// The caller must have durably deleted the saved tree, and must call this before the first input.
     pub fn restore_tree(&mut self, bucket: BucketId, partition: PartitionId, bytes: Bytes) {
         if self.topo.is_in_shard(partition) {
+            if !bytes.is_empty() {
+                self.floors.occupancy.insert((bucket, partition));
+            }
             self.trees.restore((bucket, partition), bytes);
         }
     }
 
-    /// Returns the encoded Merkle trees, sorted by bucket and partition, for test checkers. They do not
+    /// Returns the encoded Merkle trees, for test checkers. They do not
     /// reflect commits in flight.
     pub fn trees(&self) -> impl Iterator<Item = ((BucketId, PartitionId), Bytes)> {
         self.trees.encode()
@@ -257,6 +260,7 @@ impl Shard {
             }
             Input::Repair => self.repair.on_wish(local!(self)),
             Input::CheckFloors => {
+                self.gc.lead_new(local!(self));
                 self.gc.make_all_due(now.mono);
                 self.gc.hurry_expiry();
             }
@@ -595,7 +599,8 @@ impl Shard {
         }
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
-        let earlier = self.topo_mut().set_view(view);
+        let earlier = self.topo_mut().set_view(view.clone());
+        self.floors.on_config(&self.topo, &view);
         self.known.indexed.clear();
         if earlier.is_none() {
             // The config tells which of the restored markers belong to this shard.

@@ -6,6 +6,7 @@ pub mod hidden;
 pub mod hlc;
 pub mod key_range;
 pub mod merkle;
+pub mod partition_set;
 pub mod queued;
 pub mod quorum;
 pub mod record;

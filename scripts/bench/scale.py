@@ -32,6 +32,7 @@ import counters
 import data_rows
 import deployment_rows
 import fault_rows
+import partition_rows
 import queue_rows
 import resp_rows
 import rows as http_rows
@@ -45,6 +46,7 @@ STAGES = [*http_rows.STAGES, *data_rows.STAGES, *resp_rows.STAGES, *deployment_r
 STAGES += size_rows.STAGES
 STAGES += queue_rows.STAGES
 STAGES += store_rows.STAGES
+STAGES += partition_rows.STAGES
 OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}

@@ -293,7 +293,8 @@ pub enum StateKey {
     /// A bucket partition's Merkle tree, saved at graceful shutdown. It is deleted at startup, so a
     /// crash leaves no stale tree.
     Tree(BucketId, PartitionId),
-    /// Floor, close and promise of a bucket's partition, see [`crate::shard::gc::Mark`].
+    /// Floor, close and promise of a bucket's partition, see [`crate::shard::gc::Mark`]. Under bucket 0, the close
+    /// applies to the ballots of all `linearizable` buckets.
     Floor(BucketId, PartitionId),
     /// The progress of index builds and sweeps, see [`crate::io::index_state::IndexState`].
     Index,

@@ -16,6 +16,7 @@ mod raise;
 mod rebuild;
 mod state;
 mod status;
+mod stripes;
 
 pub(crate) use self::state::TombstoneGc;
 pub use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};

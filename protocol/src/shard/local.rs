@@ -112,6 +112,10 @@ impl LocalCx<'_> {
                 newest,
             } = write
             {
+                debug_assert!(
+                    !self.floors.occupancy.is_vacant(self.topo.tree_of(key)),
+                    "a tree is occupied before it is written"
+                );
                 // The acceptor may know more than the bounds do.
                 *newest |= self.known.newest.is_above(key, record);
                 if key.key == PROMISE_KEY {

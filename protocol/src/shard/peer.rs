@@ -130,7 +130,7 @@ impl Shard {
         };
         if !self.floors.inheriting.is_empty()
             && let Some(tree) = request.kind.key().map(|key| self.topo.tree_of(key))
-            && self.floors.inheriting.contains(&tree)
+            && self.floors.inheriting.contains(tree)
         {
             self.gc.inherit_now(local!(self), tree);
         }

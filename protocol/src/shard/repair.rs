@@ -14,9 +14,11 @@ use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 use self::allowance::Allowance;
 use self::budgets::Budgets;
 use self::catch_up::CatchUp;
+use self::inventory::Inventories;
 use self::receive::is_key;
 use self::serve::{SyncRequest, Waiter};
 use self::session::Session;
+use self::survey::Survey;
 use self::window::Window;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
@@ -31,6 +33,7 @@ use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::TreeKey;
+use crate::types::partition_set::Stripe;
 use crate::types::time::{Mono, Now};
 use crate::types::version::Digest;
 use crate::wire::message::{OpId, RecordKey};
@@ -42,6 +45,7 @@ mod budgets;
 mod bulk;
 mod catch_up;
 mod diff;
+mod inventory;
 mod mutants;
 mod purpose;
 mod ranges;
@@ -52,6 +56,7 @@ mod serve;
 mod session;
 mod silence;
 mod start;
+mod survey;
 mod transfer;
 mod window;
 
@@ -69,6 +74,8 @@ pub(crate) struct Repair {
     catch_up: CatchUp,
     coverage: Option<Coverage>,
     young: EmptyGains,
+    survey: Survey,
+    inventories: Inventories,
     /// Ring version for which the schedule and coverage were computed.
     ring: RingVersion,
     pumping: Option<Mono>,
@@ -183,6 +190,8 @@ impl Repair {
             catch_up: CatchUp::default(),
             coverage: None,
             young: EmptyGains::default(),
+            survey: Survey::default(),
+            inventories: Inventories::default(),
             ring: RingVersion(0),
             pumping: None,
             saving: Saving::No,
@@ -215,12 +224,18 @@ impl Repair {
                         self.schedule.verified(cx, (partition, from), age_us);
                     }
                     SyncAsk::Doubt { node } => self.schedule.doubt(cx.now, (partition, node)),
-                    SyncAsk::CatchUp { age_us, config } => {
+                    SyncAsk::CatchUp { age_us, config }
+                    | SyncAsk::CatchUpStripe { age_us, config } => {
                         // The request's time in transit makes this later, which only asks for more.
                         let at = Mono(cx.now.mono.0.saturating_sub(age_us));
                         let is_current =
                             ring == cx.topo.ring_version() && !cx.topo.is_behind(config);
-                        if is_current {
+                        if is_current && matches!(ask, SyncAsk::CatchUpStripe { .. }) {
+                            let stripe = Stripe::of(partition);
+                            covered =
+                                self.catch_up
+                                    .request_stripe(cx, &self.inventories, stripe, at);
+                        } else if is_current {
                             covered = self.catch_up.request(cx, partition, at);
                         }
                         if covered.is_none() {
@@ -300,7 +315,9 @@ impl Repair {
             self.go_on(cx);
             return;
         }
-        let Some(bytes) = self.shared.refresher.on_read(cx, id, &result) else {
+        let surveyed = self.survey.on_read(cx, id, &result);
+        let Some(bytes) = surveyed.or_else(|| self.shared.refresher.on_read(cx, id, &result))
+        else {
             return;
         };
         let budget = self.shared.budgets.reading(cx);
@@ -415,6 +432,7 @@ impl Repair {
         self.waiters.retain(|waiter| waiter.ring() == ring);
         if ring > self.ring {
             self.coverage = None;
+            self.inventories = Inventories::default();
             self.shared.window.reset();
             self.shared.allowance.resume();
         } else if let Some(coverage) = &mut self.coverage {
@@ -524,6 +542,9 @@ impl Repair {
             return;
         };
         let flow = step(&mut session, cx!(self, cx));
+        if let Some(occupied) = session.stripe_inventory.take() {
+            self.on_stripe_inventory(cx, &session, occupied);
+        }
         if flow == Flow::Going {
             self.sessions.insert(id, session);
             return;
@@ -538,9 +559,7 @@ impl Repair {
             cx.trees.stop_counting((bucket, session.partition));
         }
         if session.purpose == Purpose::Cover {
-            for &bucket in &session.buckets {
-                cx.floors.covering.remove(&(bucket, session.partition));
-            }
+            cx.floors.covering.remove(&session.partition);
         }
         match session.purpose {
             Purpose::Compare | Purpose::CatchUp => {
@@ -584,6 +603,9 @@ impl Repair {
     /// Starts sessions, continues tree refreshes, and notifies the waiters of finished ones.
     fn go_on(&mut self, cx: &mut LocalCx<'_>) {
         self.shared.budgets.keep_pace(cx);
+        if self.shared.budgets.reading(cx).is_free(cx.now.mono) {
+            self.survey.advance(cx);
+        }
         loop {
             self.begin_sessions(cx);
             let budget = self.shared.budgets.reading(cx);

@@ -23,9 +23,11 @@ mod mutants;
 mod placement;
 mod reached;
 mod regions;
+mod tree_set;
 
 pub(crate) use self::placement::{Placement, placement_groups, placement_key, shard_partitions};
 pub(crate) use self::reached::GRACE_INTERVALS;
+pub(crate) use self::tree_set::TreeSet;
 
 /// Maximum lead of an upper bound over the stored versions, in microseconds.
 pub(crate) const FUTURE_MARGIN: u64 = 6 * SECOND;

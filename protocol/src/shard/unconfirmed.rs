@@ -3,7 +3,7 @@
 //! Invariant: from its acknowledgement until a replica has it, a write is in flight at its coordinator or proposer, in
 //! a hint, or covered by an entry here. An entry ends only when its replica has merged from all other replicas of the
 //! partition, in sessions that began after the write. This state is not stored: a start opens an entry for every replica.
-//! Bounds: one entry per partition and replica, and [`ASKS_MAX`] requests per housekeeping tick.
+//! Bounds: one entry per replica for each partition and each stripe, and [`ASKS_MAX`] requests per housekeeping tick.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -17,6 +17,7 @@ use crate::shard::effects::Cx;
 use crate::shard::handoff::Hints;
 use crate::shard::topology::shard_partitions;
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::{STRIPES, Stripe};
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::{OpId, PeerBody};
 use crate::wire::sync::{SyncAsk, SyncBody, SyncMessage};
@@ -61,7 +62,27 @@ impl Since {
     }
 }
 
-/// The writes of one partition that one replica may lack, and for which no hint is left.
+/// The partitions that an entry covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Scope {
+    Partition(PartitionId),
+    Stripe(Stripe),
+}
+
+impl Scope {
+    fn partitions(self, bits: u8) -> impl Iterator<Item = PartitionId> {
+        let (first, count) = match self {
+            Self::Partition(partition) => (partition, 1),
+            Self::Stripe(stripe) => (stripe.first(), stripe.partitions(bits).count()),
+        };
+        (first.0..=u16::MAX)
+            .step_by(STRIPES.into())
+            .take(count)
+            .map(PartitionId)
+    }
+}
+
+/// The writes of one scope that one replica may lack, and for which no hint is left.
 #[derive(Debug)]
 struct Entry {
     since: Since,
@@ -113,9 +134,9 @@ impl Hinted {
 /// The unconfirmed writes of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Unconfirmed {
-    entries: BTreeMap<(PartitionId, NodeId), Entry>,
+    entries: BTreeMap<(Scope, NodeId), Entry>,
     /// The last entry for which a request was sent, so that all get their turn.
-    cursor: Option<(PartitionId, NodeId)>,
+    cursor: Option<(Scope, NodeId)>,
     hinted: BTreeMap<NodeId, Hinted>,
     /// Hints whose writes may be on no current replica: counted ones, and those from before a restart or a change of
     /// replicas. Any replica may lack these writes, and can catch up only once the hints are delivered.
@@ -158,16 +179,20 @@ impl Unconfirmed {
 
     pub(crate) fn on_hint_dropped(&mut self, partition: PartitionId, target: NodeId, now: Mono) {
         let since = self.hinted.get(&target).map(|it| it.all().since);
-        self.open(partition, target, since.unwrap_or(Since::unknown(now)));
+        self.open(
+            Scope::Partition(partition),
+            target,
+            since.unwrap_or(Since::unknown(now)),
+        );
     }
 
     /// Records a write that the replica has not confirmed, and for which this node stores no hint.
     pub(crate) fn on_missed(&mut self, partition: PartitionId, replica: NodeId, since: Mono) {
-        self.open(partition, replica, Since::known(since));
+        self.open(Scope::Partition(partition), replica, Since::known(since));
     }
 
-    fn open(&mut self, partition: PartitionId, replica: NodeId, since: Since) {
-        let entry = self.entries.entry((partition, replica)).or_insert(Entry {
+    fn open(&mut self, scope: Scope, replica: NodeId, since: Since) {
+        let entry = self.entries.entry((scope, replica)).or_insert(Entry {
             since,
             request: None,
             later: None,
@@ -180,16 +205,21 @@ impl Unconfirmed {
         }
     }
 
-    /// Opens an entry for each partition of each of these replicas.
+    /// Opens entries that cover all partitions of these replicas.
     fn open_all(&mut self, cx: &Cx<'_>, since: Since, which: impl Fn(NodeId) -> bool) {
         let view = cx.topo.view.as_ref();
         let Some(view) = view.filter(|view| view.config.supports(Feature::CatchUp)) else {
             return;
         };
         for partition in shard_partitions(&cx.topo.settings, view) {
+            let scope = if view.config.supports(Feature::LargeClusters) {
+                Scope::Stripe(Stripe::of(partition))
+            } else {
+                Scope::Partition(partition)
+            };
             let owners = cx.topo.all_owners(partition);
             for &replica in owners.flat_map(|it| it.current).filter(|&&it| which(it)) {
-                self.open(partition, replica, since);
+                self.open(scope, replica, since);
             }
         }
     }
@@ -221,9 +251,14 @@ impl Unconfirmed {
         }
     }
 
-    /// Handles the response to a request about a partition.
+    /// Handles the response to a request about a partition or its stripe.
     pub(crate) fn on_confirmed(&mut self, partition: PartitionId, id: OpId) {
-        let replicas = (partition, NodeId(0))..=(partition, NodeId(u64::MAX));
+        self.confirm(Scope::Partition(partition), id);
+        self.confirm(Scope::Stripe(Stripe::of(partition)), id);
+    }
+
+    fn confirm(&mut self, scope: Scope, id: OpId) {
+        let replicas = (scope, NodeId(0))..=(scope, NodeId(u64::MAX));
         let mut entries = self.entries.range_mut(replicas);
         let is_asked = |entry: &Entry| entry.request.is_some_and(|it| it.id == id);
         let Some((&key, entry)) = entries.find(|(_, entry)| is_asked(entry)) else {
@@ -277,9 +312,15 @@ impl Unconfirmed {
                 break;
             }
         }
-        for key @ (partition, replica) in due {
+        for key @ (scope, replica) in due {
             self.cursor = Some(key);
-            if !cx.topo.all_owners(partition).any(|it| it.contains(replica)) {
+            let topo = cx.topo;
+            let mut owners = scope
+                .partitions(topo.partition_bits())
+                .flat_map(|partition| topo.all_owners(partition))
+                .filter(|it| it.contains(replica))
+                .peekable();
+            if owners.peek().is_none() {
                 self.entries.remove(&key);
                 continue;
             }
@@ -287,10 +328,6 @@ impl Unconfirmed {
                 continue;
             };
             let is_dead = |node: &NodeId| cx.topo.dead.contains(node);
-            let mut owners = cx
-                .topo
-                .all_owners(partition)
-                .filter(|it| it.contains(replica));
             let is_blocked = owners.any(|it| it.target.is_some() || it.current.iter().any(is_dead));
             // A blocked request cannot end, so it is replaced: the replica then fetches the later writes from those that
             // it can reach. One request after its return covers everything that a dead replica has missed.
@@ -369,14 +406,19 @@ pub(crate) fn catch_up_request(
     sync_request(view, id, partition, SyncAsk::CatchUp { age_us, config })
 }
 
-fn send(
-    cx: &mut Cx<'_>,
-    view: &View,
-    (partition, replica): (PartitionId, NodeId),
-    request: &Request,
-) {
+fn send(cx: &mut Cx<'_>, view: &View, (scope, replica): (Scope, NodeId), request: &Request) {
+    let age_us = cx.now.mono.since(request.covers);
+    let partition = match scope {
+        Scope::Partition(partition) => partition,
+        Scope::Stripe(stripe) => {
+            let config = view.config.version;
+            let ask = SyncAsk::CatchUpStripe { age_us, config };
+            return cx
+                .fx
+                .send(replica, sync_request(view, request.id, stripe.first(), ask));
+        }
+    };
     if view.config.supports(Feature::CatchUp) {
-        let age_us = cx.now.mono.since(request.covers);
         let message = catch_up_request(view, request.id, partition, age_us);
         return cx.fx.send(replica, message);
     }

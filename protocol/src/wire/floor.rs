@@ -6,10 +6,11 @@
 use torc_ring::{BucketId, PartitionId, RingVersion};
 
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::PartitionSet;
 use crate::wire::message::OpId;
 
 /// A request or response about a bucket partition's floor.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct FloorMessage {
     /// Identifies the step; the response echoes it.
     pub op: OpId,
@@ -29,12 +30,33 @@ pub struct FloorMessage {
 }
 
 /// The payload of a [`FloorMessage`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub enum FloorBody {
     /// A request.
     Ask(FloorAsk),
     /// A response.
     Answer(FloorAnswer),
+    /// The response to [`FloorAsk::InheritStripe`].
+    Marks(StripeMarks),
+}
+
+/// What a new replica has to inherit from the sender in one stripe.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct StripeMarks {
+    /// At most one entry for each bucket.
+    pub marked: Vec<MarkedPartitions>,
+    /// An upper bound of the ballots that the sender may have promised without storing a promise record.
+    pub quick_promises: Hlc,
+}
+
+/// The partitions of a bucket that have a floor, a close or a promise.
+#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+pub struct MarkedPartitions {
+    /// The bucket.
+    #[bincode(with_serde)]
+    pub bucket: BucketId,
+    /// The partitions.
+    pub partitions: PartitionSet,
 }
 
 /// A step of a floor raise, or a new replica's query for the close.
@@ -64,6 +86,9 @@ pub enum FloorAsk {
     },
     /// To a current replica, from one that gains the partition: report the close.
     Inherit,
+    /// Like [`Self::Inherit`], for all buckets and the partition's whole stripe. The message's bucket is 0. Needs
+    /// [`torc_ring::Feature::LargeClusters`].
+    InheritStripe,
 }
 
 /// A response to a [`FloorAsk`].

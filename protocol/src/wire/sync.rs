@@ -9,6 +9,7 @@
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::PartitionSet;
 use crate::types::record::Record;
 use crate::types::version::Digest;
 use crate::wire::message::{Cursor, OpId};
@@ -136,6 +137,22 @@ pub enum SyncAsk {
         #[bincode(with_serde)]
         config: torc_ring::ConfigVersion,
     },
+    /// The buckets in which the partition may hold a record or a floor. Needs [`torc_ring::Feature::LargeClusters`].
+    Inventory {
+        /// The sender's config version, whose buckets the response must account for.
+        #[bincode(with_serde)]
+        config: torc_ring::ConfigVersion,
+        /// Also list the occupied partitions of the partition's stripe.
+        with_stripe: bool,
+    },
+    /// [`Self::CatchUp`] for the partition's whole stripe. Needs [`torc_ring::Feature::LargeClusters`].
+    CatchUpStripe {
+        /// The sessions must begin less than this many microseconds ago.
+        age_us: u64,
+        /// The sender's config version, whose buckets the sessions must include.
+        #[bincode(with_serde)]
+        config: torc_ring::ConfigVersion,
+    },
 }
 
 impl SyncAsk {
@@ -151,7 +168,9 @@ impl SyncAsk {
             Self::Roots { .. }
             | Self::Verified { .. }
             | Self::Doubt { .. }
-            | Self::CatchUp { .. } => None,
+            | Self::CatchUp { .. }
+            | Self::Inventory { .. }
+            | Self::CatchUpStripe { .. } => None,
         }
     }
 }
@@ -189,10 +208,18 @@ pub enum SyncAnswer {
     Noted,
     /// The request was refused.
     Refused(SyncRefusal),
-    /// Response to [`SyncAsk::CatchUp`].
+    /// Response to [`SyncAsk::CatchUp`] and [`SyncAsk::CatchUpStripe`].
     CaughtUp {
         /// The responder has all that the other replicas held this many microseconds ago.
         age_us: u64,
+    },
+    /// Response to [`SyncAsk::Inventory`].
+    Inventory {
+        /// The partition has neither a record nor a floor in any other bucket.
+        #[bincode(with_serde)]
+        buckets: Vec<BucketId>,
+        /// The stripe's other partitions have neither in any bucket. `None` if not requested, or not known yet.
+        stripe: Option<PartitionSet>,
     },
 }
 

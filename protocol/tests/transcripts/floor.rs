@@ -166,10 +166,7 @@ fn status_reports_gc_backlog_and_blocker() {
     cluster.advance(2 * SECOND);
     let young = cluster.floor_status(B);
     assert_eq!((young.young, young.due), (1, 0));
-    assert_eq!(
-        young.uncounted, 1,
-        "records from before startup are counted by a later scan"
-    );
+    assert_eq!(young.uncounted, 0, "the partition was vacant at startup");
     assert_eq!(young.lag_us, 0);
     cluster.isolate(C);
     for id in [A, B] {
@@ -200,27 +197,42 @@ fn status_reports_gc_backlog_and_blocker() {
     }
 }
 
+/// Leaves records from before startup, which only a scan can count, in most of 1,024 partitions.
+fn occupy_partitions(cluster: &mut Cluster) {
+    for key in 0..1_000_u16 {
+        cluster.plant(A, &key.to_be_bytes(), cluster.record(1, b"v"));
+    }
+}
+
 #[test]
 fn gc_scans_partitions_back_to_back() {
     let mut cluster = Cluster::build(1, 10, |_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
     });
+    occupy_partitions(&mut cluster);
     cluster.repair();
     cluster.advance(2 * SECOND);
     assert!(cluster.floor_status(A).uncounted > 0);
     cluster.advance(58 * SECOND);
-    assert_eq!(cluster.floor_status(A).uncounted, 0, "of 1,024 partitions");
+    assert_eq!(
+        cluster.floor_status(A).uncounted,
+        0,
+        "of about 640 partitions"
+    );
 }
 
 #[test]
-fn gc_scan_of_empty_partitions_is_throttled() {
+fn gc_scan_of_small_partitions_is_throttled() {
     let mut cluster = Cluster::build(1, 10, |_, settings| {
         settings.floor_interval = 4 * SECOND;
         settings.floor_margin = 5 * SECOND;
         settings.repair_rate = 64 << 10;
     });
+    occupy_partitions(&mut cluster);
     cluster.repair();
+    // The survey rules out the vacant partitions first.
+    cluster.advance(2 * SECOND);
     let before = cluster.floor_status(A).uncounted;
     cluster.advance(20 * SECOND);
     let seen = before - cluster.floor_status(A).uncounted;

@@ -39,6 +39,7 @@ mod stubs;
 mod traces;
 mod transactions;
 mod transfer;
+mod vacant;
 mod verify;
 mod world;
 

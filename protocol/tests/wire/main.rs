@@ -15,6 +15,7 @@ mod samples;
 mod shares;
 mod size;
 mod snapshots;
+mod stripes;
 mod transactions;
 
 use std::fmt::Write as _;

@@ -422,7 +422,7 @@ fn cluster() -> Vec<(&'static str, ClusterMessage)> {
     ]
 }
 
-fn sync(body: SyncBody) -> PeerBody {
+pub(crate) fn sync(body: SyncBody) -> PeerBody {
     PeerBody::Sync(SyncMessage {
         session: OpId(0x70),
         number: 3,
@@ -847,6 +847,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::transactions::replay_samples())
         .chain(crate::transactions::busy_key_samples())
         .chain(crate::delegation::samples())
+        .chain(crate::stripes::samples())
         .chain(crate::snapshots::samples())
         .chain(crate::shares::samples())
         .chain(crate::absent::samples());

@@ -453,7 +453,8 @@ impl World {
             // If a disk refused to drop a mark, the next start drops it.
             let refuses = self.plan.faults.refusals > 0;
             let marks = store.floors().filter(|_| !refuses);
-            let mut marks = marks.map(|(bucket, ..)| bucket);
+            // The inherited promises under id 0 belong to no single bucket.
+            let mut marks = marks.map(|(bucket, ..)| bucket).filter(|it| it.0 > 0);
             let left = records.find(|b| is_gone(*b));
             let left = left.or_else(|| marks.find(|b| is_gone(*b)))?;
             Some(format!(

@@ -336,7 +336,9 @@ impl World {
                 // about inherited closes, of which only a majority must arrive.
                 let late = matches!(
                     message.body,
-                    FloorBody::Ask(FloorAsk::Inherit | FloorAsk::Raise { .. })
+                    FloorBody::Ask(
+                        FloorAsk::Inherit | FloorAsk::InheritStripe | FloorAsk::Raise { .. }
+                    ) | FloorBody::Marks(_)
                         | FloorBody::Answer(
                             FloorAnswer::Closed { .. } | FloorAnswer::Promised { .. }
                         )

@@ -126,6 +126,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         // The mark on disk is wrong before it causes any loss.
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
+        | Mutant::StripeMarksIgnored
         | Mutant::RoleWithoutCloses
         | Mutant::FallbacksUnasked
         | Mutant::HoldersNotRecorded
@@ -133,6 +134,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::StaleHolderReport
         | Mutant::PromiseNotInherited
         | Mutant::FloorOverwritten => &[I::Floors],
+        // Whichever of a transfer, a catch-up and a comparison comes first misses the records.
+        Mutant::SurveySkipped | Mutant::OccupiedPartitionSkipped => {
+            &[I::Covered, I::Lag, I::Converge]
+        }
+        Mutant::VacantPartitionsConfirmed => &[I::Lag],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
         Mutant::OffsetNotRaised

@@ -135,7 +135,7 @@ impl Proposer {
                     None => (key.detached(), None),
                 };
                 // The acceptors would reject a ballot that they have closed.
-                let close = floors.mark(cx.topo.tree_of(&key)).close;
+                let close = floors.ballot_close(cx.topo.tree_of(&key));
                 let cached = cached.filter(|it| it.ballot().hlc > close);
                 Box::new(Proposal::new(cx, key, trace.0, cached, must_size))
             });

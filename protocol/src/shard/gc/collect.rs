@@ -27,7 +27,7 @@ use crate::wire::sync::DIGESTS_MAX;
 /// Maximum number of partitions queued for collection.
 const WAITING_MAX: usize = 4_096;
 /// Fixed budget cost of scanning a partition, in bytes, on top of the bytes read. Each scan starts with a
-/// durable write, and with many buckets most partitions are empty.
+/// durable write, however few records it finds.
 const LOOK: u64 = 16 << 10;
 
 /// The collection scan of one partition.

@@ -18,7 +18,7 @@ use crate::io::store::{DigestEntry, Found, Query, ReadId, StoreError, Sync, Writ
 use crate::mutant::Mutant;
 use crate::shard::effects::{Notice, Owner};
 use crate::shard::local::{LocalCx, trees};
-use crate::shard::topology::{GRACE_INTERVALS, Topology, TreeId};
+use crate::shard::topology::{GRACE_INTERVALS, Topology, TreeId, TreeSet};
 use crate::types::record::Record;
 use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::SYNC_BYTES_MAX;
@@ -137,13 +137,13 @@ impl TombstoneGc {
     }
 
     /// Queues a scan of the partitions that hold overdue values or early stubs.
-    pub(super) fn find_overdue(&mut self, cx: &mut LocalCx<'_>) {
+    pub(super) fn find_overdue(&mut self, cx: &mut LocalCx<'_>, trees: &TreeSet) {
         let topo = cx.topo;
         let is_urgent = std::mem::take(&mut self.is_expiry_urgent) && may_block_floors(topo);
         let Some(clock) = ExpiryClock::read(cx) else {
             return;
         };
-        for tree in topo.own.iter() {
+        for tree in trees.iter() {
             if self.is_collecting(tree)
                 || (topo.has(Mutant::ExpiryNeedsAllReplicas) && !topo.dead.is_empty())
             {

@@ -11,7 +11,6 @@
 //! region, but nothing may depend on that. A fallback replica is needed when replicas are down, so it asks only one.
 
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 use torc_ring::{Feature, NodeId};
 
@@ -19,14 +18,15 @@ use super::owner::Requester;
 use super::state::{Pending, TombstoneGc};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::TreeId;
+use crate::shard::local::floors::ALL_BUCKETS;
+use crate::shard::topology::{TreeId, TreeSet};
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody};
 use crate::wire::message::OpId;
 
 /// Resend interval, in microseconds.
-const ASK_EVERY: u64 = SECOND / 4;
+pub(super) const ASK_EVERY: u64 = SECOND / 4;
 /// Maximum number of partitions that inherit at a time.
 const INHERITS_MAX: usize = 4_096;
 /// Maximum number of gained partitions whose first request is in flight. A ring change can bring a million.
@@ -47,24 +47,25 @@ pub(super) struct Inherit {
     storing: bool,
 }
 
-impl Inherit {
-    /// Whether enough replicas have responded. Those of this region suffice, so that `local` writes await no other.
-    fn has_enough(&self, cx: &LocalCx<'_>) -> bool {
-        let is_local = |node: &&NodeId| !cx.topo.is_remote(**node);
-        let has_region = || {
-            2 * self.told.iter().filter(is_local).count()
-                > self.owners.iter().filter(is_local).count()
-        };
-        self.told.len() >= self.need
-            || (self.owners.iter().any(|node| !is_local(&node)) && has_region())
-    }
+/// Whether `need` replicas have responded. A majority in this region suffices, so that `local` writes await no other.
+pub(super) fn has_enough(
+    cx: &LocalCx<'_>,
+    replicas: &[NodeId],
+    need: usize,
+    has_responded: impl Fn(NodeId) -> bool,
+) -> bool {
+    let is_local = |node: &&NodeId| !cx.topo.is_remote(**node);
+    let responded = || replicas.iter().filter(|&&node| has_responded(node));
+    let local = replicas.iter().filter(is_local).count();
+    responded().count() >= need
+        || (local < replicas.len() && 2 * responded().filter(is_local).count() > local)
 }
 
 /// Progress through the partitions that a ring change brings.
 #[derive(Debug, Default)]
 pub(super) struct InheritWindow {
-    /// The last partition that was started.
-    cursor: Option<TreeId>,
+    /// The partitions that have not been started.
+    pub(super) queue: TreeSet,
     /// Started, and neither finished nor resent yet, so that a partition with dead replicas blocks no other.
     in_flight: BTreeSet<TreeId>,
 }
@@ -73,36 +74,27 @@ impl TombstoneGc {
     /// Starts inheriting the close of every partition that this node gains in a joint phase.
     pub(super) fn begin_inheriting(&mut self, cx: &mut LocalCx<'_>) {
         let topo = cx.topo;
-        let mut gained = BTreeSet::new();
-        if let Some(view) = topo
-            .view
-            .as_ref()
-            .filter(|view| view.config.target.is_some())
-        {
-            let is_gained = |&(bucket, partition): &TreeId| {
-                view.bucket(bucket).is_some_and(|bucket| {
-                    let owners = view.ring.owners_of(bucket, partition);
-                    !owners.current.contains(&topo.node())
-                })
-            };
-            gained = topo.own.iter().filter(is_gained).collect();
+        let joint = topo.view.as_ref().filter(|it| it.config.target.is_some());
+        cx.floors.inheriting = joint.map_or_else(TreeSet::default, |view| {
+            TreeSet::by_placement(topo, view, &view.config.buckets, |bucket, partition| {
+                let owners = view.ring.owners_of(bucket, partition);
+                owners.contains(topo.node()) && !owners.current.contains(&topo.node())
+            })
+        });
+        if topo.supports(Feature::LargeClusters) {
+            self.begin_stripes(cx);
+        } else {
+            self.inherit_window.queue = cx.floors.inheriting.clone();
+            self.fill_window(cx);
         }
-        cx.floors.inherit_only(gained);
-        self.fill_window(cx);
     }
 
-    fn fill_window(&mut self, cx: &mut LocalCx<'_>) {
+    pub(super) fn fill_window(&mut self, cx: &mut LocalCx<'_>) {
         while self.inherit_window.in_flight.len() < WINDOW && self.inherits.len() < INHERITS_MAX {
-            let start = self.inherit_window.cursor;
-            let rest = (
-                start.map_or(Bound::Unbounded, Bound::Excluded),
-                Bound::Unbounded,
-            );
-            let Some(&tree) = cx.floors.inheriting.range(rest).next() else {
+            let Some(tree) = self.inherit_window.queue.pop_first() else {
                 return;
             };
-            self.inherit_window.cursor = Some(tree);
-            if !self.inherits.contains_key(&tree) {
+            if cx.floors.inheriting.contains(tree) && !self.inherits.contains_key(&tree) {
                 self.inherit_window.in_flight.insert(tree);
                 self.inherit_now(cx, tree);
             }
@@ -148,7 +140,7 @@ impl TombstoneGc {
             return;
         };
         let owners = view.ring.owners_of(bucket, tree.1).current.to_vec();
-        let is_gained = cx.floors.inheriting.contains(&tree);
+        let is_gained = cx.floors.inheriting.contains(tree);
         let need = if is_gained { owners.len() / 2 + 1 } else { 1 };
         self.begin_inherit(cx, tree, owners, need);
     }
@@ -158,12 +150,18 @@ impl TombstoneGc {
         if asker.ring > cx.topo.ring_version() && self.early.len() < EARLY_MAX {
             self.early.push(asker);
         } else if asker.ring == cx.topo.ring_version() {
+            if asker.tree.0 == ALL_BUCKETS {
+                return Self::send_stripe_marks(cx, asker);
+            }
             let mut upto = cx.floors.mark(asker.tree).close;
             // Transfers copy only stored promises.
             if cx.topo.has_registers(asker.tree.0)
                 && !cx.topo.has(Mutant::QuickPromisesNotInherited)
             {
-                upto = upto.max(cx.known.promises.highest_quick());
+                upto = cx
+                    .floors
+                    .ballot_close(asker.tree)
+                    .max(cx.known.promises.highest_quick());
             }
             let has_promise = cx.topo.supports(Feature::AbsentMembers)
                 && !cx.topo.has(Mutant::PromiseNotInherited);
@@ -249,7 +247,9 @@ impl TombstoneGc {
         if inherit.storing {
             return;
         }
-        if !inherit.has_enough(cx) {
+        if !has_enough(cx, &inherit.owners, inherit.need, |node| {
+            inherit.told.contains(&node)
+        }) {
             // A new replica can act as a fallback replica meanwhile, which needs only one response.
             let is_storing = |it: &Pending| matches!(it, Pending::Role(of) if *of == tree);
             if !inherit.told.is_empty()

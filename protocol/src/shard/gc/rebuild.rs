@@ -40,8 +40,8 @@ impl TombstoneGc {
             let busy = self.rebuilds.contains_key(&tree)
                 || self.pauses.contains_key(&tree)
                 || self.inherits.contains_key(&tree)
-                || cx.floors.inheriting.contains(&tree)
-                || cx.floors.covering.contains(&tree)
+                || cx.floors.inheriting.contains(tree)
+                || cx.floors.covering.contains(&tree.1)
                 || self.pending.values().any(|pending| pending.tree() == tree);
             let keeps = |node| {
                 let view = cx.topo.view.as_ref();

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::{Bucket, NodeId};
+use torc_ring::NodeId;
 
 use super::collect::{Collect, CollectQueue};
 use super::expire::StubCommit;
@@ -15,16 +15,18 @@ use super::owner::{Compare, Requester, Scan};
 use super::raise::Raise;
 use super::rebuild::Rebuild;
 use super::status::Blocker;
+use super::stripes::StripeInherit;
 use crate::io::shard::{Event, View};
 use crate::io::store::{CommitId, Found, ReadId, StateKey, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::handoff::Hints;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::{GcSessionPurpose, GcSessionResult};
+use crate::shard::local::floors::{ALL_BUCKETS, GcSessionPurpose, GcSessionResult};
 use crate::shard::settings::ShardSettings;
-use crate::shard::topology::{TreeId, shard_partitions};
+use crate::shard::topology::{TreeId, TreeSet};
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::Stripe;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, Now, SECOND};
 use crate::wire::floor::{FloorAnswer, FloorAsk, FloorBody, FloorMessage, FloorRefusal};
@@ -34,7 +36,7 @@ use crate::wire::message::{OpId, PeerBody};
 pub(super) const RAISES_MAX: usize = 4;
 /// Maximum number of concurrent rebuilds in this shard.
 pub(super) const REBUILDS_MAX: usize = 4;
-/// Status report interval, in microseconds. A report visits every partition, so the interval grows by this
+/// Status report interval, in microseconds. A report visits every occupied partition, so the interval grows by this
 /// much for every [`REPORT_TREES`] partitions.
 const REPORT_EVERY: u64 = SECOND;
 const REPORT_TREES: usize = 8_192;
@@ -44,7 +46,7 @@ pub(crate) struct TombstoneGc {
     pub(super) raises: BTreeMap<TreeId, Raise>,
     /// Blocked floors that this shard leads.
     pub(super) held: BTreeMap<TreeId, Blocker>,
-    /// The next raise check of each partition that this shard leads.
+    /// The next raise check of each occupied partition that this shard leads.
     pub(super) due: BTreeSet<(Mono, TreeId)>,
     /// Closes since this start whose raise is still to come. One found on disk does not count: the disk may have
     /// been rolled back to before the comparison.
@@ -56,6 +58,7 @@ pub(crate) struct TombstoneGc {
     pub(super) pauses: BTreeMap<TreeId, Mono>,
     pub(super) inherits: BTreeMap<TreeId, Inherit>,
     pub(super) inherit_window: InheritWindow,
+    pub(super) stripes: BTreeMap<Stripe, StripeInherit>,
     /// Inherit requests for a ring version that this node has not applied yet.
     pub(super) early: Vec<Requester>,
     pub(super) collect: Option<Collect>,
@@ -67,7 +70,7 @@ pub(crate) struct TombstoneGc {
     falling: BTreeSet<CommitId>,
     pub(super) budget: crate::shard::budget::Budget,
     pub(super) rng: Rng,
-    reported: Mono,
+    next_report: Mono,
     /// The time of this node's start. Records from before it are not tracked.
     pub(super) started: Hlc,
     /// Records may have been lost, so the next config resets all floors.
@@ -81,6 +84,7 @@ pub(super) enum Pending {
     Close(Requester),
     Raise(Requester, Hlc),
     Inherit(TreeId),
+    Stripe(Stripe, OpId),
     Role(TreeId),
     Barrier(TreeId),
     Rebuild(TreeId, Hlc, Vec<crate::wire::message::RecordKey>),
@@ -100,6 +104,7 @@ impl Pending {
             | Self::CollectBarrier(tree)
             | Self::Rebuild(tree, ..)
             | Self::Remove(tree, _) => *tree,
+            Self::Stripe(stripe, _) => (ALL_BUCKETS, stripe.first()),
             Self::Stubs(commit) => commit.tree,
         }
     }
@@ -123,6 +128,7 @@ impl TombstoneGc {
             pauses: BTreeMap::new(),
             inherits: BTreeMap::new(),
             inherit_window: InheritWindow::default(),
+            stripes: BTreeMap::new(),
             early: Vec::new(),
             collect: None,
             uncollected: CollectQueue::default(),
@@ -131,7 +137,7 @@ impl TombstoneGc {
             falling: BTreeSet::new(),
             budget: crate::shard::budget::Budget::new(settings.repair_rate),
             rng: Rng::new(settings.seed ^ 0x666c_6f6f),
-            reported: now.mono,
+            next_report: now.mono.plus(REPORT_EVERY),
             started: Hlc::from_micros(now.wall.0),
             lost: settings.lost,
         }
@@ -161,11 +167,15 @@ impl TombstoneGc {
             body,
         } = message;
         let mine = cx.topo.is_in_shard(partition);
-        let known = cx
-            .topo
-            .view
-            .as_ref()
-            .is_some_and(|view| view.bucket(bucket).is_some());
+        let known = if matches!(
+            body,
+            FloorBody::Ask(FloorAsk::InheritStripe) | FloorBody::Marks(_)
+        ) {
+            bucket == ALL_BUCKETS
+        } else {
+            let view = cx.topo.view.as_ref();
+            view.is_some_and(|view| view.bucket(bucket).is_some())
+        };
         let tree = (bucket, partition);
         if !mine || (!known && ring == cx.topo.ring_version()) {
             return;
@@ -186,7 +196,7 @@ impl TombstoneGc {
                     cx.fx
                         .emit(crate::io::shard::Output::NewerConfig(from, version));
                 }
-                if ask == FloorAsk::Inherit {
+                if matches!(ask, FloorAsk::Inherit | FloorAsk::InheritStripe) {
                     self.on_inherit(cx, asker);
                     return;
                 }
@@ -205,7 +215,10 @@ impl TombstoneGc {
             FloorBody::Answer(answer) if ring == cx.topo.ring_version() => {
                 self.on_answer(cx, from, op, tree, floor, answer);
             }
-            FloorBody::Answer(_) => {}
+            FloorBody::Marks(marks) if ring == cx.topo.ring_version() => {
+                self.on_stripe_marks(cx, (from, op), partition, &marks);
+            }
+            FloorBody::Answer(_) | FloorBody::Marks(_) => {}
         }
     }
 
@@ -216,7 +229,7 @@ impl TombstoneGc {
             FloorAsk::Close { to } => self.on_close(cx, asker, floor, to),
             FloorAsk::Compare { to } => self.on_compare(cx, asker, floor, to),
             FloorAsk::Raise { to } => self.on_raise(cx, asker, floor, to),
-            FloorAsk::Inherit => self.on_inherit(cx, asker),
+            FloorAsk::Inherit | FloorAsk::InheritStripe => self.on_inherit(cx, asker),
         }
     }
 
@@ -264,6 +277,7 @@ impl TombstoneGc {
             }
             Pending::Raise(asker, to) => self.on_raised(cx, asker, to, ok),
             Pending::Inherit(tree) => self.on_inherit_stored(cx, tree, ok),
+            Pending::Stripe(stripe, op) => self.on_stripe_stored(cx, stripe, op, ok),
             Pending::Role(tree) if ok => cx.floors.role_inherited(tree),
             Pending::Role(_) => {}
             Pending::Barrier(tree) => self.on_barrier(cx, tree, ok),
@@ -305,6 +319,7 @@ impl TombstoneGc {
             self.compares.clear();
             self.scans.clear();
             self.inherits.clear();
+            self.stripes.clear();
             self.inherit_window = InheritWindow::default();
             self.pauses.clear();
             let rebuilding: Vec<TreeId> = self.rebuilds.keys().copied().collect();
@@ -321,7 +336,7 @@ impl TombstoneGc {
             buckets.any(|bucket| view.bucket(bucket.id).is_none())
         });
         if deleted {
-            self.forget_deleted(cx, &view);
+            self.forget_deleted(&view);
         }
         self.clear_lost(cx, &view);
         if !same {
@@ -330,25 +345,36 @@ impl TombstoneGc {
                 self.on_inherit(cx, asker);
             }
         }
-        self.lead(cx, deleted || !same);
+        self.lead_new(cx);
+        if deleted || !same {
+            self.lead_moved(cx);
+        }
     }
 
-    /// Schedules checks of the partitions whose first replica this node is. One that it already led keeps its time,
-    /// because configs may come more often than checks. Unless `may_lose`, the config only added buckets.
-    fn lead(&mut self, cx: &LocalCx<'_>, may_lose: bool) {
-        if cx.topo.settings.floor_interval == 0 {
-            return;
+    /// Returns whether this node leads the partition's raises, as its first replica.
+    fn leads(cx: &LocalCx<'_>, tree: TreeId) -> bool {
+        let owners = cx.topo.steady_owners(tree);
+        cx.topo.settings.floor_interval > 0
+            && owners.is_some_and(|owners| owners.first() == Some(&cx.topo.node()))
+    }
+
+    /// Schedules checks of the partitions that have become occupied. A vacant one has nothing to collect.
+    pub(crate) fn lead_new(&mut self, cx: &mut LocalCx<'_>) {
+        for tree in cx.floors.occupancy.take_new().iter() {
+            if Self::leads(cx, tree) {
+                self.look_again(cx, tree);
+            }
         }
-        let leads = |tree: &TreeId| {
-            let owners = cx.topo.steady_owners(*tree);
-            owners.is_some_and(|owners| owners.first() == Some(&cx.topo.node()))
-        };
-        let own = &cx.topo.own;
-        let mut new: BTreeSet<TreeId> = own.moved_trees().filter(leads).collect();
-        if may_lose {
-            self.due
-                .retain(|(_, tree)| !own.has_changed(tree.0) || new.remove(tree));
-        }
+    }
+
+    /// Updates the checks of the buckets that the latest config moved or deleted. A partition that this node already
+    /// led keeps its time, because configs may come more often than checks.
+    fn lead_moved(&mut self, cx: &LocalCx<'_>) {
+        let has_changed = |bucket| cx.topo.own.has_changed(bucket);
+        let moved = cx.floors.occupancy.own(cx.topo, has_changed);
+        let mut new: BTreeSet<TreeId> = moved.iter().filter(|&it| Self::leads(cx, it)).collect();
+        self.due
+            .retain(|(_, tree)| !has_changed(tree.0) || new.remove(tree));
         for tree in new {
             self.look_again(cx, tree);
         }
@@ -356,34 +382,17 @@ impl TombstoneGc {
 
     /// Records when this node became a fallback replica of a partition. It accepts only writes after that time.
     fn take_roles(cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
-        let Some(view) = cx.topo.view.clone() else {
-            return;
-        };
-        let since = cx.fx.clock.peek(cx.now.wall);
-        let (node, buckets) = (cx.topo.node(), view.config.buckets.iter());
-        for bucket in buckets.filter(|bucket| cx.topo.own.has_changed(bucket.id)) {
-            for partition in shard_partitions(&cx.topo.settings, &view) {
-                let stands_in = |view: &View, bucket: &Bucket| {
-                    view.ring.stand_ins_of(bucket, partition).contains(&node)
-                };
-                if !stands_in(&view, bucket) {
-                    continue;
-                }
-                let held = before.is_some_and(|before| {
-                    before
-                        .bucket(bucket.id)
-                        .is_some_and(|bucket| stands_in(before, bucket))
-                });
-                if !held {
-                    cx.floors.take_role((bucket.id, partition), since);
-                }
-            }
-        }
+        let node = cx.topo.node();
+        let new = TreeSet::gained(
+            cx.topo,
+            before.map(Arc::as_ref),
+            |view, bucket, partition| view.ring.stand_ins_of(bucket, partition).contains(&node),
+        );
+        cx.floors.roles.begin(&new, cx.fx.clock.peek(cx.now.wall));
     }
 
-    fn forget_deleted(&mut self, cx: &mut LocalCx<'_>, view: &View) {
+    fn forget_deleted(&mut self, view: &View) {
         let exists = |tree: &TreeId| view.bucket(tree.0).is_some();
-        cx.floors.inheriting.retain(exists);
         self.inherits.retain(|tree, _| exists(tree));
         self.held.retain(|tree, _| exists(tree));
     }
@@ -441,11 +450,15 @@ impl TombstoneGc {
     }
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        self.lead_new(cx);
+        self.ask_for_stripes(cx);
         self.go_on_inheriting(cx);
         if cx.topo.clock_fit {
             let wall = cx.now.wall.0;
             let latest = Hlc::from_micros(wall.saturating_add(cx.topo.settings.drift_max));
-            cx.floors.mend_roles(Hlc::from_micros(wall), latest);
+            cx.floors
+                .roles
+                .reset_future_times(Hlc::from_micros(wall), latest);
         }
         if !cx.topo.may_tend() {
             return;
@@ -459,12 +472,12 @@ impl TombstoneGc {
     }
 
     fn report(&mut self, cx: &mut LocalCx<'_>) {
-        let (now, trees) = (cx.now.mono, &cx.topo.own);
-        let every = REPORT_EVERY * (1 + (trees.len() / REPORT_TREES) as u64);
-        if now.since(self.reported) < every {
+        if cx.now.mono < self.next_report {
             return;
         }
-        self.reported = now;
+        let trees = cx.floors.occupancy.own(cx.topo, |_| true);
+        let every = REPORT_EVERY * (1 + (trees.iter().count() / REPORT_TREES) as u64);
+        self.next_report = cx.now.mono.plus(every);
         for tree in trees.iter() {
             // Dead records remain after a write during collection, or a crash between raise and collection.
             let floor = cx.floors.floor(tree);
@@ -477,7 +490,7 @@ impl TombstoneGc {
                 self.want_collection(tree);
             }
         }
-        self.find_overdue(cx);
+        self.find_overdue(cx, &trees);
         let status = self.status(cx.floors, cx.topo, cx.now);
         cx.fx.event(Event::Floors(status));
     }

@@ -41,9 +41,15 @@ impl TombstoneGc {
     }
 
     pub(crate) fn status(&self, floors: &Floors, topo: &Topology, now: Now) -> FloorStatus {
-        let mut status = FloorStatus::default();
-        for tree in topo.own.iter() {
-            status.behind += u64::from(floors.is_behind(tree));
+        let mut status = FloorStatus {
+            behind: floors.count_behind() as u64,
+            ..FloorStatus::default()
+        };
+        for (bucket, next) in floors.occupancy.unsurveyed() {
+            let is_unknown = |&tree: &TreeId| tree.1 >= next && !floors.occupancy.is_occupied(tree);
+            status.uncounted += topo.own.of(bucket).filter(is_unknown).count() as u64;
+        }
+        for tree in floors.occupancy.own(topo, |_| true).iter() {
             let Some(place) = floors.place(tree) else {
                 status.uncounted += 1;
                 continue;

@@ -4,15 +4,17 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use torc_ring::NodeId;
+use torc_ring::{BucketId, NodeId, PartitionId};
 
 use crate::conflict::sibling_set::{may_die_at, without_collected};
+use crate::io::shard::View;
 use crate::io::store::{CommitId, StateKey, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::{Placement, Topology, TreeId};
+use crate::shard::topology::{Placement, Topology, TreeId, TreeSet};
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::PartitionSet;
 use crate::types::record::Record;
 use crate::types::time::{Mono, Now};
 use crate::types::version::{Digest, Version};
@@ -20,9 +22,16 @@ use crate::wire::message::{Cursor, OpId, RecordKey, Refusal, WritePurpose};
 
 mod ages;
 mod expiry;
+mod occupancy;
+mod roles;
 
 pub(crate) use self::ages::Ages;
 use self::expiry::Expiry;
+use self::occupancy::Occupancy;
+use self::roles::FallbackRoles;
+
+/// Stands for all buckets, in messages and in the keys of marks. No bucket has this id.
+pub(crate) const ALL_BUCKETS: BucketId = BucketId(0);
 
 /// Maximum number of keys that one rebuild may drop.
 pub(crate) const DOOMED_MAX: usize = 262_144;
@@ -110,20 +119,24 @@ pub(crate) struct GcSessionResult {
 #[derive(Debug, Default)]
 pub(crate) struct Floors {
     places: BTreeMap<TreeId, Place>,
+    pub(crate) occupancy: Occupancy,
+    /// The trees whose mark is not all zero.
+    marked: TreeSet,
+    /// An upper bound of the quick promises of each partition's previous replicas, in all buckets.
+    inherited_promises: BTreeMap<PartitionId, Hlc>,
     /// Partitions for which another replica has reported a higher floor: the highest, and that replica.
     behind: BTreeMap<TreeId, (Hlc, NodeId)>,
     /// Gained partitions that have not inherited the previous replicas' close yet. Their transfer is not
     /// complete until they have.
-    pub(crate) inheriting: BTreeSet<TreeId>,
+    pub(crate) inheriting: TreeSet,
     /// Partitions that are receiving a transfer. A transfer and a rebuild of one partition exclude each
     /// other, because records that the rebuild refuses would count as transferred.
-    pub(crate) covering: BTreeSet<TreeId>,
+    pub(crate) covering: BTreeSet<PartitionId>,
     /// Sessions for the repair component to start.
     pub(crate) wanted: VecDeque<GcSessionRequest>,
     /// Finished sessions, for GC to process.
     pub(crate) over: VecDeque<GcSessionResult>,
-    /// The latest `role_since` of all places.
-    newest_role: Hlc,
+    pub(crate) roles: FallbackRoles,
     /// How far floors are ahead of physical time, in microseconds.
     clock_offset: u64,
 }
@@ -137,10 +150,8 @@ pub(crate) struct Place {
     /// The highest floor that another replica has reported. It stays known when a rebuild to it fails.
     heard: Hlc,
     pub(crate) rebuilding: bool,
-    /// The time at which this node became a fallback replica of the partition.
-    role_since: Hlc,
-    /// This node is a new fallback replica, and has not inherited the replicas' close yet.
-    role_unasked: bool,
+    /// Saves each write a lookup in [`Occupancy`].
+    is_occupied: bool,
     /// Keys written since tracking began, each with its highest version.
     watch: Option<Watch>,
     pub(crate) dying: Collectable,
@@ -186,6 +197,54 @@ impl Floors {
         self.places.entry(tree).or_default()
     }
 
+    /// Returns the place of a tree that is about to get a record or a floor.
+    fn occupy(&mut self, tree: TreeId) -> &mut Place {
+        let place = self.places.entry(tree).or_default();
+        if !std::mem::replace(&mut place.is_occupied, true) {
+            // All of its records will pass `touch`, so no scan has to count them.
+            place.dying.known |= self.occupancy.is_vacant(tree);
+            self.occupancy.insert(tree);
+        }
+        place
+    }
+
+    pub(crate) fn on_config(&mut self, topo: &Topology, view: &View) {
+        self.occupancy.on_config(topo, view);
+        self.roles.retain_existing(view);
+        self.marked.retain_existing(view);
+        self.inheriting.retain_existing(view);
+    }
+
+    pub(crate) fn marked(&self) -> &TreeSet {
+        &self.marked
+    }
+
+    /// Returns the timestamp up to which all ballots count as promised.
+    pub(crate) fn ballot_close(&self, tree: TreeId) -> Hlc {
+        self.mark(tree).close.max(self.inherited_promise(tree.1))
+    }
+
+    pub(crate) fn inherited_promise(&self, partition: PartitionId) -> Hlc {
+        self.inherited_promises
+            .get(&partition)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Promises all ballots of the partition up to `to`. Returns the write that persists this.
+    pub(crate) fn inherit_promise(&mut self, partition: PartitionId, to: Hlc) -> Write {
+        let close = self.inherited_promise(partition).max(to);
+        self.inherited_promises.insert(partition, close);
+        let mark = Mark {
+            close,
+            ..Mark::default()
+        };
+        Write::StatePut {
+            key: StateKey::Floor(ALL_BUCKETS, partition),
+            value: mark.encode(),
+        }
+    }
+
     pub(crate) fn mark(&self, tree: TreeId) -> Mark {
         self.place(tree).map(|place| place.mark).unwrap_or_default()
     }
@@ -217,6 +276,16 @@ impl Floors {
 
     /// Restores a mark that was persisted before the restart.
     pub(crate) fn restore(&mut self, tree: TreeId, mark: Mark) {
+        if tree.0 == ALL_BUCKETS {
+            self.inherited_promises.insert(tree.1, mark.close);
+            return;
+        }
+        if mark != Mark::default() {
+            self.marked.insert(tree);
+        }
+        if mark.floor > Hlc(0) {
+            self.occupancy.insert(tree);
+        }
         self.behind.remove(&tree);
         let place = self.place_mut(tree);
         place.mark = mark;
@@ -271,47 +340,26 @@ impl Floors {
         had
     }
 
-    pub(crate) fn take_role(&mut self, tree: TreeId, since: Hlc) {
-        let place = self.place_mut(tree);
-        place.role_since = place.role_since.max(since);
-        place.role_unasked = true;
-        self.newest_role = self.newest_role.max(since);
-    }
-
-    /// Resets fallback start times after `latest` to `now`: they were recorded while the clock was ahead.
-    pub(crate) fn mend_roles(&mut self, now: Hlc, latest: Hlc) {
-        if self.newest_role <= latest {
-            return;
-        }
-        for place in self.places.values_mut() {
-            assert!(
-                place.role_since <= self.newest_role,
-                "`newest_role` bounds every role"
-            );
-            if place.role_since > latest {
-                place.role_since = now;
-            }
-        }
-        self.newest_role = latest.max(now);
-    }
-
     /// Whether this node must inherit the replicas' close before it may act as a fallback replica.
     pub(crate) fn is_role_unasked(&self, tree: TreeId) -> bool {
-        self.place(tree).is_some_and(|place| place.role_unasked)
+        self.roles.unasked.contains(tree)
     }
 
     pub(crate) fn promise(&mut self, tree: TreeId, to: Hlc) {
+        self.marked.insert(tree);
         let mark = &mut self.place_mut(tree).mark;
         mark.promise = mark.promise.max(to);
     }
 
     pub(crate) fn close(&mut self, tree: TreeId, to: Hlc) {
+        self.marked.insert(tree);
         let mark = &mut self.place_mut(tree).mark;
         mark.close = mark.close.max(to);
     }
 
     pub(crate) fn raise(&mut self, tree: TreeId, to: Hlc) {
-        let place = self.place_mut(tree);
+        self.marked.insert(tree);
+        let place = self.occupy(tree);
         let mark = &mut place.mark;
         mark.floor = mark.floor.max(to);
         mark.close = mark.close.max(to);
@@ -333,8 +381,8 @@ impl Floors {
             .collect()
     }
 
-    pub(crate) fn is_behind(&self, tree: TreeId) -> bool {
-        self.behind.contains_key(&tree)
+    pub(crate) fn count_behind(&self) -> usize {
+        self.behind.len()
     }
 
     pub(crate) fn unhear(&mut self, tree: TreeId) {
@@ -356,20 +404,18 @@ impl Floors {
         place.intake = place.mark.floor;
     }
 
-    /// Replaces the set of partitions that wait to inherit a close.
-    pub(crate) fn inherit_only(&mut self, trees: BTreeSet<TreeId>) {
-        self.inheriting = trees;
-    }
-
     pub(crate) fn inherited(&mut self, tree: TreeId) {
-        self.inheriting.remove(&tree);
+        self.inheriting.remove(tree);
         self.role_inherited(tree);
     }
 
+    pub(crate) fn inherited_all(&mut self, bucket: BucketId, partitions: &PartitionSet) {
+        self.inheriting.remove_all(bucket, partitions);
+        self.roles.unasked.remove_all(bucket, partitions);
+    }
+
     pub(crate) fn role_inherited(&mut self, tree: TreeId) {
-        if let Some(place) = self.places.get_mut(&tree) {
-            place.role_unasked = false;
-        }
+        self.roles.unasked.remove(tree);
     }
 
     /// Forgets the floors that peers reported under an older ring.
@@ -420,7 +466,7 @@ impl Floors {
     /// Tracks a record that is about to be written. Every write path must call this.
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
-        let place = self.place_mut(tree);
+        let place = self.occupy(tree);
         place.newest = place.newest.max(record.version().hlc);
         place.expiry.times.add(record.expiry_times());
         if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
@@ -504,11 +550,13 @@ impl LocalCx<'_> {
     ) -> Result<(), Refusal> {
         match purpose {
             WritePurpose::Client | WritePurpose::Hint => {
-                if self.floors.inheriting.contains(&tree) {
+                if self.floors.inheriting.contains(tree) {
                     return Err(Refusal::Inheriting);
                 }
-                let close = self.floors.mark(tree).close;
-                if version.hlc <= close && !self.topo.has(Mutant::FloorBeforeCloses) {
+                let is_closed = version.hlc <= self.floors.mark(tree).close
+                    || (version.hlc <= self.floors.inherited_promise(tree.1)
+                        && self.topo.has_registers(tree.0));
+                if is_closed && !self.topo.has(Mutant::FloorBeforeCloses) {
                     return Err(Refusal::Closed);
                 }
             }
@@ -526,7 +574,7 @@ impl LocalCx<'_> {
 
     /// Whether a new replica cannot tell yet which copies to log. It learns the replicas' floors with their closes.
     pub(crate) fn awaits_floors(&self, tree: TreeId) -> bool {
-        self.floors.inheriting.contains(&tree) && self.topo.has_change_log(tree.0)
+        self.floors.inheriting.contains(tree) && self.topo.has_change_log(tree.0)
     }
 
     /// Whether a version may be accepted from a replica at `floor`.
@@ -545,7 +593,7 @@ impl LocalCx<'_> {
 
     /// Whether this node may accept a counted hint with this version.
     pub(crate) fn may_promise(&self, tree: TreeId, version: Version) -> bool {
-        let role = self.floors.place(tree).map_or(Hlc(0), |p| p.role_since);
+        let role = self.floors.roles.since(tree);
         version.hlc > self.floors.mark(tree).promise.max(role)
     }
 

@@ -6,25 +6,22 @@
 //! Bounds: [`DIGESTS_MAX`] keys per read, [`READS_MAX`] reads in flight, and about `tree_bytes_max` for all
 //! trees: the more trees there are, the fewer leaves each has.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
-use torc_ring::{BucketId, PartitionId, Token};
+use torc_ring::{PartitionId, Token};
 
-use self::survey::Survey;
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::budget::Budget;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::{Placement, TreeId};
+use crate::shard::topology::{Placement, TreeId, TreeSet};
 use crate::types::hlc::Hlc;
 use crate::types::merkle::{DEPTH_MAX, Span, Tree, TreeKey};
 use crate::types::version::Digest;
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{DIGESTS_MAX, Root};
-
-mod survey;
 
 /// Maximum number of page reads in flight. With a rate limit it is one, unless the pages are small.
 const READS_MAX: usize = 4;
@@ -38,7 +35,9 @@ const DEPTH_BLANK: u8 = 5;
 pub(crate) struct Trees {
     slots: BTreeMap<TreeId, Slot>,
     weight: usize,
-    survey: Option<Survey>,
+    /// Trees that are empty, and about to be filled by a transfer. The first record gives one a [`Tree::blank`]. A slot
+    /// takes precedence.
+    pub(crate) blank: TreeSet,
     /// The hash key; set by the first config.
     pub(crate) key: Option<TreeKey>,
 }
@@ -47,32 +46,42 @@ pub(crate) struct Trees {
 enum Slot {
     /// The partition was read and has no keys.
     Empty,
-    /// Empty, and about to be filled by a transfer. The first record makes it a [`Tree::blank`].
-    Blank,
     Full(Box<Tree>),
 }
 
 impl Slot {
     fn weight(&self) -> usize {
         match self {
-            Self::Empty | Self::Blank => 0,
+            Self::Empty => 0,
             Self::Full(tree) => tree.weight(),
         }
     }
 }
 
 impl Trees {
+    fn slot(&self, id: TreeId) -> Option<&Slot> {
+        let blank = || self.blank.contains(id).then_some(&Slot::Empty);
+        self.slots.get(&id).or_else(blank)
+    }
+
+    /// Turns a blank tree into an ordinary empty one.
+    fn end_blank(&mut self, id: TreeId) {
+        if self.blank.remove(id) {
+            self.slots.entry(id).or_insert(Slot::Empty);
+        }
+    }
+
     /// Marks a key's leaf dirty after a record was, or may have been, stored.
     pub(crate) fn mark(&mut self, key: &RecordKey, bits: u8) {
         let partition = key.token.partition(bits);
-        self.exclude_from_survey((key.bucket, partition));
+        self.end_blank((key.bucket, partition));
         match self.slots.get_mut(&(key.bucket, partition)) {
             None => {}
             Some(Slot::Full(tree)) => {
                 let span = Span { partition, bits };
                 tree.mark(span.leaf(key.token, tree.depth()));
             }
-            Some(slot @ (Slot::Empty | Slot::Blank)) => {
+            Some(slot @ Slot::Empty) => {
                 let mut tree = Tree::empty();
                 tree.mark(0);
                 self.weight += tree.weight();
@@ -83,10 +92,9 @@ impl Trees {
 
     /// Stops adding transferred records to the sums directly, since the same records may now arrive again.
     pub(crate) fn stop_counting(&mut self, id: TreeId) {
-        match self.slots.get_mut(&id) {
-            Some(Slot::Full(tree)) => tree.stop_counting(),
-            Some(slot) => *slot = Slot::Empty,
-            None => {}
+        self.end_blank(id);
+        if let Some(tree) = self.full(id) {
+            tree.stop_counting();
         }
     }
 
@@ -99,9 +107,9 @@ impl Trees {
 
     /// Returns the number of leaves; 0 if the tree is unknown or empty.
     pub(crate) fn leaves(&self, id: TreeId) -> usize {
-        match self.slots.get(&id) {
+        match self.slot(id) {
             Some(Slot::Full(tree)) => tree.leaves(),
-            Some(Slot::Empty | Slot::Blank) | None => 0,
+            Some(Slot::Empty) | None => 0,
         }
     }
 
@@ -114,9 +122,9 @@ impl Trees {
     }
 
     pub(crate) fn is_fresh(&self, id: TreeId) -> bool {
-        match self.slots.get(&id) {
+        match self.slot(id) {
             None => false,
-            Some(Slot::Empty | Slot::Blank) => true,
+            Some(Slot::Empty) => true,
             Some(Slot::Full(tree)) => tree.dirty() == 0,
         }
     }
@@ -127,8 +135,8 @@ impl Trees {
 
     /// Returns the root as of the last refresh; `None` if the tree was never read.
     pub(crate) fn root(&self, id: TreeId) -> Option<Root> {
-        Some(match self.slots.get(&id)? {
-            Slot::Empty | Slot::Blank => Root {
+        Some(match self.slot(id)? {
+            Slot::Empty => Root {
                 sum: 0,
                 depth: 0,
                 keys: 0,
@@ -147,8 +155,8 @@ impl Trees {
 
     /// Returns the sum of a tree node; `None` if there is no such node.
     pub(crate) fn sum(&self, id: TreeId, depth: u8, at: usize) -> Option<u128> {
-        match self.slots.get(&id)? {
-            Slot::Empty | Slot::Blank => (depth == 0 && at == 0).then_some(0),
+        match self.slot(id)? {
+            Slot::Empty => (depth == 0 && at == 0).then_some(0),
             Slot::Full(tree) => tree.sum(depth, at),
         }
     }
@@ -164,10 +172,14 @@ impl Trees {
 
     /// Encodes all trees for storage.
     pub(crate) fn encode(&self) -> impl Iterator<Item = (TreeId, Bytes)> {
-        self.slots.iter().filter_map(|(&id, slot)| match slot {
-            Slot::Empty | Slot::Blank => Some((id, Bytes::new())),
-            Slot::Full(tree) => Some((id, tree.encode()?)),
-        })
+        let blank = self.blank.iter().filter(|&id| !self.contains(id));
+        let slots = self.slots.iter().map(|(&id, slot)| (id, slot));
+        slots
+            .chain(blank.map(|id| (id, &Slot::Empty)))
+            .filter_map(|(id, slot)| match slot {
+                Slot::Empty => Some((id, Bytes::new())),
+                Slot::Full(tree) => Some((id, tree.encode()?)),
+            })
     }
 
     /// Restores a tree saved at the last graceful shutdown. A malformed one is ignored.
@@ -188,7 +200,7 @@ impl Trees {
     fn full(&mut self, id: TreeId) -> Option<&mut Tree> {
         match self.slots.get_mut(&id) {
             Some(Slot::Full(tree)) => Some(tree),
-            Some(Slot::Empty | Slot::Blank) | None => None,
+            Some(Slot::Empty) | None => None,
         }
     }
 }
@@ -205,8 +217,6 @@ pub(crate) struct Refresher {
     ended: Vec<Ended>,
     /// The size of the latest page, in bytes; `None` before the first.
     page_bytes: Option<u64>,
-    /// The buckets that need no further survey under this config.
-    surveyed: BTreeSet<BucketId>,
 }
 
 /// A finished refresh round of one tree.
@@ -225,8 +235,6 @@ struct Job {
     /// The round that follows, if a refresh was requested while this one was running.
     next: Option<u64>,
     started: bool,
-    /// The tree was created for this round.
-    is_first: bool,
     /// The leaf being read, and the last leaf of its run of dirty leaves.
     leaf: usize,
     last: Option<usize>,
@@ -242,7 +250,6 @@ impl Job {
             round,
             next: None,
             started: false,
-            is_first: false,
             leaf: 0,
             last: None,
             sum: 0,
@@ -268,8 +275,11 @@ impl Refresher {
         if cx.trees.is_fresh(id) && !self.jobs.contains_key(&id) {
             return None;
         }
-        let is_first = !cx.trees.contains(id);
-        if is_first {
+        if !cx.trees.contains(id) {
+            if cx.floors.occupancy.is_vacant(id) {
+                cx.trees.put(id, Slot::Empty);
+                return None;
+            }
             let tree = Tree::unknown(depth_max(cx));
             cx.trees.put(id, Slot::Full(Box::new(tree)));
         }
@@ -284,9 +294,7 @@ impl Refresher {
             return job.next;
         }
         self.rounds += 1;
-        let mut job = Job::new(self.rounds);
-        job.is_first = is_first;
-        self.jobs.insert(id, job);
+        self.jobs.insert(id, Job::new(self.rounds));
         self.queue.push_back(id);
         Some(self.rounds)
     }
@@ -314,9 +322,7 @@ impl Refresher {
 
     /// Aborts the refreshes of dropped trees. The node may regain the partition before a read completes,
     /// and would then mistake the old contents for the current ones.
-    pub(crate) fn drop_others(&mut self, trees: &mut Trees) {
-        trees.cancel_survey();
-        self.surveyed.clear();
+    pub(crate) fn drop_others(&mut self, trees: &Trees) {
         let gone = |id: &TreeId| !trees.contains(*id);
         self.queue.retain(|id| !gone(id));
         let ended = &mut self.ended;
@@ -342,14 +348,9 @@ impl Refresher {
     }
 
     fn read(&mut self, cx: &mut LocalCx<'_>, id: TreeId) {
-        let survey = self.begin_survey(cx, id);
         let Some(job) = self.jobs.get_mut(&id) else {
             return;
         };
-        if let Some(read) = survey {
-            self.reads.insert(read, (id, job.round));
-            return;
-        }
         job.started = true;
         let span = span(cx, id);
         let Some(tree) = cx.trees.full(id) else {
@@ -387,14 +388,9 @@ impl Refresher {
         result: &Result<Found, StoreError>,
     ) -> Option<u64> {
         let (id, round) = self.reads.remove(&read)?;
-        let surveyed = self.end_survey(cx, read, result);
         if self.jobs.get(&id).is_none_or(|job| job.round != round) {
             // The partition was dropped during the read.
             return Some(0);
-        }
-        if surveyed.is_some() {
-            self.queue.push_front(id);
-            return surveyed;
         }
         let Ok(Found::Digests {
             entries,
@@ -520,15 +516,10 @@ fn fair_depth(bytes: usize, trees: usize) -> u8 {
         .unwrap_or(DEPTH_CRAMPED)
 }
 
-/// Marks a partition as empty and about to be filled by a transfer.
-pub(crate) fn expect(cx: &mut LocalCx<'_>, id: TreeId) {
-    cx.trees.slots.entry(id).or_insert(Slot::Blank);
-}
-
 /// Gives a blank tree its leaves. Most partitions of small buckets never need them.
 fn allocate_blank(cx: &mut LocalCx<'_>, key: &RecordKey) {
     let id = cx.topo.tree_of(key);
-    if matches!(cx.trees.slots.get(&id), Some(Slot::Blank)) {
+    if cx.trees.blank.remove(id) && !cx.trees.contains(id) {
         let blank = Tree::blank(DEPTH_BLANK.min(depth_max(cx)));
         cx.trees.put(id, Slot::Full(Box::new(blank)));
     }
@@ -562,7 +553,6 @@ pub(crate) fn filled(cx: &mut LocalCx<'_>, key: &RecordKey, digest: &Digest) {
         return wrote(cx, key);
     };
     allocate_blank(cx, key);
-    cx.trees.exclude_from_survey((key.bucket, partition));
     match cx.trees.full((key.bucket, partition)) {
         Some(tree) => {
             let leaf = Span { partition, bits }.leaf(key.token, tree.depth());

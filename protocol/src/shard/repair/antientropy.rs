@@ -28,7 +28,7 @@ const BACKOFF_MAX: u64 = 30 * SECOND;
 const TURNS: u32 = 4;
 /// How long a newly started node waits for its peers to start comparing, in microseconds.
 const START_PATIENCE: u64 = 5 * SECOND;
-/// The pause after a search that found no pair, in microseconds. A search visits all pairs, and follows every input.
+/// The pause after a search that found no pair, in microseconds. A search may visit all doubts, and follows every input.
 const SEARCH_PAUSE: u64 = 50 * MS;
 /// Interval between reports of the agreement age, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
@@ -45,6 +45,10 @@ pub(crate) struct Schedule {
     pairs: BTreeMap<PairId, Pair>,
     /// Doubts ordered by time, so that the newest is found quickly.
     doubts: BTreeSet<(Mono, PairId)>,
+    /// Each peer's partitions, ordered by [`Pair::compared`].
+    by_age: BTreeMap<NodeId, BTreeSet<(Mono, PartitionId)>>,
+    /// The oldest verification and the number of pairs without one, unless a pair has changed since the last report.
+    summary: Option<(Option<Mono>, u64)>,
     last_start: Mono,
     /// The number of sessions started.
     turn: u32,
@@ -80,6 +84,8 @@ impl Schedule {
         Self {
             pairs: BTreeMap::new(),
             doubts: BTreeSet::new(),
+            by_age: BTreeMap::new(),
+            summary: None,
             last_start: now.mono,
             turn: 0,
             next_search: now.mono,
@@ -124,6 +130,21 @@ impl Schedule {
         }
         let pairs = &self.pairs;
         self.doubts.retain(|(_, id)| pairs.contains_key(id));
+        let mut by_peer: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
+        for (&(partition, peer), pair) in pairs {
+            by_peer
+                .entry(peer)
+                .or_default()
+                .push((pair.compared, partition));
+        }
+        let by_age = by_peer
+            .into_iter()
+            .map(|(peer, all)| (peer, BTreeSet::from_iter(all)));
+        (self.by_age, self.summary) = (by_age.collect(), None);
+    }
+
+    pub(super) fn contains(&self, id: PairId) -> bool {
+        self.pairs.contains_key(&id)
     }
 
     // ---- doubts
@@ -181,6 +202,7 @@ impl Schedule {
     pub(crate) fn merged(&mut self, id: PairId, since: Mono) {
         if let Some(pair) = self.pairs.get_mut(&id) {
             pair.verified = pair.verified.max(Some(since));
+            self.summary = None;
         }
     }
 
@@ -189,7 +211,12 @@ impl Schedule {
         let Some(pair) = self.pairs.get_mut(&id) else {
             return;
         };
-        pair.compared = pair.compared.max(since);
+        if since > pair.compared {
+            let by_age = self.by_age.entry(id.1).or_default();
+            by_age.remove(&(pair.compared, id.0));
+            by_age.insert((since, id.0));
+            pair.compared = since;
+        }
         // A doubt raised after the session began remains.
         if let Some(doubt) = pair.doubt.filter(|&doubt| doubt <= since) {
             pair.doubt = None;
@@ -218,13 +245,15 @@ impl Schedule {
     /// Returns the next pair to compare whose partition has no running session.
     fn next(&mut self, cx: &LocalCx<'_>, busy: &BTreeSet<PartitionId>) -> Option<PairId> {
         let now = cx.now.mono;
-        let may = |id: PairId, pair: &Pair| {
-            !busy.contains(&id.0) && pair.not_before <= now && !cx.topo.dead.contains(&id.1)
+        let may = |id: PairId| {
+            !cx.topo.dead.contains(&id.1)
+                && !busy.contains(&id.0)
+                && self
+                    .pairs
+                    .get(&id)
+                    .is_some_and(|pair| pair.not_before <= now)
         };
-        let free = |&(_, id): &(Mono, PairId)| {
-            let pair = self.pairs.get(&id);
-            pair.is_some_and(|pair| may(id, pair)).then_some(id)
-        };
+        let free = |&(_, id): &(Mono, PairId)| may(id).then_some(id);
         let id = if self.turn % TURNS == TURNS - 1 {
             let longest = self.longest_unverified(cx, 0, may);
             longest.or_else(|| self.doubts.iter().find_map(free))?
@@ -246,23 +275,24 @@ impl Schedule {
         &self,
         cx: &LocalCx<'_>,
         pace: u64,
-        may: impl Fn(PairId, &Pair) -> bool,
+        may: impl Fn(PairId) -> bool,
     ) -> Option<PairId> {
         let target = cx.topo.settings.antientropy_age_target;
         let now = cx.now.mono;
         if now.since(self.last_start) < pace {
             return None;
         }
-        let (&id, _) = self
-            .pairs
-            .iter()
-            .filter(|&(&id, pair)| {
-                // The node with the higher id waits longer, so it starts only if the other has not.
-                let patience = if cx.topo.node() < id.1 { 4 } else { 2 };
-                now.since(pair.compared) >= target / patience && may(id, pair)
-            })
-            .min_by_key(|(_, pair)| pair.compared)?;
-        Some(id)
+        let live = self.by_age.iter().filter(|it| !cx.topo.dead.contains(it.0));
+        let oldest = live.filter_map(|(&peer, by_age)| {
+            // The node with the higher id waits longer, so it starts only if the other has not.
+            let patience = if cx.topo.node() < peer { 4 } else { 2 };
+            let due = by_age
+                .iter()
+                .take_while(|it| now.since(it.0) >= target / patience);
+            due.map(|&(compared, partition)| (compared, (partition, peer)))
+                .find(|it| may(it.1))
+        });
+        oldest.min().map(|(_, id)| id)
     }
 
     /// Records the end of a session. `started` is its start time if it succeeded, and `None` if it failed.
@@ -289,16 +319,21 @@ impl Schedule {
             return;
         }
         self.reported = now;
-        let pairs = self.pairs.values();
-        let oldest = pairs
-            .clone()
-            .map(|pair| pair.verified.unwrap_or(pair.compared))
-            .min();
+        let (oldest, unverified) = *self.summary.get_or_insert_with(|| {
+            let pairs = self.pairs.values();
+            let times = pairs
+                .clone()
+                .map(|pair| pair.verified.unwrap_or(pair.compared));
+            (
+                times.min(),
+                pairs.filter(|pair| pair.verified.is_none()).count() as u64,
+            )
+        });
         cx.fx.event(Event::Agreement {
             age_us: oldest.map_or(0, |verified| now.since(verified)),
             pairs: self.pairs.len() as u64,
             doubts: self.doubts.len() as u64,
-            unverified: pairs.filter(|pair| pair.verified.is_none()).count() as u64,
+            unverified,
         });
     }
 

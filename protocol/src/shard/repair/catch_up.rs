@@ -11,8 +11,11 @@ use torc_ring::{NodeId, PartitionId};
 
 use self::delegation::Delegation;
 use super::antientropy::{PairId, backoff};
+use super::inventory::Inventories;
+use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::shard::topology::shard_partitions;
+use crate::types::partition_set::Stripe;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, SECOND};
 
@@ -91,6 +94,44 @@ impl CatchUp {
             }
         }
         None
+    }
+
+    /// Like [`Self::request`], for all partitions of a stripe. For those that may be vacant everywhere, it queues only one
+    /// session with each peer. That gets an inventory, and the repeated request then fetches what is left.
+    pub(super) fn request_stripe(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        inventories: &Inventories,
+        stripe: Stripe,
+        at: Mono,
+    ) -> Option<Mono> {
+        if stripe.partitions(cx.topo.partition_bits()).count() == 1 {
+            // An inventory would save nothing, and this can be delegated.
+            return self.request(cx, stripe.first(), at);
+        }
+        let at = at.max(self.valid_after);
+        let (mut covered, mut asked) = (Some(cx.now.mono), BTreeSet::new());
+        for partition in stripe.partitions(cx.topo.partition_bits()) {
+            let mut lacking = peers(cx, partition).unwrap_or_default();
+            lacking.retain(|&peer| {
+                self.merged
+                    .get(&(partition, peer))
+                    .is_none_or(|&it| it <= at)
+            });
+            let awaits_inventory = |&peer: &NodeId| {
+                let pair = (partition, peer);
+                inventories.time(pair) <= Some(at) && inventories.may_be_vacant(cx, pair)
+            };
+            if lacking.is_empty() || !lacking.iter().all(awaits_inventory) {
+                covered = covered.min(self.request(cx, partition, at));
+            } else if !cx.topo.has(Mutant::VacantPartitionsConfirmed) {
+                covered = None;
+                for peer in lacking.into_iter().filter(|&peer| asked.insert(peer)) {
+                    self.want(cx, (partition, peer), at);
+                }
+            }
+        }
+        covered
     }
 
     /// Queues a session, unless one has succeeded that began after `after`.
@@ -179,6 +220,16 @@ impl CatchUp {
             }
             return Vec::new();
         }
+        self.succeeded(cx, id, started)
+    }
+
+    /// Records that this replica has all that the peer held at `started`. Returns the same as [`Self::ended`].
+    pub(super) fn succeeded(
+        &mut self,
+        cx: &LocalCx<'_>,
+        id: PairId,
+        started: Mono,
+    ) -> Vec<(PairId, Mono)> {
         let mut merged = vec![(id, started)];
         if let Some(covers) = self.complete_delegation(id, started) {
             let peers = peers(cx, id.0).into_iter().flatten();

@@ -6,6 +6,7 @@ use super::{Repair, Saving};
 use crate::io::store::{StateKey, Sync, Write};
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeSet;
 
 /// Bytes of trees per commit at shutdown.
 const SAVE_BYTES: usize = 1 << 20;
@@ -27,6 +28,8 @@ impl Repair {
         let mut commits = BTreeSet::new();
         let mut writes = Vec::new();
         let mut bytes = 0;
+        // The next survey finds these empty with fewer writes.
+        cx.trees.blank = TreeSet::default();
         let trees: Vec<_> = cx.trees.encode().collect();
         for ((bucket, partition), value) in trees {
             // A full batch waits for the next tree, so that the last batch is always the one with the fsync.

@@ -11,6 +11,7 @@ use crate::shard::effects::{Owner, Step};
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
+use crate::types::partition_set::Stripe;
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::message::{Cursor, OpId, PeerBody, RecordKey};
@@ -196,7 +197,15 @@ pub(super) fn on_question(
         SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } => {
             asker.answer(cx.local, SyncAnswer::Noted);
         }
-        SyncAsk::CatchUp { .. } => {}
+        SyncAsk::CatchUp { .. } | SyncAsk::CatchUpStripe { .. } => {}
+        SyncAsk::Inventory { with_stripe, .. } => {
+            let occupancy = &cx.local.floors.occupancy;
+            let buckets = occupancy.buckets_of(partition).into_iter().collect();
+            let stripe = occupancy
+                .in_stripe(Stripe::of(partition))
+                .filter(|_| with_stripe);
+            asker.answer(cx.local, SyncAnswer::Inventory { buckets, stripe });
+        }
     }
 }
 
@@ -225,7 +234,8 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         return Ok(());
     }
 
-    if question.ring != cx.local.topo.ring_version() {
+    let lacks_config = matches!(question.ask, SyncAsk::Inventory { config, .. } if cx.local.topo.is_behind(config));
+    if question.ring != cx.local.topo.ring_version() || lacks_config {
         let config = cx
             .local
             .topo
@@ -253,7 +263,11 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         | SyncAsk::Pull { bucket, .. }
         | SyncAsk::Push { bucket, .. }
         | SyncAsk::Page { bucket, .. } => owns(*bucket),
-        SyncAsk::Verified { .. } | SyncAsk::Doubt { .. } | SyncAsk::CatchUp { .. } => true,
+        SyncAsk::Verified { .. }
+        | SyncAsk::Doubt { .. }
+        | SyncAsk::CatchUp { .. }
+        | SyncAsk::CatchUpStripe { .. }
+        | SyncAsk::Inventory { .. } => true,
     };
     if !owned {
         return Err(SyncRefusal::NotOwner);

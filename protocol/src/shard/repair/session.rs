@@ -25,6 +25,7 @@ use crate::shard::local::floors::{DropSet, GcSessionPurpose};
 use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::Span;
+use crate::types::partition_set::PartitionSet;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::message::{OpId, PeerBody};
 use crate::wire::sync::{
@@ -87,10 +88,13 @@ pub(crate) struct Session {
     uneven: bool,
     /// The peer's highest floor in each bucket during the session.
     heard: BTreeMap<BucketId, Hlc>,
+    /// The peer's occupied partitions in this stripe, until the schedules have taken them.
+    pub(super) stripe_inventory: Option<PartitionSet>,
 }
 
 #[derive(Debug)]
 pub(super) enum Stage {
+    Inventory,
     /// The local trees are being refreshed.
     Trees(BTreeMap<BucketId, u64>),
     Roots,
@@ -123,7 +127,7 @@ impl Session {
         young: &BTreeSet<BucketId>,
     ) -> Self {
         let id = cx.local.fx.new_op();
-        let mut session = Self {
+        Self {
             id,
             peer,
             partition,
@@ -136,7 +140,7 @@ impl Session {
                 .filter(|bucket| !young.contains(bucket))
                 .collect(),
             buckets,
-            stage: Stage::Closing,
+            stage: Stage::Inventory,
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
             number: 0,
             open: None,
@@ -148,21 +152,49 @@ impl Session {
             doom: DropSet::new(),
             uneven: false,
             heard: BTreeMap::new(),
-        };
+            stripe_inventory: None,
+        }
+    }
+
+    /// Starts the session, with a request for the peer's inventory if one is given.
+    pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>, inventory: Option<SyncAsk>) -> Flow {
+        match inventory {
+            Some(request) => self.ask(cx, request),
+            None => self.refresh_trees(cx),
+        }
+    }
+
+    /// Leaves out the buckets that are vacant on both sides.
+    fn on_inventory(&mut self, cx: &mut SessionCx<'_, '_>, theirs: Vec<BucketId>) -> Flow {
+        let topo = cx.local.topo;
+        let mut needed = cx.local.floors.occupancy.buckets_of(self.partition);
+        needed.extend(theirs);
+        // Only a root shows whether another new replica is complete.
+        let groups = topo.own.groups.iter();
+        needed.extend(groups.filter(|&&it| is_seed(topo, (it, self.partition), self.peer)));
+        self.compared.retain(|bucket| needed.contains(bucket));
+        self.todo.retain(|(bucket, _)| needed.contains(bucket));
+        self.refresh_trees(cx)
+    }
+
+    fn refresh_trees(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let mut missing = BTreeMap::new();
-        for &bucket in &session.compared {
-            if let Some(round) = cx.shared.refresher.refresh(cx.local, (bucket, partition)) {
+        for &bucket in &self.compared {
+            if let Some(round) = cx
+                .shared
+                .refresher
+                .refresh(cx.local, (bucket, self.partition))
+            {
                 missing.insert(bucket, round);
             }
         }
-        let due = session.started.plus(TREES_DEADLINE);
-        session.stage = Stage::Trees(missing);
-        session.arm(cx, Some(due));
-        session
+        self.stage = Stage::Trees(missing);
+        self.arm(cx, Some(cx.local.now.mono.plus(TREES_DEADLINE)));
+        self.compare_roots(cx)
     }
 
     /// Starts the comparison if all local trees are refreshed.
-    pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+    fn compare_roots(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         match &self.stage {
             Stage::Trees(_) if self.compared.is_empty() => self.next_bucket(cx),
             Stage::Trees(missing) if missing.is_empty() => {
@@ -190,7 +222,7 @@ impl Session {
             return Flow::Failed("storage");
         }
         missing.remove(&ended.id.0);
-        self.begin(cx)
+        self.compare_roots(cx)
     }
 
     pub(super) fn on_answer(
@@ -222,6 +254,10 @@ impl Session {
         self.patience = 0;
         self.arm(cx, None);
         match (answer, &mut self.stage) {
+            (SyncAnswer::Inventory { buckets, stripe }, Stage::Inventory) => {
+                self.stripe_inventory = stripe;
+                self.on_inventory(cx, buckets)
+            }
             (SyncAnswer::Roots(roots), Stage::Roots) => self.on_roots(cx, &roots),
             (SyncAnswer::Sums { depth, sums }, Stage::Sums(_)) => self.on_sums(cx, depth, &sums),
             // A rebuild can use only responses read at its target floor.

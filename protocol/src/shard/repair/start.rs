@@ -34,10 +34,7 @@ impl Repair {
                     if running(Purpose::Cover).count() < self.shared.window.scale(COVERS_MAX)
                         && !self.shared.allowance.is_paused() =>
                 {
-                    let busy: BTreeSet<PartitionId> = running(Purpose::Cover)
-                        .map(|session| session.partition)
-                        .collect();
-                    coverage.next(cx, &busy)
+                    coverage.next(cx, &cx.floors.covering)
                 }
                 _ => None,
             };
@@ -66,7 +63,11 @@ impl Repair {
     /// Returns whether a session of a peer in this region must wait, because this replica is fetching the partition from
     /// another region, or has begun to catch up and goes first. The peer would fetch the same records from there.
     pub(super) fn postpones(&self, cx: &LocalCx<'_>, request: &SyncRequest) -> bool {
-        if !matches!(request.ask, SyncAsk::Roots { .. }) || cx.topo.is_remote(request.from) {
+        let is_first = matches!(
+            request.ask,
+            SyncAsk::Roots { .. } | SyncAsk::Inventory { .. }
+        );
+        if !is_first || cx.topo.is_remote(request.from) {
             return false;
         }
         let position = |node| catch_up::position(cx, request.partition, node);
@@ -113,14 +114,19 @@ impl Repair {
         // Only the first session does a bulk transfer; records that a rebuild has fetched need not be sent again.
         let mut young = self.young.take(partition, &buckets);
         if purpose == Purpose::Cover {
-            let trees = buckets.iter().map(|&bucket| (bucket, partition));
-            cx.floors.covering.extend(trees);
+            cx.floors.covering.insert(partition);
         }
         // A copy from another new replica begins with the roots, which show whether that one is complete.
         let is_seed = |&bucket: &BucketId| transfer::is_seed(cx.topo, (bucket, partition), peer);
         if purpose != Purpose::Cover || buckets.iter().any(is_seed) {
             young.clear();
         }
+        let inventory = match purpose {
+            Purpose::Floor(_) => None,
+            Purpose::Compare | Purpose::CatchUp | Purpose::Cover => {
+                self.inventories.request(cx, pair, &buckets)
+            }
+        };
         let session_cx = &mut SessionCx {
             local: cx,
             shared: &mut self.shared,
@@ -129,6 +135,6 @@ impl Repair {
         let session = Session::new(session_cx, purpose, peer, partition, buckets, &young);
         let id = session.id;
         self.sessions.insert(id, session);
-        self.drive(cx, id, Session::begin);
+        self.drive(cx, id, |session, cx| session.begin(cx, inventory));
     }
 }

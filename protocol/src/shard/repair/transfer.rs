@@ -29,10 +29,10 @@ use crate::io::store::{CommitId, Sync};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::local::trees::{self};
 use crate::shard::repair::antientropy::PairId;
 use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE, NO_SPACE};
-use crate::shard::topology::{Topology, TreeId, placement_groups, shard_partitions};
+use crate::shard::topology::{Topology, TreeId, TreeSet, placement_groups, shard_partitions};
+use crate::types::partition_set::Stripe;
 use crate::types::time::{Mono, SECOND};
 
 mod sources;
@@ -51,11 +51,16 @@ pub(crate) struct Coverage {
     groups: Vec<BTreeSet<BucketId>>,
     /// By partition and index into `groups`.
     items: BTreeMap<(PartitionId, usize), Item>,
+    /// The keys of the urgent items.
+    urgent: BTreeSet<(PartitionId, usize)>,
     /// Partitions of buckets that had to be transferred at the start.
     total: u64,
     backoff: BTreeMap<PairId, Mono>,
     /// The number of sessions that have failed since the last one that made progress.
     failures: BTreeMap<PairId, u32>,
+    /// The backoff and the number of failures of sources that have not applied this ring version. They would refuse the
+    /// other partitions of the stripe too.
+    unready: BTreeMap<(Stripe, NodeId), (Mono, u32)>,
     /// The obstacles that were last reported.
     obstacles: Obstacles,
     /// New replicas that are not copied from before the given time, because they were not complete.
@@ -146,7 +151,13 @@ impl Coverage {
                 .iter()
                 .map(|buckets| buckets.iter().map(|bucket| bucket.id).collect())
                 .collect(),
+            urgent: items
+                .iter()
+                .filter(|it| it.1.urgent)
+                .map(|it| *it.0)
+                .collect(),
             items,
+            unready: BTreeMap::new(),
             backoff: BTreeMap::new(),
             failures: BTreeMap::new(),
             obstacles: Obstacles::default(),
@@ -202,19 +213,12 @@ impl Coverage {
         cx: &LocalCx<'_>,
         busy: &BTreeSet<PartitionId>,
     ) -> Option<(PairId, Vec<BucketId>)> {
-        let urgent = self.next_of(cx, busy, true);
-        urgent.or_else(|| self.next_of(cx, busy, false))
-    }
-
-    fn next_of(
-        &self,
-        cx: &LocalCx<'_>,
-        busy: &BTreeSet<PartitionId>,
-        urgent: bool,
-    ) -> Option<(PairId, Vec<BucketId>)> {
         let now = cx.now.mono;
         let may = |pair: PairId| {
-            !cx.topo.dead.contains(&pair.1) && self.backoff.get(&pair).is_none_or(|&at| at <= now)
+            let unready = self.unready.get(&(Stripe::of(pair.0), pair.1));
+            !cx.topo.dead.contains(&pair.1)
+                && unready.is_none_or(|it| it.0 <= now)
+                && self.backoff.get(&pair).is_none_or(|&at| at <= now)
         };
         let waits = |partition: PartitionId| {
             let mut buckets = self.items_of(partition).flat_map(|(buckets, _)| buckets);
@@ -224,9 +228,14 @@ impl Coverage {
             })
         };
         let pauses = |partition| self.pauses.get(&partition).is_some_and(|&at| at > now);
+        let urgent = self
+            .urgent
+            .iter()
+            .filter_map(|at| self.items.get_key_value(at));
+        let others = self.items.iter().filter(|(_, item)| !item.urgent);
         let (partition, source, seeds) =
-            self.items.iter().find_map(|(&(partition, _), item)| {
-                if item.urgent != urgent || busy.contains(&partition) || pauses(partition) {
+            urgent.chain(others).find_map(|(&(partition, _), item)| {
+                if busy.contains(&partition) || pauses(partition) {
                     return None;
                 }
                 let (source, seeds) = match item.seed {
@@ -259,6 +268,7 @@ impl Coverage {
     /// Counts records that a session has stored.
     pub(crate) fn on_stored(&mut self, pair: PairId, bytes: u64) {
         self.bytes += bytes;
+        self.unready.remove(&(Stripe::of(pair.0), pair.1));
         self.failures.remove(&pair);
     }
 
@@ -288,6 +298,14 @@ impl Coverage {
             });
             self.announce(cx);
         }
+        let stripe = (Stripe::of(partition), source);
+        if let Flow::Failed("not_drained" | "ring_version") = flow {
+            let (again, failures) = self.unready.entry(stripe).or_default();
+            *failures += u32::from(*again <= cx.now.mono);
+            *again = cx.now.mono.plus(BACKOFF);
+            return;
+        }
+        self.unready.remove(&stripe);
         if let Flow::Failed(reason) = flow {
             let again = cx.now.mono.plus(BACKOFF);
             self.backoff.insert(pair, again);
@@ -300,7 +318,17 @@ impl Coverage {
             }
             return;
         }
-        self.failures.remove(&pair);
+        self.merged(pair, groups);
+        self.announce(cx);
+    }
+
+    /// Counts a source that has neither a record nor a floor in any bucket of the partition.
+    pub(super) fn on_vacant(&mut self, pair: PairId) {
+        self.merged(pair, 0..self.groups.len());
+    }
+
+    fn merged(&mut self, (partition, source): PairId, groups: impl IntoIterator<Item = usize>) {
+        self.failures.remove(&(partition, source));
         for group in groups {
             let at = (partition, group);
             let Some(item) = self.items.get_mut(&at) else {
@@ -309,9 +337,9 @@ impl Coverage {
             item.merged(source);
             if item.wanted().next().is_none() {
                 self.items.remove(&at);
+                self.urgent.remove(&at);
             }
         }
-        self.announce(cx);
     }
 
     /// A copy from another new replica ended. It is repeated only if that replica was not ready.
@@ -397,13 +425,17 @@ impl Coverage {
     /// Returns the sources that are needed but down or failing. Optional transfers are skipped instead.
     fn missing_sources(&mut self, topo: &Topology) -> BTreeSet<NodeId> {
         let mut all = BTreeSet::new();
-        if topo.dead.is_empty() && self.failures.is_empty() {
+        if topo.dead.is_empty() && self.failures.is_empty() && self.unready.is_empty() {
             return all;
         }
         let may_skip = topo.supports(Feature::AbsentMembers);
         self.items.retain(|&(partition, _), item| {
             let missing = item.missing_sources(|source| {
-                let failures = self.failures.get(&(partition, source));
+                let unready = self.unready.get(&(Stripe::of(partition), source));
+                let failures = self
+                    .failures
+                    .get(&(partition, source))
+                    .max(unready.map(|it| &it.1));
                 topo.dead.contains(&source) || failures.is_some_and(|&it| it >= FAILURES_MAX)
             });
             let is_skipped = !missing.is_empty() && item.may_lack && may_skip;
@@ -428,7 +460,7 @@ impl Coverage {
 /// Partitions that were gained empty during this run, and whose bulk transfer has not started yet.
 #[derive(Debug, Default)]
 pub(crate) struct EmptyGains {
-    trees: BTreeMap<BucketId, BTreeSet<PartitionId>>,
+    trees: TreeSet,
     /// The previous run may have served under the next config without persisting that it had applied it, so
     /// the partitions gained by that config may already hold records.
     begun: bool,
@@ -444,27 +476,27 @@ impl EmptyGains {
         before: Option<&Arc<View>>,
     ) {
         let node = cx.topo.node();
-        let keeps = |view: &View, (bucket, partition)| view.keeps(node, bucket, partition);
         let found = before.is_none() && !cx.topo.settings.store_empty;
         let begun =
             std::mem::replace(&mut self.begun, found) && !cx.topo.has(Mutant::BlankAfterCrash);
         if view.config.target.is_none() {
-            // Entries can be left over for a bucket created during the ring change, which needed no transfer.
-            self.trees.clear();
+            // The trees that needed no transfer are left over.
+            (self.trees, cx.trees.blank) = (TreeSet::default(), TreeSet::default());
             return;
         }
-        for (&bucket, partitions) in &mut self.trees {
-            if cx.topo.own.has_changed(bucket) {
-                partitions.retain(|&partition| keeps(view, (bucket, partition)));
-            }
-        }
+        self.trees.retain_own(cx.topo);
+        cx.trees.blank.retain_own(cx.topo);
         if found || begun {
             return;
         }
-        let had = |tree| before.is_some_and(|before| keeps(before, tree));
-        for tree in cx.topo.own.moved_trees().filter(|&tree| !had(tree)) {
-            self.trees.entry(tree.0).or_default().insert(tree.1);
-            trees::expect(cx, tree);
+        let gained = TreeSet::gained(
+            cx.topo,
+            before.map(Arc::as_ref),
+            |view, bucket, partition| view.ring.owners_of(bucket, partition).contains(node),
+        );
+        for (bucket, partitions) in gained.buckets() {
+            self.trees.insert_all(bucket, partitions);
+            cx.trees.blank.insert_all(bucket, partitions);
         }
     }
 
@@ -475,10 +507,7 @@ impl EmptyGains {
         partition: PartitionId,
         buckets: &[BucketId],
     ) -> BTreeSet<BucketId> {
-        let take = |bucket: &BucketId| {
-            let partitions = self.trees.get_mut(bucket);
-            partitions.is_some_and(|partitions| partitions.remove(&partition))
-        };
+        let take = |&bucket: &BucketId| self.trees.remove((bucket, partition));
         buckets.iter().copied().filter(take).collect()
     }
 }
@@ -500,7 +529,13 @@ mod tests {
             ring: RingVersion(1),
             total: items.len() as u64 + 2,
             groups: (0..3).map(|id| [BucketId(id)].into()).collect(),
+            urgent: items
+                .iter()
+                .filter(|it| it.1.urgent)
+                .map(|it| *it.0)
+                .collect(),
             items,
+            unready: BTreeMap::new(),
             backoff: BTreeMap::new(),
             failures: BTreeMap::new(),
             obstacles: Obstacles::default(),

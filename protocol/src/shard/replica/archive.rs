@@ -68,7 +68,7 @@ impl Archive {
             return refuse(cx, &from, NAME, refusal);
         }
         // The ballot becomes the version of the records, which must be above the close.
-        let hlc = cx.floors.mark(tree).close;
+        let hlc = cx.floors.ballot_close(tree);
         if ballot.hlc <= hlc {
             let node = NodeId(u64::MAX);
             let rejected = RegisterReply::Rejected(Version { hlc, node });

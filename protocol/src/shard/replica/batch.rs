@@ -81,7 +81,7 @@ impl Batch {
     ) -> Result<RegisterReply, Refusal> {
         let tree = cx.topo.tree_of(&self.key);
         // Closing a partition promises all ballots up to the close, so their records can be collected.
-        let closed = last_ballot(cx.floors.mark(tree).close);
+        let closed = last_ballot(cx.floors.ballot_close(tree));
         let stored = self.promised.map_or(closed, |it| it.max(closed));
         if let AcceptorRequest::Read { with_value } = request {
             return Ok(self

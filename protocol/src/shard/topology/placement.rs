@@ -12,6 +12,7 @@ use torc_ring::{Bucket, BucketId, Config, PartitionId, Replicas};
 use super::TreeId;
 use crate::io::shard::View;
 use crate::shard::settings::ShardSettings;
+use crate::types::partition_set::PartitionSet;
 
 /// The settings that determine a bucket's replicas: `n` and `replicas`, in the current ring and in the target ring.
 pub(crate) type PlacementKey<'a> = (u8, u8, &'a Replicas, &'a Replicas);
@@ -60,12 +61,12 @@ fn bucket_range(bucket: BucketId) -> RangeInclusive<TreeId> {
 /// The trees of which this node is a replica, in either ring.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Placement {
-    partitions: BTreeMap<BucketId, Arc<[PartitionId]>>,
+    partitions: BTreeMap<BucketId, Arc<PartitionSet>>,
     len: usize,
     /// Buckets that are new, or whose replicas differ from those of the previous config.
     moved: BTreeSet<BucketId>,
     /// One bucket of each group with the same replica settings.
-    pub(super) groups: Vec<BucketId>,
+    pub(crate) groups: Vec<BucketId>,
 }
 
 impl Placement {
@@ -78,11 +79,12 @@ impl Placement {
                 let owners = view.ring.owners_of(group[0], partition);
                 owners.contains(settings.node)
             };
-            let partitions: Arc<[_]> = shard_partitions(settings, view).filter(owned).collect();
+            let partitions: PartitionSet = shard_partitions(settings, view).filter(owned).collect();
+            let (count, partitions) = (partitions.iter().count(), Arc::new(partitions));
             // By the replica settings that a bucket had before.
             let mut unchanged = BTreeMap::new();
             for bucket in group {
-                placement.len += partitions.len();
+                placement.len += count;
                 placement.partitions.insert(bucket.id, partitions.clone());
                 let stays = before.is_some_and(|before| {
                     before.bucket(bucket.id).is_some_and(|old| {
@@ -103,14 +105,11 @@ impl Placement {
         self.len
     }
 
-    /// Returns all trees, in order.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = TreeId> {
-        self.partitions.keys().flat_map(|&bucket| self.of(bucket))
-    }
-
-    /// Returns the trees of the buckets that the latest config created or moved, in order.
-    pub(crate) fn moved_trees(&self) -> impl Iterator<Item = TreeId> {
-        self.moved.iter().flat_map(|&bucket| self.of(bucket))
+    /// Returns those of a bucket's `partitions` of which this node is a replica.
+    pub(crate) fn among(&self, bucket: BucketId, partitions: &PartitionSet) -> PartitionSet {
+        let own = self.partitions.get(&bucket);
+        own.map(|own| partitions.intersection(own))
+            .unwrap_or_default()
     }
 
     /// Returns whether the latest config created or moved any bucket.
@@ -140,9 +139,14 @@ impl Placement {
         keys
     }
 
-    fn of(&self, bucket: BucketId) -> impl Iterator<Item = TreeId> {
-        let partitions = self.partitions.get(&bucket).map_or(&[][..], |all| all);
-        partitions.iter().map(move |&partition| (bucket, partition))
+    /// Returns a bucket's trees.
+    pub(crate) fn of(&self, bucket: BucketId) -> impl Iterator<Item = TreeId> {
+        let partitions = self
+            .partitions
+            .get(&bucket)
+            .into_iter()
+            .flat_map(|it| it.iter());
+        partitions.map(move |partition| (bucket, partition))
     }
 }
 
@@ -178,8 +182,9 @@ mod tests {
         let placement = Placement::new(&settings, &after, Some(&before));
         let owned = |&(bucket, partition): &TreeId| after.keeps(NodeId(2), bucket, partition);
         let all = (1..=4).flat_map(|id| (0..4).map(move |at| (BucketId(id), PartitionId(at))));
-        assert!(placement.iter().eq(all.clone().filter(owned)));
-        assert_eq!(placement.len(), placement.iter().count());
+        let own = || (1..=4).flat_map(|id| placement.of(BucketId(id)));
+        assert!(own().eq(all.clone().filter(owned)));
+        assert_eq!(placement.len(), own().count());
         let map: BTreeMap<TreeId, u8> = all.map(|tree| (tree, 0)).collect();
         let keys = placement.changed_keys(&map);
         keys.chunks(4).map(|trees| trees[0].0.0).collect()

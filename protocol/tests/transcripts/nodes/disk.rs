@@ -167,10 +167,13 @@ impl Cluster {
         self.stored(id, key).map(|record| record.value_bytes())
     }
 
+    /// Stores a record as if an earlier run had left it, together with an unreadable Merkle tree.
     pub fn plant(&mut self, id: NodeId, key: &[u8], record: Record) {
-        self.node(id)
-            .tables
-            .apply(Write::merge(record_key(key), record));
+        let (node, key) = (self.node(id), record_key(key));
+        let partition = key.token.partition(node.view.config.partition_bits);
+        node.shard
+            .restore_tree(key.bucket, partition, Bytes::from_static(b"?"));
+        node.tables.apply(Write::merge(key, record));
     }
 
     /// Commits a record on one replica only, by delivering it as a hint.

@@ -65,7 +65,7 @@ impl LocalCx<'_> {
         if std::mem::replace(&mut self.floors.clock_offset, offset) == offset || !had_config {
             return;
         }
-        for tree in self.topo.own.iter() {
+        for tree in self.floors.occupancy.own(self.topo, |_| true).iter() {
             if self.floors.floor(tree) > Hlc(0) {
                 for leaf in 0..self.trees.leaves(tree) {
                     self.trees.distrust(tree, leaf);

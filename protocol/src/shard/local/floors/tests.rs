@@ -20,6 +20,12 @@ proptest! {
 const TREE: TreeId = (BucketId(1), PartitionId(0));
 const OTHER: TreeId = (BucketId(1), PartitionId(1));
 
+fn only(tree: TreeId) -> TreeSet {
+    let mut set = TreeSet::default();
+    set.insert(tree);
+    set
+}
+
 #[test]
 fn highest_peer_floor_is_kept_until_reached() {
     let mut floors = Floors::default();
@@ -60,11 +66,11 @@ fn floor_reset_keeps_the_close() {
 #[test]
 fn future_fallback_start_is_reset_to_now() {
     let mut floors = Floors::default();
-    floors.take_role(TREE, Hlc(50));
-    floors.take_role(OTHER, Hlc(60));
-    floors.mend_roles(Hlc(10), Hlc(50));
-    let since = [TREE, OTHER].map(|tree| floors.place(tree).map(|place| place.role_since));
-    assert_eq!(since, [Some(Hlc(50)), Some(Hlc(10))]);
+    floors.roles.begin(&only(TREE), Hlc(50));
+    floors.roles.begin(&only(OTHER), Hlc(60));
+    floors.roles.reset_future_times(Hlc(10), Hlc(50));
+    let since = [TREE, OTHER].map(|tree| floors.roles.since(tree));
+    assert_eq!(since, [Hlc(50), Hlc(10)]);
 }
 
 #[test]
@@ -107,8 +113,6 @@ fn count_is_known_only_after_a_full_scan() {
     assert!(floors.dying(TREE).known);
     floors.uncounted(TREE);
     assert!(!floors.dying(TREE).known);
-    floors.inherit_only(BTreeSet::from([TREE]));
-    assert_eq!(floors.inheriting, BTreeSet::from([TREE]));
 }
 
 #[test]
@@ -121,7 +125,7 @@ fn old_versions_need_a_sender_at_the_floor() {
         [takes(10, 9), takes(11, 9), takes(10, 10)],
         [false, true, true]
     );
-    cx.floors.take_role(TREE, Hlc(20));
+    cx.floors.roles.begin(&only(TREE), Hlc(20));
     assert!(!cx.may_promise(TREE, version(20)) && cx.may_promise(TREE, version(21)));
     cx.floors.promise(TREE, Hlc(30));
     assert!(!cx.may_promise(TREE, version(30)) && cx.may_promise(TREE, version(31)));

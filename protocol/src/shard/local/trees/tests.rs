@@ -37,7 +37,7 @@ fn interrupted_transfer_makes_tree_dirty() {
     assert!(!trees.is_fresh(id), "the same record may have come again");
 }
 
-use torc_ring::Secret;
+use torc_ring::{BucketId, Secret};
 
 use crate::fixture::{local_cx, outputs, tombstone};
 use crate::io::shard::{Output, View};

@@ -31,6 +31,9 @@ impl Plan {
         }
         // The model has no expiry. Without anti-entropy, the simulator withholds the signal that starts indexing.
         (self.ttl, self.antientropy) = (false, true);
+        // The checker's own deletions must succeed, so their receipts must outlast them, as they do on a real node. Even
+        // without faults, a disk read can take half a second.
+        self.floor_margin = self.floor_margin.max(2 * SECOND);
         // Without a pause, clients would use up their operations while their requests are refused.
         (self.clients, self.think) = (self.clients.max(4), self.think.max(20 * MS));
     }

@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 38] = [
+const SEEDS: [(u64, u64, &str); 39] = [
+    (
+        70_000_000_910_092,
+        500,
+        "without a margin, the floor collected a deletion's receipt during a slow read",
+    ),
     (
         20_000_000_000_004,
         500,

@@ -437,6 +437,8 @@ mutants! {
     StripeMarksIgnored = 372,
     /// A replica confirms that it has caught up in a stripe without checking its vacant partitions.
     VacantPartitionsConfirmed = 373,
+    /// A transferred record overwrites one that was written during the transfer.
+    TransferOverwrites = 374,
     /// A replica cuts a page down to its share, but reports the position of the whole page.
     TrimmedPageKeepsPosition = 380,
     /// A refill that reaches the end of its own range counts as the end of the scan's range.

@@ -502,3 +502,34 @@ fn transfer_does_not_wait_for_a_full_replica() {
     assert!(covered(&cluster, version).contains(&C));
     assert_eq!(cluster.value(C, b"k").as_deref(), Some(&b"v"[..]));
 }
+
+#[test]
+fn only_keys_that_were_written_meanwhile_are_merged() {
+    let tunes: [(crate::nodes::Tune, &[u8]); 2] = [
+        (|_, _| {}, b"new"),
+        (
+            |_, it| it.mutant = Some(torc_protocol::mutant::Mutant::TransferOverwrites),
+            b"old",
+        ),
+    ];
+    for (tune, expected) in tunes {
+        let mut cluster = Cluster::build(2, 0, tune);
+        cluster.rings(&[A], None);
+        cluster.repair();
+        for number in 0..10 {
+            cluster.plant(A, &name(number), record(7, b"old"));
+        }
+        cluster.hold_reads(A);
+        cluster.rings(&[A], Some(&[B]));
+        // This write is still in flight when the page arrives.
+        cluster.hold_commits(&[B]);
+        cluster.plant_behind_the_back(B, &name(3), record(9, b"new"));
+        cluster.release_reads(A);
+        cluster.settle();
+        let is_put = |write: &&Write| matches!(write, Write::Merge { key, newest: true, .. } if key.key != name(3));
+        assert_eq!(cluster.waiting_writes(B).iter().filter(is_put).count(), 9);
+        cluster.release_commits(B);
+        cluster.settle();
+        assert_eq!(cluster.value(B, &name(3)).as_deref(), Some(expected));
+    }
+}

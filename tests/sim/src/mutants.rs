@@ -138,6 +138,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::SurveySkipped | Mutant::OccupiedPartitionSkipped => {
             &[I::Covered, I::Lag, I::Converge]
         }
+        Mutant::TransferOverwrites => &[I::Durable, I::Order],
         Mutant::VacantPartitionsConfirmed => &[I::Lag],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],

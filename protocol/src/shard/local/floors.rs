@@ -22,11 +22,13 @@ use crate::wire::message::{Cursor, OpId, RecordKey, Refusal, WritePurpose};
 
 mod ages;
 mod expiry;
+mod filling;
 mod occupancy;
 mod roles;
 
 pub(crate) use self::ages::Ages;
 use self::expiry::Expiry;
+use self::filling::Filling;
 use self::occupancy::Occupancy;
 use self::roles::FallbackRoles;
 
@@ -120,6 +122,8 @@ pub(crate) struct GcSessionResult {
 pub(crate) struct Floors {
     places: BTreeMap<TreeId, Place>,
     pub(crate) occupancy: Occupancy,
+    /// Whether a ring change is running.
+    is_joint: bool,
     /// The trees whose mark is not all zero.
     marked: TreeSet,
     /// An upper bound of the quick promises of each partition's previous replicas, in all buckets.
@@ -152,6 +156,8 @@ pub(crate) struct Place {
     pub(crate) rebuilding: bool,
     /// Saves each write a lookup in [`Occupancy`].
     is_occupied: bool,
+    /// Set if the tree was vacant until the running ring change.
+    filling: Option<Box<Filling>>,
     /// Keys written since tracking began, each with its highest version.
     watch: Option<Watch>,
     pub(crate) dying: Collectable,
@@ -201,14 +207,23 @@ impl Floors {
     fn occupy(&mut self, tree: TreeId) -> &mut Place {
         let place = self.places.entry(tree).or_default();
         if !std::mem::replace(&mut place.is_occupied, true) {
-            // All of its records will pass `touch`, so no scan has to count them.
-            place.dying.known |= self.occupancy.is_vacant(tree);
+            if self.occupancy.is_vacant(tree) {
+                // All of its records will be tracked, so no scan has to count them.
+                place.dying.known = true;
+                place.filling = self.is_joint.then(Box::default);
+            }
             self.occupancy.insert(tree);
         }
         place
     }
 
     pub(crate) fn on_config(&mut self, topo: &Topology, view: &View) {
+        let was_joint = std::mem::replace(&mut self.is_joint, view.config.target.is_some());
+        if was_joint && !self.is_joint {
+            for place in self.places.values_mut() {
+                place.filling = None;
+            }
+        }
         self.occupancy.on_config(topo, view);
         self.roles.retain_existing(view);
         self.marked.retain_existing(view);
@@ -467,14 +482,39 @@ impl Floors {
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
         let place = self.occupy(tree);
-        place.newest = place.newest.max(record.version().hlc);
-        place.expiry.times.add(record.expiry_times());
-        if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
-            let earliest = place.dying.earliest.unwrap_or(dead_at);
-            place.dying.earliest = Some(earliest.min(dead_at));
-            place.ages.add(dead_at, 1);
+        if let Some(filling) = &mut place.filling {
+            filling.on_write(key.token);
         }
-        if let Some(watch) = &mut place.watch {
+        place.track(key, record, dead_at);
+    }
+
+    /// Like [`Self::touch`], for a record of a transfer. Returns whether its key certainly has no record yet.
+    pub(crate) fn touch_transferred(
+        &mut self,
+        tree: TreeId,
+        key: &RecordKey,
+        record: &Record,
+    ) -> bool {
+        let dead_at = self.dead_at(record);
+        let place = self.occupy(tree);
+        place.track(key, record, dead_at);
+        place
+            .filling
+            .as_mut()
+            .is_some_and(|it| it.on_transferred(key.token))
+    }
+}
+
+impl Place {
+    fn track(&mut self, key: &RecordKey, record: &Record, dead_at: Option<Hlc>) {
+        self.newest = self.newest.max(record.version().hlc);
+        self.expiry.times.add(record.expiry_times());
+        if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
+            let earliest = self.dying.earliest.unwrap_or(dead_at);
+            self.dying.earliest = Some(earliest.min(dead_at));
+            self.ages.add(dead_at, 1);
+        }
+        if let Some(watch) = &mut self.watch {
             if watch.touched.len() >= TOUCHED_MAX {
                 watch.overflowed = true;
                 return;

@@ -110,9 +110,19 @@ impl SessionCx<'_, '_> {
         let mut keys = Vec::with_capacity(records.len());
         let mut writes = Vec::with_capacity(records.len());
         for (key, record) in records {
-            self.local.floors.touch(tree, &key, &record);
+            let newest = if transfer {
+                self.local.floors.touch_transferred(tree, &key, &record)
+                    || self.local.topo.has(Mutant::TransferOverwrites)
+            } else {
+                self.local.floors.touch(tree, &key, &record);
+                false
+            };
             keys.push((key.clone(), record.digest()));
-            writes.push(Write::merge(key, record));
+            writes.push(Write::Merge {
+                key,
+                record,
+                newest,
+            });
         }
         let sync = if transfer { Sync::Policy } else { Sync::Fsync };
         let mutant = if transfer {

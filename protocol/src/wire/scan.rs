@@ -62,10 +62,13 @@ pub struct ScanEntry {
 }
 
 impl ScanEntry {
-    /// Returns the bytes of a live key and its value, whether or not the value is included.
-    pub(crate) fn weight(&self) -> usize {
-        self.live
-            .map_or(0, |it| self.key.0.len() + it.value_len as usize)
+    /// Returns the bytes that it adds to a client's page: its folder, or its key and value, whether or not that is included.
+    pub(crate) fn weight(&self, range: &KeyRange) -> usize {
+        match (self.live, range.folder(&self.key.0)) {
+            (None, _) => 0,
+            (Some(_), Some(folder)) => folder.len(),
+            (Some(live), None) => self.key.0.len() + live.value_len as usize,
+        }
     }
 }
 

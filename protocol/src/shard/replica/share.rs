@@ -25,7 +25,7 @@ impl Share {
     ) {
         let mut weight = 0;
         let excess = page.entries.iter().position(|entry| {
-            weight += entry.weight();
+            weight += entry.weight(&scan.range);
             weight > self.bytes as usize
         });
         if let Some(last) = excess {

@@ -123,3 +123,11 @@ fn values_of_a_silent_sender_come_from_other_replicas() {
         expected(&model, &first(20))
     );
 }
+
+#[test]
+fn values_inside_folders_do_not_count_against_a_share() {
+    let (mut cluster, _) = filled(3, 0, (0..20).map(|it| (format!("{it}/key"), 1_000)));
+    let mut op = first(20);
+    (op.range.delimiter, op.bytes) = ("/".into(), Some(2_000));
+    assert_eq!(page(&mut cluster, A, &op).unwrap().0.len(), 20);
+}

@@ -16,7 +16,7 @@ use crate::shard::coordinator::quorums::PartitionCounts;
 use crate::types::quorum::Tally;
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::RequestKind;
-use crate::wire::scan::{ScanEntry, ScanPage, ScanRequest, Share, ShareRequest};
+use crate::wire::scan::{ScanPage, ScanRequest, Share, ShareRequest};
 use crate::wire::snapshot::SnapshotRequest;
 
 /// A node's limit is above its expected number of keys by the square root of this many variances. It is then too low
@@ -128,7 +128,7 @@ impl PageQuery {
         let (limit, share) = self.share(node);
         let live = || page.entries.iter().filter(|it| it.live.is_some());
         live().count() >= limit as usize
-            || live().map(ScanEntry::weight).sum::<usize>() > share.bytes as usize
+            || live().map(|it| it.weight(&self.op.range)).sum::<usize>() > share.bytes as usize
     }
 
     pub(crate) fn request_for(&self, cx: &OpCx<'_>, node: NodeId, with_value: bool) -> RequestKind {

@@ -91,7 +91,7 @@ fn remainder(
     let (mut limit, mut bytes) = (op.limit, op.bytes);
     for entry in items {
         let key = &entry.key.0;
-        let weight = range.folder(key).map_or(entry.weight(), |it| it.len());
+        let weight = entry.weight(range);
         limit = limit.saturating_sub(1);
         bytes = bytes.map(|it| it.saturating_sub(weight));
         if !rest.range.contains(key) {

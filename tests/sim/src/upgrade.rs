@@ -4,8 +4,10 @@ use torc_protocol::cluster_admin::AdminRequest;
 use torc_protocol::message::{PeerBody, ReplyKind, RequestKind};
 use torc_protocol::register::{TxnReply, TxnRequest};
 use torc_protocol::time::SECOND;
+use torc_protocol::wire::floor::{FloorAsk, FloorBody};
 use torc_protocol::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
 use torc_protocol::wire::snapshot::SnapshotRequest;
+use torc_protocol::wire::sync::{SyncAnswer, SyncAsk, SyncBody};
 use torc_ring::{ClusterVersion, Feature};
 
 use crate::check::{Invariant, Violation};
@@ -91,7 +93,19 @@ fn feature_of(body: &PeerBody) -> Option<Feature> {
             },
             _ => return None,
         },
-        _ => return None,
+        PeerBody::Sync(message) => match message.body {
+            SyncBody::Ask {
+                ask: SyncAsk::Inventory { .. } | SyncAsk::CatchUpStripe { .. },
+                ..
+            }
+            | SyncBody::Answer(SyncAnswer::Inventory { .. }) => Feature::LargeClusters,
+            _ => return None,
+        },
+        PeerBody::Floor(message) => match message.body {
+            FloorBody::Ask(FloorAsk::InheritStripe) | FloorBody::Marks(_) => Feature::LargeClusters,
+            _ => return None,
+        },
+        PeerBody::Cluster(_) => return None,
     })
 }
 

@@ -2,30 +2,31 @@
 //! more in the write, in every flush and compaction, and in every read until then.
 //!
 //! Invariant: the tree was vacant when tracking began. Each key that has been written since has a token up to
-//! `last_transferred`, or its bit in `written`.
+//! `last_transferred`, or is listed in `written`.
 
 use torc_ring::Token;
 
-/// The size of the bitmap. As client writes fill it, more records are merged.
-const WORDS: usize = 128;
+/// Maximum number of other writes that are tracked. Beyond it, all further records are merged.
+const WRITTEN_MAX: usize = 2_048;
 
 #[derive(Debug, Default)]
 pub(super) struct Filling {
     last_transferred: Option<Token>,
-    /// Indexed by the low bits of a token. It is allocated by the first write.
-    written: Vec<u64>,
-}
-
-fn locate(token: Token) -> (usize, u64) {
-    (token.0 as usize / 64 % WORDS, 1 << (token.0 % 64))
+    /// The low bits of the tokens, sorted.
+    written: Vec<u16>,
 }
 
 impl Filling {
     /// Tracks a write that is not part of a transfer.
     pub(super) fn on_write(&mut self, token: Token) {
-        let (word, bit) = locate(token);
-        self.written.resize(WORDS, 0);
-        self.written[word] |= bit;
+        if Some(token) <= self.last_transferred {
+            return;
+        }
+        if self.written.len() == WRITTEN_MAX {
+            (self.last_transferred, self.written) = (Some(Token(u64::MAX)), Vec::new());
+        } else if let Err(at) = self.written.binary_search(&(token.0 as u16)) {
+            self.written.insert(at, token.0 as u16);
+        }
     }
 
     /// Tracks a transferred record. Returns whether its key has certainly not been written before.
@@ -34,7 +35,23 @@ impl Filling {
             return false;
         }
         self.last_transferred = Some(token);
-        let (word, bit) = locate(token);
-        self.written.get(word).is_none_or(|bits| bits & bit == 0)
+        self.written.binary_search(&(token.0 as u16)).is_err()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn written_key_is_never_new() {
+        let mut filling = Filling::default();
+        filling.on_write(Token(2));
+        let new = [0, 2, 3, 3, 0].map(|token| filling.on_transferred(Token(token)));
+        assert_eq!(new, [true, false, true, false, false]);
+        let mut tokens = (10..20 + WRITTEN_MAX as u64).map(Token);
+        tokens.clone().for_each(|token| filling.on_write(token));
+        assert!(filling.written.is_empty());
+        assert!(!tokens.any(|token| filling.on_transferred(token)));
     }
 }

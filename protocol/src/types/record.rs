@@ -17,7 +17,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::NodeId;
-use xxhash_rust::xxh3::Xxh3;
+use xxhash_rust::xxh3::{Xxh3, xxh3_64_with_seed};
 
 use crate::types::hlc::Hlc;
 use crate::types::siblings;
@@ -357,9 +357,17 @@ pub(crate) fn check(bytes: &[u8]) -> Result<(), RecordError> {
 }
 
 fn content_hash(bytes: &[u8]) -> u64 {
-    let mut hasher = Xxh3::with_seed(u64::from(bytes[1]));
-    hasher.update(&bytes[VERSION]);
-    hasher.update(&bytes[DIGEST.end..]);
+    let (seed, version, rest) = (u64::from(bytes[1]), &bytes[VERSION], &bytes[DIGEST.end..]);
+    // Up to this length, xxh3 needs none of the state that a streaming hasher sets up.
+    let mut buffer = [0; 240];
+    if let Some(joined) = buffer.get_mut(..version.len() + rest.len()) {
+        joined[..version.len()].copy_from_slice(version);
+        joined[version.len()..].copy_from_slice(rest);
+        return xxh3_64_with_seed(joined, seed);
+    }
+    let mut hasher = Xxh3::with_seed(seed);
+    hasher.update(version);
+    hasher.update(rest);
     hasher.digest()
 }
 
@@ -375,6 +383,16 @@ mod tests {
 
     use super::*;
     use crate::conflict::lww::merge_picks_first;
+
+    #[test]
+    fn short_and_long_records_use_the_same_hash() {
+        for len in DIGEST.end..300 {
+            let bytes: Vec<u8> = (0..len).map(|at| at as u8).collect();
+            let mut hasher = Xxh3::with_seed(1);
+            hasher.update(&[&bytes[VERSION], &bytes[DIGEST.end..]].concat());
+            assert_eq!(content_hash(&bytes), hasher.digest(), "{len}");
+        }
+    }
 
     fn version(hlc: u64, node: u64) -> Version {
         Version {

@@ -493,3 +493,19 @@ fn slow_collection_scan_is_not_repeated() {
     }
     assert_eq!(cluster.floor_status(B).uncounted, 0, "the scan has ended");
 }
+
+#[test]
+fn only_a_long_outage_makes_replicas_scan_for_expired_values() {
+    let mut cluster = cluster_with(ConflictMode::Lww, ClusterVersion::LATEST, |_, it| {
+        it.floor_interval = 60 * SECOND;
+    });
+    write(&mut cluster, A, b"k", None);
+    for node in cluster.ids() {
+        cluster.restart(node);
+    }
+    let (_, [node, _]) = lose_first(&mut cluster);
+    pass(&mut cluster, 25);
+    assert_eq!(cluster.floor_status(node).uncounted, 1);
+    pass(&mut cluster, 10);
+    assert_eq!(cluster.floor_status(node).uncounted, 0);
+}

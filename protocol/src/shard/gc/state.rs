@@ -65,6 +65,8 @@ pub(crate) struct TombstoneGc {
     pub(super) uncollected: CollectQueue,
     /// A disk is full, so expired values are not left to floors that may be blocked.
     pub(super) is_expiry_urgent: bool,
+    /// The total time for which floors may have been blocked since the start, in microseconds.
+    pub(super) blocked_for: u64,
     pub(super) pending: BTreeMap<CommitId, Pending>,
     /// Commits that reset or delete the floor of a partition that this node no longer holds.
     falling: BTreeSet<CommitId>,
@@ -133,6 +135,7 @@ impl TombstoneGc {
             collect: None,
             uncollected: CollectQueue::default(),
             is_expiry_urgent: false,
+            blocked_for: 0,
             pending: BTreeMap::new(),
             falling: BTreeSet::new(),
             budget: crate::shard::budget::Budget::new(settings.repair_rate),
@@ -490,7 +493,7 @@ impl TombstoneGc {
                 self.want_collection(tree);
             }
         }
-        self.find_overdue(cx, &trees);
+        self.find_overdue(cx, &trees, every);
         let status = self.status(cx.floors, cx.topo, cx.now);
         cx.fx.event(Event::Floors(status));
     }

@@ -58,6 +58,13 @@ fn keeps_entry(record: &Record) -> bool {
     }
 }
 
+fn entry_key(write: &Write) -> Option<&[u8]> {
+    match write {
+        Write::IndexPut { key } | Write::IndexDelete { key } => Some(&key.key),
+        _ => None,
+    }
+}
+
 impl IndexedKeys {
     pub(crate) fn new(settings: &ShardSettings) -> Self {
         let rows = settings.indexed_keys_bytes / size_of::<[Slot; ROW]>();
@@ -104,7 +111,8 @@ impl IndexedKeys {
                     && record.has_staged()
                     && record.client_digest().is_none())
         };
-        for at in 0..writes.len() {
+        let first_entry = writes.len();
+        for at in 0..first_entry {
             let (key, record, is_newest) = match &writes[at] {
                 Write::Merge {
                     key,
@@ -116,7 +124,8 @@ impl IndexedKeys {
             };
             let live = record.filter(|record| !is_deleted(record));
             if live.is_some_and(keeps_entry) {
-                if self.has_entry(key, is_newest.then_some(id)) {
+                // A transfer would evict the keys that clients write.
+                if owner != Owner::Repair && self.has_entry(key, is_newest.then_some(id)) {
                     continue;
                 }
             } else if !topo.has(Mutant::DeletedKeyKeepsEntry) {
@@ -137,6 +146,10 @@ impl IndexedKeys {
                 }
                 (Some(_), _) => Write::IndexPut { key },
             });
+        }
+        if owner == Owner::Repair {
+            // Pages arrive in token order, and the memtable takes sorted keys faster. One key's writes keep their order.
+            writes[first_entry..].sort_by(|a, b| entry_key(a).cmp(&entry_key(b)));
         }
         maybe_deleted
     }

@@ -8,6 +8,8 @@
 //! earns the cost of the round trip that it has saved. So occasional misses on a fast disk move no other reads, while frequent
 //! or long ones move nearly all.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -23,6 +25,8 @@ const ROUND_TRIP: u64 = 50;
 const CREDIT_MAX: u64 = 10_000;
 /// Maximum backoff in microseconds, since the data may have entered the page cache meanwhile.
 const REST_MAX: u64 = 30_000_000;
+/// After a read has blocked, more are expected to for this many microseconds.
+const COLD_FOR: u64 = 5_000_000;
 /// A read in progress for longer than this, in microseconds, counts as blocked.
 const QUICK: u64 = 2_000;
 /// A read faster than this, in microseconds, did not wait for a disk, so the second `getrusage` is skipped.
@@ -34,6 +38,8 @@ pub(crate) struct Pace {
     start: Instant,
     /// When time alone will have restored the maximum credit, in microseconds after `start`.
     full_at: AtomicU64,
+    /// The end of [`COLD_FOR`], likewise.
+    cold_until: AtomicU64,
     /// Start of the watched read in progress, in microseconds after `start`; 0 if there is none.
     reading_since: AtomicU64,
 }
@@ -43,6 +49,7 @@ impl Pace {
         Self {
             start: Instant::now(),
             full_at: AtomicU64::new(0),
+            cold_until: AtomicU64::new(0),
             reading_since: AtomicU64::new(0),
         }
     }
@@ -56,6 +63,11 @@ impl Pace {
             return None;
         }
         let is_watched = other == 0 && self.watch(begin);
+        // After a short wait for the disk, a thread on a busy machine waits much longer for a CPU. Measuring that costs a
+        // system call, so it is done only while reads block.
+        let queued = (begin < self.cold_until.load(Ordering::Relaxed))
+            .then(run_queue_micros)
+            .flatten();
         let before = waits();
         let result = read();
         let end = self.now();
@@ -64,7 +76,12 @@ impl Pace {
         }
         // Without the count, assume that the read blocked.
         let has_blocked = end - begin >= INSTANT && (before.is_none() || before != waits());
-        self.account(end, has_blocked.then_some(end - begin));
+        let blocked = has_blocked.then(|| {
+            self.cold_until.store(end + COLD_FOR, Ordering::Relaxed);
+            let queued = queued.and_then(|before| run_queue_micros()?.checked_sub(before));
+            (end - begin).saturating_sub(queued.unwrap_or(0))
+        });
+        self.account(end, blocked);
         Some(result)
     }
 
@@ -95,6 +112,17 @@ impl Pace {
         let since: Duration = self.start.elapsed();
         u64::try_from(since.as_micros()).unwrap_or(u64::MAX)
     }
+}
+
+/// Returns how long this thread has waited for a CPU in all, in microseconds; `None` if the kernel does not tell.
+fn run_queue_micros() -> Option<u64> {
+    thread_local! {
+        static STATISTICS: Option<File> = File::open("/proc/thread-self/schedstat").ok();
+    }
+    let mut line = [0; 64];
+    let len = STATISTICS.with(|file| file.as_ref()?.read_at(&mut line, 0).ok())?;
+    let nanos = std::str::from_utf8(&line[..len]).ok()?.split(' ').nth(1)?;
+    Some(nanos.parse::<u64>().ok()? / 1_000)
 }
 
 /// Returns this thread's number of voluntary context switches.

@@ -108,8 +108,14 @@ impl Listeners {
         transact("incr")?;
         assert_eq!(transact("get")?.json()["results"][2]["value"], "1");
         self.send(&Request::put(&format!("/kv/unordered/{key}"), "v"))?;
-        let page = self.send(&Request::get(&format!("/kv/unordered?prefix={key}")))?;
-        assert!(page.text().contains(key), "{}", page.text());
+        let list = format!("/kv/unordered?prefix={key}");
+        let mut page = self.send(&Request::get(&list))?;
+        // One page covers only some of many partitions.
+        while !page.text().contains(key) {
+            let json = page.json();
+            let cursor = json["cursor"].as_str().expect("the key is listed");
+            page = self.send(&Request::get(&format!("{list}&cursor={cursor}")))?;
+        }
         Ok(())
     }
 

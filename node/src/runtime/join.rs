@@ -18,7 +18,7 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest pause between rounds.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// Dials each address until it has been reached once, and keeps redialling all of them while the node has no config,
+/// Dials each address until it has been reached once, and keeps redialling silent ones while the node has no config,
 /// since contacts may have restarted. An address with a permanent error is dropped. The node exits when none is left,
 /// or when it belongs to another cluster.
 pub(crate) async fn contact(
@@ -31,12 +31,20 @@ pub(crate) async fn contact(
     let mut candidates = addresses;
     let mut left = candidates.clone();
     let mut reached: Vec<NodeId> = Vec::new();
+    let mut found: BTreeMap<String, NodeId> = BTreeMap::new();
     let mut pause = Duration::from_millis(50);
     loop {
         let mut still = Vec::new();
         for address in left {
+            if found
+                .get(&address)
+                .is_some_and(|id| transport.is_responsive(*id))
+            {
+                continue;
+            }
             match tokio::time::timeout(DIAL_TIMEOUT, transport.dial(&address)).await {
                 Ok(Ok(id)) => {
+                    found.insert(address, id);
                     if !reached.contains(&id) {
                         reached.push(id);
                     }

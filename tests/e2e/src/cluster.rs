@@ -22,6 +22,8 @@ pub use crate::node::{Node, shown};
 pub const READY_MAX: Duration = Duration::from_secs(30);
 /// How long nodes may take to join. They join one at a time, and each join involves every partition.
 const JOINED_MAX: Duration = Duration::from_secs(180);
+/// The addresses that a joining node is given.
+const CONTACTS_MAX: usize = 3;
 /// How long a graceful shutdown may take (`operations.md` promises 10 s).
 pub const STOP_MAX: Duration = Duration::from_secs(10);
 /// How long an ordinary request may take; above the store's own default deadline of 2 s.
@@ -143,7 +145,7 @@ impl Cluster {
             if number == 0 {
                 node.start(&Formation::Bootstrap);
             } else {
-                node.launch(&Formation::Join(peers[..number].to_vec()));
+                node.launch(&Formation::Join(peers[..number.min(CONTACTS_MAX)].to_vec()));
             }
         }
         self.wait_members(self.nodes.len());

@@ -34,7 +34,7 @@ mod vote;
 
 use std::sync::Arc;
 
-use torc_ring::{ClusterVersion, Config, ConfigVersion, NodeId};
+use torc_ring::{ClusterVersion, Config, ConfigVersion, Feature, NodeId};
 
 pub use self::peers::PINGS_PER_SECOND;
 pub use self::start::Freshness;
@@ -47,6 +47,7 @@ use crate::io::cluster::{
     BootstrapRefusal, ClusterEvent, ClusterInput, ClusterOutput, ClusterSettings, Persisted,
 };
 use crate::io::store::StoreError;
+use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, Wall};
 use crate::wire::cluster::ClusterMessage;
 
@@ -185,6 +186,7 @@ impl Cluster {
                 self.admin().on_request(id, request);
             }
             ClusterInput::Suspects(nodes) => cx.peers.set_suspects(nodes),
+            ClusterInput::PeerBounds(bounds) => cx.peers.on_bounds(&bounds),
             ClusterInput::Dialled(node, reached) => self.probes.on_dialled(cx, node, reached),
             ClusterInput::Propose(config) => {
                 self.votes.propose(cx, config);
@@ -243,6 +245,12 @@ impl Cluster {
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.cx.is_serving()
+    }
+
+    /// Returns this node's durable clock bound, which the members remember for its next start check.
+    #[must_use]
+    pub fn clock_bound(&self) -> Hlc {
+        self.cx.fx.hlc.bound()
     }
 
     /// Returns when a member last sent a message, or was presumed to be reachable.
@@ -422,7 +430,14 @@ impl Cluster {
         if cx.peers.ping_at() > cx.now.mono {
             return;
         }
-        if !cx.is_serving() || self.drive.is_driving() || self.trust.is_in_doubt(cx) {
+        let gossips_bounds = cx
+            .latest()
+            .is_some_and(|it| it.supports(Feature::LargeClusters));
+        if !gossips_bounds
+            || !cx.is_serving()
+            || self.drive.is_driving()
+            || self.trust.is_in_doubt(cx)
+        {
             cx.peers.watch_all(cx.now.mono);
         }
         for peer in cx
@@ -595,7 +610,7 @@ impl Cluster {
             decided: vec![Arc::new(config.clone())],
             applied: config.version,
             acceptors: Vec::new(),
-            own_bound: crate::types::hlc::Hlc(0),
+            own_bound: Hlc(0),
             peer_bounds: Vec::new(),
         };
         let settings = ClusterSettings::new(1);

@@ -174,7 +174,7 @@ struct ClusterTask {
     tally: ShardTally,
     gossip: Option<(Gossip, watch::Receiver<GossipView>)>,
     dead: Vec<NodeId>,
-    /// The members that are dead or have no connection.
+    /// The members that are dead or have no working connection.
     suspects: Vec<NodeId>,
     meter: Meter,
     applied: ConfigVersion,
@@ -389,6 +389,7 @@ impl ClusterTask {
         };
         let mut seen = receiver.borrow_and_update().clone();
         let own = self.tools.handle.node();
+        gossip.set_bound(self.cluster.clock_bound());
         if let Some(load) = self.meter.sample(&self.tools.handle) {
             if self.meter.should_gossip(load, view.config.current.len()) {
                 gossip.set_load(load);
@@ -431,6 +432,7 @@ impl ClusterTask {
             self.to_shards(|| Input::Liveness(dead.clone()));
             self.tools.handle.update_state(|state| state.set_dead(dead));
         }
+        self.input(ClusterInput::PeerBounds(seen.bounds));
         self.check_links();
         self.exchange_reports(seen.reports);
         for (node, version) in newer {
@@ -443,7 +445,7 @@ impl ClusterTask {
         let (now, instant) = (self.tools.handle.now().mono, std::time::Instant::now());
         let (own, mut suspects) = (self.tools.handle.node(), Vec::new());
         for id in self.dialled.iter().map(|it| it.id).filter(|id| *id != own) {
-            if self.dead.contains(&id) || !self.tools.transport.is_linked(id) {
+            if self.dead.contains(&id) || !self.tools.transport.is_responsive(id) {
                 suspects.push(id);
             }
             let silence = self.cluster.reached_at(id).map(|at| now.since(at));

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use torc_protocol::hlc::Hlc;
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
 use self::detector::Detector;
@@ -74,6 +75,8 @@ pub struct GossipView {
     pub loads: BTreeMap<NodeId, Load>,
     /// The last report of each member, including dead ones.
     pub reports: BTreeMap<NodeId, Report>,
+    /// For each member, a time that its durable clock bound has reached.
+    pub bounds: Vec<(NodeId, Hlc)>,
 }
 
 /// An error starting gossip.
@@ -118,6 +121,7 @@ pub struct Gossip(Arc<Shared>);
 struct Shared {
     news: watch::Sender<News>,
     load: watch::Sender<Load>,
+    bound: watch::Sender<Hlc>,
     report: watch::Sender<String>,
     members: watch::Sender<Vec<NodeId>>,
     view: watch::Receiver<GossipView>,
@@ -150,6 +154,7 @@ pub async fn start(
     let shared = Arc::new(Shared {
         news: watch::channel(News::default()).0,
         load: watch::channel(Load::default()).0,
+        bound: watch::channel(Hlc(0)).0,
         report: watch::channel(String::new()).0,
         members: watch::channel(Vec::new()).0,
         view: view_receiver,
@@ -161,6 +166,7 @@ pub async fn start(
         transport,
         news: shared.news.subscribe(),
         load: shared.load.subscribe(),
+        bound: shared.bound.subscribe(),
         report: shared.report.subscribe(),
         members: shared.members.subscribe(),
         view,
@@ -191,6 +197,11 @@ impl Gossip {
         self.0.load.send_replace(load);
     }
 
+    /// Publishes this node's durable clock bound with the next round.
+    pub fn set_bound(&self, bound: Hlc) {
+        self.0.bound.send_replace(bound);
+    }
+
     /// Publishes this node's report with the next round.
     pub fn set_report(&self, report: &Report) {
         let report = serde_json::to_string(report).unwrap_or_default();
@@ -211,7 +222,7 @@ impl Gossip {
         });
     }
 
-    /// Subscribes to the current view and its changes. A change of loads alone wakes no subscriber.
+    /// Subscribes to the current view and its changes. A change of loads or bounds wakes no subscriber.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<GossipView> {
         self.0.view.clone()
@@ -382,7 +393,12 @@ mod tests {
         };
         nodes[2].gossip.set_load(load);
         nodes[2].gossip.set_news(news);
+        nodes[2].gossip.set_bound(Hlc((1 << 62) + 1));
         for node in &mut nodes[..2] {
+            node.sees("bound", |view| {
+                view.bounds.contains(&(NodeId(3), Hlc(1 << 62)))
+            })
+            .await;
             node.sees("news", |view| view.news.get(&NodeId(3)) == Some(&news))
                 .await;
             node.sees("load", |view| view.loads.get(&NodeId(3)) == Some(&load))
@@ -409,7 +425,8 @@ mod tests {
             }
         };
         timeout(PATIENCE, free).await.unwrap();
-        let back = node(&dir, 3, 2, listen).await;
+        // Its generation is below that of its first run.
+        let back = node(&dir, 3, 0, listen).await;
         back.know(&members);
         let news = News {
             applied: ConfigVersion(6),

@@ -7,7 +7,9 @@
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use torc_ring::NodeId;
 
+use super::Transport;
 use super::error::Reason;
 use super::peer::Link;
 
@@ -32,6 +34,15 @@ impl Watchdog {
             self.silent_checks += 1;
         }
         self.silent_checks
+    }
+}
+
+impl Transport {
+    /// Returns whether there is a connection with a peer, on which no response is overdue.
+    pub(crate) fn is_responsive(&self, node: NodeId) -> bool {
+        let peer = self.0.peer(node).filter(|peer| !peer.is_cut());
+        let link = peer.and_then(|peer| peer.chosen.borrow().clone());
+        link.is_some_and(|link| link.watchdog.lock().silent_checks == 0)
     }
 }
 

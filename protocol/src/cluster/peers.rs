@@ -190,6 +190,14 @@ impl Peers {
         self.known.get(&peer).map_or(Hlc(0), |peer| peer.bound)
     }
 
+    pub(super) fn on_bounds(&mut self, bounds: &[(NodeId, Hlc)]) {
+        for (node, bound) in bounds {
+            if let Some(peer) = self.known.get_mut(node) {
+                peer.bound = peer.bound.max(*bound);
+            }
+        }
+    }
+
     pub(super) fn on_bounds_durable(&mut self, bounds: &[(NodeId, Hlc)]) {
         for (node, bound) in bounds {
             if let Some(peer) = self.known.get_mut(node) {

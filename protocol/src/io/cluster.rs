@@ -267,6 +267,8 @@ pub enum ClusterInput {
     NewerConfig(NodeId, ConfigVersion),
     /// The members that gossip marks down, or that have no connection with this node. It replaces the previous list.
     Suspects(Vec<NodeId>),
+    /// Durable clock bounds of members, from gossip. Pings alone bring them too seldom in a large cluster.
+    PeerBounds(Vec<(NodeId, Hlc)>),
     /// The outcome of [`ClusterOutput::Commit`].
     Committed(CommitId, Result<(), StoreError>),
     /// All shards have drained everything below this ring version.

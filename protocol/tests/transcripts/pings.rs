@@ -70,3 +70,25 @@ fn one_differing_clock_has_all_clocks_compared() {
     world.run(2 * ROUND);
     assert!((0..SIZE).step_by(3).all(|node| !world.nodes[node].trusted));
 }
+
+#[test]
+fn rollback_is_noticed_by_a_member_that_knows_the_bound_only_from_gossip() {
+    let mut world = idle();
+    let ids: Vec<_> = world.nodes.iter().map(|it| it.id).collect();
+    world
+        .cut
+        .extend(ids[1..].iter().map(|&other| (ids[0], other)));
+    let image = world.nodes[0].disk.clone();
+    world.run(6 * SECOND);
+    let bound = world.nodes[0]
+        .machine
+        .as_ref()
+        .expect("it runs")
+        .clock_bound();
+    world.input(1, ClusterInput::PeerBounds(vec![(ids[0], bound)]));
+    world.crash(0);
+    world.nodes[0].disk = image;
+    world.cut.remove(&(ids[0], ids[1]));
+    world.start(0);
+    assert!(world.run_till(5 * SECOND, |it| it.nodes[0].amnesia));
+}

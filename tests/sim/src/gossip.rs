@@ -76,6 +76,15 @@ impl World {
         if other == node || self.is_cut(other, node) || !self.rng.chance(300) {
             return;
         }
+        if let Some(machine) = &self.nodes[other].machine
+            && machine
+                .cluster
+                .latest()
+                .is_some_and(|it| it.current.len() > PINGS_PER_SECOND + 1)
+        {
+            let bound = (self.nodes[other].member.id, machine.cluster.clock_bound());
+            self.mail_cluster(node, ClusterInput::PeerBounds(vec![bound]));
+        }
         if let Some(version) = theirs.filter(|version| Some(*version) > known) {
             let id = self.nodes[other].member.id;
             self.mail_cluster(node, ClusterInput::NewerConfig(id, version));

@@ -1,8 +1,8 @@
 //! Decides from heartbeats which members are alive, and with which ones to gossip.
 //!
 //! While all heartbeats advance, a node starts one exchange in every second round, at any cluster size. A heartbeat then
-//! needs a logarithmic number of rounds to reach all, so the timeout grows likewise. A member whose heartbeat is overdue
-//! is contacted directly before it counts as dead.
+//! needs a logarithmic number of rounds to reach all, so the timeout grows likewise. Members whose heartbeats are overdue
+//! are contacted directly, a few in each round: more would add to the load that may have delayed them.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! The encodings of gossip messages.
 //!
 //! The full encoding is chitchat's, which all releases use. Its digest takes 57 bytes per member, mostly to name it.
-//! The compact one has a hash of all names, and two LEB128 integers per member, so the receiver must know the same
+//! The compact one has a hash of all names, and three LEB128 integers per member, so the receiver must know the same
 //! generations of the same members. It needs [`torc_ring::Feature::LargeClusters`]. Deltas stay as chitchat encodes them.
 
 use std::net::SocketAddr;
@@ -27,6 +27,8 @@ pub(super) struct Entry {
     pub(super) heartbeat: u64,
     /// The version of its status; 0 for none.
     pub(super) version: u64,
+    /// The high bits of its durable clock bound; 0 if unknown. Only the compact encoding has it.
+    pub(super) bound: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +139,7 @@ fn take_full(input: &mut &[u8]) -> Result<Vec<Entry>, DecodeError> {
             address: id.gossip_advertise_addr,
             heartbeat,
             version,
+            bound: 0,
         })
     });
     entries.collect()
@@ -153,7 +156,16 @@ fn members_hash(digest: &[Entry]) -> u64 {
 
 fn put_compact(digest: &[Entry], out: &mut Vec<u8>) {
     members_hash(digest).serialize(out);
-    for mut number in digest.iter().flat_map(|it| [it.heartbeat, it.version]) {
+    // Bounds are close to each other, so each is written as its XOR with the previous one.
+    let mut previous = 0;
+    let numbers = |it: &Entry| {
+        [
+            it.heartbeat,
+            it.version,
+            it.bound ^ std::mem::replace(&mut previous, it.bound),
+        ]
+    };
+    for mut number in digest.iter().flat_map(numbers) {
         while number >= 0x80 {
             out.push(number as u8 | 0x80);
             number >>= 7;
@@ -166,10 +178,14 @@ fn take_compact(input: &mut &[u8], own: &[Entry]) -> Result<Vec<Entry>, DecodeEr
     if take::<u64>(input)? != members_hash(own) {
         return Err(DecodeError::OtherMembers);
     }
+    let mut bound = 0;
     let entries = own.iter().map(|entry| {
+        let (heartbeat, version) = (take_leb128(input)?, take_leb128(input)?);
+        bound ^= take_leb128(input)?;
         Ok(Entry {
-            heartbeat: take_leb128(input)?,
-            version: take_leb128(input)?,
+            heartbeat,
+            version,
+            bound,
             ..*entry
         })
     });
@@ -204,6 +220,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             heartbeat: 1_400_000 + id,
             version: 17_280,
+            bound: 0,
         };
         (1..=members).map(entry).collect()
     }
@@ -239,13 +256,16 @@ mod tests {
     }
 
     #[test]
-    fn compact_digest_takes_six_bytes_per_member_and_needs_the_same_generations() {
+    fn compact_digest_takes_seven_bytes_per_member_and_needs_the_same_generations() {
         let mut own = digest(1_000);
+        for entry in &mut own {
+            entry.bound = (3 << 32) + entry.node.0 % 40;
+        }
         let syn = Message::Syn {
             digest: own.clone(),
         };
         let bytes = syn.encode(Encoding::Compact, "c");
-        assert_eq!(bytes.len(), 10 + 6 * own.len());
+        assert_eq!(bytes.len(), 14 + 7 * own.len());
         (own[5].heartbeat, own[5].version) = (1, 0);
         assert_eq!(
             Message::decode(&bytes, "c", &own),

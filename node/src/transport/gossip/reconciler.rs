@@ -34,6 +34,8 @@ pub(super) struct Reconciler {
     requests: mpsc::Sender<(SocketAddr, ChitchatMessage)>,
     deltas: mpsc::Receiver<Vec<u8>>,
     own: Entry,
+    /// The highest generation of this node in any digest.
+    highest_generation: u64,
     /// Sorted.
     members: Vec<NodeId>,
     /// Sorted by node. A dead member stays, so that all nodes list the same ones.
@@ -68,6 +70,7 @@ impl Reconciler {
             requests,
             deltas,
             own,
+            highest_generation: own.generation,
             members: Vec::new(),
             digest: vec![own],
             obsolete: Vec::new(),
@@ -84,6 +87,18 @@ impl Reconciler {
             .retain(|it| it.node == self.own.node || members.binary_search(&it.node).is_ok());
         self.members = members;
         self.refresh(|_| {}).await;
+    }
+
+    /// Raises the clock bound of a member, or of this node.
+    pub(super) fn raise_bound(&mut self, node: NodeId, bound: u64) {
+        if let Ok(at) = self.digest.binary_search_by_key(&node, |it| it.node) {
+            self.digest[at].bound = bound.max(self.digest[at].bound);
+        }
+    }
+
+    /// Returns a generation of this node that peers know, and that is above the current one.
+    pub(super) fn superseded_by(&self) -> Option<u64> {
+        Some(self.highest_generation).filter(|it| *it > self.own.generation)
     }
 
     /// Sets a key of this node's status.
@@ -116,6 +131,13 @@ impl Reconciler {
         mut digest: Vec<Entry>,
         delta: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
+        for entry in &digest {
+            if entry.node == self.own.node {
+                self.highest_generation = entry.generation.max(self.highest_generation);
+            } else {
+                self.raise_bound(entry.node, entry.bound);
+            }
+        }
         digest.retain(|entry| self.is_current(entry));
         // Otherwise chitchat would send their status in every delta.
         digest.extend(&self.obsolete);
@@ -150,14 +172,16 @@ impl Reconciler {
         self.obsolete.clear();
         // The newest generation of a node comes first.
         for (id, state) in chitchat.node_states().iter().rev() {
+            let node = id.node_id.parse().expect("all ids come from entries");
+            let known = newest.get(&node);
             let entry = Entry {
-                node: id.node_id.parse().expect("all ids come from entries"),
+                node,
                 generation: id.generation_id,
                 address: id.gossip_advertise_addr,
                 heartbeat: state.heartbeat().into(),
                 version: state.max_version(),
+                bound: known.map_or(0, |it| it.bound),
             };
-            let known = newest.get(&entry.node);
             if self.is_current(&entry) && known.is_none_or(|it| it.generation <= entry.generation) {
                 newest.insert(entry.node, entry);
             } else {
@@ -212,6 +236,7 @@ mod tests {
             address: ([127, 0, 0, 1], 1).into(),
             heartbeat: 1,
             version: 0,
+            bound: 0,
         }
     }
 

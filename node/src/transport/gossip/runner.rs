@@ -1,13 +1,13 @@
 //! The gossip task: it starts and answers exchanges, and publishes the view.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use chitchat::NodeState;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
+use torc_protocol::hlc::Hlc;
 use torc_ring::{Feature, NodeId};
 use tracing::{debug, warn};
 
@@ -28,6 +28,8 @@ const REPORT_KEY: &str = "report";
 const RESTART_WAIT: Duration = Duration::from_millis(200);
 /// The members that get a change of this node's news or report in the next round.
 const NEWS_FANOUT: usize = 3;
+/// The low bits of a clock bound that a digest leaves out, which rounds it down by up to 131 ms.
+const BOUND_SHIFT: u32 = 29;
 
 pub(super) struct Runner {
     pub(super) settings: GossipSettings,
@@ -35,6 +37,7 @@ pub(super) struct Runner {
     pub(super) arrivals: Arrivals,
     pub(super) news: watch::Receiver<News>,
     pub(super) load: watch::Receiver<Load>,
+    pub(super) bound: watch::Receiver<Hlc>,
     pub(super) report: watch::Receiver<String>,
     pub(super) members: watch::Receiver<Vec<NodeId>>,
     pub(super) view: watch::Sender<GossipView>,
@@ -46,22 +49,26 @@ pub(super) struct Runner {
 impl Runner {
     /// Runs until it is dropped.
     pub(super) async fn run(mut self) {
-        for restarts in 0_u64.. {
-            let Err(error) = self
-                .run_generation(restarts.min((1 << RESTART_BITS) - 1))
-                .await;
-            warn!(%error, restarts, "gossip stopped; restarting it");
+        let mut generation = self.settings.generation << RESTART_BITS;
+        loop {
+            match self.run_generation(generation).await {
+                Ok(higher) => generation = higher,
+                Err(error) => warn!(%error, "gossip stopped; restarting it"),
+            }
+            generation = generation.saturating_add(1);
             sleep(RESTART_WAIT).await;
         }
     }
 
-    async fn run_generation(&mut self, restarts: u64) -> anyhow::Result<Infallible> {
+    /// Returns once peers know a higher generation of this node, as after a run with a wrong clock. They ignore this one.
+    async fn run_generation(&mut self, generation: u64) -> anyhow::Result<u64> {
         let own = Entry {
             node: self.settings.node,
-            generation: (self.settings.generation << RESTART_BITS) | restarts,
+            generation,
             address: self.transport.advertised(),
             heartbeat: 0,
             version: 0,
+            bound: 0,
         };
         let state = &mut Reconciler::start(own, self.settings.patience).await?;
         self.members.mark_changed();
@@ -92,6 +99,10 @@ impl Runner {
                     state.set(LOAD_KEY, &load).await;
                 }
                 _ = tick.tick() => {
+                    if let Some(higher) = state.superseded_by() {
+                        return Ok(higher);
+                    }
+                    state.raise_bound(own.node, self.bound.borrow().0 >> BOUND_SHIFT);
                     self.show_status(state).await;
                     self.round(state);
                 }
@@ -196,6 +207,8 @@ impl Runner {
         self.view.send_if_modified(|view| {
             let has_changed = view.live != round.live || view.dead != round.dead;
             (view.live, view.dead) = (round.live, round.dead);
+            let bound = |it: &Entry| (it.node, Hlc(it.bound << BOUND_SHIFT));
+            view.bounds = state.digest().iter().map(bound).collect();
             has_changed
         });
     }

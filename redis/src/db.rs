@@ -252,6 +252,8 @@ impl<'a> Db<'a> {
 
     pub(crate) fn read_time_ms(&mut self) -> u64 {
         self.has_read_time = true;
+        // A key that is read later may have expired since this time.
+        self.draft.require_rerun();
         self.time_ms
     }
 

@@ -135,7 +135,7 @@ impl Call {
     fn of(op: &Op) -> Option<Self> {
         let with = |key: &Bytes, arg: String| vec![key.clone(), arg.into()];
         let (name, mut args) = match op {
-            Op::Eval(eval) => {
+            Op::Eval(eval) if eval.can_be_delegated() => {
                 return Some(Self::Script {
                     sha: eval.script.sha.clone(),
                     keys: eval.keys.clone(),

@@ -313,7 +313,8 @@ impl Draft {
     }
 
     /// Returns whether the evaluation is valid if the keys that it has lacked are absent.
-    pub(crate) fn is_valid_if_absent(&self) -> bool {
+    #[must_use]
+    pub fn is_valid_if_absent(&self) -> bool {
         !self.needs_rerun && self.missing.pages.is_empty()
     }
 

@@ -38,6 +38,11 @@ struct Pager<'o, 'a> {
     owner: &'o Bytes,
 }
 
+/// Returns where the cache keeps a page of a run that may be repeated, which would need the earlier version again.
+fn tentative_key(key: &[u8]) -> Bytes {
+    [key, b"?"].concat().into()
+}
+
 impl Pages for Pager<'_, '_> {
     fn sizes(&self) -> PageSizes {
         self.db.context.sizes
@@ -51,7 +56,8 @@ impl Pages for Pager<'_, '_> {
         if !self.db.charge(page.bytes) {
             return None;
         }
-        let bytes = match host.cached_page(&key, page.hash) {
+        let tentative = || host.cached_page(&tentative_key(&key), page.hash);
+        let bytes = match host.cached_page(&key, page.hash).or_else(tentative) {
             Some(bytes) => Some(bytes),
             None => match self.db.draft.page(&key) {
                 PageRead::Pending => return None,
@@ -87,6 +93,10 @@ impl Pages for Pager<'_, '_> {
         db.draft.put_page(&key, Some(bytes.clone()));
         if !db.draft.is_incomplete() {
             db.context.host.cache_page(key, hash, &bytes);
+        } else if db.draft.is_valid_if_absent() {
+            db.context
+                .host
+                .cache_page(tentative_key(&key), hash, &bytes);
         }
         PageRef {
             number,

@@ -45,6 +45,7 @@ pub struct Script {
     /// It has the flag `no-writes`.
     is_read_only: bool,
     is_slow: AtomicBool,
+    has_published: AtomicBool,
 }
 
 /// One call of a script.
@@ -123,6 +124,7 @@ impl Script {
             bytecode,
             is_read_only,
             is_slow: AtomicBool::new(false),
+            has_published: AtomicBool::new(false),
         })
     }
 
@@ -171,6 +173,11 @@ impl Eval {
         self.may_write
     }
 
+    /// Returns whether another node is likely to be able to run it.
+    pub(crate) fn can_be_delegated(&self) -> bool {
+        !self.keys.is_empty() && !self.script.has_published.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn run(&self, db: &mut Db<'_>) -> Reply {
         let limit = db.context.limits.script_time;
         let is_short = limit <= 2 * SLOW;
@@ -179,11 +186,13 @@ impl Eval {
             db.stop(Stop::ScriptTime);
             return Reply::Null;
         }
-        let watch = Stopwatch::start(is_short);
+        let (watch, published) = (Stopwatch::start(is_short), db.effects.published.len());
         let reply = interpreter::run(self, db, watch, limit.saturating_sub(db.script_time));
         if matches!(reply, Reply::Error(_)) && db.draft().is_incomplete() {
             self.failed_runs.fetch_add(1, Ordering::Relaxed);
         }
+        (self.script.has_published)
+            .store(db.effects.published.len() > published, Ordering::Relaxed);
         db.script_time += watch.used();
         (self.script.is_slow).store(watch.cpu_time() > SLOW, Ordering::Relaxed);
         reply

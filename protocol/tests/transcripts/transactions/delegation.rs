@@ -216,6 +216,18 @@ fn a_silent_origin_delays_the_others_only_briefly() {
 }
 
 #[test]
+fn a_slow_home_keeps_committing() {
+    let (mut bed, total) = Bed::busy("ab");
+    let (op, before) = (|| count("ab"), bed.steps("delegated"));
+    bed.cluster.delay = 60 * MS;
+    let clients = [bed.coordinator, bed.replicas[1]].repeat(4);
+    let clients: Vec<_> = clients.into_iter().map(|it| (it, &op as _)).collect();
+    let counts = bed.repeat(&clients, 3 * SECOND);
+    assert!(bed.steps("delegated") >= before + 16, "{counts:?}");
+    bed.expect_end(total + counts.iter().sum::<usize>(), 0);
+}
+
+#[test]
 fn a_withdrawn_program_gets_no_consent() {
     let (mut bed, total) = Bed::busy("ab");
     let request = bed.cluster.client(bed.coordinator, count("ab"));

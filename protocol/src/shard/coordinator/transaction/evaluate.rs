@@ -64,6 +64,7 @@ impl Group<'_> {
                 .map(|done| (done, missing.keys.keys().cloned().collect()));
             self.load(missing, &mut pages).await?;
             if let Some((mut done, keys)) = kept
+                && self.is_narrow()
                 && self.add_absent_keys(&mut done.draft, keys)
             {
                 return Ok(Plan::of_programs(*done, is_checked));

@@ -150,13 +150,15 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
-    /// Withdraws the delegated programs whose origins are about to take them back.
-    pub(super) fn return_late_programs(&mut self) -> Result<(), Halt> {
+    /// Returns the delegated programs whose origins are about to take them back. The others go on with the same reads.
+    pub(super) fn return_late_programs(&mut self) {
         let now = self.task.now();
-        for job in &mut self.jobs {
-            job.is_withdrawn |= job.origin.is_some_and(|origin| origin.offer_by <= now);
+        let is_late = |job: &mut Job| job.origin.is_some_and(|origin| origin.offer_by <= now);
+        for job in self.jobs.extract_if(.., is_late) {
+            let reply = Some(ClientReply::Failed(ClientError::Overloaded));
+            self.task
+                .with(|_, task| task.actions.members.push((job.member, reply)));
         }
-        self.check_withdrawn()
     }
 
     /// Waits until all origins have consented to the running attempt, or withdraws the programs of the others.
@@ -169,7 +171,7 @@ impl<'a> Group<'a> {
             .now()
             .plus(CONSENT_TIMEOUT)
             .min(self.deadlines.prepare);
-        while !self.offers.are_answered() && self.task.now() < until {
+        while !self.offers.missing.is_empty() && self.task.now() < until {
             self.wait_for_any(Some(until)).await?;
         }
         for job in &mut self.jobs {
@@ -253,7 +255,14 @@ impl<'a> Group<'a> {
                     self.check_withdrawn()?;
                 }
                 (Wake::Message(from, message), _) => {
-                    self.offers.on_message(from, &message);
+                    if let Some(refusing) = self.offers.on_message(from, &message)
+                        && !self.task.has(Mutant::CommitWithoutConsent)
+                    {
+                        for job in &mut self.jobs {
+                            job.is_withdrawn |= job.origin.is_some_and(|it| it.address == refusing);
+                        }
+                        self.check_withdrawn()?;
+                    }
                     return Ok(Wake::Message(from, message));
                 }
                 (wake, now) => {

@@ -77,16 +77,23 @@ impl OpCx<'_> {
         keys.filter_map(token).collect()
     }
 
-    /// Returns the node of a token's home in this region, unless the home is this shard.
+    /// Returns the node of a token's home, unless that is this shard. Keys with replicas in other regions have no home:
+    /// their commits can take longer than an origin waits.
     pub(crate) fn other_home(&self, bucket: BucketId, token: Token) -> Option<NodeId> {
         let (key, own) = (Bytes::new(), self.topo.node());
         let key = RecordKey { bucket, token, key };
         let is_usable = |&node: &NodeId| {
-            !self.topo.dead.contains(&node)
-                && !self.topo.is_remote(node)
-                && (node == own || !self.latency.is_silent(node))
+            !self.topo.dead.contains(&node) && (node == own || !self.latency.is_silent(node))
         };
-        let home = self.acceptors(&key).nodes().iter().copied().find(is_usable);
+        let acceptors = self.acceptors(&key);
+        if acceptors
+            .nodes()
+            .iter()
+            .any(|&node| self.topo.is_remote(node))
+        {
+            return None;
+        }
+        let home = acceptors.nodes().iter().copied().find(is_usable);
         home.filter(|&node| node != own || !self.topo.is_in_shard(self.topo.partition(&key)))
     }
 

@@ -23,8 +23,6 @@ pub(super) struct Offers {
     attempt: Option<(UpdateId, OpId)>,
     /// The origins that have not consented to it.
     pub(super) missing: BTreeSet<(NodeId, OpId)>,
-    /// Those of them that have refused.
-    refused: BTreeSet<(NodeId, OpId)>,
 }
 
 impl Offers {
@@ -56,31 +54,30 @@ impl Offers {
         }
     }
 
-    pub(super) fn on_message(&mut self, from: NodeId, message: &Delegation) {
-        if let &Delegation::Consent {
+    /// Returns the origin, if the message is its refusal.
+    pub(super) fn on_message(
+        &mut self,
+        from: NodeId,
+        message: &Delegation,
+    ) -> Option<(NodeId, OpId)> {
+        let &Delegation::Consent {
             attempt,
             op,
             is_given,
         } = message
-            && self
-                .attempt
-                .is_some_and(|(id, _)| id.version.hlc == attempt)
-        {
-            if is_given {
-                self.missing.remove(&(from, op));
-            } else {
-                self.refused.insert((from, op));
-            }
+        else {
+            return None;
+        };
+        self.attempt.filter(|(id, _)| id.version.hlc == attempt)?;
+        if is_given {
+            self.missing.remove(&(from, op));
         }
-    }
-
-    pub(super) fn are_answered(&self) -> bool {
-        self.missing.is_subset(&self.refused)
+        self.missing.get(&(from, op)).copied()
     }
 
     /// Ends the running attempt. If its outcome is unknown, the origins ask the primary, and its lane is abandoned.
     pub(super) fn close(&mut self, task: &TaskCx, has_committed: Option<bool>) {
-        (self.missing, self.refused) = Default::default();
+        self.missing.clear();
         let Some(((id, lane), has_committed)) = self.attempt.take().zip(has_committed) else {
             return;
         };

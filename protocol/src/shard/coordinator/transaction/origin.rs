@@ -16,6 +16,7 @@ use crate::mutant::Mutant;
 use crate::shard::coordinator::intent::{INQUIRY_TIMEOUT, OVERTIME_PAUSE};
 use crate::shard::coordinator::register::Response;
 use crate::shard::effects::RequestHeader;
+use crate::types::hlc::Hlc;
 use crate::types::time::Mono;
 use crate::wire::Blob;
 use crate::wire::delegation::{Delegation, HomeRequest, HomeRequestKind, Offer};
@@ -38,6 +39,8 @@ struct Exchange<'a> {
     program: Delegated,
     /// The attempt that has consent, until its outcome is known.
     open: Option<Offer>,
+    /// The timestamp of the last attempt with a verdict. A long offer can arrive after that.
+    judged: Hlc,
     output: Option<Blob>,
     /// It consents to no further attempt.
     is_closed: bool,
@@ -50,6 +53,7 @@ pub(crate) async fn run(task: TaskCx, program: Delegated) {
         task: &task,
         program,
         open: None,
+        judged: Hlc(0),
         output: None,
         is_closed: false,
     };
@@ -94,7 +98,7 @@ impl Exchange<'_> {
             overtime: job.overtime,
         };
         let deadline = job.deadline;
-        let until = self.task.with(|cx, task| {
+        self.task.with(|cx, task| {
             let header = RequestHeader {
                 deadline,
                 ..task.header.request.clone()
@@ -106,9 +110,14 @@ impl Exchange<'_> {
             };
             cx.fx
                 .request(cx.now, home, &header, RequestKind::Home(Box::new(request)));
-            cx.now.mono.plus(home_patience(deadline.since(cx.now.mono)))
         });
+        let wait_from = |now: Mono| now.plus(home_patience(deadline.since(now)));
+        let (mut until, mut has_consented) = (wait_from(self.task.now()), false);
         while !self.is_closed {
+            // An abort would cost all members of the group their attempt.
+            if self.open.is_some() && !has_consented {
+                (until, has_consented) = (wait_from(self.task.now()), true);
+            }
             if matches!(self.next(until).await, Some(Wake::Timer)) {
                 self.task
                     .with(|_, task| task.shared.busy.remove_label(label));
@@ -134,8 +143,13 @@ impl Exchange<'_> {
 
     fn on_message(&mut self, from: NodeId, message: Delegation) {
         let open = self.open.as_ref().map(|offer| offer.id);
+        if let Delegation::Verdict { id, .. } = message {
+            self.judged = self.judged.max(id.version.hlc);
+        }
         match message {
-            Delegation::Offer(offer) if open != Some(offer.id) => {
+            Delegation::Offer(offer)
+                if open != Some(offer.id) && offer.id.version.hlc > self.judged =>
+            {
                 let is_given = !self.is_closed && open.is_none();
                 let (attempt, op) = (offer.id.version.hlc, self.task.id());
                 let consent = Delegation::Consent {

@@ -107,11 +107,11 @@ impl Group<'_> {
         self.read_missing().await?;
         if !self.is_doubtful && self.keyed_transaction().is_none() {
             self.split_off_failing();
-            if self.jobs.is_empty() {
-                return Ok(Vec::new());
-            }
         }
-        self.return_late_programs()?;
+        self.return_late_programs();
+        if self.jobs.is_empty() {
+            return Ok(Vec::new());
+        }
         let plan = self.evaluate().await?;
         if plan.transaction.is_read_only() {
             self.confirm_plan(plan).await

@@ -441,6 +441,6 @@ mutants! {
     TransferOverwrites = 374,
     /// A replica cuts a page down to its share, but reports the position of the whole page.
     TrimmedPageKeepsPosition = 380,
-    /// A refill that reaches the end of its own range counts as the end of the scan's range.
-    RefillEndsRange = 381,
+    /// A refill replaces a node's page instead of extending it.
+    RefillReplacesPage = 381,
 }

@@ -164,7 +164,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches
         | Mutant::TrimmedPageKeepsPosition
-        | Mutant::RefillEndsRange
+        | Mutant::RefillReplacesPage
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt
         | Mutant::ScanTrustsNewest => &[I::Order, I::Causal, I::Deleted],
@@ -289,7 +289,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         Mutant::ScanCoversOnePartition
         | Mutant::ScanOverreaches
         | Mutant::TrimmedPageKeepsPosition
-        | Mutant::RefillEndsRange
+        | Mutant::RefillReplacesPage
         | Mutant::ScanTrustsNewest
         | Mutant::FolderEndsAtDeletedKey
         | Mutant::ScanBeforeIndexBuilt

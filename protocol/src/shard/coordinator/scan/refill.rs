@@ -60,9 +60,11 @@ pub(crate) async fn refill(
         }
         extensible.retain(|node| behind.iter().all(|it| it.0 != *node));
         let mut responses = ask(request, query, &rest, behind).await?;
-        let end = end.filter(|_| request.with(|cx, _| !cx.topo.has(Mutant::RefillEndsRange)));
         for (node, page) in &mut *pages {
             if let Some(more) = responses.remove(node) {
+                if request.has(Mutant::RefillReplacesPage) {
+                    page.entries.clear();
+                }
                 page.entries.extend(more.entries);
                 page.next = more.next.or_else(|| end.clone().map(Blob));
             }

@@ -435,8 +435,8 @@ mutants! {
     OccupiedPartitionSkipped = 371,
     /// A new replica inherits nothing in the trees for which the replicas list a mark.
     StripeMarksIgnored = 372,
-    /// A replica confirms that it has caught up in a stripe without checking its vacant partitions.
-    VacantPartitionsConfirmed = 373,
+    /// A replica confirms that it has caught up in a stripe without waiting for its partitions.
+    StripeConfirmedEarly = 373,
     /// A transferred record overwrites one that was written during the transfer.
     TransferOverwrites = 374,
     /// A replica cuts a page down to its share, but reports the position of the whole page.

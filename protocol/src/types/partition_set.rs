@@ -85,6 +85,15 @@ impl PartitionSet {
         before & bits != 0
     }
 
+    /// Returns the number of partitions.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.words
+            .iter()
+            .map(|word| word.1.count_ones() as usize)
+            .sum()
+    }
+
     /// Returns whether the set has no partition.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -198,10 +198,7 @@ fn marks_of_a_partition_without_records_are_inherited() {
 fn stripe_is_confirmed_only_after_its_missed_writes() {
     let tunes: [(Tune, bool); 2] = [
         (|_, _| {}, false),
-        (
-            |_, it| it.mutant = Some(Mutant::VacantPartitionsConfirmed),
-            true,
-        ),
+        (|_, it| it.mutant = Some(Mutant::StripeConfirmedEarly), true),
     ];
     for (tune, is_broken) in tunes {
         let mut cluster = single_bucket(tune);

@@ -139,7 +139,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
             &[I::Covered, I::Lag, I::Converge]
         }
         Mutant::TransferOverwrites => &[I::Durable, I::Order],
-        Mutant::VacantPartitionsConfirmed => &[I::Lag],
+        Mutant::StripeConfirmedEarly => &[I::Lag],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
         Mutant::OffsetNotRaised
@@ -318,6 +318,8 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::SwitchAwaitsAbsent
         | Mutant::ChangeNotAmended
         | Mutant::FloorAwaitsAllMembers => crate::plan::LARGE_SEEDS.start,
+        // Only slow links leave time for a write between the read of a page and its arrival.
+        Mutant::TransferOverwrites => crate::plan::REGION_SEEDS.start,
         _ => 0,
     }
 }

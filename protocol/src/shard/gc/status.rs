@@ -9,6 +9,7 @@ use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{Floors, limit_of};
 use crate::shard::topology::{Topology, TreeId};
+use crate::types::partition_set::PartitionSet;
 use crate::types::time::{Mono, Now};
 
 /// The reason why a floor cannot be raised.
@@ -45,11 +46,12 @@ impl TombstoneGc {
             behind: floors.count_behind() as u64,
             ..FloorStatus::default()
         };
-        for (bucket, next) in floors.occupancy.unsurveyed() {
-            let is_unknown = |&tree: &TreeId| tree.1 >= next && !floors.occupancy.is_occupied(tree);
-            status.uncounted += topo.own.of(bucket).filter(is_unknown).count() as u64;
+        let occupied = floors.occupancy.own(topo, |_| true);
+        for (bucket, _) in floors.occupancy.unsurveyed() {
+            let counted_below = occupied.of(bucket).map_or(0, PartitionSet::len);
+            status.uncounted += (topo.own.len_of(bucket) - counted_below) as u64;
         }
-        for tree in floors.occupancy.own(topo, |_| true).iter() {
+        for tree in occupied.iter() {
             let Some(place) = floors.place(tree) else {
                 status.uncounted += 1;
                 continue;

@@ -45,6 +45,7 @@ pub(super) struct CatchUp {
     searched_in_vain: Option<(Mono, BTreeSet<PartitionId>)>,
     series: BTreeMap<PartitionId, Series>,
     delegations: BTreeMap<PartitionId, Delegation>,
+    stripes: BTreeMap<Stripe, StripeProgress>,
     /// When to fetch the writes that dead coordinators have left without hints.
     orphans_due: Option<Mono>,
 }
@@ -56,6 +57,14 @@ struct Wanted {
     rank: Rank,
     not_before: Mono,
     failures: u32,
+}
+
+/// The result of the latest pass over a stripe. Every member repeats its requests, and most need no new pass.
+#[derive(Debug)]
+struct StripeProgress {
+    covered: Option<Mono>,
+    /// The session that was queued to get each peer's inventory.
+    inventories: BTreeMap<NodeId, PartitionId>,
 }
 
 /// The latest sessions of a partition that followed each other without a pause, successful or not.
@@ -105,14 +114,32 @@ impl CatchUp {
         stripe: Stripe,
         at: Mono,
     ) -> Option<Mono> {
+        if cx.topo.has(Mutant::StripeConfirmedEarly) {
+            return Some(cx.now.mono);
+        }
         if stripe.partitions(cx.topo.partition_bits()).count() == 1 {
             // An inventory would save nothing, and this can be delegated.
             return self.request(cx, stripe.first(), at);
         }
         let at = at.max(self.valid_after);
-        let (mut covered, mut asked) = (Some(cx.now.mono), BTreeSet::new());
+        if let Some(progress) = self.stripes.get(&stripe) {
+            let is_imminent = |(&peer, &partition): (&NodeId, &PartitionId)| {
+                let wanted = self.wanted.get(&(partition, peer));
+                !cx.topo.dead.contains(&peer)
+                    && wanted.is_some_and(|it| {
+                        it.failures == 0 && inventories.time((partition, peer)) <= Some(it.after)
+                    })
+            };
+            if progress.covered > Some(at) || progress.inventories.iter().any(is_imminent) {
+                return progress.covered;
+            }
+        }
+        let (mut covered, mut asked) = (Some(cx.now.mono), BTreeMap::new());
         for partition in stripe.partitions(cx.topo.partition_bits()) {
-            let mut lacking = peers(cx, partition).unwrap_or_default();
+            let Some(mut lacking) = peers(cx, partition) else {
+                covered = None;
+                continue;
+            };
             lacking.retain(|&peer| {
                 self.merged
                     .get(&(partition, peer))
@@ -124,13 +151,23 @@ impl CatchUp {
             };
             if lacking.is_empty() || !lacking.iter().all(awaits_inventory) {
                 covered = covered.min(self.request(cx, partition, at));
-            } else if !cx.topo.has(Mutant::VacantPartitionsConfirmed) {
+            } else {
                 covered = None;
-                for peer in lacking.into_iter().filter(|&peer| asked.insert(peer)) {
-                    self.want(cx, (partition, peer), at);
+                for peer in lacking {
+                    asked.entry(peer).or_insert(partition);
                 }
             }
         }
+        for (&peer, &partition) in &asked {
+            self.want(cx, (partition, peer), at);
+        }
+        self.stripes.insert(
+            stripe,
+            StripeProgress {
+                covered,
+                inventories: asked,
+            },
+        );
         covered
     }
 
@@ -262,6 +299,7 @@ impl CatchUp {
         }
         self.valid_after = cx.now.mono;
         self.merged.clear();
+        self.stripes.clear();
         self.delegations.clear();
         self.queue.clear();
         for id in std::mem::take(&mut self.wanted).into_keys() {

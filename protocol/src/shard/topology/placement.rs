@@ -80,7 +80,7 @@ impl Placement {
                 owners.contains(settings.node)
             };
             let partitions: PartitionSet = shard_partitions(settings, view).filter(owned).collect();
-            let (count, partitions) = (partitions.iter().count(), Arc::new(partitions));
+            let (count, partitions) = (partitions.len(), Arc::new(partitions));
             // By the replica settings that a bucket had before.
             let mut unchanged = BTreeMap::new();
             for bucket in group {
@@ -139,14 +139,9 @@ impl Placement {
         keys
     }
 
-    /// Returns a bucket's trees.
-    pub(crate) fn of(&self, bucket: BucketId) -> impl Iterator<Item = TreeId> {
-        let partitions = self
-            .partitions
-            .get(&bucket)
-            .into_iter()
-            .flat_map(|it| it.iter());
-        partitions.map(move |partition| (bucket, partition))
+    /// Returns the number of a bucket's trees.
+    pub(crate) fn len_of(&self, bucket: BucketId) -> usize {
+        self.partitions.get(&bucket).map_or(0, |it| it.len())
     }
 }
 
@@ -182,7 +177,12 @@ mod tests {
         let placement = Placement::new(&settings, &after, Some(&before));
         let owned = |&(bucket, partition): &TreeId| after.keeps(NodeId(2), bucket, partition);
         let all = (1..=4).flat_map(|id| (0..4).map(move |at| (BucketId(id), PartitionId(at))));
-        let own = || (1..=4).flat_map(|id| placement.of(BucketId(id)));
+        let is_own = |&(bucket, partition): &TreeId| {
+            !placement
+                .among(bucket, &PartitionSet::from_iter([partition]))
+                .is_empty()
+        };
+        let own = || all.clone().filter(is_own);
         assert!(own().eq(all.clone().filter(owned)));
         assert_eq!(placement.len(), own().count());
         let map: BTreeMap<TreeId, u8> = all.map(|tree| (tree, 0)).collect();

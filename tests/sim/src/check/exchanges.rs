@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use torc_protocol::message::{OpId, RecordKey};
+use torc_protocol::record::{Kind, Record};
 use torc_protocol::store::CommitId;
 use torc_protocol::version::{Digest, Version};
 use torc_ring::{NodeId, RingVersion};
@@ -69,6 +70,19 @@ pub fn acked(reported: Version, stored: Option<Version>) -> Result<(), Violation
         return Ok(());
     }
     let what = format!("a replica acknowledges {reported} while its disk holds {stored:?}");
+    Err(Violation::new(Invariant::Durable, what))
+}
+
+/// Checks a value or tombstone that is written without a merge. Repair would soon hide the loss of the stored one.
+///
+/// # Errors
+/// When the stored record is newer.
+pub fn overwritten(record: &Record, stored: Option<&Record>) -> Result<(), Violation> {
+    let (version, stored) = (record.version(), stored.map(Record::version));
+    if stored <= Some(version) || !matches!(record.kind(), Kind::Value | Kind::Tombstone) {
+        return Ok(());
+    }
+    let what = format!("a replica overwrites {stored:?} with the older {version}");
     Err(Violation::new(Invariant::Durable, what))
 }
 

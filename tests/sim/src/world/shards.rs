@@ -12,7 +12,7 @@ use torc_ring::RingVersion;
 use super::node::{Gather, Machine, Place, SHARDS_MAX, Slot};
 use super::text::Brief;
 use super::{Ev, World};
-use crate::check::{Invariant, Violation, books, feed};
+use crate::check::{Invariant, Violation, books, exchanges, feed};
 
 impl World {
     pub(super) fn slot(&mut self, at: Place) -> Option<&mut Slot> {
@@ -159,7 +159,15 @@ impl World {
                 }
                 for write in &batch.writes {
                     match write {
-                        Write::Merge { key, record, .. } => {
+                        Write::Merge {
+                            key,
+                            record,
+                            newest,
+                        } => {
+                            if *newest {
+                                let stored = self.nodes[at.node].disk.visible.records.get(key);
+                                self.check(exchanges::overwritten(record, stored));
+                            }
                             self.check_own_shard(at, key);
                             self.saw(key, record);
                         }

@@ -36,6 +36,21 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             plan.conflict == ConflictMode::Linearizable && !plan.fsync
         }
         Mutant::StaleRegisterContinued => plan.seed % 3 == 2,
+        // With floors, tombstones that are never collected may show first.
+        Mutant::SurveySkipped => plan.antientropy && plan.floor_interval == 0,
+        // Odd seeds have the latest cluster version, and only the largest rings have stripes of two partitions.
+        Mutant::OccupiedPartitionSkipped => {
+            plan.seed % 2 == 1 && plan.bits > 5 && plan.antientropy && plan.keys >= 20
+        }
+        Mutant::StripeMarksIgnored => {
+            plan.seed % 2 == 1 && plan.floor_interval > 0 && plan.faults.changes > 0
+        }
+        Mutant::TransferOverwrites => plan.faults.changes > 0 && plan.conflict == ConflictMode::Lww,
+        Mutant::StripeConfirmedEarly => {
+            let faults = &plan.faults;
+            let loses_writes = faults.crashes > 0 && faults.loss > 0 && faults.changes == 0;
+            plan.seed % 2 == 1 && plan.antientropy && plan.n > 2 && plan.keys >= 20 && loses_writes
+        }
         Mutant::RemoteStandIn => plan.sloppy,
         Mutant::DigestOfVersion => plan.faults.twins > 0,
         Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,

@@ -164,10 +164,8 @@ impl World {
                             record,
                             newest,
                         } => {
-                            if *newest {
-                                let stored = self.nodes[at.node].disk.visible.records.get(key);
-                                self.check(exchanges::overwritten(record, stored));
-                            }
+                            let stored = self.nodes[at.node].disk.visible.records.get(key);
+                            self.check(exchanges::overwritten(record, stored.filter(|_| *newest)));
                             self.check_own_shard(at, key);
                             self.saw(key, record);
                         }

@@ -252,7 +252,7 @@ impl Shard {
             Input::MajorityTime(time) => self.clock.set_majority_time(time),
             Input::TimeReached(time) => self.topo_mut().on_time_reached(now.mono, time),
             Input::RoundTrips(round_trips) => self.latency.set_round_trips(round_trips),
-            Input::Config(view) => self.on_config(now, view),
+            Input::Config(view) => self.on_config(now, &view),
             Input::Applied(ring) => {
                 self.topo_mut().applied = self.topo.applied.max(ring);
                 // At once, so that a compaction after a ring change erases the names of dropped keys.
@@ -587,7 +587,7 @@ impl Shard {
     }
 
     /// Applies a config. A new ring version restarts all operations and discards their responses.
-    fn on_config(&mut self, now: Now, view: Arc<View>) {
+    fn on_config(&mut self, now: Now, view: &Arc<View>) {
         // Configs apply in order; a late, older one must not roll the ring back.
         if self
             .topo
@@ -600,7 +600,7 @@ impl Shard {
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
         let earlier = self.topo_mut().set_view(view.clone());
-        self.floors.on_config(&self.topo, &view);
+        self.floors.on_config(&self.topo, view);
         self.known.indexed.clear();
         if earlier.is_none() {
             // The config tells which of the restored markers belong to this shard.

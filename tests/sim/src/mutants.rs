@@ -19,7 +19,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::HintDeliveredToMinority
         | Mutant::FsyncUnheard => &[I::Durable],
         Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
-        Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort => &[I::Durable, I::Order],
+        Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort | Mutant::TransferOverwrites => {
+            &[I::Durable, I::Order]
+        }
         Mutant::HintRemovedBeforeAck | Mutant::HintForgotten => {
             &[I::Books, I::Converge, I::Progress]
         }
@@ -138,7 +140,6 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::SurveySkipped | Mutant::OccupiedPartitionSkipped => {
             &[I::Covered, I::Lag, I::Converge]
         }
-        Mutant::TransferOverwrites => &[I::Durable, I::Order],
         Mutant::StripeConfirmedEarly => &[I::Lag],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],

@@ -53,7 +53,9 @@ pub(super) async fn scan(request: &RequestCx, bucket: &BucketSnapshot, mut op: S
         query
     });
     let mut pages = gather_pages(request, &groups, SnapshotQuery::Scan(query.clone())).await?;
-    refill(request, &query, &mut pages).await.map_err(failure)?;
+    refill(request, &query, &mut pages)
+        .await
+        .map_err(|why| failure(&why))?;
     let (items, next) = merge(request, bucket, &groups, pages, &op, 0).await?;
     Ok(ClientReply::Scanned { items, next })
 }
@@ -178,11 +180,11 @@ async fn merge(
         let body = |request| key::read(request, bucket.clone(), key);
         Ok(Read::Procedure(Procedure::new(cx, state, body)))
     });
-    page.await.map_err(failure)
+    page.await.map_err(|why| failure(&why))
 }
 
-fn failure(interrupt: Interrupt) -> ClientError {
-    match interrupt {
+fn failure(interrupt: &Interrupt) -> ClientError {
+    match *interrupt {
         Interrupt::Failed(error) => error,
         Interrupt::NewRing(_) => unreachable!("a snapshot keeps its ring"),
     }

@@ -65,7 +65,7 @@ fn while_busy(clients: Vec<Client>, first: usize, meanwhile: impl FnOnce(&dyn Fn
     });
     numbers.sort_unstable();
     let next = first + numbers.len();
-    assert_eq!(numbers, Vec::from_iter(first..next));
+    assert_eq!(numbers, (first..next).collect::<Vec<_>>());
     next
 }
 
@@ -120,7 +120,7 @@ fn delegated_commands_keep_their_permissions_protocol_and_effects() {
     };
     let (all, mut home) = (nodes.resp.repeat(2).into_iter(), 0);
     let next = while_busy(all.clone().map(Client::connect).collect(), 1, |_| {
-        home = find_home(&nodes)
+        home = find_home(&nodes);
     });
     let root = require_tokens(&nodes.cluster.nodes[0]);
     let scope = json!({"name": "app", "role": "write", "bucket": "redis", "prefix": "app/"});

@@ -310,7 +310,8 @@ fn trees_survive_shutdown_but_not_a_crash() {
     assert!(age(&cluster, A) <= ROUND);
     cluster.restart(A);
     cluster.advance(ROUND);
-    assert_eq!(cluster.scanned(A), scanned, "everything was read again");
+    // The search for occupied partitions reads the first record of each.
+    assert_eq!(cluster.scanned(A), scanned + 2, "everything was read again");
 }
 
 #[test]

@@ -295,7 +295,12 @@ impl World {
                     .filter(|id| self.index_of(**id).is_none() || has(**id));
                 holders.count() >= there.count().min(set.nodes.len() / 2 + 1)
             };
-            config.departing().any(|it| it == this.member.id) && sets.iter().all(has_majority)
+            // A slow disk may remove the hint after the shard has learned that the change was aborted.
+            let on_disk = self.agreed.at(this.disk.visible.applied());
+            let mut leaving = config
+                .departing()
+                .chain(on_disk.into_iter().flat_map(|it| it.departing()));
+            leaving.any(|it| it == this.member.id) && sets.iter().all(has_majority)
         });
         has(target)
             || has_left_it

@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 39] = [
+const SEEDS: [(u64, u64, &str); 40] = [
+    (
+        2_369,
+        500,
+        "the simulator judged a leaving node's queued hint removal by the config that aborted the change",
+    ),
     (
         70_000_000_910_092,
         500,

@@ -96,7 +96,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::RetainedNotCovered | Mutant::SwitchEarly | Mutant::StaleCompletion => {
             &[I::Covered, I::Order, I::Readable]
         }
-        Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable],
+        // The shard still has the partition's Merkle tree, which no longer matches the disk.
+        Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable, I::Converge],
         Mutant::CountedHintsLeft
         | Mutant::SwitchSkipsGainer
         | Mutant::SwitchSkipsLoser

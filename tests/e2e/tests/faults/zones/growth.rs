@@ -1,7 +1,9 @@
 //! Large clusters, with the default gossip settings.
 
+use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
 use torc_e2e::node::sum_series;
+use torc_e2e::wait;
 
 use super::Zones;
 
@@ -13,8 +15,9 @@ fn scrape_with_few_peers_has_every_metric_and_names_three_members() {
         assert_eq!(node.get(&format!("/kv/default/{key}?r=all")), None);
     }
     for peer in &zones.cluster.nodes[1..] {
-        node.wait_metric("torc_clock_drift_seconds", &[("peer", &peer.name)], |_| {
-            true
+        wait::slowly_until("a measured clock offset", READY_MAX, || {
+            let drift = node.metric("torc_clock_drift_seconds", &[("peer", &peer.name)])?;
+            drift.ok_or_else(|| format!("no series for {}", peer.name))
         });
     }
     let [all, few] = ["/metrics", "/metrics?peers=few"]

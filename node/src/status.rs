@@ -176,6 +176,8 @@ pub struct State {
     pub hints: Vec<(NodeId, u64, u64)>,
     /// The node is stopping.
     pub stopping: bool,
+    /// The Redis port refuses connections.
+    pub resp_closed: bool,
     /// The read cache. Requests are served without it.
     pub cache: Condition,
     /// The write queue. Only asynchronous writes need it.
@@ -348,6 +350,9 @@ pub enum NotReady {
     /// It was removed from the ring.
     #[error("this node is no longer a member of the ring")]
     Removed,
+    /// It has not opened its Redis port again since it was last not ready.
+    #[error("this node does not accept Redis connections yet")]
+    RespClosed,
 }
 
 /// A node's request rate and disk usage.

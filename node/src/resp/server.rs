@@ -114,7 +114,9 @@ impl Listener {
                     }
                     is_checked = is_checked || check_database(&handle);
                     let is_closed = !port.follow(handle.ready());
-                    closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed);
+                    if closing.send_if_modified(|it| std::mem::replace(it, is_closed) != is_closed) {
+                        handle.update_state(|state| state.resp_closed = is_closed);
+                    }
                     continue;
                 }
                 accepted = port.accept() => accepted,

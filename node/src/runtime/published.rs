@@ -438,6 +438,18 @@ impl RuntimeHandle {
         }
     }
 
+    /// Like [`Self::ready`], for health checks: clients that follow them must find every port open.
+    ///
+    /// # Errors
+    /// Also while the Redis port is closed.
+    pub fn ready_for_clients(&self) -> Result<(), NotReady> {
+        self.ready()?;
+        if self.published().state.read().resp_closed {
+            return Err(NotReady::RespClosed);
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_disk_stalled(&self) -> bool {
         self.parts()
             .is_some_and(|parts| parts.store.pending_write_age().as_secs() >= STALLED_AFTER)

@@ -72,7 +72,7 @@ impl Handle {
     }
 
     fn membership(&self, state: &State) -> Membership {
-        if let Err(reason) = self.ready() {
+        if let Err(reason) = self.ready_for_clients() {
             let reason = reason.to_string();
             return Membership {
                 health: component(&Condition::Down { reason }),

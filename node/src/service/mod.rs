@@ -172,6 +172,7 @@ impl Handle {
         fn view() -> Option<Arc<View>>;
         fn region() -> Option<&str>;
         fn ready() -> Result<(), NotReady>;
+        fn ready_for_clients() -> Result<(), NotReady>;
         fn is_behind() -> bool;
         fn agreement() -> Agreement;
         fn floors() -> FloorStatus;

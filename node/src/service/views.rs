@@ -146,7 +146,7 @@ pub(crate) fn cluster(handle: &Handle, view: &View) -> api::ClusterView {
             disk_full: load.map(|load| load.disk_full),
         }
     });
-    let (ready, replicas) = (handle.ready(), default_replicas(config));
+    let (ready, replicas) = (handle.ready_for_clients(), default_replicas(config));
     api::ClusterView {
         cluster: config.cluster.to_string(),
         config_version: config.version.0,

@@ -32,7 +32,7 @@ pub(crate) fn live() -> Response<Body> {
 )]
 pub(crate) fn ready(call: &Call<'_>) -> Reply {
     call.handle()
-        .ready()
+        .ready_for_clients()
         .map_err(|reason| Problem::not_ready(&reason))?;
     Ok(json_response(&Probe {
         status: "ready".into(),

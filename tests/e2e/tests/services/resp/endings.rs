@@ -160,8 +160,7 @@ fn node_without_a_majority_closes_and_refuses_connections() {
     let refusal = Client::try_connect(nodes.resp[0]).err().map(|it| it.kind());
     assert_eq!(refusal, Some(std::io::ErrorKind::ConnectionRefused));
     others.iter().for_each(Node::resume);
-    let mut client = wait::until("the listener", READY_MAX, || {
-        Client::try_connect(nodes.resp[0])
-    });
+    nodes.cluster.nodes[0].wait_ready();
+    let mut client = Client::try_connect(nodes.resp[0]).expect("a ready node listens");
     client.expect("PING => +PONG");
 }

@@ -58,7 +58,8 @@ fn join(cluster: &mut Cluster, zone: usize, replaces: Option<&str>) -> usize {
 #[track_caller]
 fn wait_ring(node: &Node, size: usize, gone: &[&str]) {
     wait::slowly_until("the ring change to finish", CHANGE_MAX, || {
-        let (is_changing, members) = (node.is_changing()?, node.members()?);
+        // In this order, because joiners are listed as soon as their change begins.
+        let (members, is_changing) = (node.members()?, node.is_changing()?);
         let is_done = !is_changing
             && members.len() == size
             && !members.iter().any(|it| gone.contains(&it.as_str()));

@@ -12,7 +12,7 @@
 
 use std::hash::{BuildHasher, Hash, Hasher};
 
-use hashring::{DefaultHashBuilder, HashRing};
+use hashring::DefaultHashBuilder;
 
 use crate::config::NodeId;
 use crate::fair::{FairShare, ONE};
@@ -127,18 +127,14 @@ impl Walks {
                 if self.distance(site, (index as u64) << JITTER_BITS) >= horizon {
                     break;
                 }
-                vnodes.push(VNode {
+                vnodes.push(self.locate(VNode {
                     id: self.ids[site],
                     site: site as u32,
                     index: index as u64,
-                });
+                }));
             }
         }
-        let mut ring = HashRing::new();
-        ring.batch_add(vnodes);
-        let mut placed: Vec<Placed> = ring.into_iter().map(|vnode| self.locate(vnode)).collect();
-        placed.sort_unstable_by_key(|p| (p.site, p.index));
-        placed
+        vnodes
     }
 
     fn locate(&self, vnode: VNode) -> Placed {
@@ -148,7 +144,6 @@ impl Walks {
         let along = (vnode.index << JITTER_BITS) | jitter;
         Placed {
             site: vnode.site,
-            index: vnode.index,
             slice: Token(token).partition(self.bits),
             distance: self.distance(vnode.site as usize, along),
         }
@@ -196,7 +191,6 @@ impl Hash for VNode {
 
 struct Placed {
     site: u32,
-    index: u64,
     slice: PartitionId,
     distance: u64,
 }

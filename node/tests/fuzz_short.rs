@@ -9,6 +9,10 @@ mod collections;
 mod edits;
 #[path = "../../tests/fuzz/src/fetch.rs"]
 mod fetch;
+#[path = "../../tests/fuzz/src/gossip.rs"]
+mod gossip;
+#[path = "../src/transport/gossip/message.rs"]
+mod gossip_message;
 #[path = "../../client/src/fetch/items.rs"]
 mod items;
 #[path = "../src/resp/request.rs"]
@@ -68,6 +72,11 @@ mod aside {
         let seed = include_bytes!("../../tests/fuzz/seeds/fetch_response/two");
         assert!(items::decode(seed[1..].to_vec().into(), 2).is_some());
         edits::feed(&[seed.to_vec()], fetch::response);
+    }
+
+    #[test]
+    fn any_gossip_message_is_refused_or_encodes_again() {
+        edits::feed(&gossip::examples(), gossip::message);
     }
 
     #[test]

@@ -33,6 +33,8 @@ use self::settings::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };
 
+#[path = "../../../node/src/transport/gossip/message.rs"]
+mod gossip_message;
 #[path = "../../../client/src/fetch/items.rs"]
 mod items;
 #[allow(dead_code)]
@@ -47,6 +49,7 @@ mod request;
 pub mod backup;
 pub mod collections;
 pub mod fetch;
+pub mod gossip;
 pub mod import;
 pub mod node;
 pub mod protocol;

@@ -3,6 +3,7 @@
 //! The full encoding is chitchat's, which all releases use. Its digest takes 57 bytes per member, mostly to name it.
 //! The compact one has a hash of all names, and three LEB128 integers per member, so the receiver must know the same
 //! generations of the same members. It needs [`torc_ring::Feature::LargeClusters`]. Deltas stay as chitchat encodes them.
+//! This file is also compiled into a fuzz target.
 
 use std::net::SocketAddr;
 
@@ -207,8 +208,6 @@ fn take_leb128(input: &mut &[u8]) -> Result<u64, DecodeError> {
 #[cfg(test)]
 mod tests {
     use chitchat::ChitchatMessage;
-    use proptest::prelude::*;
-    use proptest::sample::Index;
 
     use super::*;
 
@@ -276,27 +275,5 @@ mod tests {
             Message::decode(&bytes, "c", &own),
             Err(DecodeError::OtherMembers)
         );
-    }
-
-    proptest! {
-        #![proptest_config(ProptestConfig::with_cases(3_000))]
-
-        #[test]
-        fn damaged_message_is_refused_or_encodes_again(
-            message in prop::sample::select(messages().to_vec()),
-            encoding in prop::sample::select(vec![Encoding::Full, Encoding::Compact]),
-            edits in prop::collection::vec(any::<(Index, u8)>(), 0..4),
-            end in any::<Option<Index>>(),
-        ) {
-            let (mut bytes, own) = (message.encode(encoding, "c"), digest(3));
-            for (at, byte) in edits {
-                *at.get_mut(&mut bytes) = byte;
-            }
-            bytes.truncate(end.map_or(usize::MAX, |end| end.index(bytes.len())));
-            if let Ok((message, encoding)) = Message::decode(&bytes, "c", &own) {
-                let again = message.encode(encoding, "c");
-                prop_assert_eq!(Message::decode(&again, "c", &own), Ok((message, encoding)));
-            }
-        }
     }
 }

@@ -10,6 +10,7 @@ mod admission;
 mod build;
 mod congestion;
 mod connection;
+mod dial_turns;
 mod error;
 mod frame;
 pub mod gossip;
@@ -184,6 +185,7 @@ struct Inner {
     queries: OnceLock<tokio::sync::mpsc::Sender<Query>>,
     next_link: AtomicU64,
     handshakes: Arc<Semaphore>,
+    dial_turns: dial_turns::DialTurns,
     /// Memory budget for large messages being received, in KiB.
     bulk_room: Semaphore,
     /// By remote region.
@@ -245,6 +247,7 @@ impl Transport {
             queries: OnceLock::new(),
             next_link: AtomicU64::new(0),
             handshakes: Arc::new(Semaphore::new(settings.handshakes)),
+            dial_turns: dial_turns::DialTurns::new(),
             bulk_room: Semaphore::new(BULK_ROOM >> 10),
             wan_traffic: Mutex::default(),
             logged: Mutex::default(),

@@ -262,15 +262,19 @@ async fn keep_connected(inner: Arc<Inner>, peer: Arc<Peer>) {
             None if backoff == BACKOFF_MIN => Duration::ZERO,
             None => backoff,
         };
-        let changed = tokio::select! {
-            _ = chosen.changed() => true,
-            _ = role.changed() => true,
-            () = sleep(wait) => false,
+        let turn = async {
+            sleep(wait).await;
+            inner.dial_turns.wait().await
         };
-        if changed {
-            continue;
-        }
-        match connection::dial(&inner, &addr, Some(peer.node)).await {
+        let turn = tokio::select! {
+            _ = chosen.changed() => continue,
+            _ = role.changed() => continue,
+            turn = turn => turn,
+        };
+        match turn
+            .run(connection::dial(&inner, &addr, Some(peer.node)))
+            .await
+        {
             Ok(_) => backoff = BACKOFF_MIN,
             Err(error) => {
                 if let Some(reason) = error.reason().filter(|reason| !reason.is_ordinary()) {

@@ -81,6 +81,14 @@ impl Admin {
         }
     }
 
+    /// Returns the number of nodes that have recently asked to join, and are not in `config`.
+    pub(super) fn count_waiting(&self, config: &Config, now: Now) -> usize {
+        let requests = self.waiting.values();
+        requests
+            .filter(|(member, at)| is_waiting(config, member, *at, now))
+            .count()
+    }
+
     /// Drops expired join requests.
     fn forget_waiting(&mut self, now: Mono) {
         let fresh = |at: Mono| now.since(at) <= WAITING_AGE_MAX;

@@ -24,6 +24,12 @@ use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRe
 
 /// Joins that arrive within this time become one change, in microseconds.
 const GATHER: u64 = 100 * MS;
+/// Each waiting node beyond this many adds [`GATHER`], because every further config is work for all members.
+const FEW_WAITING: usize = 12;
+const GATHER_MAX: u64 = 3 * SECOND;
+/// A change takes this many joiners, or [`JOINERS_PER_MEMBER`] if that is more. All of them copy from the members.
+const JOINERS_MIN: usize = 16;
+const JOINERS_PER_MEMBER: usize = 4;
 /// Timeout for the members to reach the joiners, in microseconds.
 const PROBE_WAIT: u64 = 5 * SECOND;
 /// Maximum lengths of a zone and of an address, in bytes.
@@ -261,13 +267,25 @@ impl Changes {
             && cx.configs.is_settled()
             && votes.is_quiet()
             && self.running.is_none()
+            && (dead.is_some() || self.has_room(&latest))
             && self.gathered.len() < JOINERS_MAX.min(MEMBERS_MAX - latest.all_members().count());
         if !can_begin {
             cx.fx.send(from, ClusterMessage::JoinBusy);
             return;
         }
         self.gathered.insert(from, Joiner { member, dead });
-        self.gather_until.get_or_insert(cx.now.mono.plus(GATHER));
+        let crowd = admin
+            .count_waiting(&latest, cx.now)
+            .saturating_sub(FEW_WAITING);
+        let wait = GATHER_MAX.min(GATHER * (1 + crowd as u64));
+        self.gather_until.get_or_insert(cx.now.mono.plus(wait));
+    }
+
+    /// Returns whether the members can supply one more joiner. Replacements are exempt: the change may need them.
+    fn has_room(&self, config: &Config) -> bool {
+        let members = config.current.len();
+        let joiners = config.all_members().count() - members + self.gathered.len();
+        joiners < JOINERS_MIN.max(JOINERS_PER_MEMBER * members)
     }
 
     /// Resolves the dead member that a joiner replaces, if any.

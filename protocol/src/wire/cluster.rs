@@ -326,8 +326,8 @@ pub enum JoinRefusal {
     Aborted,
     /// Too few members can reach the joiner at its advertised address.
     #[error(
-        "only {reached} of {members} members can reach this node at {address}: check --peer, and \
-         that the firewall allows UDP"
+        "only {reached} of {members} members can reach this node at {address} in time: if that persists, \
+         check --peer, that the firewall allows UDP, and that the hosts are not overloaded"
     )]
     Unreachable {
         /// The address.

@@ -119,3 +119,21 @@ fn joiner_stops_after_an_operator_abort() {
     assert!(world.run_till(5 * SECOND, refused), "{}", world.account());
     assert_eq!(world.members(), [0, 1, 2]);
 }
+
+#[test]
+fn crowd_joins_in_few_configs_without_overwhelming_its_only_member() {
+    let mut world = alone(1);
+    for _ in 1..60 {
+        let delay = world.rng().between(0, 300 * MS);
+        world.add(Flags::Join(vec![0]), delay);
+    }
+    let is_complete = |it: &World| it.latest().is_some_and(|it| it.current.len() == 60);
+    assert!(
+        world.run_till(30 * SECOND, is_complete),
+        "{}",
+        world.account()
+    );
+    let first = world.decided.values().filter(|it| it.current.len() == 1);
+    assert_eq!(first.map(|it| it.all_members().count()).max(), Some(17));
+    assert!(world.decided.len() <= 10, "{}", world.decided.len());
+}

@@ -8,6 +8,8 @@ use torc_ring::NodeId;
 
 use super::Scrape;
 
+/// A cluster of up to this many members keeps all its series.
+const UNLIMITED_MAX: usize = 8;
 /// The peers that a limited scrape names.
 const NAMED_MAX: usize = 3;
 /// The label of the worst value among the other peers. No node's name has parentheses.
@@ -22,10 +24,14 @@ fn successors(own: NodeId, members: impl Iterator<Item = NodeId>) -> BTreeSet<No
 }
 
 impl Scrape {
-    /// Makes the number of series independent of the cluster's size.
+    /// Bounds the number of series, whatever the cluster's size.
     pub(crate) fn limit_peers(&mut self) {
         let members = self.view.iter().flat_map(|it| it.config.all_members());
-        let named = successors(self.node, members.map(|it| it.id));
+        let members: Vec<NodeId> = members.map(|it| it.id).collect();
+        if members.len() <= UNLIMITED_MAX {
+            return;
+        }
+        let named = successors(self.node, members.into_iter());
         self.state
             .hints
             .retain(|(target, count, _)| *count > 0 || named.contains(target));

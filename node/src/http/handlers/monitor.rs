@@ -23,7 +23,7 @@ const EVENTS_DEFAULT: usize = 50;
 ///
 /// OpenMetrics if `Accept` requests it, otherwise the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", tag = "health",
-    params(("peers" = Option<String>, Query, description = "With `few`, only three peers have series of their own")),
+    params(("peers" = Option<String>, Query, description = "With `few` and more than eight members, only three peers have series of their own")),
     responses((status = 200, description = "All series", content((String = "text/plain"), (String = "application/openmetrics-text")))),
 )]
 pub(crate) fn metrics(call: &Call<'_>) -> Response<Body> {

@@ -9,9 +9,9 @@ use super::Zones;
 
 #[test]
 fn scrape_with_few_peers_has_every_metric_and_names_three_members() {
-    let zones = Zones::start(5, "os", |_| {});
+    let zones = Zones::start(9, "os", |_| {});
     let node = &zones.cluster.nodes[0];
-    for key in 0..32 {
+    for key in 0..96 {
         assert_eq!(node.get(&format!("/kv/default/{key}?r=all")), None);
     }
     for peer in &zones.cluster.nodes[1..] {
@@ -27,7 +27,7 @@ fn scrape_with_few_peers_has_every_metric_and_names_three_members() {
     }
     let count = |text: &str, name: &str| text.matches(&format!("{name}{{peer=\"node-")).count();
     for name in ["torc_peer_rtt_seconds", "torc_clock_drift_seconds"] {
-        assert_eq!((count(&all, name), count(&few, name)), (4, 3), "{name}");
+        assert_eq!((count(&all, name), count(&few, name)), (8, 3), "{name}");
         assert!(sum_series(&few, name, &[("peer", "(others)")]).is_some());
     }
     assert_eq!(count(&few, "torc_peer_reply_seconds_count"), 3);

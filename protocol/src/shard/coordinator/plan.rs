@@ -61,21 +61,18 @@ impl OpCx<'_> {
     /// Returns the acceptors of a key, of which a majority in each ring decides. Recovering nodes are
     /// left out, because they may have lost promises.
     pub(super) fn acceptors(&self, key: &RecordKey) -> Need {
-        let bucket = self
-            .topo
-            .view
-            .as_ref()
-            .and_then(|view| view.bucket(key.bucket));
+        self.acceptors_of(key.bucket, self.topo.partition(key))
+    }
+
+    pub(super) fn acceptors_of(&self, bucket: BucketId, partition: PartitionId) -> Need {
+        let bucket = self.topo.view.as_ref().and_then(|view| view.bucket(bucket));
         let majority = if self.topo.has(Mutant::LocalAcceptors) {
             Quorum::LOCAL
         } else {
             Quorum::Quorum
         };
         bucket
-            .map(|bucket| {
-                self.topo
-                    .need_to_read(bucket, self.topo.partition(key), majority)
-            })
+            .map(|bucket| self.topo.need_to_read(bucket, partition, majority))
             .unwrap_or_default()
     }
 

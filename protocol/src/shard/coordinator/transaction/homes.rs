@@ -11,7 +11,7 @@ use torc_ring::{BucketId, NodeId, Token};
 use crate::shard::coordinator::context::OpCx;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::delegation::Delegation;
-use crate::wire::message::{OpId, RecordKey, ReplyKind};
+use crate::wire::message::{OpId, ReplyKind};
 
 /// How long a key counts as busy after the last sign of it, in microseconds.
 const BUSY_FOR: u64 = 2 * SECOND;
@@ -80,12 +80,12 @@ impl OpCx<'_> {
     /// Returns the node of a token's home, unless that is this shard. Keys with replicas in other regions have no home:
     /// their commits can take longer than an origin waits.
     pub(crate) fn other_home(&self, bucket: BucketId, token: Token) -> Option<NodeId> {
-        let (key, own) = (Bytes::new(), self.topo.node());
-        let key = RecordKey { bucket, token, key };
+        let own = self.topo.node();
+        let partition = token.partition(self.topo.partition_bits());
         let is_usable = |&node: &NodeId| {
             !self.topo.dead.contains(&node) && (node == own || !self.latency.is_silent(node))
         };
-        let acceptors = self.acceptors(&key);
+        let acceptors = self.acceptors_of(bucket, partition);
         if acceptors
             .nodes()
             .iter()
@@ -94,7 +94,7 @@ impl OpCx<'_> {
             return None;
         }
         let home = acceptors.nodes().iter().copied().find(is_usable);
-        home.filter(|&node| node != own || !self.topo.is_in_shard(self.topo.partition(&key)))
+        home.filter(|&node| node != own || !self.topo.is_in_shard(partition))
     }
 
     /// Sends a message to an operation of an origin or a home.

@@ -125,8 +125,12 @@ impl Recent {
 
     pub(super) fn expire(&mut self, now: Mono) {
         self.shared.retain(|_, at| now.since(*at) < SHARED_FOR);
-        self.entries.retain(|_, (at, _)| now.since(*at) < KEPT_FOR);
-        let entries = self.entries.iter();
-        self.bytes = entries.map(|((_, key), (_, it))| weight(key, it)).sum();
+        self.entries.retain(|(_, key), (at, seen)| {
+            let is_kept = now.since(*at) < KEPT_FOR;
+            if !is_kept {
+                self.bytes -= weight(key, seen);
+            }
+            is_kept
+        });
     }
 }

@@ -50,12 +50,17 @@ build() {
 cpu_seconds() { awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" { print int(($2 + $3 + $4 + $7 + $8) / hz) }' /proc/stat; }
 
 run_long_parts() {
-  local name filter earlier='none()' began
+  local name filter earlier='none()' began environment
   while read -r -u 3 name filter; do
     if [[ " $PART " == *" $name "* ]]; then
+      environment=()
+      if [[ $name == sixty-nodes && -z ${TORC_BIN:-} ]]; then
+        phase "optimized build" scripts/release.sh -p torc
+        environment=("TORC_BIN=$(realpath -m "$CARGO_TARGET_DIR")/release/torc")
+      fi
       began=$SECONDS
       # The arguments may leave a part empty. The summary fails if all are.
-      phase "part $name" "$cargo" nextest run --profile long --no-tests warn -E "($filter) - ($earlier)" "$@"
+      phase "part $name" env "${environment[@]}" "$cargo" nextest run --profile long --no-tests warn -E "($filter) - ($earlier)" "$@"
       mkdir -p "$reports/long-$name"
       [ ! -e "$reports/long/junit.xml" ] || mv "$reports/long/junit.xml" "$reports/long-$name"
       ((SECONDS - began <= PART_SECONDS_MAX)) || echo "Part $name took more than $((PART_SECONDS_MAX / 60)) minutes."

@@ -57,7 +57,7 @@ def set_fields(members: int, bench: Bench) -> Result:
         for first in range(0, members, 10_000):
             fields = [word for at in range(first, min(members, first + 10_000)) for word in (f"{at:012}", "v")]
             request = busy.repeating(partial(busy.commands, 1, ["HSET", name, *fields]), variants=1)
-            busy.run(bench.cluster, [busy.Crowd(request, 1, is_resp=True)], 0)
+            busy.run(bench.cluster, [busy.Crowd(request, 1, is_resp=True)], 0.001)
         bench.cluster.settle(30)
     return repeat(["HSET", name, "__rand_int__", busy.VALUE], 17, members, bench)
 

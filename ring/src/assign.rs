@@ -17,11 +17,8 @@ use crate::walk::{Stop, Walks, node_hash};
 
 /// Owners and fallback replicas of each partition, as indexes into the sites, in order of preference.
 pub(crate) struct Assignment {
-    pub(crate) owners_each: usize,
     pub(crate) owners: Vec<u32>,
-    pub(crate) stand_ins_each: usize,
     pub(crate) stand_ins: Vec<u32>,
-    pub(crate) fair: Vec<FairShare>,
 }
 
 /// A walk was too short and must be extended.
@@ -48,39 +45,32 @@ pub(crate) fn assign(sites: &[Site], n: usize, bits: u8) -> Assignment {
             Ok((owners, stand_ins))
         });
         match done {
-            Ok((owners, stand_ins)) => {
-                return Assignment {
-                    owners_each,
-                    owners,
-                    stand_ins_each,
-                    stand_ins,
-                    fair,
-                };
-            }
+            Ok((owners, stand_ins)) => return Assignment { owners, stand_ins },
             Err(WalkTooShort) => walks.extend(),
         }
     }
 }
 
-/// Builds an assignment from given owners, `min(n, sites)` per partition. The fallback replicas come from the walks.
-pub(crate) fn assigned(sites: &[Site], n: usize, bits: u8, owners: Vec<u32>) -> Assignment {
-    let owners_each = n.min(sites.len());
-    let stand_ins_each = n.min(sites.len() - owners_each);
+/// Returns `each` fallback replicas for every partition, given its owners.
+pub(crate) fn stand_ins_for(
+    sites: &[Site],
+    owners: &[u32],
+    owners_each: usize,
+    each: usize,
+) -> Vec<u32> {
+    if each == 0 {
+        return Vec::new();
+    }
+    let bits = (owners.len() / owners_each).ilog2() as u8;
     let fair = fair_shares(sites, owners_each);
-    let wanted = stops_wanted(owners_each);
+    // No member is passed over for its zone or load, so these walks are shorter than those for owners.
+    let wanted = 2 * owners_each + 12;
     let mut walks = Walks::new(sites, &fair, bits, wanted, owners_each);
-    let stand_ins = loop {
-        match stand_ins(&walks, &owners, owners_each, stand_ins_each) {
-            Ok(stand_ins) => break stand_ins,
+    loop {
+        match stand_ins(&walks, owners, owners_each, each) {
+            Ok(stand_ins) => return stand_ins,
             Err(WalkTooShort) => walks.extend(),
         }
-    };
-    Assignment {
-        owners_each,
-        owners,
-        stand_ins_each,
-        stand_ins,
-        fair,
     }
 }
 

@@ -10,10 +10,11 @@
 //! combined here, with measurements.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::OnceLock;
 
-use crate::assign::{Assignment, assign, assigned};
+use crate::assign::{assign, stand_ins_for};
 use crate::config::{Bucket, BucketId, Config, Member, NodeId, REPLICAS_MAX};
-use crate::fair::{FairShare, ONE};
+use crate::fair::{FairShare, ONE, fair_shares};
 use crate::layout::KeyLayouts;
 use crate::owner_table::OwnerTable;
 use crate::region::{Replicas, members_in};
@@ -112,6 +113,19 @@ impl Ring {
             regions: members.filter_map(number).collect(),
             target_n: config.target_n.iter().copied().collect(),
             layouts: config.extensions.layouts.clone(),
+        }
+    }
+
+    /// Computes the fallback replicas now. Otherwise their first use does, which can take seconds in the largest rings.
+    pub fn prepare_stand_ins(&self) {
+        let tables = &self.current;
+        for table in tables
+            .by_n
+            .iter()
+            .flatten()
+            .chain(tables.by_replicas.values())
+        {
+            table.stand_ins(PartitionId(0));
         }
     }
 
@@ -418,8 +432,25 @@ pub(crate) struct Table {
     owners_each: usize,
     owners: Vec<NodeId>,
     stand_ins_each: usize,
-    stand_ins: Vec<NodeId>,
+    /// Computed at the first use: that takes far longer than reading stored owners, and most users need only those.
+    stand_ins: OnceLock<Vec<NodeId>>,
+    source: Source,
     pub(crate) loads: Vec<NodeLoad>,
+}
+
+/// What a table's fallback replicas are computed from.
+#[derive(Clone, Debug)]
+enum Source {
+    /// The members of one region, and the owners as positions among them.
+    Walks {
+        sites: Vec<Site>,
+        rows: Vec<u32>,
+    },
+    Regions(Vec<Table>),
+}
+
+fn ids(sites: &[Site], rows: &[u32]) -> Vec<NodeId> {
+    rows.iter().map(|&site| sites[site as usize].id).collect()
 }
 
 impl Table {
@@ -435,20 +466,22 @@ impl Table {
         }
         let (sites, each) = (sites(members), usize::from(key.1));
         let stored = stored.iter().find(|table| table.key() == key);
-        let assignment = match stored.and_then(|table| table.unpack(sites.len(), bits)) {
-            Some(owners) => assigned(&sites, each, bits, owners),
-            None => assign(&sites, each, bits),
-        };
-        Some(Self::new(&sites, &assignment))
+        if let Some(rows) = stored.and_then(|table| table.unpack(sites.len(), bits)) {
+            return Some(Self::new(sites, each, rows));
+        }
+        let assignment = assign(&sites, each, bits);
+        Some(Self {
+            stand_ins: ids(&sites, &assignment.stand_ins).into(),
+            ..Self::new(sites, each, assignment.owners)
+        })
     }
 
     /// Concatenates the tables of several regions, partition by partition.
     fn joined(parts: &[&Self], bits: u8) -> Self {
-        let (mut owners, mut stand_ins, mut loads) = (Vec::new(), Vec::new(), Vec::new());
+        let (mut owners, mut loads) = (Vec::new(), Vec::new());
         for index in 0..1_u32 << bits {
             for part in parts {
                 owners.extend(part.owners(PartitionId(index as u16)));
-                stand_ins.extend(part.stand_ins(PartitionId(index as u16)));
             }
         }
         for (at, part) in parts.iter().enumerate() {
@@ -461,8 +494,9 @@ impl Table {
         Self {
             owners_each: owners.len() >> bits,
             owners,
-            stand_ins_each: stand_ins.len() >> bits,
-            stand_ins,
+            stand_ins_each: parts.iter().map(|part| part.stand_ins_each).sum(),
+            stand_ins: OnceLock::new(),
+            source: Source::Regions(parts.iter().copied().cloned().collect()),
             loads,
         }
     }
@@ -472,7 +506,25 @@ impl Table {
     }
 
     fn stand_ins(&self, partition: PartitionId) -> &[NodeId] {
-        row(&self.stand_ins, self.stand_ins_each, partition)
+        let all = self.stand_ins.get_or_init(|| self.compute_stand_ins());
+        row(all, self.stand_ins_each, partition)
+    }
+
+    fn compute_stand_ins(&self) -> Vec<NodeId> {
+        match &self.source {
+            Source::Walks { sites, rows } => ids(
+                sites,
+                &stand_ins_for(sites, rows, self.owners_each, self.stand_ins_each),
+            ),
+            Source::Regions(parts) => {
+                let partitions = self.owners.len() / self.owners_each.max(1);
+                let row = |index| {
+                    let partition = PartitionId(index as u16);
+                    parts.iter().flat_map(move |part| part.stand_ins(partition))
+                };
+                (0..partitions).flat_map(row).copied().collect()
+            }
+        }
     }
 
     fn share(&self, node: NodeId) -> f64 {
@@ -480,10 +532,10 @@ impl Table {
         f64::from(held) / self.owners.len().max(1) as f64
     }
 
-    fn new(sites: &[Site], assignment: &Assignment) -> Self {
-        let ids = |list: &[u32]| list.iter().map(|&site| sites[site as usize].id).collect();
-        let owners_each = assignment.owners_each;
-        let partitions = assignment.owners.len() / owners_each.max(1);
+    fn new(sites: Vec<Site>, n: usize, rows: Vec<u32>) -> Self {
+        let owners_each = n.min(sites.len());
+        let partitions = rows.len() / owners_each.max(1);
+        let fair = fair_shares(&sites, owners_each);
         let empty = |(site, fair): (&Site, &FairShare)| {
             let fair = fair.share as f64 / ONE as f64 * partitions as f64;
             NodeLoad {
@@ -493,8 +545,8 @@ impl Table {
                 fair,
             }
         };
-        let mut loads: Vec<NodeLoad> = sites.iter().zip(&assignment.fair).map(empty).collect();
-        for owners in assignment.owners.chunks(owners_each.max(1)) {
+        let mut loads: Vec<NodeLoad> = sites.iter().zip(&fair).map(empty).collect();
+        for owners in rows.chunks(owners_each.max(1)) {
             loads[owners[0] as usize].firsts += 1;
             for &owner in owners {
                 loads[owner as usize].replicas += 1;
@@ -502,9 +554,10 @@ impl Table {
         }
         Self {
             owners_each,
-            owners: ids(&assignment.owners),
-            stand_ins_each: assignment.stand_ins_each,
-            stand_ins: ids(&assignment.stand_ins),
+            owners: ids(&sites, &rows),
+            stand_ins_each: n.min(sites.len() - owners_each),
+            stand_ins: OnceLock::new(),
+            source: Source::Walks { sites, rows },
             loads,
         }
     }

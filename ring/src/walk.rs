@@ -99,11 +99,7 @@ impl Walks {
 
     fn extend_to(&mut self, horizon: u64) {
         let known: Vec<usize> = self.stops.iter().map(Vec::len).collect();
-        for vnode in self
-            .place(horizon)
-            .into_iter()
-            .filter(|vnode| vnode.distance < horizon)
-        {
+        for vnode in self.place(horizon) {
             let partition = self.taken[vnode.site as usize].take(vnode.slice);
             self.stops[partition].push(Stop {
                 distance: vnode.distance,
@@ -117,21 +113,22 @@ impl Walks {
         self.horizon = horizon;
     }
 
-    /// Returns the new virtual nodes up to `horizon`, plus at most one beyond it per member, ordered by member
-    /// and index.
+    /// Returns the new virtual nodes up to `horizon`, ordered by member and index.
     fn place(&self, horizon: u64) -> Vec<Placed> {
         let mut vnodes = Vec::new();
         for (site, taken) in self.taken.iter().enumerate() {
             let placed = taken.used();
             for index in placed..placed + taken.free {
-                if self.distance(site, (index as u64) << JITTER_BITS) >= horizon {
-                    break;
-                }
-                vnodes.push(self.locate(VNode {
+                let vnode = self.locate(VNode {
                     id: self.ids[site],
                     site: site as u32,
                     index: index as u64,
-                }));
+                });
+                // A member's distances rise with the index.
+                if vnode.distance >= horizon {
+                    break;
+                }
+                vnodes.push(vnode);
             }
         }
         vnodes

@@ -42,6 +42,7 @@ impl View {
     #[must_use]
     pub fn new(config: Config) -> Arc<Self> {
         let ring = Ring::compute(&config);
+        ring.prepare_stand_ins();
         let buckets = config.buckets.iter().enumerate();
         let mut places: Vec<_> = buckets.map(|(at, bucket)| (bucket.id, at)).collect();
         places.sort_unstable();

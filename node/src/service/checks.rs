@@ -13,6 +13,10 @@ use torc_ring::{BucketId, RingVersion};
 use super::{Handle, quotas, storage, views};
 
 const INTERVAL: Duration = Duration::from_millis(500);
+/// After judging the quorums, a node pauses this many times as long. Overload changes the findings all the time, and
+/// judging each change on every node would add to it.
+const QUORUMS_PAUSE_FACTOR: u32 = 20;
+const QUORUMS_PAUSE_MAX: Duration = Duration::from_secs(10);
 const LISTING_INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after a listing is this many times its duration.
 const LISTING_PAUSE_FACTOR: u32 = 4;
@@ -55,10 +59,12 @@ async fn watch_quorums(handle: &Handle) {
         let (_, dead, problems, _) = &before;
         let has_faults =
             !(dead.is_empty() && problems.is_empty() && view.config.recovering.is_empty());
+        let began = Instant::now();
         let is_lost = has_faults && verdict(handle, &view).await == Some(Verdict::Unavailable);
         handle.update_state(|state| state.quorum_lost = is_lost);
         // The verdict may rest on a later state.
         judged = (inputs() == before).then_some(before);
+        sleep(QUORUMS_PAUSE_MAX.min(began.elapsed() * QUORUMS_PAUSE_FACTOR)).await;
     }
 }
 

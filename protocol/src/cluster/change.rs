@@ -24,9 +24,10 @@ use crate::wire::cluster::{CLUSTER_PROTOCOL, ClusterMessage, JOINERS_MAX, JoinRe
 
 /// Joins that arrive within this time become one change, in microseconds.
 const GATHER: u64 = 100 * MS;
-/// Each waiting node beyond this many adds [`GATHER`], because every further config is work for all members.
-const FEW_WAITING: usize = 12;
-const GATHER_MAX: u64 = 3 * SECOND;
+/// If several nodes join, each node beyond this many adds [`GATHER`], because every further config is work for all.
+const FEW_NODES: usize = 16;
+/// It covers a joiner's longest backoff.
+const GATHER_MAX: u64 = 5 * SECOND;
 /// A change takes this many joiners, or [`JOINERS_PER_MEMBER`] if that is more. All of them copy from the members.
 const JOINERS_MIN: usize = 16;
 const JOINERS_PER_MEMBER: usize = 4;
@@ -179,6 +180,15 @@ fn region_refusal(config: &Config, member: &Member, dead: Option<NodeId>) -> Opt
     })
 }
 
+/// Returns how long to wait for further joiners, in microseconds.
+fn gather_time(config: &Config, waiting: usize) -> u64 {
+    if waiting <= 1 && config.target.is_none() {
+        return GATHER;
+    }
+    let nodes = config.all_members().count() + waiting;
+    GATHER_MAX.min(GATHER * (1 + nodes.saturating_sub(FEW_NODES) as u64))
+}
+
 impl Changes {
     pub(super) fn new(seed: u64) -> Self {
         Self {
@@ -274,10 +284,7 @@ impl Changes {
             return;
         }
         self.gathered.insert(from, Joiner { member, dead });
-        let crowd = admin
-            .count_waiting(&latest, cx.now)
-            .saturating_sub(FEW_WAITING);
-        let wait = GATHER_MAX.min(GATHER * (1 + crowd as u64));
+        let wait = gather_time(&latest, admin.count_waiting(&latest, cx.now));
         self.gather_until.get_or_insert(cx.now.mono.plus(wait));
     }
 

@@ -25,6 +25,9 @@ const PING_PEERS: u64 = 64;
 const PING_EVERY_MAX: u64 = 4 * SECOND;
 /// The members that are pinged in turn, per second.
 pub const PINGS_PER_SECOND: usize = 5;
+/// The further members that a round pings to update their config version or round trip. Without a limit, every config
+/// and every overload would have all members ping each other.
+const UPDATES_MAX: usize = 8;
 /// How long all members are pinged after [`Peers::watch_all`], in microseconds.
 const WATCH_TIME: u64 = 5 * SECOND;
 /// A round trip that exceeds the smoothed one by this much is measured again in the next round, in microseconds.
@@ -269,14 +272,26 @@ impl Peers {
         }
         let next = in_turn.partition_point(|&id| id <= self.turn.unwrap_or(fx.node));
         in_turn.rotate_left(next);
-        in_turn.truncate(PINGS_PER_SECOND * (every / SECOND) as usize);
+        let count = PINGS_PER_SECOND * (every / SECOND) as usize;
+        let later = in_turn.split_off(count.min(in_turn.len()));
         self.turn = in_turn.last().copied();
+        let is_outdated = |id: &NodeId| {
+            let peer = &self.known[id];
+            peer.applied < latest || peer.is_round_trip_rising
+        };
+        let updates: Vec<NodeId> = later
+            .into_iter()
+            .rev()
+            .filter(is_outdated)
+            .take(UPDATES_MAX)
+            .collect();
+        let may_be_stalled = |since| now.mono.since(since) > STALLED_AFTER / 2;
         let mut due = Vec::new();
         for (&id, peer) in &mut self.known {
             let is_in_doubt = peer.ping.is_some()
                 || self.suspects.contains(&id)
-                || peer.applied < latest
-                || peer.is_round_trip_rising
+                || updates.contains(&id)
+                || peer.behind_since.is_some_and(may_be_stalled)
                 || self.clocks.offset(id, now).is_none();
             if in_turn.contains(&id) || (is_in_doubt && !fx.has(Mutant::SilentMemberPresumed)) {
                 due.push(id);

@@ -62,6 +62,22 @@ fn dead_member_is_absent_as_soon_as_in_a_small_cluster_and_also_without_gossip()
 }
 
 #[test]
+fn new_config_adds_few_pings_to_a_round() {
+    let mut world = idle();
+    let next = world.latest().expect("a config").reissued();
+    world.input(0, ClusterInput::Propose(next.into()));
+    let most = (0..8).map(|_| {
+        world.nodes[1].events.clear();
+        world.run(ROUND / 2);
+        let events = world.nodes[1].events.iter();
+        events
+            .filter(|it| matches!(it, ClusterEvent::PeerClock { .. }))
+            .count()
+    });
+    assert_eq!(most.max(), Some(PINGS_PER_SECOND + 8));
+}
+
+#[test]
 fn one_differing_clock_has_all_clocks_compared() {
     let mut world = idle();
     for node in (1..SIZE).filter(|it| it % 3 != 0) {

@@ -205,7 +205,13 @@ impl Cluster {
     pub fn wait_members(&self, size: usize) {
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
             node.wait_ready_for(JOINED_MAX);
-            wait::until(
+            // In a large cluster, frequent polls would take all of this node's share of the CPU.
+            let wait = if size > 12 {
+                wait::slowly_until
+            } else {
+                wait::until
+            };
+            wait(
                 &format!("{size} members on {}", node.name),
                 JOINED_MAX,
                 || match (node.members()?, node.is_changing()?) {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
+use torc_protocol::client::ClientError;
 use torc_protocol::transaction::NARROW_KEYS_MAX;
 use torc_redis::{Error, Op, Reply};
 
@@ -180,7 +181,18 @@ impl Session {
                 };
                 batch.commands.iter().take(count).map(reply).collect()
             }
-            Err(_) => {
+            Err(error) => {
+                // After a wait for their keys, the client may have left.
+                if matches!(
+                    error,
+                    KeyError::Failed {
+                        error: ClientError::Contended { .. },
+                        ..
+                    }
+                ) && let Err(error) = self.await_retry(error.into()).await
+                {
+                    return vec![error.into(); count];
+                }
                 batch.alone = count;
                 Vec::new()
             }

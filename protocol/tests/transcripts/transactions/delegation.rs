@@ -117,6 +117,14 @@ impl Bed {
         }
     }
 
+    /// Repeats a request that has certainly had no effect, as the front end does if its client is still there.
+    #[track_caller]
+    fn repeat_unwritten(&mut self, request: RequestId, keys: &'static str) -> RequestId {
+        let reply = self.cluster.reply(request);
+        assert!(matches!(reply, Some(ClientReply::Failed(it)) if !it.may_have_applied()));
+        self.count_on(self.coordinator, keys)
+    }
+
     fn steps(&self, step: &'static str) -> usize {
         let events = self.cluster.events(self.coordinator).iter();
         events
@@ -196,8 +204,12 @@ fn the_client_gets_its_reply_after_the_home_has_failed() {
         ] {
             let (mut bed, total) = Bed::busy(keys);
             bed.lose(filter);
-            let request = bed.count_on(bed.coordinator, keys);
+            let mut request = bed.count_on(bed.coordinator, keys);
             bed.cluster.restart(bed.replicas[0]);
+            if taken_back > 0 {
+                bed.expect_end(total, taken_back);
+                request = bed.repeat_unwritten(request, keys);
+            }
             bed.expect_end(total + 1, taken_back);
             assert_eq!(bed.sum(request), total + 1);
         }
@@ -211,8 +223,9 @@ fn a_silent_origin_delays_the_others_only_briefly() {
     let [silent, other] = [bed.coordinator, bed.replicas[1]].map(|it| bed.count_on(it, "ab"));
     bed.cluster.advance(250 * MS);
     assert_eq!(bed.sum(other), total + 1);
-    bed.expect_end(total + 2, 1);
-    assert_eq!(bed.sum(silent), total + 2);
+    bed.expect_end(total + 1, 1);
+    let repeated = bed.repeat_unwritten(silent, "ab");
+    assert_eq!(bed.sum(repeated), total + 2);
 }
 
 #[test]

@@ -57,7 +57,8 @@ pub(crate) async fn run(task: TaskCx, program: Delegated) {
         output: None,
         is_closed: false,
     };
-    exchange.wait_for_home().await;
+    let has_timed_out = exchange.wait_for_home().await;
+    let is_repeated_by_caller = has_timed_out && exchange.program.job.overtime > 0;
     if task.has(Mutant::TakenBackWithoutAbort) {
         exchange.open = None;
     }
@@ -81,12 +82,18 @@ pub(crate) async fn run(task: TaskCx, program: Delegated) {
             "taken_back"
         };
         cx.fx.event(Event::Consensus { step });
+        // The client may have left during the wait. A caller with overtime checks that before it tries again.
+        let not_written = ClientReply::Failed(ClientError::Contended {
+            maybe_applied: false,
+        });
+        let reply = reply.or(is_repeated_by_caller.then_some(not_written));
         task.actions.members.push((member, reply));
     });
 }
 
 impl Exchange<'_> {
-    async fn wait_for_home(&mut self) {
+    /// Returns whether the wait has timed out.
+    async fn wait_for_home(&mut self) -> bool {
         let Delegated {
             ref job,
             label,
@@ -124,6 +131,7 @@ impl Exchange<'_> {
                 self.is_closed = true;
             }
         }
+        self.task.now() >= until
     }
 
     /// Handles the next event, or returns it if it is the timer or the result of a call.

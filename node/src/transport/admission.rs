@@ -42,6 +42,11 @@ impl Transport {
         state.cluster = Some(config.cluster);
         state.version = state.version.max(config.cluster_version);
         state.excluded.extend(config.excluded());
+        for node in std::mem::replace(&mut state.departing, config.departing().collect()) {
+            if let (None, Some(peer)) = (config.member(node), state.peers.get(&node)) {
+                peer.left_at.get_or_init(Instant::now);
+            }
+        }
         for peer in state.peers.values() {
             for link in peer.links() {
                 if let Err((reason, what)) = state.check(peer.node, &link.build) {

@@ -426,7 +426,7 @@ async fn receive_stream(
             let mut len = [0; PREFIX_LEN];
             exact(link, &mut from, &mut len).await?;
             let len = u32::from_le_bytes(len) as usize;
-            let limit = if peer.is_member() {
+            let limit = if peer.is_member() || peer.is_finishing() {
                 MESSAGE_LEN_MAX
             } else {
                 GUEST_LEN_MAX
@@ -581,7 +581,11 @@ fn deliver(
     }
     if !peer.is_member() {
         let before = messages.len();
-        messages.retain(|message| matches!(message.body, PeerBody::Cluster(_)));
+        messages.retain(|message| match message.body {
+            PeerBody::Cluster(_) => true,
+            PeerBody::Request(_) | PeerBody::Reply(_) | PeerBody::Relay(_) => peer.is_finishing(),
+            PeerBody::Sync(_) | PeerBody::Floor(_) => false,
+        });
         for _ in messages.len()..before {
             inner.metrics.refused(Reason::Guest.label());
         }

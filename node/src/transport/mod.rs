@@ -199,6 +199,8 @@ struct State {
     version: ClusterVersion,
     /// Nodes that a forced recovery has excluded.
     excluded: BTreeSet<NodeId>,
+    /// The members that the running ring change decommissions.
+    departing: Vec<NodeId>,
     peers: HashMap<NodeId, Arc<Peer>>,
     /// Names of nodes that this one is cut off from.
     cut: BTreeSet<String>,

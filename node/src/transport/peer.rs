@@ -8,6 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
@@ -24,6 +25,8 @@ const GOSSIP_STREAMS_MAX: usize = 4;
 const LINKS_MAX: usize = 4;
 /// Maximum former processes remembered per node.
 const FORMER_MAX: usize = 8;
+/// How long the requests of a decommissioned node are still served.
+const FINISH_TIME: Duration = Duration::from_secs(15);
 
 /// A peer's relation to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +90,8 @@ pub(super) struct Peer {
     /// Its region, if that is not this node's.
     pub(super) remote_region: OnceLock<String>,
     member: AtomicBool,
+    /// When it was decommissioned.
+    pub(super) left_at: OnceLock<Instant>,
     cut: AtomicBool,
     links: Mutex<Links>,
 }
@@ -122,6 +127,7 @@ impl Peer {
             refusal: Mutex::default(),
             remote_region: OnceLock::new(),
             member: AtomicBool::new(member),
+            left_at: OnceLock::new(),
             cut: AtomicBool::new(false),
             links: Mutex::default(),
         }
@@ -130,6 +136,13 @@ impl Peer {
     /// Whether it is a member just now.
     pub(super) fn is_member(&self) -> bool {
         self.member.load(Ordering::Acquire)
+    }
+
+    /// Whether it was decommissioned so recently that it may still be finishing its clients' requests.
+    pub(super) fn is_finishing(&self) -> bool {
+        self.left_at
+            .get()
+            .is_some_and(|at| at.elapsed() < FINISH_TIME)
     }
 
     /// Returns the id under which its bytes are counted; `None` for guests, whose number over time is unbounded.

@@ -164,3 +164,28 @@ fn node_without_a_majority_closes_and_refuses_connections() {
     let mut client = Client::try_connect(nodes.resp[0]).expect("a ready node listens");
     client.expect("PING => +PONG");
 }
+
+#[test]
+fn decommissioned_node_answers_every_write_that_took_effect() {
+    let mut nodes = Nodes::with_buckets(4, "", "redis");
+    let writers = (0..8).map(|list| {
+        let (mut client, push) = (
+            Client::connect(nodes.resp[3]),
+            [format!("RPUSH {list} job")],
+        );
+        thread::spawn(move || {
+            let replies = std::iter::from_fn(|| client.try_pipeline(&push).ok());
+            replies.filter(|it| it[0].text().starts_with(':')).count()
+        })
+    });
+    let writers: Vec<_> = writers.collect();
+    nodes.cluster.nodes[0].assert_command("ring leave node-4 --yes", 0, "done");
+    assert!(nodes.cluster.nodes[3].wait_exit(READY_MAX).success());
+    for (list, writer) in writers.into_iter().enumerate() {
+        let answered = writer.join().expect("no panic");
+        assert!(answered > 0);
+        nodes
+            .client()
+            .expect(&format!("LLEN {list} => :{answered}"));
+    }
+}

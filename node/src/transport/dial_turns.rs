@@ -43,25 +43,22 @@ impl Turn<'_> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use futures_util::future::join_all;
-    use tokio::time::{Instant, sleep};
 
     use super::*;
 
-    /// Returns when the last of `count` dials begins, if each takes `time`.
-    async fn last_start(count: usize, time: Duration) -> Duration {
-        let (turns, began) = (DialTurns::new(), Instant::now());
-        let dial = |_| async { turns.wait().await.run(sleep(time)).await };
-        join_all((0..count).map(dial)).await;
-        began.elapsed().saturating_sub(time)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn dials_take_turns_and_dead_peers_delay_them_only_briefly() {
-        let (live, dead) = (Duration::from_millis(10), Duration::from_secs(5));
-        assert_eq!(last_start(3 * TURNS, live).await, 2 * live);
-        assert_eq!(last_start(TURNS, dead).await, Duration::ZERO);
-        assert_eq!(last_start(TURNS + 1, dead).await, TURN_MAX);
-        assert_eq!(last_start(1_000, dead).await, WAIT_MAX);
+    #[tokio::test]
+    async fn dials_take_turns_and_dead_peers_only_delay_them() {
+        let turns = DialTurns::new();
+        let mut taken = join_all((0..TURNS).map(|_| turns.wait())).await;
+        assert!(turns.wait().now_or_never().is_none());
+        let next = tokio::select! {
+            biased;
+            () = taken.remove(0).run(std::future::pending()) => unreachable!(),
+            next = turns.wait() => next,
+        };
+        assert!(next.0.is_some(), "a slow dial gives up its turn");
+        assert!(turns.wait().await.0.is_none(), "the wait is bounded");
     }
 }

@@ -47,6 +47,7 @@ use crate::io::cluster::{
     BootstrapRefusal, ClusterEvent, ClusterInput, ClusterOutput, ClusterSettings, Persisted,
 };
 use crate::io::store::StoreError;
+use crate::mutant::Mutant;
 use crate::types::hlc::Hlc;
 use crate::types::time::{Mono, Now, Wall};
 use crate::wire::cluster::ClusterMessage;
@@ -250,7 +251,11 @@ impl Cluster {
     /// Returns this node's durable clock bound, which the members remember for its next start check.
     #[must_use]
     pub fn clock_bound(&self) -> Hlc {
-        self.cx.fx.hlc.bound()
+        let bound = self.cx.fx.hlc.bound();
+        if self.cx.fx.has(Mutant::GossipedBoundRoundedUp) {
+            return Hlc(bound.0.next_multiple_of(1 << 29));
+        }
+        bound
     }
 
     /// Returns when a member last sent a message, or was presumed to be reachable.

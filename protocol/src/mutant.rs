@@ -429,6 +429,8 @@ mutants! {
     WrongAbsenceKept = 359,
     /// A member is presumed to be alive between its turns, although it answers no ping.
     SilentMemberPresumed = 360,
+    /// Gossip rounds a clock bound up, beyond the one on the disk.
+    GossipedBoundRoundedUp = 361,
     /// A restarted node regards all partitions as vacant until they are written.
     SurveySkipped = 370,
     /// A stripe's inventory counts as a session for the partitions in which the peer has records.

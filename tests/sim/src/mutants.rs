@@ -156,6 +156,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::TargetMajorityUnchecked
         | Mutant::JoinerAwaitsAbsent
         | Mutant::SilentMemberPresumed
+        | Mutant::GossipedBoundRoundedUp
         | Mutant::ChangeNotAmended
         | Mutant::NoFallbacksWhileMoving
         | Mutant::FloorAwaitsAllMembers
@@ -317,6 +318,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
             crate::plan::SNAPSHOT_SEEDS.start
         }
         Mutant::SilentMemberPresumed
+        | Mutant::GossipedBoundRoundedUp
         | Mutant::SwitchAwaitsAbsent
         | Mutant::ChangeNotAmended
         | Mutant::FloorAwaitsAllMembers => crate::plan::LARGE_SEEDS.start,

@@ -152,7 +152,8 @@ fn nodes_and_zones_are_judged_together_with_the_dead() {
     let node = &zones.cluster.nodes[0];
     node.wait_command("status --safe-to-stop node-2 node-5", "are safe to stop");
     for (nodes, reason) in [
-        ("node-1,node-2", "no quorum without node-1, node-2"),
+        // Only node-3, alone in its zone, is sure to share a partition with node-1.
+        ("node-1,node-3", "no quorum without node-1, node-3"),
         ("zone:a --safe-to-stop node-3", "node-1, node-3, node-4"),
         ("node-1,node-9", "no member has the name or id `node-9`"),
         ("zone:d", "the zones are a, b, c"),

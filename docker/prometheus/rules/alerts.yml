@@ -282,7 +282,8 @@ groups:
           runbook: "docs/runbook.md#torcquotanearlyfull"
 
       - alert: TorcIntentsStuck
-        expr: torc_finding{kind="intents-stuck"} == 1
+        # A node that is cut off cannot learn that the others have settled its intents.
+        expr: torc_finding{kind="intents-stuck"} == 1 unless on (job, instance) min_over_time(torc_ready[5m]) == 0
         for: 1m
         labels: {severity: ticket}
         annotations:

@@ -393,6 +393,8 @@ tests:
     interval: 1m
     input_series:
       - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="intents-stuck"}', values: '0 1x15'}
+      - {series: 'torc_finding{job="torc", instance="node-2:9081", kind="intents-stuck"}', values: '0 1x15'}
+      - {series: 'torc_ready{job="torc", instance="node-2:9081"}', values: '0 0x15'}
     alert_rule_test:
       - {eval_time: 1m, alertname: TorcIntentsStuck, exp_alerts: []}
       - eval_time: 2m

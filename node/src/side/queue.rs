@@ -3,6 +3,8 @@
 //!
 //! Without a broker connection, a write is refused at once instead of waiting.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -61,6 +63,9 @@ struct Link {
     budget: MemoryBudget,
     /// Size of the largest message that this broker is known to accept.
     accepted_size: Arc<AtomicUsize>,
+    /// Held while a publish is polled. lapin numbers a message and then queues it, in one poll but not atomically, so
+    /// two threads could otherwise get each other's confirmations.
+    publish_lock: Arc<Mutex<()>>,
 }
 
 impl Link {
@@ -258,10 +263,11 @@ impl Queue {
         // stops waiting.
         let sent = tokio::spawn(async move {
             let channel = sender.channel_for(size).await?;
+            let lock = Arc::clone(&sender.publish_lock);
             // A pending message must not keep an abandoned connection open.
             drop(sender);
             let sent = channel.basic_publish(exchange, key, options, &message, properties);
-            let confirmed = async { sent.await?.await }.await;
+            let confirmed = async { poll_locked(&lock, sent).await?.await }.await;
             drop(share);
             confirmed
         });
@@ -368,6 +374,7 @@ impl Queue {
                             connection: Arc::new(connection),
                             budget: MemoryBudget::new(UNCONFIRMED_MAX),
                             accepted_size: Arc::new(AtomicUsize::new(ALWAYS_ACCEPTED)),
+                            publish_lock: Arc::default(),
                         };
                         info!(broker = link.broker, "queue connected");
                         *self.link.write() = Some(link.clone());
@@ -427,6 +434,16 @@ impl Queue {
             let _ = timeout(POLL_INTERVAL, self.lost.notified()).await;
         }
     }
+}
+
+/// Holds a lock during each poll of a future, but not while the future waits.
+async fn poll_locked<F: Future>(lock: &Mutex<()>, future: F) -> F::Output {
+    let mut future = pin!(future);
+    poll_fn(|cx| {
+        let _guard = lock.lock();
+        future.as_mut().poll(cx)
+    })
+    .await
 }
 
 /// A full queue accepts messages again only once it is well below its maximum length.

@@ -235,7 +235,7 @@ fn queue_enforces_its_limits() {
     }
     let rabbit = Rabbit::with_settings(1, oversized::LIMIT);
     declare_as_0_3_0(rabbit.addresses()[0], DECLARED_LENGTH);
-    // The first check counts messages, so it needs an empty queue. The last one leaves its messages in the queue.
+    // The first check counts messages, so it needs an empty queue. The last two leave their messages in the queue.
     expired_write_fails_and_is_dead_lettered(&rabbit);
     for length in [4 * DECLARED_LENGTH, DECLARED_LENGTH / 2] {
         new_length_applies_to_the_existing_queue(&rabbit, length as usize);
@@ -244,6 +244,26 @@ fn queue_enforces_its_limits() {
         worker_does_not_count_while_it_reaches_no_node(&rabbit, hangs);
     }
     oversized::oversized_write_gets_413_and_fails_no_other_write(&rabbit);
+    concurrent_writes_get_their_own_confirmations(&rabbit);
+}
+
+/// The first queue is full, so the broker refuses each write there and then accepts it for the second queue.
+fn concurrent_writes_get_their_own_confirmations(rabbit: &Rabbit) {
+    let cluster = Cluster::start(1, Options::with_broker(&config(rabbit, "")));
+    let node = &cluster.nodes[0];
+    wait_connected(node);
+    thread::scope(|threads| {
+        // A small message can overtake a large one while that is being copied.
+        for size in [10, 10, 10, 200_000].repeat(4) {
+            threads.spawn(move || {
+                for _ in 0..50 {
+                    let request = put_async("/kv/default/k", vec![b'x'; size]);
+                    let response = node.ask(&request).expect("a response");
+                    assert_eq!(response.status, 202, "{}", response.text());
+                }
+            });
+        }
+    });
 }
 
 fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit, hangs: bool) {

@@ -224,9 +224,10 @@ pub async fn run(
         tokio::spawn(tokens::register_admin(handle.clone(), hash));
     }
 
-    let (stop_http, stopping) = watch::channel(false);
+    let (stop_clients, stopping) = watch::channel(false);
+    let (stop_admin, admin_stopping) = watch::channel(false);
     let resp = resp.map(|it| tokio::spawn(it.serve(handle.clone(), stopping.clone())));
-    let servers = listeners.serve(handle.clone(), stopping);
+    let servers = listeners.serve_separately(handle.clone(), stopping, admin_stopping);
     info!(node = %node, name = %settings.name, http = %servers.addresses.http, admin = %servers.addresses.admin, peer = %transport.local_addr(), "node started");
 
     tokio::pin!(stop);
@@ -235,6 +236,8 @@ pub async fn run(
         ended = &mut cluster_run => match ended {
             Ok(Ok(left)) => {
                 info!(version = left.version.0, "left the ring");
+                // The members soon stop serving this node's requests, and the flush can take minutes.
+                let _ = stop_clients.send(true);
                 flush_change_feed(&handle, stop).await
             }
             Ok(Err(error)) => Err(error),
@@ -257,7 +260,7 @@ pub async fn run(
         memory_limit,
     ];
     tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    let _ = stop_http.send(true);
+    let _ = (stop_clients.send(true), stop_admin.send(true));
     let parts = Stopping {
         handle,
         servers,

@@ -105,6 +105,16 @@ impl Listeners {
     /// flight, and closes whatever remains after `limits.shutdown`.
     #[must_use]
     pub fn serve(self, handle: Handle, stop: watch::Receiver<bool>) -> Servers {
+        self.serve_separately(handle, stop.clone(), stop)
+    }
+
+    /// Like [`Self::serve`], with a stop signal for each listener.
+    pub(crate) fn serve_separately(
+        self,
+        handle: Handle,
+        stop_data: watch::Receiver<bool>,
+        stop_admin: watch::Receiver<bool>,
+    ) -> Servers {
         let Self { data, admin, tls } = self;
         let acceptor = tls.as_ref().map(Tls::acceptor);
         let reload = tls.map(|tls| tokio::spawn(tls.reload(handle.clone())));
@@ -118,9 +128,9 @@ impl Listeners {
             acceptor.clone(),
             Side::Data,
             Arc::clone(&router),
-            stop.clone(),
+            stop_data,
         ));
-        let admin = tokio::spawn(listen(admin.0, acceptor, Side::Admin, router, stop));
+        let admin = tokio::spawn(listen(admin.0, acceptor, Side::Admin, router, stop_admin));
         let done = tokio::spawn(async move {
             // A listener's panic has already been reported; the other listener still shuts down gracefully.
             let _ = data.await;

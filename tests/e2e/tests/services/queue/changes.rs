@@ -271,6 +271,13 @@ fn write_and_leave(cluster: &mut Cluster) -> Node {
         let log = leaver.log();
         log.contains("left the ring").then_some(()).ok_or(log)
     });
+    wait::until("node-3 to refuse clients", WAIT_MAX, || {
+        std::net::TcpStream::connect(leaver.http)
+            .err()
+            .ok_or("open")
+    });
+    let live = leaver.ask_admin(&Request::get("/health/live"));
+    assert_eq!(live.map(|response| response.status), Ok(200));
     leaver
 }
 

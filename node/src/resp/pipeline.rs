@@ -11,7 +11,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::time::Instant;
-use torc_protocol::client::ClientError;
 use torc_protocol::transaction::NARROW_KEYS_MAX;
 use torc_redis::{Error, Op, Reply};
 
@@ -182,14 +181,11 @@ impl Session {
                 batch.commands.iter().take(count).map(reply).collect()
             }
             Err(error) => {
-                // After a wait for their keys, the client may have left.
-                if matches!(
-                    error,
-                    KeyError::Failed {
-                        error: ClientError::Contended { .. },
-                        ..
-                    }
-                ) && let Err(error) = self.await_retry(error.into()).await
+                // The client may have left during the attempt, and its token may end during the pause.
+                let error = Error::from(error);
+                if error.is_transient()
+                    && let Err(error) = self.await_retry(error).await
+                    && (self.stall.is_closing() || !error.is_transient())
                 {
                     return vec![error.into(); count];
                 }

@@ -91,6 +91,11 @@ impl Stall {
         self.must_close.load(Relaxed)
     }
 
+    /// Returns whether either side is closing the connection.
+    pub(super) fn is_closing(&self) -> bool {
+        self.must_close() || self.has_client_left.load(Relaxed)
+    }
+
     /// Runs a command to its end. Once it waits, this sends the earlier replies, and watches for the client to leave.
     pub(super) async fn supervise<T>(
         &self,
@@ -169,7 +174,7 @@ impl Session {
         if stall.is_shutting_down() || (stall.is_stopping() && !stays) {
             stall.close_if_safe();
         }
-        if !has_time || stall.must_close() || stall.has_client_left.load(Relaxed) {
+        if !has_time || stall.is_closing() {
             return Ok(false);
         }
         stall.has_waited.store(true, Relaxed);

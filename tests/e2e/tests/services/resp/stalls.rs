@@ -88,6 +88,21 @@ fn every_kind_of_command_waits_for_a_quorum() {
 }
 
 #[test]
+fn pipeline_is_not_repeated_after_its_client_has_left() {
+    let (nodes, network) = start(3, HASTY);
+    nodes.client().expect("RPUSH jobs 1 2 => :2");
+    cut_off(&nodes, &network, 0);
+    let departed = send(&nodes, "LPOP jobs\nLLEN none\nLPOP jobs\nLLEN none");
+    let stream = departed.drained_stream().expect("no reply");
+    stream.shutdown(Shutdown::Write).expect("close");
+    nodes.cluster.nodes[0].wait_metric(RETRIES, &[], |it| it >= 1.0);
+    network.set_all(Link::default());
+    let replies = departed.rest();
+    assert_eq!(replies.matches("-TRYAGAIN").count(), 4, "{replies}");
+    nodes.client().expect("LLEN jobs => :2");
+}
+
+#[test]
 fn error_codes_are_the_last_resort() {
     let (nodes, network) = start(3, &format!("deadline_max = \"2s\"\n{HASTY}"));
     nodes.client().expect("RPUSH jobs 1 => :1");

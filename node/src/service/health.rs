@@ -149,7 +149,7 @@ impl Scrape {
                 .collect(),
             buckets: handle.keys().runtime().tenants().metrics.clone(),
             binary: Build::own().binary,
-            ready: handle.ready().is_ok(),
+            ready: handle.ready_for_clients().is_ok(),
             node: handle.node(),
             rtt: peers
                 .into_iter()

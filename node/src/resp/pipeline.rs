@@ -185,7 +185,7 @@ impl Session {
                 let error = Error::from(error);
                 if error.is_transient()
                     && let Err(error) = self.await_retry(error).await
-                    && (self.stall.is_closing() || !error.is_transient())
+                    && (!error.is_transient() || self.stall.check_closing().await)
                 {
                     return vec![error.into(); count];
                 }

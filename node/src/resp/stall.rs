@@ -96,6 +96,13 @@ impl Stall {
         self.must_close() || self.has_client_left.load(Relaxed)
     }
 
+    /// Like [`Self::is_closing`], but has the socket checked even if no command has waited yet.
+    pub(super) async fn check_closing(&self) -> bool {
+        self.has_waited.store(true, Relaxed);
+        tokio::task::yield_now().await;
+        self.is_closing()
+    }
+
     /// Runs a command to its end. Once it waits, this sends the earlier replies, and watches for the client to leave.
     pub(super) async fn supervise<T>(
         &self,

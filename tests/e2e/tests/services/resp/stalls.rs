@@ -103,6 +103,24 @@ fn pipeline_is_not_repeated_after_its_client_has_left() {
 }
 
 #[test]
+fn pipeline_without_time_left_is_repeated_only_for_a_connected_client() {
+    let (nodes, network) = start(3, &format!("deadline_max = \"500ms\"\n{HASTY}"));
+    nodes.client().expect("INCR n => :1");
+    cut_off(&nodes, &network, 0);
+    // The first read uses up the time. An increment's outcome is unknown only if it has run alone.
+    let lines = "GET none\nINCR n\nLLEN none\nINCR n\nLLEN none";
+    let departed = send(&nodes, lines);
+    let stream = departed.drained_stream().expect("no reply");
+    stream.shutdown(Shutdown::Write).expect("close");
+    let replies = departed.rest();
+    assert_eq!(replies.matches("-TRYAGAIN").count(), 5, "{replies}");
+
+    let mut connected = send(&nodes, lines);
+    let replies = [(); 2].map(|()| connected.receive().expect("a reply").text());
+    assert!(replies[1].starts_with("-UNKNOWN"), "{replies:?}");
+}
+
+#[test]
 fn error_codes_are_the_last_resort() {
     let (nodes, network) = start(3, &format!("deadline_max = \"2s\"\n{HASTY}"));
     nodes.client().expect("RPUSH jobs 1 => :1");

@@ -46,6 +46,13 @@ pub(super) async fn flush_change_feed(
     Err(NodeError::Untold { count })
 }
 
+/// Responds to all watches, so that a closing listener does not wait for them to time out.
+pub(super) fn end_watches(inlets: &[ShardSenders]) {
+    for inlet in inlets {
+        let _ = inlet.mail.send(Mail::Control(Input::Stop));
+    }
+}
+
 /// The components to shut down.
 pub(super) struct Stopping {
     pub(super) handle: Handle,
@@ -63,10 +70,7 @@ impl Stopping {
         info!("stopping");
         self.handle.update_state(|state| state.stopping = true);
         let until = tokio::time::Instant::now() + limit;
-        // Respond to watches now, so that shutdown does not wait for them to time out.
-        for inlet in &self.inlets {
-            let _ = inlet.mail.send(Mail::Control(Input::Stop));
-        }
+        end_watches(&self.inlets);
         let listeners =
             futures_util::future::join_all(self.resp.into_iter().chain([self.servers.done]));
         if tokio::time::timeout_at(until, listeners).await.is_err() {

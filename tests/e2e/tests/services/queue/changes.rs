@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options};
-use torc_e2e::http::Request;
+use torc_e2e::http::{self, Request};
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
@@ -258,6 +258,11 @@ fn assert_gap_is_published(node: &Node, feed: &EventLog) {
 
 /// Writes while the broker is down, and then decommissions a node. Returns that node.
 fn write_and_leave(cluster: &mut Cluster) -> Node {
+    let (address, watch) = (
+        cluster.nodes[2].http,
+        Request::get("/kv/default/none?wait=60s").header("if-none-match", "\"none\""),
+    );
+    let watch = thread::spawn(move || http::send(address, &watch, WAIT_MAX));
     for number in 0..60 {
         cluster.nodes[0].put(&format!("/kv/default/last-{number}"), "x");
     }
@@ -278,6 +283,8 @@ fn write_and_leave(cluster: &mut Cluster) -> Node {
     });
     let live = leaver.ask_admin(&Request::get("/health/live"));
     assert_eq!(live.map(|response| response.status), Ok(200));
+    let watched = watch.join().expect("the watch ends");
+    assert_eq!(watched.map(|response| response.status), Ok(404));
     leaver
 }
 

@@ -244,26 +244,7 @@ fn queue_enforces_its_limits() {
         worker_does_not_count_while_it_reaches_no_node(&rabbit, hangs);
     }
     oversized::oversized_write_gets_413_and_fails_no_other_write(&rabbit);
-    concurrent_writes_get_their_own_confirmations(&rabbit);
-}
-
-/// The first queue is full, so the broker refuses each write there and then accepts it for the second queue.
-fn concurrent_writes_get_their_own_confirmations(rabbit: &Rabbit) {
-    let cluster = Cluster::start(1, Options::with_broker(&config(rabbit, "")));
-    let node = &cluster.nodes[0];
-    wait_connected(node);
-    thread::scope(|threads| {
-        // A small message can overtake a large one while that is being copied.
-        for size in [10, 10, 10, 200_000].repeat(4) {
-            threads.spawn(move || {
-                for _ in 0..50 {
-                    let request = put_async("/kv/default/k", vec![b'x'; size]);
-                    let response = node.ask(&request).expect("a response");
-                    assert_eq!(response.status, 202, "{}", response.text());
-                }
-            });
-        }
-    });
+    oversized::concurrent_writes_get_their_own_confirmations(&rabbit);
 }
 
 fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit, hangs: bool) {

@@ -111,23 +111,27 @@ impl Coordinator {
     }
 
     pub(super) fn on_call(&mut self, cx: &mut OpCx<'_>, id: OpId, call: OpId, result: CallResult) {
-        self.end_calls(cx, id, VecDeque::from([(call, result)]));
+        if let Some(event) = self.finish_call(id, call, result) {
+            self.resume_task(cx, id, Some(event));
+        }
     }
 
+    /// Passes an event to a task, and then the results of the calls that are refused in turn.
     pub(super) fn resume_task(&mut self, cx: &mut OpCx<'_>, id: OpId, event: Option<Wake>) {
-        let refused = self.step_task(cx, id, event);
-        self.end_calls(cx, id, refused);
-    }
-
-    /// Passes results to a task, and then those of the calls that are refused in turn.
-    fn end_calls(&mut self, cx: &mut OpCx<'_>, id: OpId, mut results: Results) {
-        while let Some((call, result)) = results.pop_front()
-            && let Some(Op::Task(task)) = self.ops.get_mut(&id)
-        {
-            if let Some(tag) = task.calls.finish(call, &result) {
-                results.extend(self.step_task(cx, id, Some(Wake::Call(tag, result))));
+        let mut refused = self.step_task(cx, id, event);
+        while let Some((call, result)) = refused.pop_front() {
+            if let Some(event) = self.finish_call(id, call, result) {
+                refused.extend(self.step_task(cx, id, Some(event)));
             }
         }
+    }
+
+    /// Returns the event for a call's result, unless the call was cancelled or its task has ended.
+    fn finish_call(&mut self, id: OpId, call: OpId, result: CallResult) -> Option<Wake> {
+        let Some(Op::Task(task)) = self.ops.get_mut(&id) else {
+            return None;
+        };
+        Some(Wake::Call(task.calls.finish(call, &result)?, result))
     }
 
     /// Runs a task until it waits, and carries out what it asks for. Returns the calls that were refused.

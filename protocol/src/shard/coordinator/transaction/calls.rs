@@ -101,7 +101,7 @@ pub(crate) struct Calls {
 impl Calls {
     /// Queues the new calls, and returns all that start now, each with its operation id.
     pub(crate) fn start(&mut self, cx: &mut OpCx<'_>, bucket: BucketId) -> Vec<(OpId, Call)> {
-        let new = std::mem::take(&mut self.new);
+        let new = &self.new;
         let window_min = cx.topo.settings.call_window_min;
         if let Some((began, pace)) = self.ended.take().zip(self.pace.as_mut()) {
             pace.on_call(cx.now.mono.since(began), WINDOW_MAX);
@@ -120,12 +120,16 @@ impl Calls {
             }
         }
         let [reads, others] = &mut self.waiting;
-        for call in new {
+        for call in self.new.drain(..) {
             if call.returns_value() {
                 reads.push_back(call);
             } else {
                 others.push_back(call);
             }
+        }
+        self.new.shrink_to(window_min);
+        if reads.is_empty() && others.is_empty() {
+            return Vec::new();
         }
         let window_max = if self.is_remote {
             REMOTE_WINDOW_MAX
@@ -172,6 +176,10 @@ impl Calls {
 
     /// Drops all calls, and returns those in flight.
     pub(crate) fn cancel(&mut self) -> Vec<OpId> {
+        // The buffers are kept for the next calls.
+        if self.is_empty() {
+            return Vec::new();
+        }
         (self.new, self.waiting, self.in_flight_bytes) = Default::default();
         std::mem::take(&mut self.in_flight).into_keys().collect()
     }

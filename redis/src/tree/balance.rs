@@ -159,6 +159,7 @@ impl Balancer<'_> {
             count,
             page,
             node: Some(Box::new(node)),
+            encoded: None,
             is_dirty: true,
         }]
     }

@@ -22,6 +22,9 @@ pub(crate) use self::node::{Node, PageRef, put_bytes, put_number, take_bytes, ta
 
 /// After this many lookups in encoded pages, a run is likely to make enough further ones to pay for decoding them.
 const SEARCHES_MAX: u8 = 2;
+/// A leaf stays encoded for this many further lookups. A command with many members reads most leaves, and small entries
+/// take several times their size once they are decoded.
+const LEAF_SEARCHES_MAX: u8 = 16;
 
 /// The sizes at which nodes split. Trees that were built with other sizes stay valid.
 #[derive(Clone, Copy, Debug)]
@@ -85,9 +88,16 @@ fn search(pages: &mut dyn Pages, mut page: PageRef, key: &[u8]) -> Search {
 }
 
 impl Child {
+    fn read(&mut self, pages: &mut dyn Pages) -> Option<&mut (Bytes, u8)> {
+        if self.encoded.is_none() {
+            self.encoded = Some((pages.read(self.page)?, 0));
+        }
+        self.encoded.as_mut()
+    }
+
     fn load(&mut self, pages: &mut dyn Pages) -> Option<&mut Node> {
         if self.node.is_none() {
-            self.node = Node::decode(&pages.read(self.page)?).map(Box::new);
+            self.node = Node::decode(&self.read(pages)?.0).map(Box::new);
             if self.node.is_none() {
                 pages.on_malformed();
             }
@@ -195,6 +205,14 @@ impl Tree {
                 if let Search::Done(value) = search(pages, child.page, key) {
                     return value;
                 }
+            }
+            if child.node.is_none()
+                && let (bytes, searches @ ..LEAF_SEARCHES_MAX) = child.read(pages)?
+                && Node::is_encoded_leaf(bytes)
+                && let Some(Search::Done(value)) = Node::search(bytes, key)
+            {
+                *searches += 1;
+                return value;
             }
             node = child.load(pages)?;
         }

@@ -41,6 +41,8 @@ pub(super) struct Child {
     pub(super) count: u64,
     pub(super) page: PageRef,
     pub(super) node: Option<Box<Node>>,
+    /// The page, once it has been read, and the number of lookups in it. Each read counts against the run's limit.
+    pub(super) encoded: Option<(Bytes, u8)>,
     /// Whether `node` differs from the page.
     pub(super) is_dirty: bool,
 }
@@ -192,6 +194,7 @@ impl Node {
                 count,
                 page,
                 node: None,
+                encoded: None,
                 is_dirty: false,
             });
         }
@@ -205,6 +208,10 @@ impl Node {
             node.items.push(Item { key, change });
         }
         node.is_sorted().then_some(node)
+    }
+
+    pub(super) fn is_encoded_leaf(input: &[u8]) -> bool {
+        Reader(input).number() == Some(0)
     }
 
     /// Looks for a key without decoding the node. Returns `None` if the part that it reads is malformed.

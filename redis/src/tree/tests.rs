@@ -163,3 +163,22 @@ fn most_writes_change_only_the_root() {
     assert!(store.writes - before < 150, "{}", store.writes - before);
     assert!(store.root.len() < 5_000);
 }
+
+#[test]
+fn scattered_lookups_decode_no_leaf() {
+    fn decoded_leaves(node: &Node) -> usize {
+        let loaded = node.children.iter().filter_map(|it| it.node.as_deref());
+        usize::from(node.is_leaf()) + loaded.map(decoded_leaves).sum::<usize>()
+    }
+    let mut store = Store::new(4 << 10);
+    let entry = |number| (key(number), Some(key(number)));
+    store.set(&(0..10_000).map(entry).collect::<Vec<_>>());
+    for (step, decodes) in [(97, false), (1, true)] {
+        let keys: Vec<_> = (0..10_000).step_by(step).map(key).collect();
+        let (values, decoded) = store.run(|tree, store| {
+            let values: Vec<_> = keys.iter().filter_map(|it| tree.get(store, it)).collect();
+            (values, decoded_leaves(&tree.root))
+        });
+        assert_eq!((values, decoded > 0), (keys, decodes));
+    }
+}

@@ -284,7 +284,7 @@ fn write_and_leave(cluster: &mut Cluster) -> Node {
     let live = leaver.ask_admin(&Request::get("/health/live"));
     assert_eq!(live.map(|response| response.status), Ok(200));
     let watched = watch.join().expect("the watch ends");
-    assert_eq!(watched.map(|response| response.status), Ok(404));
+    assert_eq!(watched.expect("a response").status, 404);
     leaver
 }
 

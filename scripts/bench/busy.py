@@ -183,9 +183,9 @@ def member(command: str, name: str, members: int) -> list[str]:
 
 
 def fill(cluster: Torc, command: str) -> None:
-    """Creates a collection of a million members."""
-    for first in range(0, MILLION, 10_000):
-        names = [f"k{number}" for number in range(first, first + 10_000)]
+    """Creates a collection of a million members, in few commands because each reads nearly all pages."""
+    for first in range(0, MILLION, FILL_MEMBERS):
+        names = [f"k{number}" for number in range(first, first + FILL_MEMBERS)]
         words = names if command == "LPUSH" else [word for name in names for word in (name[1:], name)]
         words = words[::-1] if command == "HSET" else words
         request = partial(commands, 1, [command, f"{command}{MILLION}", *words])
@@ -214,6 +214,7 @@ def queue() -> Client:
 
 
 MILLION = 1_000_000
+FILL_MEMBERS = 50_000
 WRITES = ("HSET", "ZADD", "LPUSH")
 SCRIPT = "local n = redis.call('incr', KEYS[1]) if n == 1 then redis.call('expire', KEYS[1], 60) end return n"
 LIMITER_SCRIPT = repeating(lambda: commands(1, ["EVAL", SCRIPT, "1", "window"]), variants=1)

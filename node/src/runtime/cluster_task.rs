@@ -32,7 +32,7 @@ use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, New
 /// Capacity of the cluster state machine's queue of peer messages.
 pub(crate) const PEERS_MAX: usize = 4_096;
 /// Rounds of silence after which a member counts as dead.
-const DEAD_AFTER_ROUNDS: u32 = 10;
+pub(super) const DEAD_AFTER_ROUNDS: u32 = 10;
 /// Timeout for a dial that the state machine requests.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -110,7 +110,8 @@ impl Detector {
         let peers = config.all_members().map(|member| member.id);
         let peers = peers.filter(|&id| id != handle.node() && !config.is_excluded(id));
         let peers: Vec<_> = peers.map(peer_state).collect();
-        let mut silent = self.links.check(&peers, Instant::now());
+        let gossip_interval = handle.settings().gossip_interval;
+        let mut silent = self.links.check(&peers, gossip_interval, Instant::now());
         // A stalled disk can block a node's messages too, and is the better explanation.
         silent.retain(|id| {
             let mut findings = reports.get(id).into_iter().flat_map(|it| &it.findings);

@@ -8,8 +8,12 @@ use std::time::{Duration, Instant};
 
 use torc_ring::NodeId;
 
-/// Silence after which a link is down.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+use super::cluster_task::DEAD_AFTER_ROUNDS;
+use crate::transport::gossip::spreading_rounds;
+
+/// Range of the silence after which a link is down. Within it, gossip gets the time to mark a dead member down first.
+const SILENCE_MIN: Duration = Duration::from_secs(5);
+const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Added for every 64 peers while the connection is open: larger clusters ping less often.
 const SILENCE_STEP: Duration = Duration::from_secs(3);
 /// A member that gossip marks down for longer is dead, which is no fault of its link.
@@ -49,7 +53,15 @@ impl LinkMonitor {
     }
 
     /// Returns the unreachable ones of `peers`, which are all other members. Call it at least once a second.
-    pub(super) fn check(&mut self, peers: &[PeerState], now: Instant) -> Vec<NodeId> {
+    pub(super) fn check(
+        &mut self,
+        peers: &[PeerState],
+        gossip_interval: Duration,
+        now: Instant,
+    ) -> Vec<NodeId> {
+        // A dead member's last heartbeat can take one timeout to arrive through other nodes, and starts another.
+        let gossip_timeout = gossip_interval * (DEAD_AFTER_ROUNDS + spreading_rounds(peers.len()));
+        let limit = (2 * gossip_timeout).clamp(SILENCE_MIN, SILENCE_MAX);
         let gap = self.checked_at.replace(now).map(|at| now - at);
         let pause = gap.filter(|gap| *gap >= PAUSE_MIN).unwrap_or_default();
         let before = std::mem::take(&mut self.links);
@@ -64,7 +76,8 @@ impl LinkMonitor {
                 link.alive_at = now;
             }
             let steps = if peer.connected { peers.len() / 64 } else { 0 };
-            if now - link.heard_at > SILENCE_MAX + SILENCE_STEP * steps as u32
+            let silence_while_alive = link.alive_at.saturating_duration_since(link.heard_at);
+            if silence_while_alive > limit + SILENCE_STEP * steps as u32
                 && now - link.alive_at < DEAD_AFTER
             {
                 unreachable.push(peer.id);
@@ -83,6 +96,7 @@ mod tests {
 
     /// Checks once a second, and returns the seconds at which the peer is unreachable.
     fn unreachable_at(
+        gossip_millis: u64,
         seconds: impl IntoIterator<Item = u64>,
         heard: impl Fn(u64) -> bool,
         alive: impl Fn(u64) -> bool,
@@ -98,27 +112,39 @@ mod tests {
                 alive: alive(second),
                 connected: false,
             };
-            monitor.check(&[peer], now) == [PEER]
+            monitor.check(&[peer], Duration::from_millis(gossip_millis), now) == [PEER]
         };
         seconds.into_iter().filter(is_unreachable).collect()
     }
 
     #[test]
     fn a_silent_live_member_is_unreachable_until_it_is_heard() {
-        assert_eq!(unreachable_at(0..12, |s| s >= 9, |_| true), [6, 7, 8]);
+        assert_eq!(unreachable_at(100, 0..12, |s| s >= 9, |_| true), [6, 7, 8]);
         // Gossip may miss a heartbeat.
-        assert_eq!(unreachable_at(0..9, |_| false, |s| s != 7), [6, 7, 8]);
+        assert_eq!(unreachable_at(100, 0..9, |_| false, |s| s != 7), [6, 7, 8]);
     }
 
     #[test]
     fn dead_member_is_not_reported_unreachable() {
         let alive = |second| !(1..10).contains(&second);
-        assert_eq!(unreachable_at(0..12, |_| false, alive), [10, 11]);
+        assert_eq!(unreachable_at(100, 0..12, |_| false, alive), [10, 11]);
+    }
+
+    #[test]
+    fn member_that_gossip_marks_down_late_is_not_reported_unreachable() {
+        assert!(unreachable_at(100, 0..12, |_| false, |s| s <= 5).is_empty());
+        assert!(unreachable_at(400, 0..12, |_| false, |s| s <= 8).is_empty());
+    }
+
+    #[test]
+    fn slow_gossip_delays_a_report_to_ten_seconds_at_most() {
+        assert_eq!(unreachable_at(400, 0..10, |_| false, |_| true), [9]);
+        assert_eq!(unreachable_at(60_000, 0..12, |_| false, |_| true), [11]);
     }
 
     #[test]
     fn a_pause_of_this_node_is_not_silence() {
         let seconds = [0, 1].into_iter().chain(60..66);
-        assert_eq!(unreachable_at(seconds, |_| false, |_| true), [65]);
+        assert_eq!(unreachable_at(100, seconds, |_| false, |_| true), [65]);
     }
 }

@@ -18,6 +18,7 @@ use torc_protocol::hlc::Hlc;
 use torc_ring::{ClusterId, ConfigVersion, NodeId};
 
 use self::detector::Detector;
+pub(crate) use self::detector::spreading_rounds;
 use self::runner::Runner;
 use crate::status::{Load, Report};
 use crate::transport::Transport;

@@ -21,6 +21,12 @@ const SILENT_ROUND_TRIPS: u32 = 4;
 /// Maximum overdue members that a round contacts.
 const OVERDUE_MAX: usize = 2;
 
+/// Returns the rounds that are added to the timeout of a node with this many peers.
+pub(crate) fn spreading_rounds(peers: usize) -> u32 {
+    let size = (peers + 1).div_ceil(SMALL_CLUSTER);
+    ROUNDS_PER_DOUBLING * size.next_power_of_two().ilog2()
+}
+
 /// A generation, and its heartbeat.
 type Beat = (u64, u64);
 
@@ -108,8 +114,7 @@ impl Detector {
     ) -> Round {
         let gap = now - std::mem::replace(&mut self.last_round, now);
         let pause = gap.saturating_sub(self.interval);
-        let size = (self.members.len() + 1).div_ceil(SMALL_CLUSTER);
-        let spreading = self.interval * ROUNDS_PER_DOUBLING * size.next_power_of_two().ilog2();
+        let spreading = self.interval * spreading_rounds(self.members.len());
         let mut round = Round::default();
         let (mut recent, mut overdue, mut silent) = (Vec::new(), Vec::new(), Vec::new());
         for member in &mut self.members {

@@ -12,6 +12,8 @@ use torc_protocol::store::{Batch, Write};
 
 /// How long a measurement stays valid. Bytes written meanwhile are subtracted from it.
 const FRESH: Duration = Duration::from_millis(100);
+/// A measurement also expires after this many written bytes, in case another program has filled the disk meanwhile.
+const FRESH_BYTES: u64 = 4 << 20;
 
 /// The kinds of writes that the free space allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -121,7 +123,7 @@ impl Space {
     /// Returns the kinds of writes that are allowed now.
     pub(crate) fn room(&self) -> WritesAllowed {
         let mut sample = self.sample.lock();
-        if sample.at.elapsed() >= FRESH {
+        if sample.at.elapsed() >= FRESH || sample.written_since >= FRESH_BYTES {
             self.refresh(&mut sample);
         }
         let free = sample.free.saturating_sub(sample.written_since);

@@ -138,7 +138,7 @@ mdbook:
 book: ## build the manual as a searchable site in target/book, and check its links
 	@scripts/book.py target/book && echo "open target/book/index.html"
 
-bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/performance.md)
+bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/reference/performance.md)
 	@$(ENV) scripts/release.sh -p torc
 	@mkdir -p target && ln -sf bench.json target/bench-scale.json
 	@$(ENV) scripts/bench/scale.py "$$CARGO_TARGET_DIR/release/torc" --size $(or $(SIZE),small) \

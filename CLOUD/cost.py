@@ -5,10 +5,10 @@
     cost.py --put-cpu-us 180 --get-cpu-us 90 --put-peer-bytes 2300 --get-peer-bytes 700 \\
             --written-per-byte 2.5 --rss-mib 400 --measured-value-bytes 1024 --puts 2000 --gets 8000 --keys 50e6
 
-`bench.json` is what `make bench` writes (docs/performance.md). It is measured with n = 3 on three nodes, so the
-model is for n = 3 in each region. Nothing is filled in that was not measured: a figure that is missing is an error. What is
-assumed instead of measured stands in the output, each with the flag that changes it. Money is rounded to two digits,
-because neither the prices nor the machines are known better. Python's standard library only.
+`bench.json` is what `make bench` writes (docs/reference/performance.md). It is measured with n = 3 on three nodes, so
+the model is for n = 3 in each region. Nothing is filled in that was not measured: a figure that is missing is an error.
+What is assumed instead of measured stands in the output, each with the flag that changes it. Money is rounded to two
+digits, because neither the prices nor the machines are known better. Python's standard library only.
 """
 
 import argparse
@@ -28,7 +28,7 @@ MIB = 1 << 20
 PRICES_DAYS_MAX = 180
 # A measurement with values of another size says little about the CPU time of these.
 VALUE_RATIO_MAX = 2
-# Bytes between regions (docs/regions.md): for each byte of a record, for each put and remote region besides its
+# Bytes between regions (docs/guides/regions.md): for each byte of a record, for each put and remote region besides its
 # record, and in each second for each node without load.
 WAN_BYTES_PER_BYTE = 1.1
 WAN_BYTES_PER_PUT = 600

@@ -1,4 +1,4 @@
-# The whole platform. `make up` starts it (PROFILE=core or full), `make down` ends it; docs/SETUP.md says
+# The whole platform. `make up` starts it (PROFILE=core or full), `make down` ends it; docs/guides/setup.md says
 # more. Works with `docker compose` (version 2) and docker-compose 1.29.
 #
 #   core      three nodes behind Nginx
@@ -245,7 +245,7 @@ services:
     <<: *worker
 
   # It only explains what it would do unless it is given the engine's socket (TORC_DOCKER_SOCKET), with which
-  # it can do anything that the engine can: docs/autoscaler.md.
+  # it can do anything that the engine can: docs/guides/autoscaler.md.
   autoscaler:
     <<: *torc
     profiles: [full, offline]

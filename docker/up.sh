@@ -7,7 +7,7 @@
 #   TORC_BIN=PATH      that binary in the image of torc, instead of compiling one
 #   TORC_TARGET=runtime   compile inside the image, with whatever Rust image there is (a stand-in, too)
 #   TORC_OFFLINE=1     do not even try a registry: stand-ins of Debian packages, no Grafana
-#   TORC_DOCKER_SOCKET=/var/run/docker.sock   the autoscaler may use the engine (docs/autoscaler.md)
+#   TORC_DOCKER_SOCKET=/var/run/docker.sock   the autoscaler may use the engine (docs/guides/autoscaler.md)
 #   TORC_BIND, TORC_HTTP_PORT, TORC_PROMETHEUS_PORT, TORC_GRAFANA_PORT: where it is published
 #   TORC_CONSOLE_PORT  the console's port, always on 127.0.0.1
 #

@@ -92,8 +92,8 @@ exit_if_failed
 budget=
 case "$profile $*" in
   "default --workspace" | "default --locked --workspace")
-    budget=$(sed -n 's/.*budget is \([0-9]*\) CPU-minutes.*/\1/p' docs/TESTING.md)
-    [ -n "$budget" ] || failed+=("docs/TESTING.md states no CPU budget")
+    budget=$(sed -n 's/.*budget is \([0-9]*\) CPU-minutes.*/\1/p' docs/internals/testing.md)
+    [ -n "$budget" ] || failed+=("docs/internals/testing.md states no CPU budget")
     phase "doc tests" "$cargo" test --doc --no-fail-fast "$@"
     ;;
 esac
@@ -108,7 +108,7 @@ python3 scripts/summarize_tests.py "$reports" || failed+=("no tests ran")
 if [ -n "$budget" ]; then
   verdict=within
   ((cpu <= budget * 60)) || verdict=OVER
-  echo "The tests took $((cpu / 60)).$((cpu % 60 / 6)) CPU-minutes, $verdict the budget of $budget (docs/TESTING.md)."
+  echo "The tests took $((cpu / 60)).$((cpu % 60 / 6)) CPU-minutes, $verdict the budget of $budget (docs/internals/testing.md)."
 fi
 exit_if_failed
 echo "Passed in $SECONDS s."

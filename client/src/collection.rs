@@ -1,4 +1,5 @@
-//! Reads and writes the collections of the Redis protocol as JSON documents. `docs/collections.md` has the format.
+//! Reads and writes the collections of the Redis protocol as JSON documents. `docs/guides/collections.md` has the
+//! format.
 
 mod reader;
 mod upload;

@@ -1,4 +1,4 @@
-//! Locks with leases and fencing tokens, on keys of a `linearizable` bucket. `docs/locks.md` specifies the
+//! Locks with leases and fencing tokens, on keys of a `linearizable` bucket. `docs/guides/locks.md` specifies the
 //! protocol.
 //!
 //! The key holds a value that is unique to its holder, who can therefore resolve an unknown outcome by
@@ -77,7 +77,7 @@ impl Client {
     ///
     /// # Errors
     /// When the bucket is not `linearizable`, or the cluster is unavailable at the start or at the end of
-    /// `wait`. A key that holds data (see `docs/locks.md`) is refused at once, with the
+    /// `wait`. A key that holds data (see `docs/guides/locks.md`) is refused at once, with the
     /// problem type `urn:torc:problem:not-a-lock`.
     pub async fn lock(
         &self,

@@ -9,7 +9,7 @@ rule_files:
 
 scrape_configs:
   # Nodes: the three of compose.yaml by name, and whatever else has one of the network's names for nodes
-  # that were added later (docs/side-services.md).
+  # that were added later (docs/guides/side-services.md).
   - job_name: torc
     # Without it, the number of series grows with the square of the nodes.
     params: {peers: [few]}

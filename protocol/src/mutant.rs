@@ -5,7 +5,7 @@
 
 macro_rules! mutants {
     ($($(#[$doc:meta])* $name:ident = $number:literal,)*) => {
-        /// A deliberate bug. `docs/simulator.md` explains how the simulator finds them.
+        /// A deliberate bug. `docs/internals/simulator.md` explains how the simulator finds them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Mutant {
             $($(#[$doc])* $name = $number,)*

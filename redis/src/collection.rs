@@ -1,4 +1,4 @@
-//! A collection's head, and the hidden keys of its pages. `docs/format.md` has the layouts.
+//! A collection's head, and the hidden keys of its pages. `docs/internals/format.md` has the layouts.
 //!
 //! A collection gets a random *generation* with its first page. The hidden key of that generation, its *anchor*, names
 //! the collection's key. Invariant: pages and anchors are written only together with their head. So once the key that an

@@ -1,4 +1,4 @@
-//! Collections as JSON documents, for HTTP. `docs/collections.md` has the format.
+//! Collections as JSON documents, for HTTP. `docs/guides/collections.md` has the format.
 
 mod edit;
 mod groups;

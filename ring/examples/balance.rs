@@ -1,7 +1,7 @@
 //! Prints how evenly the ring spreads replicas, and how many move when a node joins or leaves.
 //!
 //! `cargo run --release -p torc-ring --example balance [SEEDS] [computed]` prints the figures of
-//! `docs/ring-balance.md`, for owner tables stored in the config or, with `computed`, for placement computed
+//! `docs/internals/ring-balance.md`, for owner tables stored in the config or, with `computed`, for placement computed
 //! from the members alone. SEEDS (default 10) is the number of clusters with random node ids in each row (at
 //! most 10 in the rows with the largest tables).
 

@@ -1,7 +1,7 @@
 //! The replicas that a bucket needs to serve requests with its default quorums.
 //!
 //! Invariant: if every requirement is met in each ring, no read or write fails for lack of replicas. Fallback replicas
-//! are not counted. Source: sections 3 and 11 of docs/protocol.md.
+//! are not counted. Source: sections 3 and 11 of docs/internals/protocol.md.
 
 use crate::config::{Bucket, Config, ConflictMode, Quorum, ReadRepair};
 

@@ -1,7 +1,7 @@
 //! The owners of all partitions, stored in the config.
 //!
 //! A stored table can be edited minimally for a membership change; one computed from the members alone cannot
-//! (`docs/ring-balance.md`). A table is validated before use: each partition has the right number of owners,
+//! (`docs/internals/ring-balance.md`). A table is validated before use: each partition has the right number of owners,
 //! all distinct members.
 //!
 //! Encoding: for each partition in order, `min(n, members)` indexes into the region's members (ordered by id), in

@@ -6,7 +6,7 @@
 //! config, and a request only indexes into them. Each region is placed on its own.
 //!
 //! Source: Dynamo (2007), sections 4.2 and 6.2 (fixed partitions, virtual nodes, preference lists);
-//! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. `docs/ring-balance.md` explains how they are
+//! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. `docs/internals/ring-balance.md` explains how they are
 //! combined here, with measurements.
 
 use std::collections::{BTreeMap, BTreeSet};

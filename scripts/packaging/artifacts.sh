@@ -103,7 +103,7 @@ publish() {
   cp "$work/SHA256SUMS" "$out"
   push_images
   gh release create "$TAG" --verify-tag --title "torc $version" \
-    --notes "The image is \`$repository:$version\`. CHANGELOG.md lists the changes, and docs/SETUP.md explains how to install." \
+    --notes "The image is \`$repository:$version\`. CHANGELOG.md lists the changes, and docs/guides/setup.md explains how to install." \
     "${files[@]/#/"$out"/}" "$out/SHA256SUMS"
 }
 

@@ -15,7 +15,8 @@ LINK = re.compile(r"```.*?```|`[^`]*`|\]\(([^)\s#:]+)[#)]", re.DOTALL)
 
 def reachable_files() -> set[Path]:
     found: set[Path] = set()
-    pending = [ROOT / "README.md"]
+    # No page links to the pages that have moved, but earlier releases print their paths.
+    pending = [ROOT / "README.md", *ROOT.glob("docs/*.md")]
     while pending:
         path = pending.pop()
         if path.is_dir():

@@ -2,7 +2,7 @@
 //!
 //! A compaction can wait; a request cannot. When they compete for CPU, the background threads get a smaller
 //! share, and yield often. Priority alone only decides how often such a thread is scheduled; it then keeps the
-//! CPU until the kernel's next tick, up to 4 ms at 250 Hz (docs/adr/0048).
+//! CPU until the kernel's next tick, up to 4 ms at 250 Hz (docs/internals/adr/0048).
 //!
 //! RocksDB itself offers only the lowest priority (`LowerThreadPoolCPUPriority`, nice 19), which starves
 //! compactions on a busy machine until RocksDB stops writes.

@@ -7,7 +7,7 @@ use torc_protocol::store::StateKey;
 
 /// The remedy for a data directory that must not serve again.
 const REMEDY: &str = "move the data directory aside and join as a replacement, or restore a backup if no other \
-    node has the data (docs/disaster-recovery.md)";
+    node has the data (docs/guides/disaster-recovery.md)";
 
 /// An error from opening a store, or from an operation that the shell requested.
 #[derive(Debug, thiserror::Error)]

@@ -1,7 +1,7 @@
 //! Decides how many files level 0 collects, and at how many writes slow down.
 //!
 //! Each compaction of level 0 rewrites the whole next level, so more files save writes. But every read checks each of them.
-//! So level 0 grows beyond its usual size only while that saves more work than it adds (docs/adr/0093).
+//! So level 0 grows beyond its usual size only while that saves more work than it adds (docs/internals/adr/0093).
 
 use parking_lot::Mutex;
 use rocksdb::statistics::Ticker;

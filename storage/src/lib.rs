@@ -10,8 +10,8 @@
 //! - After a failed fsync nothing more is written: the process exits.
 //! - A store that recovers less than it had synced does not open: [`StorageError::Amnesia`].
 //!
-//! `docs/format.md` describes the on-disk format, which only `schema.rs` and `mark.rs` encode. This crate does
-//! no networking, makes no protocol decisions, and treats state values as opaque.
+//! `docs/internals/format.md` describes the on-disk format, which only `schema.rs` and `mark.rs` encode. This crate
+//! does no networking, makes no protocol decisions, and treats state values as opaque.
 
 mod audit;
 mod background;

@@ -1,5 +1,5 @@
-//! The on-disk encoding of every column family's keys and values, documented in `docs/format.md`. A change here
-//! requires a new [`torc_ring::Feature`].
+//! The on-disk encoding of every column family's keys and values, documented in `docs/internals/format.md`. A change
+//! here requires a new [`torc_ring::Feature`].
 //!
 //! All numbers are big endian, so that RocksDB's byte order is the order of the numbers.
 

@@ -1,7 +1,8 @@
 //! Sizes the memtable of records from the stored data and the free disk space.
 //!
 //! A small memtable makes writes cheaper: it stays in the CPU's caches, and its WAL is soon reused. But level 0 must be
-//! large beside the data, or compactions rewrite that too often. A compaction must also fit on the disk (docs/adr/0093).
+//! large beside the data, or compactions rewrite that too often. A compaction must also fit on the disk
+//! (docs/internals/adr/0093).
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;

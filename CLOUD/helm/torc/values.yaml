@@ -6,7 +6,7 @@ imagePullSecrets: []
 replicas: 3
 clusterDomain: cluster.local
 
-# The region of all pods (docs/regions.md). It cannot be changed later. Empty: `default`.
+# The region of all pods (docs/guides/regions.md). It cannot be changed later. Empty: `default`.
 region: ""
 # Peer addresses of an existing cluster, which this release joins instead of creating one.
 join: []

@@ -25,7 +25,7 @@ const QUEUE: &str =
         --cooldown separates two changes.\n\
         A new node counts once it has joined the ring, and a node is decommissioned before its \
         container stops.\nOnly containers that an autoscaler added are ever removed. See \
-        docs/autoscaler.md."
+        docs/guides/autoscaler.md."
 )]
 pub(crate) struct AutoscaleArgs {
     /// Prometheus server to query for the load

@@ -1,4 +1,4 @@
-"""Locks, as specified in docs/locks.md.
+"""Locks, as specified in docs/guides/locks.md.
 
 The lock is a key with a TTL in a linearizable bucket, and its revision is the fencing token. That key alone provides
 exclusion. A second key, the claim, names the waiter whose turn is next.

@@ -1,4 +1,5 @@
-//! Compares the quorum arithmetic with a model that follows docs/protocol.md, and tries every set of failures.
+//! Compares the quorum arithmetic with a model that follows docs/internals/protocol.md, and tries every set of
+//! failures.
 
 use proptest::prelude::*;
 use proptest::sample::select;

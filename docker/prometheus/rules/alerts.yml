@@ -177,7 +177,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "tombstone collection on {{ $labels.instance }} is {{ $value | humanizeDuration }} overdue"
-          description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+          description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/guides/ring.md)."
           runbook: "docs/runbook.md#torcfloorfrozen"
 
       - alert: TorcRingChangeStuck

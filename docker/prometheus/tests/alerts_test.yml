@@ -164,7 +164,7 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "tombstone collection on node-1:9081 is 6h 40m 0s overdue"
-              description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/ring.md)."
+              description: "The only effect is wasted disk space. Tombstones are collected only while their replicas and fallback replicas are alive, in sync, and free of hints that counted toward a sloppy quorum. Replace or remove any node that is permanently down (docs/guides/ring.md)."
               runbook: "docs/runbook.md#torcfloorfrozen"
   - name: a node runs but does not serve
     interval: 15s

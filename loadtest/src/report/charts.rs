@@ -1,4 +1,4 @@
-//! The two pictures of a sweep that need their own layout (docs/adr/0020), as SVG that `style.css` colours.
+//! The two pictures of a sweep that need their own layout (docs/internals/adr/0020), as SVG that `style.css` colours.
 //!
 //! All text here is constant or generated from numbers, so it needs no escaping.
 

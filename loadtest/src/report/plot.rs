@@ -1,4 +1,4 @@
-//! SVG plots, drawn by kuva (docs/adr/0020). They have no scripts and fetch nothing.
+//! SVG plots, drawn by kuva (docs/internals/adr/0020). They have no scripts and fetch nothing.
 
 use kuva::backend::svg::SvgBackend;
 use kuva::plot::LinePlot;

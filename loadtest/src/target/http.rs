@@ -1,8 +1,9 @@
 //! A minimal HTTP/1.1 connection: one request at a time, reused buffers, headers parsed by `httparse`.
 //!
-//! It is custom code because the load generator must be cheap compared with its target (docs/adr/0021): hyper's client
-//! takes about twice the time per operation. It supports what the benchmarked servers send: bodies with a length,
-//! chunked bodies, or no body. After a failure or timeout it moves to the next address, as a load balancer would.
+//! It is custom code because the load generator must be cheap compared with its target (docs/internals/adr/0021):
+//! hyper's client takes about twice the time per operation. It supports what the benchmarked servers send: bodies with
+//! a length, chunked bodies, or no body. After a failure or timeout it moves to the next address, as a load balancer
+//! would.
 
 use std::io;
 use std::ops::Range;

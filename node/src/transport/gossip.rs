@@ -1,7 +1,7 @@
 //! Gossip: liveness and a few dozen bytes of status per node. It makes no decisions (protocol, section 4).
 //!
 //! chitchat (Scuttlebutt reconciliation) spreads heartbeats and status. Its messages use streams of the authenticated
-//! peer connections, never plain UDP, and pass only between members (docs/adr/0003). `runner` runs the
+//! peer connections, never plain UDP, and pass only between members (docs/internals/adr/0003). `runner` runs the
 //! exchanges, and `detector` finds dead members. If chitchat's task exits, it is restarted with a higher generation.
 
 use std::collections::BTreeMap;

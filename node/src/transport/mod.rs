@@ -3,8 +3,8 @@
 //!
 //! Invariants: [`Transport::send`] never blocks; every queue, connection and wait is bounded; only members exchange
 //! messages about keys, and a certificate's name is bound to its member's node id. Delivery is best effort: messages
-//! may be lost or reordered, which the protocol tolerates. See docs/architecture.md for the design. This module does
-//! not interpret messages, except to restrict which ones a non-member may send.
+//! may be lost or reordered, which the protocol tolerates. See docs/internals/architecture.md for the design. This
+//! module does not interpret messages, except to restrict which ones a non-member may send.
 
 mod admission;
 mod build;

@@ -23,7 +23,7 @@ pub fn generation_of(key: &[u8]) -> Option<u128> {
     Some(u128::from_be_bytes(*rest.first_chunk()?))
 }
 
-/// Returns the generation of a collection's head, unless it has no pages. `docs/format.md` has the layout.
+/// Returns the generation of a collection's head, unless it has no pages. `docs/internals/format.md` has the layout.
 #[must_use]
 pub fn generation_in(head: &[u8]) -> Option<u128> {
     let rest = head.get(2..).filter(|rest| !rest.starts_with(&[0]))?;

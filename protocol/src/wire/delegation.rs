@@ -1,6 +1,6 @@
 //! Messages between the *origin* of a program, which has its client, and the *home* of its busy keys, which runs it.
 //!
-//! `docs/protocol.md`, section 9, has the rules. All of them need [`torc_ring::Feature::LargeClusters`].
+//! `docs/internals/protocol.md`, section 9, has the rules. All of them need [`torc_ring::Feature::LargeClusters`].
 
 use torc_ring::{BucketId, Token};
 

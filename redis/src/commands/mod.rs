@@ -1,4 +1,4 @@
-//! The table of the commands on keys. To add one, add its line to its module's table, and to `docs/redis.md`.
+//! The table of the commands on keys. To add one, add its line to its module's table, and to `docs/guides/redis.md`.
 //!
 //! Each function gets the arguments without the command's name, after their number was checked.
 

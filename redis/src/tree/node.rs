@@ -1,4 +1,4 @@
-//! The nodes of a tree, and their encoding. `docs/format.md` has the layout.
+//! The nodes of a tree, and their encoding. `docs/internals/format.md` has the layout.
 
 use std::cmp::Ordering;
 use std::ops::Range;

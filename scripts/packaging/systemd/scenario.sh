@@ -51,7 +51,7 @@ a_start_before_the_bootstrap_explains_itself() {
 
 the_documented_bootstrap_works() {
   local command job
-  read -ra command < <(grep '^sudo -u torc .*--bootstrap' /usr/share/doc/torc/docs/SETUP.md)
+  read -ra command < <(grep '^sudo -u torc .*--bootstrap' /usr/share/doc/torc/docs/guides/setup.md)
   grep -qF "${command[*]}" $CONFIG
   # With job control, the command gets its own process group and does not ignore SIGINT, as in a terminal.
   set -m

@@ -4,7 +4,7 @@
 //! includes. An incremental backup reuses the segments of earlier ones, but never needs their manifests.
 //! Invariants: a manifest is written only after every file that it names. Its marker is written after
 //! it and removed before it, so a marker without a manifest means loss, never an interruption. The
-//! format is specified in `docs/format.md`.
+//! format is specified in `docs/internals/format.md`.
 
 mod base;
 mod choice;

@@ -1,4 +1,4 @@
-//! The JSON documents of hashes, sets, sorted sets, lists and streams. `docs/collections.md` has the format.
+//! The JSON documents of hashes, sets, sorted sets, lists and streams. `docs/guides/collections.md` has the format.
 
 pub(crate) mod groups;
 mod large;

@@ -73,7 +73,7 @@ fn parse(text: &Bytes, line: &[u8]) -> Result<(Bytes, Option<Digest>), Refused> 
     Ok((key, parse_etag(&line.etag)))
 }
 
-/// Encodes the items as `docs/http-api.md` specifies.
+/// Encodes the items as `docs/guides/http-api.md` specifies.
 fn render(values: &[Option<Record>]) -> Vec<u8> {
     let len = |value: &Option<Record>| value.as_ref().map_or(1, Record::len);
     let mut out = Vec::with_capacity(values.iter().map(len).sum());

@@ -1,4 +1,4 @@
-//! `docs/errors.md` lists exactly the problem types that the code has.
+//! `docs/reference/errors.md` lists exactly the problem types that the code has.
 //!
 //! `Problem::new` is private to the `problem` module, so every type is a string literal in its files.
 
@@ -15,7 +15,7 @@ fn path(relative: &str) -> PathBuf {
 
 /// Returns the statuses of each documented type.
 fn documented() -> BTreeMap<String, String> {
-    let page = fs::read_to_string(path("../docs/errors.md")).unwrap();
+    let page = fs::read_to_string(path("../docs/reference/errors.md")).unwrap();
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `"));
     rows.map(|row| {
         let cells: Vec<_> = row.split('|').map(str::trim).collect();
@@ -34,7 +34,7 @@ pub(super) fn assert_documented(kind: &str, status: u16) {
         documented()
             .get(kind)
             .is_some_and(|all| all.contains(&status.to_string())),
-        "docs/errors.md lacks `{kind}` with status {status}"
+        "docs/reference/errors.md lacks `{kind}` with status {status}"
     );
 }
 
@@ -65,6 +65,6 @@ fn the_manual_lists_every_problem_type() {
     let obsolete: Vec<_> = in_manual.difference(&in_code).collect();
     assert!(
         missing.is_empty() && obsolete.is_empty(),
-        "docs/errors.md lacks {missing:?} (or add them to OTHER_WORDS), and the code lacks {obsolete:?}"
+        "docs/reference/errors.md lacks {missing:?} (or add them to OTHER_WORDS), and the code lacks {obsolete:?}"
     );
 }

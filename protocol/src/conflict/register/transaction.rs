@@ -1,5 +1,5 @@
-//! The requests by which transactions use registers, and their results. `docs/protocol.md`, section 9, has the
-//! rules, and `state/intents.rs` applies them.
+//! The requests by which transactions use registers, and their results. `docs/internals/protocol.md`, section 9, has
+//! the rules, and `state/intents.rs` applies them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! The procedures of transactions and programs. `docs/protocol.md`, section 9, has the rules.
+//! The procedures of transactions and programs. `docs/internals/protocol.md`, section 9, has the rules.
 //!
 //! [`run`] takes a group of requests from its reads to its responses, [`commit`] commits its writes, and [`settle`]
 //! cleans up after an attempt. [`origin`] has a program run at the [home](homes) of its busy keys.

@@ -1,5 +1,5 @@
 //! The records of consumer groups. They share their stream's tree, so whatever copies, moves or frees a collection covers
-//! them. Their keys extend the highest ID, and so follow all entries. `docs/format.md` has the layouts.
+//! them. Their keys extend the highest ID, and so follow all entries. `docs/internals/format.md` has the layouts.
 //!
 //! Invariants: a pending entry has an index record and a consumer, a consumer has a group, and a stream has the record
 //! [`Section::Counters`] if and only if it has a group. A run that lacks a page can see them broken, so nothing here panics.

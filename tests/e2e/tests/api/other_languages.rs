@@ -1,4 +1,4 @@
-//! The programs of `docs/other-languages.md`, with each kind of failure on the first node.
+//! The programs of `docs/guides/other-languages.md`, with each kind of failure on the first node.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -35,7 +35,7 @@ fn unavailable_server(outcome: &str) -> String {
 }
 
 fn page() -> Page {
-    Page::read("docs/other-languages.md")
+    Page::read("docs/guides/other-languages.md")
 }
 
 fn example(file: &str) -> String {

@@ -420,12 +420,12 @@ class TestClient:
         assert [entry.values[0].text for entry in next(changes)] == list("abcd")
 
     def test_changes_guide(self, torc, capsys):
-        guide = (PACKAGE.parents[1] / "docs/changes.md").read_text()
+        guide = (PACKAGE.parents[1] / "docs/guides/changes.md").read_text()
         exec(security.ported(guide.split("```python\n")[1].split("```")[0]), {})
         assert capsys.readouterr().out.startswith("on\nscan-start \nput flags/dark-mode\nscan-end")
 
     def test_transactions_guide(self, torc, atomic):
-        guide = (PACKAGE.parents[1] / "docs/transactions.md").read_text()
+        guide = (PACKAGE.parents[1] / "docs/guides/transactions.md").read_text()
         atomic.batch([torc.Put("accounts/ada", "100"), torc.Put("accounts/bob", "0")])
         with torc.Client(NODES) as client:
             exec(guide.split("```python\n")[1].split("```")[0], {"torc": torc, "client": client})
@@ -1020,7 +1020,7 @@ def app(environ, respond):
         assert subprocess.check_output([sys.executable, "-B", example, NODES], text=True, timeout=60) == output
 
         # Again, on the bucket that its recipe creates.
-        recipes = (PACKAGE.parents[1] / "docs/recipes.md").read_text().split("\n## ")
+        recipes = (PACKAGE.parents[1] / "docs/guides/recipes.md").read_text().split("\n## ")
         (recipe,) = (text for text in recipes if f"examples/{name}.py" in text)
         create = re.search(r"^torc bucket create (\S+).*", recipe, re.MULTILINE)
         cluster.run(create[0])

@@ -16,7 +16,7 @@ import security
 
 ROOT = Path(__file__).parents[4]
 PROGRAMS = sorted(Path(__file__).with_name("python_programs").glob("*.py"))
-RECIPES = (ROOT / "docs/recipes.md").read_text().split("\n## ")
+RECIPES = (ROOT / "docs/guides/recipes.md").read_text().split("\n## ")
 # Outside the range of `torc_e2e::ports`, and unlike that of any other test's demo.
 BASE_PORT = 26_731
 

@@ -16,7 +16,7 @@ fn run(scenario: &str, broker: Option<&Rabbit>) {
 fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let ports: Vec<_> = (0..16).map(|_| ports::free().port().to_string()).collect();
-    let guide = Page::read("docs/security.md").section("A secured cluster");
+    let guide = Page::read("docs/guides/security.md").section("A secured cluster");
     let status = process::bound(&root.join("../../scripts/python.sh"))
         .args([
             "-B",

@@ -1,4 +1,4 @@
-"""The promises of docs/security.md and CLOUD/security.md that the scenarios in security.py do not reach."""
+"""The promises of docs/guides/security.md and CLOUD/security.md that the scenarios in security.py do not reach."""
 
 import http.client
 import http.server

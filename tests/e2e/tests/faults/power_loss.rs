@@ -166,7 +166,7 @@ fn collection_survives_a_power_cut() {
     }
 }
 
-/// Rewrites a node's `MARK` file as if its machine had rebooted (docs/format.md).
+/// Rewrites a node's `MARK` file as if its machine had rebooted (docs/internals/format.md).
 fn simulate_reboot(node: &Node) {
     let path = node.data.join("MARK");
     let mut bytes = fs::read(&path).expect("read the mark");

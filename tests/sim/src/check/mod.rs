@@ -27,7 +27,7 @@ pub mod votes;
 
 use std::fmt;
 
-/// An invariant. The numbers refer to the list in `docs/simulator.md`.
+/// An invariant. The numbers refer to the list in `docs/internals/simulator.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Invariant {
     /// I1: an acknowledged write is readable.

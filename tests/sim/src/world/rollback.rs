@@ -56,7 +56,7 @@ impl World {
     }
 
     /// Returns whether the rollback goes unnoticed and undoes no vote, transfer or step of tombstone collection, which
-    /// `docs/promises.md` excludes.
+    /// `docs/reference/promises.md` excludes.
     fn loses_only_writes(&self, node: usize, image: &Disk) -> bool {
         let (old, new) = (&image.visible, &self.nodes[node].disk.visible);
         let is_kept = |(key, value): (&StateKey, _)| {

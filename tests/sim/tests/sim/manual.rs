@@ -1,9 +1,9 @@
-//! The commands of `docs/simulator.md`.
+//! The commands of `docs/internals/simulator.md`.
 
 #[test]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types)] // reads a page and runs the binary; no world sees either
 fn documented_commands_run() {
-    let page = std::fs::read_to_string("../../docs/simulator.md").expect("the page");
+    let page = std::fs::read_to_string("../../docs/internals/simulator.md").expect("the page");
     let block = page.split("```").nth(1).expect("a code block");
     let commands: Vec<_> = block.lines().skip(1).collect();
     assert!(!commands.is_empty());

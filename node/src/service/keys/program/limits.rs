@@ -1,4 +1,4 @@
-//! The limits of a function. `docs/limits.md` lists them.
+//! The limits of a function. `docs/reference/limits.md` lists them.
 //!
 //! A node runs one large function at a time, whose data and script together take less than a quarter of `memory`.
 

@@ -181,7 +181,7 @@ fn console_and_api_reference_work_under_a_sub_path() {
     }
     let (cluster, mut browser) = start(1);
     let (node, browser) = (&cluster.nodes[0], &mut browser);
-    let manual = include_str!("../../../../../docs/console.md");
+    let manual = include_str!("../../../../../docs/guides/console.md");
     let documented = manual.split("```").find_map(|it| it.strip_prefix("nginx"));
     let plain = "location /db/one/ { proxy_pass http://127.0.0.1:9081/; }";
     let locations = [plain, documented.expect("an example")].concat();

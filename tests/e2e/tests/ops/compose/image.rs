@@ -165,7 +165,7 @@ mod long {
         }
         let stack = Stack::new(Compose::Two.or_other());
         let resp_port = ports::free().port();
-        let page = Page::read("docs/SETUP.md");
+        let page = Page::read("docs/guides/setup.md");
         // Without TORC_TARGET, `make up` would not accept a stand-in for the Rust image.
         let commands = format!(
             "docker/offline/images.sh build rust

@@ -1,4 +1,4 @@
-//! The commands of docs/SETUP.md and docker/README.md, on the core profile.
+//! The commands of docs/guides/setup.md and docker/README.md, on the core profile.
 
 use torc_e2e::manual::Page;
 use torc_e2e::ports;
@@ -56,7 +56,7 @@ fn core_profile_works_as_documented() {
         return;
     }
     let stack = Stack::new(Compose::Two.or_other());
-    let page = Page::read("docs/SETUP.md");
+    let page = Page::read("docs/guides/setup.md");
     let output = succeed(&mut stack.documented(page.block("make up ")));
     assert!(output.contains("hello"), "{output}");
     a_single_container_keeps_its_data(&stack, &page);

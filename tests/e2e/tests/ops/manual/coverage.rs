@@ -7,6 +7,7 @@ use std::fs;
 use torc_e2e::manual::{Page, Step, root, tested_part};
 
 use super::links::files;
+use super::reference::GENERATED;
 
 /// Languages of blocks that hold no commands.
 const DATA: &[&str] = &["text", "json", "toml", "yaml"];
@@ -17,8 +18,9 @@ pub(super) fn pages() -> BTreeMap<String, Page> {
     let mut pages = BTreeMap::new();
     for path in files(&root(), "md") {
         let name = path.strip_prefix(root()).expect("a path in the checkout");
-        if !name.starts_with("docs/reference") {
-            pages.insert(name.display().to_string(), Page::read(&path));
+        let page = Page::read(&path);
+        if !page.text.contains(&format!("\n\n{GENERATED}\n")) {
+            pages.insert(name.display().to_string(), page);
         }
     }
     assert!(pages.len() > 50, "only {} pages were found", pages.len());
@@ -127,7 +129,7 @@ fn every_block_is_run_or_listed() {
     }
     assert!(
         unlisted.is_empty() && exceptions.is_empty(),
-        "no test runs these blocks (docs/TESTING.md#the-manual): {unlisted:#?}\n\
+        "no test runs these blocks (docs/internals/testing.md#the-manual): {unlisted:#?}\n\
          these rows of untested.txt match no untested block: {exceptions:#?}"
     );
 }

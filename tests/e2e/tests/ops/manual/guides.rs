@@ -11,31 +11,31 @@ use super::coverage::pages;
 /// Later pages may use what earlier ones have created.
 const CLIENT_GUIDES: &[&str] = &[
     "README.md",
-    "docs/http-api.md",
-    "docs/tracing.md",
-    "docs/scans.md",
-    "docs/siblings.md",
-    "docs/conflict-modes.md",
-    "docs/locks.md",
-    "docs/transactions.md",
-    "docs/snapshots.md",
-    "docs/changes.md",
-    "docs/redis.md",
-    "docs/collections.md",
-    "docs/recipes.md",
-    "docs/import.md",
+    "docs/guides/http-api.md",
+    "docs/guides/tracing.md",
+    "docs/guides/scans.md",
+    "docs/guides/siblings.md",
+    "docs/guides/conflict-modes.md",
+    "docs/guides/locks.md",
+    "docs/guides/transactions.md",
+    "docs/guides/snapshots.md",
+    "docs/guides/changes.md",
+    "docs/guides/redis.md",
+    "docs/guides/collections.md",
+    "docs/guides/recipes.md",
+    "docs/guides/import.md",
 ];
 
 /// Disaster recovery comes last, because it leaves one node.
 const OPERATOR_GUIDES: &[&str] = &[
-    "docs/production.md",
-    "docs/monitoring.md",
-    "docs/backup.md",
-    "docs/disk-and-memory.md",
-    "docs/overload.md",
-    "docs/upgrading.md",
-    "docs/ring.md",
-    "docs/disaster-recovery.md",
+    "docs/guides/production.md",
+    "docs/guides/monitoring.md",
+    "docs/guides/backup.md",
+    "docs/guides/disk-and-memory.md",
+    "docs/guides/overload.md",
+    "docs/guides/upgrading.md",
+    "docs/guides/ring.md",
+    "docs/guides/disaster-recovery.md",
 ];
 
 /// Returns the line of a script that starts a demo.

@@ -94,7 +94,7 @@ fn the_runbook_has_an_entry_for_each_alert_and_no_other() {
 fn every_guarantee_names_tests_or_mutants_that_exist() {
     let sources = contents(&root(), "rs");
     let mutants = fs::read_to_string(root().join("protocol/src/mutant.rs")).expect("read");
-    let promises = Page::read("docs/promises.md");
+    let promises = Page::read("docs/reference/promises.md");
     let rows = promises.text.lines().filter(|line| line.starts_with("| "));
     let rows: Vec<_> = rows.filter(|row| !row.starts_with("| Guarantee")).collect();
     assert!(!rows.is_empty());
@@ -107,7 +107,7 @@ fn every_guarantee_names_tests_or_mutants_that_exist() {
             assert!(
                 mutants.contains(&format!(" {name} = "))
                     || sources.contains(&format!("fn {name}(")),
-                "docs/promises.md names `{name}`, which is neither a test nor a mutant"
+                "docs/reference/promises.md names `{name}`, which is neither a test nor a mutant"
             );
         }
     }

@@ -1,4 +1,4 @@
-//! `docs/quickstart.md`, with free ports in place of the default ones.
+//! `docs/tutorial/quickstart.md`, with free ports in place of the default ones.
 
 use std::fs;
 
@@ -10,7 +10,7 @@ fn one_default_node_serves_all_clients_and_grows_to_three() {
     if lacks(&["curl", "redis-cli"]) {
         return;
     }
-    let mut page = Page::read("docs/quickstart.md");
+    let mut page = Page::read("docs/tutorial/quickstart.md");
     let mut terminal = Terminal::open();
     terminal.run("ln -s $CHECKOUT/client .");
     // The page leaves the first node's addresses to the defaults, which these variables replace.

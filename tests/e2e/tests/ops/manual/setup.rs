@@ -11,7 +11,7 @@ const SERVE: &str = "torc serve --set partition_bits=5";
 
 #[test]
 fn the_guide_leads_to_a_secured_cluster() {
-    let guide = Page::read("docs/SETUP.md").section("On several machines");
+    let guide = Page::read("docs/guides/setup.md").section("On several machines");
     let [prepare, bootstrap, verify, ..] = guide.blocks("sh")[..] else {
         panic!("code blocks are missing: {guide:?}")
     };
@@ -63,7 +63,7 @@ fn security_guide_leaves_no_context_and_no_node() {
     if lacks(&["curl"]) {
         return;
     }
-    let guide = Page::read("docs/security.md").section("A secured cluster");
+    let guide = Page::read("docs/guides/security.md").section("A secured cluster");
     let mut script = guide.script().replace("torc serve", SERVE);
     for port in [7081, 7082, 7083, 8081, 8082, 8083, 9081, 9082, 9083] {
         script = script.replace(&format!(":{port}"), &format!(":{}", ports::free().port()));

@@ -94,7 +94,7 @@ fn the_aarch64_tarball_runs_the_tour() {
 #[test]
 fn cargo_installs_from_a_git_url() {
     let directory = tempfile::tempdir().expect("a directory");
-    let page = Page::read("docs/SETUP.md");
+    let page = Page::read("docs/guides/setup.md");
     let mut spans = page.text.split('`');
     let install = spans.find(|span| span.starts_with("cargo install"));
     let install = install

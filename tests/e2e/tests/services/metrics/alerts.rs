@@ -1,4 +1,4 @@
-//! Causes each event in the table of `docs/alerts.md`, and compares Prometheus's alerts with its row.
+//! Causes each event in the table of `docs/guides/alerts.md`, and compares Prometheus's alerts with its row.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -195,7 +195,7 @@ struct Row {
 }
 
 fn rows() -> Vec<Row> {
-    let manual = fs::read_to_string(docker().join("../docs/alerts.md")).expect("read");
+    let manual = fs::read_to_string(docker().join("../docs/guides/alerts.md")).expect("read");
     let lines = manual.lines().filter(|it| it.starts_with("| ")).skip(1);
     let parse = |line: &str| {
         let cells: Vec<_> = line.split('|').map(str::trim).collect();

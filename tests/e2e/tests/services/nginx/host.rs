@@ -1,4 +1,5 @@
-//! The unchanged files on a host: installed by the commands in docs/SETUP.md, and started as Debian's service does.
+//! The unchanged files on a host: installed by the commands in docs/guides/setup.md, and started as Debian's service
+//! does.
 
 use std::fs;
 use std::process::Command;
@@ -58,7 +59,7 @@ fn shipped_files_work_on_a_host() {
         skip(reason);
         return;
     }
-    let page = Page::read("docs/SETUP.md");
+    let page = Page::read("docs/guides/setup.md");
     let files = root().join("docker/nginx").display().to_string();
     let with_tls = page
         .block("nginx=")

@@ -373,7 +373,7 @@ fn hashing_pins_each_key_to_one_node_and_spreads_keys() {
     proxy.stop();
 }
 
-/// The maximum value of `wait` (docs/http-api.md).
+/// The maximum value of `wait` (docs/guides/http-api.md).
 const WATCH_SECONDS_MAX: u64 = 300;
 
 #[test]

@@ -1,4 +1,4 @@
-//! The guarantees of `docs/promises.md`, for collections that have pages.
+//! The guarantees of `docs/reference/promises.md`, for collections that have pages.
 
 mod copies;
 mod damage;

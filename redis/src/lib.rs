@@ -1,4 +1,4 @@
-//! The meaning of Redis commands and scripts, without I/O. `docs/guides/redis.md` is the specification.
+//! The meaning of Redis commands and scripts, without I/O. `docs/reference/redis-commands.md` is the specification.
 //!
 //! A [`Command`] parses its arguments into an [`Op`], which runs on a [`Db`]: a draft of some keys, with the collections
 //! that are open in it. The caller commits the draft, or reads the keys that were missing and runs the command again.

@@ -1,5 +1,5 @@
 //! The table of all commands. Those on keys come from [`torc_redis`]. To add another, add its line here and in
-//! `docs/guides/redis.md`.
+//! `docs/reference/redis-commands.md`.
 
 use std::sync::LazyLock;
 
@@ -195,7 +195,10 @@ mod tests {
 
     #[test]
     fn manual_lists_every_command() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guides/redis.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/reference/redis-commands.md"
+        );
         let manual = std::fs::read_to_string(path).unwrap();
         for command in &*COMMANDS {
             let name = command.name.to_uppercase();

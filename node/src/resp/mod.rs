@@ -1,5 +1,5 @@
-//! The Redis protocol: a front end that parses commands for [`Keys`] and renders the results. `docs/guides/redis.md` is
-//! its specification.
+//! The Redis protocol: a front end that parses commands for [`Keys`] and renders the results.
+//! `docs/reference/redis-commands.md` is its specification.
 //!
 //! `server` accepts connections, `connection` runs each one's loop over a `socket`, and `session` dispatches by the
 //! table in `commands`. Commands on keys get their meaning from [`torc_redis`], and run in `execute`, or as part of a `pipeline` or a `transaction`.

@@ -1,4 +1,5 @@
-//! The table of the commands on keys. To add one, add its line to its module's table, and to `docs/guides/redis.md`.
+//! The table of the commands on keys. To add one, add its line to its module's table, and to
+//! `docs/reference/redis-commands.md`.
 //!
 //! Each function gets the arguments without the command's name, after their number was checked.
 

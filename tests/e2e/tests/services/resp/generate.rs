@@ -1,5 +1,5 @@
-//! Random commands with unusual arguments. They avoid only the differences that `docs/guides/redis.md` lists, and
-//! expiry times that are near enough for a reply to depend on timing.
+//! Random commands with unusual arguments. They avoid only the differences that `docs/reference/redis-commands.md`
+//! lists, and expiry times that are near enough for a reply to depend on timing.
 
 use torc_e2e::workload::Random;
 

@@ -11,9 +11,8 @@ use torc_ring::NodeId;
 use super::cluster_task::DEAD_AFTER_ROUNDS;
 use crate::transport::gossip::spreading_rounds;
 
-/// Range of the silence after which a link is down. Within it, gossip gets the time to mark a dead member down first.
+/// Minimum silence after which a link is down. Slow gossip raises it, so that a dead member is marked down first.
 const SILENCE_MIN: Duration = Duration::from_secs(5);
-const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// Added for every 64 peers while the connection is open: larger clusters ping less often.
 const SILENCE_STEP: Duration = Duration::from_secs(3);
 /// A member that gossip marks down for longer is dead, which is no fault of its link.
@@ -61,7 +60,7 @@ impl LinkMonitor {
     ) -> Vec<NodeId> {
         // A dead member's last heartbeat can take one timeout to arrive through other nodes, and starts another.
         let gossip_timeout = gossip_interval * (DEAD_AFTER_ROUNDS + spreading_rounds(peers.len()));
-        let limit = (2 * gossip_timeout).clamp(SILENCE_MIN, SILENCE_MAX);
+        let limit = (2 * gossip_timeout).max(SILENCE_MIN);
         let gap = self.checked_at.replace(now).map(|at| now - at);
         let pause = gap.filter(|gap| *gap >= PAUSE_MIN).unwrap_or_default();
         let before = std::mem::take(&mut self.links);
@@ -134,12 +133,13 @@ mod tests {
     fn member_that_gossip_marks_down_late_is_not_reported_unreachable() {
         assert!(unreachable_at(100, 0..12, |_| false, |s| s <= 5).is_empty());
         assert!(unreachable_at(400, 0..12, |_| false, |s| s <= 8).is_empty());
+        assert!(unreachable_at(2_000, 0..60, |_| false, |s| s <= 40).is_empty());
     }
 
     #[test]
-    fn slow_gossip_delays_a_report_to_ten_seconds_at_most() {
+    fn slow_gossip_delays_a_report_by_twice_its_timeout() {
         assert_eq!(unreachable_at(400, 0..10, |_| false, |_| true), [9]);
-        assert_eq!(unreachable_at(60_000, 0..12, |_| false, |_| true), [11]);
+        assert_eq!(unreachable_at(2_000, 0..42, |_| false, |_| true), [41]);
     }
 
     #[test]

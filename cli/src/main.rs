@@ -16,17 +16,18 @@ use crate::commands::{
 };
 use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
-use crate::support::{VERSION, contexts, errors, transfer};
+use crate::support::{VERSION, contexts, errors, help, transfer};
 
 /// Also used by RocksDB. Requests make many small, short-lived allocations on several threads, for which the system
 /// allocator takes locks and is slower.
 #[global_allocator]
 static ALLOCATOR: Jemalloc = Jemalloc;
 
-const EXIT_CODES: &str = "Exit codes: 0 success, 1 refused or not found, 2 usage error, 3 cluster unreachable or no quorum.";
+const AFTER_HELP: &str = "Run `torc help COMMAND` for a command's options, or `torc demo` to try torc on this machine.\n\n\
+    Exit codes: 0 success, 1 refused or not found, 2 usage error, 3 cluster unreachable or no quorum.";
 
 #[derive(Debug, Parser)]
-#[command(name = "torc", version = VERSION, about = "A leaderless, replicated key-value store", after_help = EXIT_CODES)]
+#[command(name = "torc", version = VERSION, about = "A leaderless, replicated key-value store", after_help = AFTER_HELP)]
 #[command(arg_required_else_help = true, propagate_version = true)]
 struct Cli {
     #[command(subcommand)]
@@ -132,7 +133,7 @@ fn main() -> ExitCode {
         return block_on(lock::guard::run()).unwrap_or_else(report);
     }
     torc_node::transport::Build::set_binary(VERSION);
-    let matches = contexts::with_defaults(Cli::command()).get_matches();
+    let matches = contexts::with_defaults(help::with_groups(Cli::command())).get_matches();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     connect::set_flags(cli.access);
     let code = run(cli.command).unwrap_or_else(report);

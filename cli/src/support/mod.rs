@@ -9,6 +9,7 @@ pub(crate) mod cursor_file;
 pub(crate) mod daemon;
 pub(crate) mod errors;
 pub(crate) mod escape;
+pub(crate) mod help;
 pub(crate) mod local;
 pub(crate) mod output;
 pub(crate) mod progress;

@@ -10,6 +10,8 @@
 //! A line that begins with `# Untested` excludes the rest of its code block. HTML comments between the blocks direct
 //! the tests: see [`Page::steps`].
 
+mod output;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -33,6 +35,11 @@ const CURLRC: &str = "silent\nshow-error\nfail-with-body\nmax-time = 60\nnoproxy
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// Marks a command that runs until it is stopped.
 pub const UNTIL_INTERRUPTED: &str = " # until Ctrl-C";
+
+/// In a script, precedes each line that the last code block must have printed.
+const OUTPUT_LINE: &str = "#| ";
+/// In a script, marks the start of a code block whose output is checked.
+const BLOCK_START: &str = "#|start";
 
 /// Returns the root of the checkout.
 pub fn root() -> PathBuf {
@@ -64,14 +71,17 @@ pub enum Step<'a> {
     Run(&'a str),
     /// A placeholder in the later blocks, and its value.
     Replace(&'a str, &'a str),
+    /// The next block shows the output of the previous one.
+    Output,
 }
 
 impl Page {
-    /// Reads a page; a relative path starts at [`root`].
+    /// Reads a page; a relative path starts at [`root`]. Code blocks in list items lose the list's indentation.
     pub fn read(path: impl AsRef<Path>) -> Self {
         let path = root().join(path);
         let text = fs::read_to_string(&path)
             .unwrap_or_else(|error| panic!("read {}: {error}", path.display()));
+        let text = unindent_blocks(&text);
         Self { path, text }
     }
 
@@ -114,6 +124,7 @@ impl Page {
     /// - `all LANGUAGE in FILE`: it runs all later blocks of that language.
     /// - `run COMMAND`
     /// - `replace PLACEHOLDER with VALUE`
+    /// - `output`: the next block shows what the previous one prints.
     pub fn steps(&self) -> Vec<Step<'_>> {
         let mut steps = Vec::new();
         let mut tests = BTreeMap::new();
@@ -128,15 +139,14 @@ impl Page {
                 let Some(directive) = line.trim().strip_prefix("<!-- test: ") else {
                     continue;
                 };
-                let words = directive
-                    .strip_suffix(" -->")
-                    .and_then(|it| it.split_once(' '));
-                let (verb, rest) = words.unwrap_or_default();
+                let words = directive.strip_suffix(" -->").unwrap_or_default();
+                let (verb, rest) = words.split_once(' ').unwrap_or((words, ""));
                 match (verb, rest.split_once(" in "), rest.split_once(" with ")) {
                     ("in", ..) => test = Some(rest),
                     ("all", Some((language, file)), _) => {
                         tests.insert(language, file);
                     }
+                    ("output", ..) => steps.push(Step::Output),
                     ("run", ..) => steps.push(Step::Run(rest)),
                     ("replace", _, Some((from, to))) => steps.push(Step::Replace(from, to)),
                     _ => panic!("{}: invalid directive {line}", self.path.display()),
@@ -153,10 +163,11 @@ impl Page {
 
     /// Returns the `sh` blocks that name no test of their own, with the directives applied.
     pub fn guide_script(&self) -> String {
+        let steps = self.steps();
         let mut script = String::new();
         let mut replacements = Vec::new();
-        for step in self.steps() {
-            match step {
+        for (position, step) in steps.iter().enumerate() {
+            match *step {
                 Step::Block {
                     language: "sh",
                     code,
@@ -166,11 +177,18 @@ impl Page {
                     for &(from, to) in &replacements {
                         code = code.replace(from, to);
                     }
-                    script.push_str(&code);
+                    if let [Step::Output, Step::Block { code: shown, .. }, ..] =
+                        steps[position + 1..]
+                    {
+                        script.extend([BLOCK_START, "\n", &code]);
+                        script.extend(shown.lines().flat_map(|line| [OUTPUT_LINE, line, "\n"]));
+                    } else {
+                        script.push_str(&code);
+                    }
                 }
-                Step::Block { .. } => {}
                 Step::Run(command) => script.extend([command, "\n"]),
                 Step::Replace(from, to) => replacements.push((from, to)),
+                Step::Block { .. } | Step::Output => {}
             }
         }
         script
@@ -196,6 +214,24 @@ impl Page {
     }
 }
 
+/// Removes the indentation of each opening fence from its whole code block.
+fn unindent_blocks(text: &str) -> String {
+    let mut indentation = None;
+    let mut result = String::new();
+    for line in text.split_inclusive('\n') {
+        let fence = line
+            .find("```")
+            .map(|at| &line[..at])
+            .filter(|before| before.trim().is_empty());
+        let prefix = indentation.or(fence).unwrap_or_default();
+        result.push_str(line.strip_prefix(prefix).unwrap_or(line));
+        if fence.is_some() {
+            indentation = indentation.xor(fence);
+        }
+    }
+    result
+}
+
 /// Returns the part of a code block before its `# Untested` line.
 pub fn tested_part(block: &str) -> &str {
     let lines = block.split_inclusive('\n');
@@ -203,12 +239,16 @@ pub fn tested_part(block: &str) -> &str {
     &block[..tested.map(str::len).sum()]
 }
 
-/// Splits a script into commands, each of the fewest lines that bash can parse.
+/// Splits a script into commands, each of the fewest lines that bash can parse, and the lines that check output.
 #[track_caller]
 fn commands(script: &str) -> Vec<String> {
     let mut commands = Vec::new();
     let mut lines = Vec::new();
     for line in script.lines() {
+        if lines.is_empty() && (line == BLOCK_START || line.starts_with(OUTPUT_LINE)) {
+            commands.push(line.to_owned());
+            continue;
+        }
         if lines.is_empty() && (line.trim().is_empty() || line.trim_start().starts_with('#')) {
             continue;
         }
@@ -291,6 +331,8 @@ pub struct Terminal {
     exit_codes: Receiver<String>,
     timeout: Duration,
     commands_run: usize,
+    /// What the commands of the current code block have printed, on standard output and standard error.
+    printed: String,
     jobs: Vec<Job>,
     home: TempDir,
 }
@@ -321,6 +363,7 @@ impl Terminal {
             timeout: COMMAND_TIMEOUT,
             shell,
             commands_run: 0,
+            printed: String::new(),
             jobs: Vec::new(),
             home,
         }
@@ -343,11 +386,21 @@ impl Terminal {
     pub fn run(&mut self, script: &str) -> String {
         let mut output = String::new();
         for command in commands(script) {
-            eprintln!("$ {command}");
-            output = match self.try_run(&command) {
-                Ok(output) => output,
-                Err(error) => panic!("{error}"),
-            };
+            if command == BLOCK_START {
+                self.printed.clear();
+            } else if let Some(shown) = command.strip_prefix(OUTPUT_LINE) {
+                assert!(
+                    output::contains_line(&self.printed, shown),
+                    "the page shows {shown:?}, but the commands printed:\n{}",
+                    self.printed
+                );
+            } else {
+                eprintln!("$ {command}");
+                output = match self.try_run(&command) {
+                    Ok(output) => output,
+                    Err(error) => panic!("{error}"),
+                };
+            }
         }
         output
     }
@@ -377,6 +430,7 @@ impl Terminal {
         });
         let code =
             code.unwrap_or_else(|error| panic!("{command}\nno exit code: {error}\n{out}{err}"));
+        self.printed.extend([&out, "\n", &err, "\n"]);
         if is_as_documented(command, &code, &out) {
             Ok(out)
         } else {
@@ -414,6 +468,7 @@ impl Terminal {
             return Err(format!("{command}\nexited before Ctrl-C\n{output}"));
         }
         self.jobs.push(job);
+        self.printed.push_str(&output);
         Ok(output)
     }
 
@@ -509,6 +564,27 @@ mod tests {
         };
         assert_eq!(page.guide_script(), "b HOST\nc\nd h\ng\n");
         assert_eq!(page.block("f"), "f\n");
+    }
+
+    #[test]
+    fn blocks_in_list_items_lose_only_the_indentation_of_the_list() {
+        let text = "1. a\n\n   ```sh\n   b\n\n     c\n   ```\n   d ```\n";
+        assert_eq!(
+            unindent_blocks(text),
+            "1. a\n\n```sh\nb\n\n  c\n```\n   d ```\n"
+        );
+    }
+
+    #[test]
+    #[should_panic(expected = "the page shows \"earlier\"")]
+    fn shown_output_must_come_from_the_previous_block() {
+        let text = "```sh\necho earlier\n```\n```sh\necho a\necho b >&2\n```\n\
+            <!-- test: output -->\n```text\na\nb\nearlier\n```\n";
+        let page = Page {
+            path: PathBuf::new(),
+            text: text.to_owned(),
+        };
+        Terminal::open().run(&page.guide_script());
     }
 
     #[test]

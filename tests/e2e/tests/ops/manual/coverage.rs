@@ -7,7 +7,7 @@ use std::fs;
 use torc_e2e::manual::{Page, Step, root, tested_part};
 
 use super::links::files;
-use super::reference::GENERATED;
+use super::reference::{GENERATED, lists_subcommands};
 
 /// Languages of blocks that hold no commands.
 const DATA: &[&str] = &["text", "json", "toml", "yaml"];
@@ -82,7 +82,7 @@ fn unknown_words(code: &str, help: &BTreeMap<String, String>) -> Vec<String> {
         };
         let mut command = String::new();
         for word in arguments {
-            let has_subcommands = help[&command].contains("\nCommands:");
+            let has_subcommands = lists_subcommands(&help[&command]);
             if !has_subcommands || word.starts_with('-') || !word.chars().all(is_name) {
                 break;
             }
@@ -132,6 +132,32 @@ fn every_block_is_run_or_listed() {
         "no test runs these blocks (docs/internals/testing.md#the-manual): {unlisted:#?}\n\
          these rows of untested.txt match no untested block: {exceptions:#?}"
     );
+}
+
+#[test]
+fn every_output_directive_stands_between_commands_and_their_output() {
+    for (name, page) in pages() {
+        let steps = page.steps();
+        let directives = steps.iter().filter(|step| **step == Step::Output);
+        let well_placed = steps.windows(3).filter(|steps| {
+            matches!(
+                steps,
+                [
+                    Step::Block {
+                        language: "sh",
+                        test: None,
+                        ..
+                    },
+                    Step::Output,
+                    Step::Block {
+                        language: "text" | "json",
+                        ..
+                    }
+                ]
+            )
+        });
+        assert_eq!(well_placed.count(), directives.count(), "{name}");
+    }
 }
 
 #[test]

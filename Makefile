@@ -90,8 +90,8 @@ mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's 
 	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) --workspace --test sim every_deliberate_bug -- --nocapture
 
 # Selecting the CLI's tests makes cargo build the binary, with the same features as `make test`.
-reference: deps ## regenerate docs/reference from the code
-	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli manual::reference
+reference: deps ## regenerate docs/reference from the code, and the diagrams from their sources
+	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli -- manual::reference manual::diagrams
 
 lint: deps $(PARTS) ## check formatting, function sizes, core purity, scripts, licences and advisories, clippy, docs
 
@@ -138,7 +138,7 @@ mdbook:
 book: ## build the manual as a searchable site in target/book, and check its links
 	@scripts/book.py target/book && echo "open target/book/index.html"
 
-bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/reference/performance.md)
+bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--etcd; docs/guides/benchmarking.md)
 	@$(ENV) scripts/release.sh -p torc
 	@mkdir -p target && ln -sf bench.json target/bench-scale.json
 	@$(ENV) scripts/bench/scale.py "$$CARGO_TARGET_DIR/release/torc" --size $(or $(SIZE),small) \

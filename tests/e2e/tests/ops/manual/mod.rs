@@ -1,6 +1,7 @@
 //! The manual: its commands run, its references resolve, and its generated pages are current.
 
 mod coverage;
+mod diagrams;
 mod guides;
 mod links;
 mod quickstart;
@@ -8,4 +9,4 @@ mod reference;
 mod setup;
 mod site;
 
-pub(crate) use guides::tour;
+pub(crate) use guides::{TOUR, TUTORIAL, tutorials};

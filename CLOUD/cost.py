@@ -5,7 +5,7 @@
     cost.py --put-cpu-us 180 --get-cpu-us 90 --put-peer-bytes 2300 --get-peer-bytes 700 \\
             --written-per-byte 2.5 --rss-mib 400 --measured-value-bytes 1024 --puts 2000 --gets 8000 --keys 50e6
 
-`bench.json` is what `make bench` writes (docs/reference/performance.md). It is measured with n = 3 on three nodes, so
+`bench.json` is what `make bench` writes (docs/guides/benchmarking.md). It is measured with n = 3 on three nodes, so
 the model is for n = 3 in each region. Nothing is filled in that was not measured: a figure that is missing is an error.
 What is assumed instead of measured stands in the output, each with the flag that changes it. Money is rounded to two
 digits, because neither the prices nor the machines are known better. Python's standard library only.

@@ -19,6 +19,8 @@ from urllib.parse import unquote, urlsplit
 
 ROOT = Path(__file__).resolve().parents[1]
 INDEX = "docs/README.md"
+# A page with this title only links to its new place. The site redirects to that place.
+MOVED = "# Moved: "
 IMAGES = (".png", ".svg")
 # Code is matched first, so that nothing inside it is taken for a link.
 LINK = re.compile(r"```.*?```|`[^`]*`|\]\((?P<target>[^)\s]+)\)", re.DOTALL)
@@ -54,16 +56,29 @@ def site_path(path: str) -> str:
     return path if path.endswith(IMAGES) else f"source/{path}.html".replace("/.", "/_")
 
 
+def linked_paths(page: str, text: str) -> list[str]:
+    """Returns the paths that the links in some text of a page refer to."""
+    paths = (resolve(page, link["target"]) for link in LINK.finditer(text) if link["target"])
+    return [path for path in paths if path is not None]
+
+
+def redirects(moved: dict[str, str]) -> str:
+    """Returns mdBook's settings for the pages that have moved."""
+    lines = ["", "[output.html.redirect]"]
+    for page, text in sorted(moved.items()):
+        lines.append(f'"/{site_path(page)}" = "{relative(page, site_path(linked_paths(page, text)[0]))}"')
+    return "\n".join(lines) + "\n"
+
+
 def summary(pages: dict[str, str]) -> str:
     """Returns mdBook's table of contents.
 
-    Each section of the index is a part. A table row's first page is a chapter, and its other pages are subchapters.
+    Each section of the index is a part. Each list item is a chapter, and each indented item is a subchapter.
     A README adds the pages in or below its directory that it links to and the index omits.
     """
 
     def linked(page: str, text: str) -> list[str]:
-        paths = (resolve(page, link["target"]) for link in LINK.finditer(text) if link["target"])
-        return [path for path in paths if path in pages]
+        return [path for path in linked_paths(page, text) if path in pages]
 
     def add(page: str, depth: int) -> None:
         if page not in listed:
@@ -81,9 +96,9 @@ def summary(pages: dict[str, str]) -> str:
     for line in pages[INDEX].splitlines():
         if line.startswith("## "):
             lines.append(f"\n{line[1:]}\n")
-        elif line.startswith("|"):
-            for position, page in enumerate(linked(INDEX, line)):
-                add(page, min(position, 1))
+        elif line.lstrip().startswith("- "):
+            for page in linked(INDEX, line):
+                add(page, int(line.startswith(" ")))
     if missing := sorted(pages.keys() - listed):
         raise BookError(f"add these pages to {INDEX}, or to the README.md of their directory: {', '.join(missing)}")
     return "\n".join(lines) + "\n"
@@ -105,7 +120,7 @@ def stage(page: str, text: str, sources: set[str]) -> str:
         _, mark, fragment = link["target"].partition("#")
         return f"]({relative(page, site_path(path))}{mark}{fragment})"
 
-    return LINK.sub(redirect, re.sub(r"(?m)^<!-- test: .*-->$", "", text))
+    return LINK.sub(redirect, re.sub(r"(?m)^ *<!-- test: .*-->$", "", text))
 
 
 def publish(path: str, root: Path, files: set[str], site: Path) -> None:
@@ -173,10 +188,11 @@ def build(root: Path, files: set[str], site: Path) -> None:
     if site.exists() and any(site.iterdir()) and not (site / "toc.html").exists():
         raise BookError(f"{site} holds other files, which mdBook would delete; name an empty directory")
     pages = {name: (root / name).read_text(encoding="utf-8") for name in files if name.endswith(".md")}
+    moved = {name: pages.pop(name) for name in list(pages) if pages[name].startswith(MOVED)}
     sources: set[str] = set()
     with tempfile.TemporaryDirectory(prefix="torc-book-") as directory:
         book = Path(directory)
-        shutil.copyfile(root / "docs/book.toml", book / "book.toml")
+        write(book / "book.toml", (root / "docs/book.toml").read_text(encoding="utf-8") + redirects(moved))
         write(book / "src/SUMMARY.md", summary(pages))
         for name, text in pages.items():
             write(book / "src" / name, stage(name, text, sources))

@@ -8,7 +8,7 @@ import book
 
 SMALL = {
     "README.md": "# torc\n",
-    "docs/README.md": "# Manual\n\n## Part\n\n| Page |\n|---|\n| [A](a.md) |\n",
+    "docs/README.md": "# Manual\n\n## Part\n\n- [A](a.md)\n",
     "docs/book.toml": '[build]\nuse-default-preprocessors = false\n',
     "src/main.rs": "<script>",
 }
@@ -28,7 +28,7 @@ class Book(unittest.TestCase):
     def test_manual_builds_with_valid_links_and_a_search_index(self):
         book.build(book.ROOT, book.tracked_files(), self.site)
         (index,) = self.site.glob("searchindex*.js")
-        for page in ["docs/quickstart.html", "CLOUD/kubernetes/README.html", "client/python/README.html"]:
+        for page in ["docs/tutorial/quickstart.html", "CLOUD/kubernetes/README.html", "client/python/README.html"]:
             self.assertTrue(f'"{page}#' in index.read_text(), page)
 
     def test_source_is_shown_as_text_without_ignored_files(self):
@@ -36,6 +36,11 @@ class Book(unittest.TestCase):
         self.build("[source](../src), `[code](absent)`")
         self.assertIn("<pre>&lt;script&gt;</pre>", (self.site / "source/src/main.rs.html").read_text())
         self.assertEqual(list(self.site.rglob("secret*")), [])
+
+    def test_moved_page_redirects_and_is_not_a_chapter(self):
+        self.build("", {"docs/old.md": "# Moved: A\n\nThis page is now [a.md](a.md).\n"})
+        self.assertIn("URL=a.html", (self.site / "docs/old.html").read_text())
+        self.assertNotIn("old.html", (self.site / "toc.html").read_text())
 
     def test_faults_fail_the_build(self):
         for text, more, error in [

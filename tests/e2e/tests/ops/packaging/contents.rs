@@ -7,6 +7,18 @@ use torc_e2e::manual::Page;
 use super::super::compose::stack::succeed;
 use super::super::shell::sh;
 
+/// The pages that the binaries, alert rules, units, clients and scripts of a release have named.
+const RELEASED_PATHS: &[&str] = &[
+    "docker/README.md",
+    "docs/SETUP.md",
+    "docs/autoscaler.md",
+    "docs/backup.md",
+    "docs/disaster-recovery.md",
+    "docs/locks.md",
+    "docs/ring.md",
+    "docs/runbook.md",
+];
+
 pub(super) fn check_files(prefix: &Path) {
     let sections = succeed(&mut sh(prefix, "readelf -SW bin/torc"));
     assert!(
@@ -27,8 +39,9 @@ pub(super) fn check_files(prefix: &Path) {
 
 pub(super) fn check_manual(manual: &Path) {
     let pages = succeed(&mut sh(manual, "find . -name '*.md'"));
-    // The alerts cite this path.
-    assert!(pages.contains("./docs/runbook.md\n"), "{pages}");
+    for path in RELEASED_PATHS {
+        assert!(pages.contains(&format!("./{path}\n")), "{path}: {pages}");
+    }
     for name in pages.lines() {
         let page = manual.join(name);
         for rest in Page::read(&page).prose().split("](").skip(1) {

@@ -95,14 +95,18 @@ fn every_guarantee_names_tests_or_mutants_that_exist() {
     let sources = contents(&root(), "rs");
     let mutants = fs::read_to_string(root().join("protocol/src/mutant.rs")).expect("read");
     let promises = Page::read("docs/reference/promises.md");
-    let rows = promises.text.lines().filter(|line| line.starts_with("| "));
-    let rows: Vec<_> = rows.filter(|row| !row.starts_with("| Guarantee")).collect();
-    assert!(!rows.is_empty());
-    for row in rows {
-        let evidence = row.rsplit('|').nth(1).expect("a last column");
+    let (promises, _) = promises
+        .text
+        .split_once("\n## Not guaranteed\n")
+        .expect("the last section");
+    let items: Vec<_> = promises.split("\n- **").skip(1).collect();
+    assert!(!items.is_empty());
+    for item in items {
+        let evidence = item.split("\n  Tested by: ").nth(1).unwrap_or_default();
+        let evidence = evidence.split("\n\n").next().unwrap_or_default();
         let names = evidence.split('`').skip(1).step_by(2);
         let names: Vec<_> = names.filter(|name| !name.starts_with("make ")).collect();
-        assert!(!names.is_empty(), "no evidence: {row}");
+        assert!(!names.is_empty(), "no evidence: {item}");
         for name in names {
             assert!(
                 mutants.contains(&format!(" {name} = "))

@@ -122,14 +122,18 @@ mod long {
     use super::super::down_leaves_nothing;
     use super::super::stack::{Compose, IMAGE, Stack, docker, has_engine};
     use super::{root, sh, succeed};
+    use crate::manual::TOUR;
 
-    /// Runs the README's tour with the image's binary, and with Nginx in the place of every node.
+    /// Runs the README's key operations and the tour with the image's binary, and with Nginx in the place of every node.
     fn tour_through_nginx(stack: &Stack, resp_port: u16) {
         let directory = tempfile::tempdir().expect("a directory");
         let node = stack.container("node-3");
         let copy = format!("docker cp {node}:/usr/local/bin/torc .");
         succeed(&mut sh(directory.path(), &copy));
-        let mut script = Page::read("README.md").section("Tour").guide_script();
+        let mut script = Page::read("README.md")
+            .section("Read and write keys")
+            .guide_script();
+        script += &Page::read(TOUR).guide_script();
         for port in 8081..=8083 {
             script = script.replace(&format!("127.0.0.1:{port}"), &stack.http.to_string());
         }

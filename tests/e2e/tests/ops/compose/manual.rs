@@ -1,4 +1,5 @@
-//! The commands of docs/guides/setup.md and docker/README.md, on the core profile.
+//! The commands of docs/guides/setup.md and docker/README.md, on the core profile, and those of
+//! docs/tutorial/first-cluster.md on the full one.
 
 use torc_e2e::manual::Page;
 use torc_e2e::ports;
@@ -66,4 +67,46 @@ fn core_profile_works_as_documented() {
         assert!(output.contains("\"components\""), "{output}");
     }
     down_leaves_nothing(stack);
+}
+
+mod long {
+    use super::{Compose, Page, SEEN_MAX, Stack, down_leaves_nothing, has_engine, poll, succeed};
+    use crate::manual::TUTORIAL;
+
+    #[test]
+    fn the_tutorial_works_on_the_full_stack() {
+        if !has_engine() {
+            return;
+        }
+        let stack = Stack::new(Compose::Two.or_other());
+        let page = Page::read(TUTORIAL).section("8. Run the full stack");
+        let [up, kill, query, restart, enqueue, read, down] = page.blocks("sh")[..] else {
+            panic!("unexpected code blocks: {page:?}")
+        };
+        let run = |block: &str, expected: &str| {
+            let output = succeed(&mut stack.documented(block));
+            assert!(output.contains(expected), "{block}{output}");
+        };
+        // For the steps at which the page tells the reader to wait or to repeat the command.
+        let repeat = |block: &str, expected: &[&str]| {
+            poll(block, SEEN_MAX, || {
+                let output = stack.documented(block).output().expect("run sh");
+                let text =
+                    String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+                let is_complete = expected.iter().all(|part| text.contains(part));
+                is_complete.then_some(()).ok_or(text)
+            });
+        };
+        run(
+            &up.replace("target/bin/torc", "\"$TORC_BIN\""),
+            "all healthy",
+        );
+        run(kill, "hello");
+        repeat(query, &[r#","2"]"#]);
+        run(restart, "healthy: 3 of 3 nodes");
+        run(enqueue, "202 Accepted");
+        repeat(read, &["later", " cache "]);
+        run(down, "");
+        down_leaves_nothing(stack);
+    }
 }

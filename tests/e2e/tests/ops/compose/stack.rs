@@ -189,9 +189,10 @@ impl Stack {
         };
         let mut lines = lines
             .replace("127.0.0.1:8080", &self.http.to_string())
+            .replace("127.0.0.1:9090", &self.prometheus.to_string())
             .replace("torc-ca.pem", &format!("{}-ca.pem", self.project))
             .replace("curl ", "curl -fsS -m 60 --noproxy '*' ");
-        for node in ["node-1", "node-2"] {
+        for node in ["node-1", "node-2", "node-3"] {
             let container = format!("{}{separator}{node}{separator}1", self.project);
             lines = lines.replace(&format!("torc-{node}-1"), &container);
         }

@@ -8,9 +8,12 @@ use torc_e2e::{binary, lacks, ports, wait};
 
 use super::coverage::pages;
 
-/// Later pages may use what earlier ones have created.
+pub(crate) const TOUR: &str = "docs/tutorial/tour.md";
+pub(crate) const TUTORIAL: &str = "docs/tutorial/first-cluster.md";
+
+/// The README comes last, because the other pages expect a ring that has not changed.
 const CLIENT_GUIDES: &[&str] = &[
-    "README.md",
+    TOUR,
     "docs/guides/http-api.md",
     "docs/guides/tracing.md",
     "docs/guides/scans.md",
@@ -24,6 +27,7 @@ const CLIENT_GUIDES: &[&str] = &[
     "docs/guides/collections.md",
     "docs/guides/recipes.md",
     "docs/guides/import.md",
+    "README.md",
 ];
 
 /// Disaster recovery comes last, because it leaves one node.
@@ -50,9 +54,11 @@ fn follow(base_port: u16, pages: &[Page]) {
     follow_with(binary::torc(), base_port, pages);
 }
 
-/// Runs the README's tour with another copy of `torc`.
-pub(crate) fn tour(torc: &Path, base_port: u16) {
-    follow_with(torc, base_port, &[Page::read("README.md").section("Tour")]);
+/// Runs the tutorial and the tour with another copy of `torc`. `manual` is the directory that holds their `README.md`.
+pub(crate) fn tutorials(torc: &Path, manual: &Path, base_port: u16) {
+    for page in [TUTORIAL, TOUR] {
+        follow_with(torc, base_port, &[Page::read(manual.join(page))]);
+    }
 }
 
 fn follow_with(torc: &Path, base_port: u16, pages: &[Page]) {

@@ -3,11 +3,11 @@
 use std::env;
 
 use torc_e2e::binary::torc;
-use torc_e2e::manual::Page;
+use torc_e2e::manual::{Page, root};
 use torc_e2e::{lacks, ports};
 
 use super::super::compose::stack::{has_engine, succeed};
-use super::super::manual::tour;
+use super::super::manual::tutorials;
 use super::super::shell::{sh, write_executable};
 use super::{UNPACK, packages};
 
@@ -24,13 +24,18 @@ exec unshare --map-root-user --mount sh -euc '
 "#;
 
 #[test]
-fn the_packages_run_the_tour() {
+fn the_packages_run_their_own_tutorial() {
     if lacks(&["dpkg-shlibdeps"]) {
         return;
     }
     let (dist, _) = packages();
-    for binary in ["tar/usr/local/bin/torc", "deb/usr/bin/torc"] {
-        tour(&dist.path().join(binary), BASE_PORT);
+    for prefix in ["tar/usr/local", "deb/usr"] {
+        let prefix = dist.path().join(prefix);
+        tutorials(
+            &prefix.join("bin/torc"),
+            &prefix.join("share/doc/torc"),
+            BASE_PORT,
+        );
     }
 }
 
@@ -59,7 +64,7 @@ fn a_release_is_published_once_and_completely() {
 
 /// Cross-compiles the light build, unless `TORC_AARCH64_BIN` names a binary.
 #[test]
-fn the_aarch64_tarball_runs_the_tour() {
+fn the_aarch64_tarball_runs_the_tutorial() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path();
     let script = format!(
@@ -87,7 +92,7 @@ fn the_aarch64_tarball_runs_the_tour() {
     let script = r#"MALLOC_CONF=stats_print:true "$TORC" --version 2>&1"#;
     let statistics = succeed(sh(path, script).env("TORC", &torc));
     assert!(statistics.contains("Page size: 65536"), "{statistics}");
-    tour(&torc, BASE_PORT + 20);
+    tutorials(&torc, &root(), BASE_PORT + 20);
 }
 
 /// Compiles the last commit from nothing, as a light build. `TORC_INSTALL_FLAGS=` selects the much longer release build.
@@ -110,7 +115,7 @@ fn cargo_installs_from_a_git_url() {
         command.env_remove(name);
     }
     succeed(&mut command);
-    tour(&directory.path().join("bin/torc"), BASE_PORT + 40);
+    tutorials(&directory.path().join("bin/torc"), &root(), BASE_PORT + 40);
 }
 
 /// Keeps what finds the toolchain and the network, and none of the build settings of `scripts/env.sh` and `.cargo`.

@@ -1,4 +1,4 @@
-# Packages and releases (docs/guides/setup.md). Included by the Makefile.
+# Packages and releases (docs/guides/setup.md, docs/internals/releasing.md). Included by the Makefile.
 
 # x86_64 or aarch64.
 ARCH ?= $(shell uname -m)

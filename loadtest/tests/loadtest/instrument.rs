@@ -342,7 +342,7 @@ fn generator_reports_its_cpu_time() {
     let generator = result.instrument.cpu_us_per_operation;
     assert!(generator > 0.0, "{result:?}");
     // To drive three times torc's throughput on the same CPUs, the generator may cost three times as much as this bare
-    // server (docs/reference/performance.md).
+    // server (loadtest/README.md).
     let server = behaviour.cpu_us_per_request();
     println!(
         "CPU time per operation: {generator:.1} us in the generator, {server:.1} us in the server"

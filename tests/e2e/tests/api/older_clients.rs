@@ -1,5 +1,5 @@
 //! Clients of the legacy service, on a cluster of real nodes. Covers every compatible route in
-//! `docs/guides/http-api.md`, and sends consecutive requests to different nodes.
+//! `docs/guides/legacy-api.md`, and sends consecutive requests to different nodes.
 
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Options};

@@ -139,10 +139,14 @@ groups:
           runbook: "docs/runbook.md#torcwantraffichigh"
 
       - alert: TorcQuorumFailures
-        # The ratio alone would page after a short burst has ended.
+        # The ratio alone would page after a short burst has ended. With Prometheus's default of one scrape a minute,
+        # `increase` has too few samples, and the subtraction takes its place.
         expr: >-
           job:torc_quorum_failures:ratio_rate5m > 0.01
-          and on (job) increase(torc_coordinator_ops_total{op!="store", outcome=~"quorum|unavailable"}[1m]) > 0
+          and on (job) (
+            increase(torc_coordinator_ops_total{op!="store", outcome=~"quorum|unavailable"}[1m])
+            or torc_coordinator_ops_total{op!="store", outcome=~"quorum|unavailable"} - torc_coordinator_ops_total offset 1m
+          ) > 0
         for: 90s
         labels: {severity: page}
         annotations:

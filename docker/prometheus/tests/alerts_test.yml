@@ -195,6 +195,21 @@ tests:
               summary: "10% of requests fail to reach a quorum"
               description: "Clients get 503. Check the Cluster dashboard for nodes that are down, slow or partitioned."
               runbook: "docs/runbook.md#torcquorumfailures"
+  - name: one request in ten finds no quorum, with one scrape a minute
+    interval: 1m
+    input_series:
+      - {series: 'torc_coordinator_ops_total{job="torc", instance="node-1:9081", op="get", consistency="2", outcome="ok"}', values: '0+90x15'}
+      - {series: 'torc_coordinator_ops_total{job="torc", instance="node-1:9081", op="get", consistency="2", outcome="unavailable"}', values: '0x5 0+10x10'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: TorcQuorumFailures, exp_alerts: []}
+      - eval_time: 14m30s
+        alertname: TorcQuorumFailures
+        exp_alerts:
+          - exp_labels: {job: torc, severity: page}
+            exp_annotations:
+              summary: "10% of requests fail to reach a quorum"
+              description: "Clients get 503. Check the Cluster dashboard for nodes that are down, slow or partitioned."
+              runbook: "docs/runbook.md#torcquorumfailures"
   - name: a short burst of failures pages nobody
     interval: 15s
     input_series:

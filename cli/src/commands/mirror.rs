@@ -372,7 +372,8 @@ fn revision_warning(highest: u64) -> Option<String> {
     (Duration::from_micros(highest) > now).then(|| {
         format!(
             "the source's revisions are ahead of the clock, and are not copied; to keep fencing tokens rising, the \
-             target's `revision_floor` must be above {highest}"
+             target's `revision_floor` must be above {highest}, and above the last token of any released lock, which \
+             this command cannot see; set it with `PUT /buckets/NAME`"
         )
     })
 }

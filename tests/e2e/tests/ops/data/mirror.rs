@@ -71,5 +71,11 @@ fn low_quorum_and_high_revisions_get_warnings() {
         mirror,
         "`revision_floor` must be above 4000000000",
     );
+    ok(&cluster, "put -b locks k w");
+    warns(
+        &cluster,
+        mirror,
+        "above the last token of any released lock",
+    );
     warns(&cluster, &format!("{mirror} -w one"), "clock skew");
 }

@@ -545,6 +545,8 @@ fn params(lifetime: Duration) -> (CertificateParams, SystemTime) {
     let epoch = rcgen::date_time_ymd(1970, 1, 1);
     let mut params = CertificateParams::default();
     params.distinguished_name = rcgen::DistinguishedName::new();
+    // The default is derived from the key, which a renewal keeps. RFC 5280 requires a unique number.
+    params.serial_number = Some(rand::random_range(1..=u64::MAX).into());
     params.not_before = epoch + now.saturating_sub(DAY);
     params.not_after = epoch + now + lifetime;
     (params, UNIX_EPOCH + now + lifetime)

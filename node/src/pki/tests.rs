@@ -60,6 +60,18 @@ fn node_without_ca_key_loads_issued_cert() {
 }
 
 #[test]
+fn renewed_certificate_has_a_new_serial_number() {
+    let dir = TempDir::new().unwrap();
+    init(dir.path()).unwrap();
+    let [first, renewed] = [(); 2].map(|()| {
+        let der = read_certificate(&issue(dir.path(), "a").unwrap().certificate).unwrap();
+        let (_, certificate) = x509_parser::parse_x509_certificate(&der).unwrap();
+        certificate.raw_serial().to_vec()
+    });
+    assert_ne!(first, renewed);
+}
+
+#[test]
 fn load_rejects_invalid_certificates() {
     let dir = TempDir::new().unwrap();
     let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));

@@ -115,7 +115,9 @@ fn code(error: &anyhow::Error) -> u8 {
             };
         }
         // No source means that individual records failed to reach a quorum.
-        if let Some(ImportError::Unavailable { source, .. }) = cause.downcast_ref() {
+        if let Some(ImportError::Unavailable { source, .. } | ImportError::Unverified { source }) =
+            cause.downcast_ref()
+        {
             return source.as_deref().map_or(UNREACHABLE, client_code);
         }
         if let Some(error) = cause.downcast_ref::<ClientError>() {
@@ -161,8 +163,8 @@ fn hint(error: &ClientError) -> Option<&'static str> {
             Some("pass the cluster's CA with --ca, and use an address that the certificate names")
         }
         ClientError::Unreachable { .. } => Some(
-            "is the node running? Start a cluster with `torc demo`, or select another address \
-             with --node or --admin",
+            "is the node running? Select another node with --node or --admin; \
+             if you have no cluster yet, `torc demo` starts one",
         ),
         ClientError::Unknown { .. } => {
             Some("read the key to check, then decide whether to write again")

@@ -92,6 +92,25 @@ pub enum Error {
         #[source]
         source: Option<Box<torc_client::Error>>,
     },
+    /// Like [`Self::Unavailable`], but while the keys were read back for the comparison with the export.
+    #[error(
+        "cannot read the keys back to compare them with the export; run the same command again once the cluster serves them"
+    )]
+    Unverified {
+        /// The last failure of a whole request; `None` if only individual keys failed to reach a quorum.
+        #[source]
+        source: Option<Box<torc_client::Error>>,
+    },
+}
+
+impl Error {
+    /// Describes a failure of the comparison, which stores nothing.
+    fn while_verifying(self) -> Self {
+        match self {
+            Self::Unavailable { source, .. } => Self::Unverified { source },
+            other => other,
+        }
+    }
 }
 
 fn is_refusal(error: Option<&torc_client::Error>) -> bool {

@@ -176,7 +176,9 @@ pub async fn run_checked(
         _ if record > stored_earlier => started,
         _ => first_started,
     };
-    let verified = verify(export, &target, written_after, progress).await;
+    let verified = verify(export, &target, written_after, progress)
+        .await
+        .map_err(Error::while_verifying);
     // Whatever the comparison has found, the import is over, and the same command starts a new one.
     if !export.import.verify_only && matches!(verified, Ok(_) | Err(Error::Malformed { .. })) {
         Checkpoint::remove(&export.import.checkpoint)?;

@@ -225,6 +225,21 @@ async fn verify_finds_missing_and_changed_keys() {
 }
 
 #[tokio::test]
+async fn interrupted_comparison_claims_no_stored_records() {
+    let directory = TempDir::new().expect("a directory");
+    let mut import = import(&directory, &export(3_000));
+    (import.verify_only, import.patience) = (true, Duration::from_millis(300));
+    let store = FakeStore::failing(&[Fault::Healthy, Fault::Unreachable]);
+    let error = run_import(&import, &store)
+        .await
+        .expect_err("the cluster is unreachable");
+    assert!(
+        matches!(error, Error::Unverified { source: Some(_) }),
+        "{error}"
+    );
+}
+
+#[tokio::test]
 async fn refused_record_error_has_number_and_reason() {
     let directory = TempDir::new().expect("a directory");
     let import = import(&directory, &export(1_500));

@@ -174,7 +174,7 @@ metrics! {
     "torc_http_connections", "Open HTTP connections"
     connections: ByLabel<Gauge, 2> = ByLabel::new("listener", ["data", "admin"]);
 
-    "torc_shed_total", "Requests and connections refused immediately because this node reached a limit"
+    "torc_shed_total", "Requests, connections and peer messages that this node refused or dropped, mostly because it reached a limit"
     shed: ByReason = ByReason::default();
 
     "torc_resp_commands_total",

@@ -56,7 +56,7 @@ impl Status {
             for node in nodes.filter(|it| !it.lag_unknown || unknown.is_none()) {
                 let (name, lag) = (&node.name, node.lag_seconds.ceil());
                 self.reasons.push(if node.lag_unknown {
-                    format!("{name} is catching up, and may lack writes older than {lag} s.")
+                    format!("{name} is catching up, and may be more than {lag} s behind.")
                 } else {
                     format!("{name} is {lag} s behind.")
                 });

@@ -361,7 +361,7 @@ impl Scrape {
             ),
             (
                 "torc_rocksdb_disk_bytes",
-                "Bytes of SST files on disk, excluding the WAL",
+                "Bytes of SST and blob files on disk, excluding the WAL",
                 p.disk_bytes,
             ),
             (

@@ -94,7 +94,7 @@ fn text(preview: &RecoveryPreview) -> String {
         "Recovery from config version {} permanently excludes {}.\n\n\
          {table}\n\nData stored only on the excluded nodes is lost: writes, deletes, locks and \
          token revocations may roll back. A bucket that loses all of its regions restarts empty and \
-         read-only in another.\n\
+         read-only in another, until you run `torc restore DEST -b NAME --replicas REGIONS`.\n\
          Keep the excluded nodes stopped: if they cannot reach the kept nodes, they would run as \
          a second cluster.{revisions}{quorums}{upgrade}",
         plan.config_version,

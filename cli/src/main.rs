@@ -133,7 +133,11 @@ fn main() -> ExitCode {
         return block_on(lock::guard::run()).unwrap_or_else(report);
     }
     torc_node::transport::Build::set_binary(VERSION);
-    let matches = contexts::with_defaults(help::with_groups(Cli::command())).get_matches();
+    let command = || contexts::with_defaults(Cli::command());
+    // Parsing also fails for `--help`. Only then is the grouped list of commands worth rendering.
+    let matches = command()
+        .try_get_matches()
+        .unwrap_or_else(|_| help::with_groups(command()).get_matches());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     connect::set_flags(cli.access);
     let code = run(cli.command).unwrap_or_else(report);

@@ -281,7 +281,7 @@ fn labels(family: &str, scrape: &str) -> String {
     let described = found
         .into_iter()
         .map(|(label, values)| format!("`{label}` ({})", Vec::from_iter(values).join(", ")));
-    Vec::from_iter(described).join(", ")
+    described.collect::<Vec<_>>().join(", ")
 }
 
 /// Returns an object's members in order of their names.

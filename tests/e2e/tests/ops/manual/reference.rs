@@ -65,6 +65,8 @@ Nodes serve these metrics at `/metrics` on the admin port; workers and the autos
 The column Labels gives a label's values in brackets if they are fixed. Other labels get a series when a value first
 occurs. For example, `torc_hints_waiting` has one for each `target` node that is missing writes. The labels `peer`,
 `target` and `node` hold the name of another node, and `consistency` the number of replicas that a request waited for.
+
+The metrics of the read cache, the write queue, the change feed and TLS appear only on nodes that use those features.
 ";
 
 #[test]

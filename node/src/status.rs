@@ -91,7 +91,8 @@ pub struct Report {
     pub bucket_parts: BTreeMap<u32, BucketPart>,
 }
 
-/// What one node stores of a bucket. The names are short, because a report may have a thousand of these.
+/// What one node counts of a bucket: its own replicas, and those of dead nodes that it counts in their place. The names
+/// are short, because a report may have a thousand of these.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketPart {
     /// Live keys.
@@ -100,7 +101,7 @@ pub struct BucketPart {
     /// Their uncompressed size.
     #[serde(rename = "b")]
     pub bytes: u64,
-    /// The partitions that hold them; 0 until they are counted.
+    /// The replicas of partitions that hold them; 0 until they are counted.
     #[serde(rename = "p")]
     pub partitions: u64,
     /// Whether the bucket was recently written through the node.
@@ -194,6 +195,8 @@ pub struct State {
     pub bucket_parts: BTreeMap<u32, BucketPart>,
     /// The sums of the parts of the other live members.
     pub peer_bucket_parts: BTreeMap<u32, BucketPart>,
+    /// The sums of the parts that the dead members reported last.
+    pub dead_bucket_parts: BTreeMap<u32, BucketPart>,
     /// The names of the buckets that have reached their quota.
     pub full_buckets: Vec<String>,
     /// Whether some keys lack their default quorum, as seen from here.

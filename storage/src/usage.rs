@@ -10,8 +10,9 @@ use crate::database::Database;
 use crate::error::StorageError;
 use crate::schema::{self, Arena, RECORDS};
 
-/// The position of the key in a stored key, after its bucket and token.
-const KEY_START: usize = 4 + 8;
+/// The positions of the token and the key in a stored key, which begins with its bucket.
+const TOKEN_START: usize = 4;
+const KEY_START: usize = TOKEN_START + 8;
 /// Minimum budget that each record costs, so that the budget bounds the number of records too.
 const RECORD_COST_MIN: usize = 4 << 10;
 /// Sizes of SST ranges are rounded to blocks, so smaller samples are too imprecise.
@@ -35,12 +36,34 @@ pub struct Count {
     pub keys: u64,
     /// Uncompressed bytes of those keys and their records.
     pub bytes: u64,
+    /// Like `keys`, with each key counted as many times as its partition's weight.
+    pub weighted_keys: u64,
+    /// Like `bytes`, with the same weights.
+    pub weighted_bytes: u64,
+    weights: Vec<u8>,
     large_bytes: u64,
     /// The stored key at which it goes on.
     next: Option<Vec<u8>>,
 }
 
 impl Count {
+    /// Starts a count that also keeps a weighted sum. `weights` has an entry for every partition, or is empty if all are 0.
+    #[must_use]
+    pub fn with_weights(weights: Vec<u8>) -> Self {
+        assert!(weights.is_empty() || weights.len().is_power_of_two());
+        Self {
+            weights,
+            ..Self::default()
+        }
+    }
+
+    fn weight(&self, stored_key: &[u8]) -> Option<u8> {
+        let bits = self.weights.len().checked_ilog2()?;
+        let token = stored_key.get(TOKEN_START..)?.first_chunk()?;
+        let partition = Token(u64::from_be_bytes(*token)).partition(bits as u8);
+        self.weights.get(usize::from(partition.0)).copied()
+    }
+
     /// Returns whether the last step reached the end of the bucket.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -72,8 +95,13 @@ pub(crate) fn count(
         if outline.is_ok_and(|it| {
             record::holds_value(value) && it.last_expiry.is_none_or(|at| at > now_micros)
         }) {
-            count.keys += u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
-            count.bytes += (key.len() + value.len()) as u64;
+            let keys = u64::from(!key.get(KEY_START..).is_some_and(is_hidden));
+            let bytes = (key.len() + value.len()) as u64;
+            let weight = u64::from(count.weight(key).unwrap_or(0));
+            count.keys += keys;
+            count.bytes += bytes;
+            count.weighted_keys += weight * keys;
+            count.weighted_bytes += weight * bytes;
         }
         records.next();
     }
@@ -179,6 +207,25 @@ mod tests {
                 .keys
         };
         assert_eq!([keys(4), keys(5)], [2, 0]);
+    }
+
+    #[test]
+    fn weighted_sum_counts_each_key_by_its_partition() {
+        let writes = [0, 1, 1 << 62, 2 << 62, u64::MAX].map(|token| {
+            let token = Token(token);
+            Write::merge(RecordKey { token, ..key() }, record(1))
+        });
+        let directory = tempfile::tempdir().unwrap();
+        let mut options = Options::new(directory.path());
+        options.reserve = 0;
+        let (store, _) = Store::open(options).unwrap();
+        Writer::new(&store).commit(writes.into()).unwrap();
+        for (weights, expected) in [(vec![], 0), (vec![3], 15), (vec![1, 0, 0, 4], 6)] {
+            let count = Count::with_weights(weights);
+            let count = store.count(key().bucket, 0, 1 << 20, count).unwrap();
+            assert_eq!((count.keys, count.weighted_keys), (5, expected));
+            assert_eq!(count.weighted_bytes, count.bytes / 5 * expected);
+        }
     }
 
     #[test]

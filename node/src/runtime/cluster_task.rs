@@ -490,20 +490,16 @@ impl ClusterTask {
             return;
         };
         let handle = &self.tools.handle;
-        // The last parts of a dead member still count. Scaling the others would misjudge a colocated bucket.
-        let mut peer_parts = BTreeMap::<_, BucketPart>::new();
-        for (node, report) in reports
-            .iter()
-            .filter(|it| view.config.member(*it.0).is_some())
-        {
-            for (&bucket, &part) in &report.bucket_parts {
-                let is_written = part.is_written && !self.dead.contains(node);
-                peer_parts
-                    .entry(bucket)
-                    .or_default()
-                    .add(BucketPart { is_written, ..part });
+        let [peer_parts, dead_parts] = [false, true].map(|is_dead| {
+            let mut sums = BTreeMap::<_, BucketPart>::new();
+            let chosen = reports.iter().filter(|(node, _)| {
+                view.config.member(**node).is_some() && self.dead.contains(node) == is_dead
+            });
+            for (&bucket, &part) in chosen.flat_map(|(_, report)| &report.bucket_parts) {
+                sums.entry(bucket).or_default().add(part);
             }
-        }
+            sums
+        });
         reports.retain(|node, _| !self.dead.contains(node));
         let lag = handle.region_lag().into_iter();
         let lag = lag.map(|(region, age)| (region, age.as_secs()));
@@ -527,6 +523,7 @@ impl ClusterTask {
                 *highest = seconds.max(*highest);
             }
             state.peer_bucket_parts = peer_parts;
+            state.dead_bucket_parts = dead_parts;
             state.peer_findings = reports
                 .into_values()
                 .flat_map(|report| report.findings)

@@ -1,7 +1,10 @@
 //! Sets the quotas of buckets, and tracks their sizes.
 //!
 //! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
-//! values among many small ones, and the large groups of a colocated bucket.
+//! values among many small ones, and the large groups of a colocated bucket. The [parts](parts) add up to the bucket's
+//! size while nodes are down too.
+
+mod parts;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,15 +13,15 @@ use tokio::time::{Instant, sleep};
 use torc_client::api;
 use torc_protocol::cluster_admin::AdminError;
 use torc_protocol::shard_io::View;
-use torc_ring::{BucketId, PartitionId};
+use torc_ring::{BucketId, NodeId, PartitionId};
 use torc_storage::Count;
 
+use self::parts::{Assignment, Counted};
 use super::admin::Failure;
 use super::config_update::update_extensions_by;
 use super::keys::Total;
 use super::{Handle, Requester, storage};
 use crate::config::parse_size;
-use crate::status::BucketPart;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time from one count to the next, for a bucket that is being written, and otherwise.
@@ -67,13 +70,13 @@ pub(super) async fn set(
 #[derive(Default)]
 struct Tracker {
     /// The result of the last complete count.
-    part: BucketPart,
+    result: Counted,
     /// When that count began, and how long it took.
     counted: Option<(Instant, Duration)>,
-    running: Option<(Instant, Count)>,
+    running: Option<(Instant, Assignment, Count)>,
     stepped_at: Option<Instant>,
     written_at: Option<Instant>,
-    /// Whether any node has reported a write since the last count began.
+    /// Whether any node has reported a write, died or returned since the last count began.
     is_outdated: bool,
     /// How many times its size fits into its quota, up to 4. Counts are spaced by that.
     headroom: u32,
@@ -97,27 +100,29 @@ impl Tracker {
         self.stepped_at = Some(Instant::now());
         self.is_outdated &= self.running.is_some();
         let running = self.running.take();
-        let (began, count) = running.unwrap_or_else(|| (Instant::now(), Count::default()));
+        let (began, assignment, count) = running.unwrap_or_else(|| {
+            let (assignment, weights) = assign(view, bucket, handle.node(), handle.state().dead);
+            (Instant::now(), assignment, Count::with_weights(weights))
+        });
         let (store, now) = (storage::store(handle)?, handle.now().wall.0);
         let read = move || store.count(bucket, now, STEP_BYTES, count);
         let count = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
         if count.is_complete() {
-            let all = (0..partitions(view)).map(|number| PartitionId(number as u16));
-            let kept = all.filter(|it| view.keeps(handle.node(), bucket, *it));
-            self.part.partitions = kept.count() as u64;
-            // Records of other partitions are being removed.
-            let has_part = u64::from(self.part.partitions > 0);
-            (self.part.keys, self.part.bytes) = (has_part * count.keys, has_part * count.bytes);
+            self.result = assignment.complete(&count);
             self.counted = Some((began, began.elapsed()));
         } else {
-            self.running = Some((began, count));
+            self.running = Some((began, assignment, count));
         }
         Some(())
     }
 }
 
-fn partitions(view: &View) -> u64 {
-    1 << view.config.partition_bits
+fn assign(view: &View, bucket: BucketId, node: NodeId, dead: Vec<NodeId>) -> (Assignment, Vec<u8>) {
+    let owners = view.bucket(bucket).into_iter().flat_map(|bucket| {
+        let all = (0..view.ring.partitions()).map(|number| PartitionId(number as u16));
+        all.map(move |partition| view.ring.owners_of(bucket, partition))
+    });
+    Assignment::new(node, dead, owners)
 }
 
 /// Keeps the sizes current. Runs until it is aborted.
@@ -158,25 +163,21 @@ pub(crate) async fn track(handle: Handle) {
 
 /// Reports this node's parts, and scales all known parts to the sizes of the buckets.
 fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Tracker>) {
-    let (sizes, peer_parts) = (handle.keys().sizes(), handle.state().peer_bucket_parts);
-    let (mut totals, mut full_buckets) = (BTreeMap::new(), Vec::new());
+    let (sizes, state) = (handle.keys().sizes(), handle.state());
+    let (mut totals, mut parts, mut full_buckets) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     for (&bucket, tracker) in trackers.iter_mut() {
         if sizes.take_written(bucket) {
             tracker.written_at = Some(Instant::now());
         }
         let written_at = tracker.written_at;
-        tracker.part.is_written = written_at.is_some_and(|at| at.elapsed() < WRITTEN_SHOWN);
-        let mut known = tracker.part;
-        known.add(peer_parts.get(&bucket.0).copied().unwrap_or_default());
-        tracker.is_outdated |= known.is_written;
-        if tracker.part.partitions == partitions(view) {
-            known = tracker.part;
-        }
-        let scale = |it: u64| {
-            it.saturating_mul(partitions(view))
-                .checked_div(known.partitions)
-        };
-        let total = scale(known.keys).zip(scale(known.bytes));
+        let mut part = tracker.result.part(&state.dead);
+        part.is_written = written_at.is_some_and(|at| at.elapsed() < WRITTEN_SHOWN);
+        parts.insert(bucket.0, part);
+        let [mut live, dead] = [&state.peer_bucket_parts, &state.dead_bucket_parts]
+            .map(|parts| parts.get(&bucket.0).copied().unwrap_or_default());
+        live.add(part);
+        tracker.is_outdated |= live.is_written || !tracker.result.assumes(&state.dead);
+        let total = tracker.result.total(view.ring.partitions(), live, dead);
         totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
         if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {
             tracker.headroom = (quota / bytes.max(1)).min(4) as u32;
@@ -185,7 +186,6 @@ fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Track
         }
     }
     sizes.replace(totals);
-    let parts = trackers.iter().map(|(id, it)| (id.0, it.part)).collect();
     handle.update_state(|state| (state.bucket_parts, state.full_buckets) = (parts, full_buckets));
 }
 

@@ -136,3 +136,47 @@ fn every_node_knows_the_size_also_while_another_is_down() {
     let size = node.metric("torc_bucket_used_bytes", &[("bucket", "second")]);
     assert!((20_000.0..20_200.0).contains(&size.expect("metrics").expect("a size")));
 }
+
+#[test]
+fn size_follows_writes_and_deletes_while_a_node_is_down() {
+    const KEYS: usize = 40;
+    let mut nodes = Nodes::start(4, "deadline = \"10s\"");
+    let create = "bucket create second --quota 600KiB";
+    nodes.cluster.nodes[0].assert_command(create, 0, "");
+    let path = |number: usize| format!("/kv/second/{number}");
+    let write = |node: &Node, numbers: std::ops::Range<usize>| {
+        for number in numbers {
+            wait_for(node, &Request::put(&path(number), vec![0; 10_000]), 204);
+        }
+    };
+    let wait_size = |nodes: &[Node], keys: usize| {
+        let size = keys as f64 * 10_000.0..=keys as f64 * 10_100.0;
+        for node in nodes {
+            node.wait_metric("torc_bucket_used_bytes", &[("bucket", "second")], |it| {
+                size.contains(&it)
+            });
+        }
+    };
+    write(&nodes.cluster.nodes[0], 0..KEYS);
+    wait_size(&nodes.cluster.nodes, KEYS);
+
+    nodes.cluster.nodes[3].kill();
+    let live = &nodes.cluster.nodes[..3];
+    // The 62nd value takes the bucket past its quota.
+    write(&live[0], KEYS..61);
+    wait_size(live, 61);
+    write(&live[0], 61..62);
+    wait_size(live, 62);
+    let probe = Request::put("/kv/second/probe", "v");
+    assert_eq!(live[0].ask(&probe).expect("a response").status, 507);
+
+    for number in 10..62 {
+        let response = live[0].ask(&Request::delete(&path(number)));
+        assert_eq!(response.expect("a response").status, 204);
+    }
+    wait_size(live, 10);
+    write(&live[0], 10..11);
+
+    nodes.cluster.restart_all();
+    wait_size(&nodes.cluster.nodes, 11);
+}

@@ -152,9 +152,8 @@ fn full_disk_refuses_additions_to_collections_and_takes_removals() {
 #[test]
 fn pages_are_deleted_with_their_key_while_a_node_is_down() {
     let mut nodes = Nodes::start(4, CONFIG);
-    // The quota comes second: a stopped node's last count of zero would stay part of the bucket's size.
-    nodes.cluster.nodes[3].stop();
     run(&nodes, "bucket update atomic --quota 100MiB");
+    nodes.cluster.nodes[3].stop();
     let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
     for ordered in ["--ordered", "--no-ordered"] {
         run(&nodes, &format!("bucket update atomic {ordered}"));

@@ -105,9 +105,17 @@ fn kill_two_replicas(site: &mut Site) {
     kill(site, &replicas[..2]);
 }
 
+/// Cuts off a node that then takes over the audit of collections. The node that has already run it would wait an hour.
 fn cut_off_node(site: &mut Site) {
-    for other in (0..NODES).filter(|at| *at != 2) {
-        site.cut(2, other);
+    wait_query(site, "torc_background_ops_total > 0");
+    let has_audited = |at: usize| {
+        let count = site.cluster.nodes[at].metric("torc_background_ops_total", &[]);
+        count.expect("metrics").is_some_and(|it| it > 0.0)
+    };
+    let node = (1..NODES).find(|at| !has_audited(*at));
+    let node = node.expect("only one node audits a bucket");
+    for other in (0..NODES).filter(|at| *at != node) {
+        site.cut(node, other);
     }
     // Its own scans fail, which concerns no client.
     wait_query(

@@ -2,7 +2,7 @@
 //!
 //! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
 //! values among many small ones, and the large groups of a colocated bucket. The [parts](parts) add up to the bucket's
-//! size while nodes are down too.
+//! size while nodes are down or the ring changes too.
 
 mod parts;
 
@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use torc_client::api;
 use torc_protocol::cluster_admin::AdminError;
 use torc_protocol::shard_io::View;
-use torc_ring::{BucketId, NodeId, PartitionId};
+use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 use torc_storage::Count;
 
 use self::parts::{Assignment, Counted};
@@ -22,6 +22,7 @@ use super::config_update::update_extensions_by;
 use super::keys::Total;
 use super::{Handle, Requester, storage};
 use crate::config::parse_size;
+use crate::status::BucketPart;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// The least time from one count to the next, for a bucket that is being written, and otherwise.
@@ -34,6 +35,8 @@ const WRITTEN_SHOWN: Duration = Duration::from_secs(3);
 /// Counting takes this part of the time on average, and may be this far ahead.
 const TIME_FACTOR: u32 = 10;
 const TIME_CREDIT: Duration = Duration::from_secs(2);
+/// While the nodes count again after a change, the last size stays for this long, plus the time of two counts.
+const SIZE_KEPT: Duration = Duration::from_secs(5);
 const STEP_BYTES: usize = 16 << 20;
 
 /// Parses the setting `quota`; `None` removes it.
@@ -66,17 +69,26 @@ pub(super) async fn set(
     .await
 }
 
+/// The ring and the dead nodes, which decide what each node counts.
+type Basis = (RingVersion, Vec<NodeId>);
+
 /// The counting of one bucket on this node.
 #[derive(Default)]
 struct Tracker {
     /// The result of the last complete count.
     result: Counted,
+    /// The basis of that count.
+    basis: Basis,
+    /// The bucket's keys and bytes.
+    size: Option<(u64, u64)>,
+    /// When the parts were last complete, or else when the tracking began.
+    complete_at: Option<Instant>,
     /// When that count began, and how long it took.
     counted: Option<(Instant, Duration)>,
-    running: Option<(Instant, Assignment, Count)>,
+    running: Option<(Instant, Basis, Assignment, Count)>,
     stepped_at: Option<Instant>,
     written_at: Option<Instant>,
-    /// Whether any node has reported a write, died or returned since the last count began.
+    /// Whether any node has reported a write, or the basis has changed, since the last count began.
     is_outdated: bool,
     /// How many times its size fits into its quota, up to 4. Counts are spaced by that.
     headroom: u32,
@@ -100,27 +112,49 @@ impl Tracker {
         self.stepped_at = Some(Instant::now());
         self.is_outdated &= self.running.is_some();
         let running = self.running.take();
-        let (began, assignment, count) = running.unwrap_or_else(|| {
-            let (assignment, weights) = assign(view, bucket, handle.node(), handle.state().dead);
-            (Instant::now(), assignment, Count::with_weights(weights))
+        let (began, basis, assignment, count) = running.unwrap_or_else(|| {
+            let basis = (view.config.ring_version, handle.state().dead);
+            let (assignment, weights) = assign(view, bucket, handle.node(), &basis.1);
+            (
+                Instant::now(),
+                basis,
+                assignment,
+                Count::with_weights(weights),
+            )
         });
         let (store, now) = (storage::store(handle)?, handle.now().wall.0);
         let read = move || store.count(bucket, now, STEP_BYTES, count);
         let count = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
         if count.is_complete() {
-            self.result = assignment.complete(&count);
+            (self.result, self.basis) = (assignment.complete(&count), basis);
             self.counted = Some((began, began.elapsed()));
         } else {
-            self.running = Some((began, assignment, count));
+            self.running = Some((began, basis, assignment, count));
         }
         Some(())
     }
+
+    /// Updates the size from the summed parts of all live and of all dead nodes.
+    fn update_size(&mut self, basis: &Basis, live: BucketPart, dead: BucketPart) {
+        let complete_at = self.complete_at.get_or_insert_with(Instant::now);
+        let Some(sum) = self.result.sum(live, dead) else {
+            return;
+        };
+        let is_complete = sum.is_complete && self.basis == *basis;
+        if is_complete {
+            *complete_at = Instant::now();
+        }
+        let took = self.counted.map_or(Duration::ZERO, |(_, took)| took);
+        if is_complete || complete_at.elapsed() > SIZE_KEPT + took * 2 {
+            self.size = Some((sum.keys, sum.bytes));
+        }
+    }
 }
 
-fn assign(view: &View, bucket: BucketId, node: NodeId, dead: Vec<NodeId>) -> (Assignment, Vec<u8>) {
+fn assign(view: &View, bucket: BucketId, node: NodeId, dead: &[NodeId]) -> (Assignment, Vec<u8>) {
     let owners = view.bucket(bucket).into_iter().flat_map(|bucket| {
         let all = (0..view.ring.partitions()).map(|number| PartitionId(number as u16));
-        all.map(move |partition| view.ring.owners_of(bucket, partition))
+        all.map(move |partition| view.ring.owners_of(bucket, partition).current)
     });
     Assignment::new(node, dead, owners)
 }
@@ -161,23 +195,25 @@ pub(crate) async fn track(handle: Handle) {
     }
 }
 
-/// Reports this node's parts, and scales all known parts to the sizes of the buckets.
+/// Reports this node's parts, and adds up all known parts to the sizes of the buckets.
 fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Tracker>) {
     let (sizes, state) = (handle.keys().sizes(), handle.state());
+    let basis = (view.config.ring_version, state.dead);
     let (mut totals, mut parts, mut full_buckets) = (BTreeMap::new(), BTreeMap::new(), Vec::new());
     for (&bucket, tracker) in trackers.iter_mut() {
         if sizes.take_written(bucket) {
             tracker.written_at = Some(Instant::now());
         }
         let written_at = tracker.written_at;
-        let mut part = tracker.result.part(&state.dead);
+        let mut part = tracker.result.part;
         part.is_written = written_at.is_some_and(|at| at.elapsed() < WRITTEN_SHOWN);
         parts.insert(bucket.0, part);
         let [mut live, dead] = [&state.peer_bucket_parts, &state.dead_bucket_parts]
             .map(|parts| parts.get(&bucket.0).copied().unwrap_or_default());
         live.add(part);
-        tracker.is_outdated |= live.is_written || !tracker.result.assumes(&state.dead);
-        let total = tracker.result.total(view.ring.partitions(), live, dead);
+        tracker.is_outdated |= live.is_written || tracker.basis != basis;
+        tracker.update_size(&basis, live, dead);
+        let total = tracker.size;
         totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
         if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {
             tracker.headroom = (quota / bytes.max(1)).min(4) as u32;

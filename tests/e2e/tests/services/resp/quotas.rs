@@ -1,7 +1,7 @@
 //! Storage quotas, through every kind of write.
 
 use serde_json::json;
-use torc_e2e::cluster::{Node, READY_MAX};
+use torc_e2e::cluster::{Formation, Node, READY_MAX};
 use torc_e2e::http::{Request, Response};
 use torc_e2e::wait;
 
@@ -179,4 +179,49 @@ fn size_follows_writes_and_deletes_while_a_node_is_down() {
 
     nodes.cluster.restart_all();
     wait_size(&nodes.cluster.nodes, 11);
+}
+
+#[test]
+fn size_stays_the_same_through_a_death_and_a_join() {
+    let mut nodes = Nodes::start(4, "deadline = \"10s\"");
+    let buckets = [("second", ""), ("third", "--colocate 1")];
+    let node = &nodes.cluster.nodes[0];
+    for (bucket, layout) in buckets {
+        node.assert_command(
+            format!("bucket create {bucket} --quota 1GiB {layout}").trim(),
+            0,
+            "",
+        );
+        for number in 0..40 {
+            let put = Request::put(
+                &format!("/kv/{bucket}/group/{number}?w=all"),
+                vec![0; 10_000],
+            );
+            wait_for(node, &put, 204);
+        }
+    }
+    let is_right = |size: f64| (400_000.0..404_000.0).contains(&size);
+    for (bucket, _) in buckets {
+        node.wait_metric("torc_bucket_used_bytes", &[("bucket", bucket)], is_right);
+    }
+
+    nodes.cluster.nodes[3].kill();
+    nodes.cluster.nodes[0].wait_command("status", "3 of 4 nodes alive");
+    let seed = nodes.cluster.nodes[0].peer;
+    nodes.cluster.add().launch(&Formation::Join(vec![seed]));
+    let (old, new) = (&nodes.cluster.nodes[0], &nodes.cluster.nodes[4]);
+    let mut wrong = Vec::new();
+    wait::until("the end of the join", READY_MAX, || {
+        let mut has_counted = true;
+        for (bucket, _) in buckets {
+            let size = |it: &Node| it.metric("torc_bucket_used_bytes", &[("bucket", bucket)]);
+            let (old, new) = (size(old)?.expect("a size"), size(new).ok().flatten());
+            has_counted &= new.is_some();
+            wrong.extend(new.into_iter().chain([old]).filter(|it| !is_right(*it)));
+        }
+        let has_joined = old.members()?.len() == 5 && !old.is_changing()?;
+        let progress = format!("joined: {has_joined}, counted: {has_counted}");
+        (has_joined && has_counted).then_some(()).ok_or(progress)
+    });
+    assert_eq!(wrong, [0.0; 0]);
 }

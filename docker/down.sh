@@ -38,7 +38,7 @@ refuse_queued_writes() {
     [ -n "$broker" ] || continue
     queues=$(docker exec "$broker" rabbitmqctl list_queues --silent --timeout 20 name messages 2>/dev/null) || continue
     queued=$(say "$queues" | awk '$1 ~ /^torc\.writes(\.waiting)?$/ { sum += $2 } END { print sum + 0 }')
-    [ "$queued" = 0 ] || fail "acknowledged writes are still queued ($queued): let the workers store them, or add --force to delete them"
+    [ "$queued" = 0 ] || fail "accepted writes are still queued ($queued): let the workers store them, or add --force to delete them"
   done
 }
 log=$(mktemp)

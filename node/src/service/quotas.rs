@@ -37,6 +37,8 @@ const TIME_FACTOR: u32 = 10;
 const TIME_CREDIT: Duration = Duration::from_secs(2);
 /// While the nodes count again after a change, the last size stays for this long, plus the time of two counts.
 const SIZE_KEPT: Duration = Duration::from_secs(5);
+/// The same for a colocated bucket, whose size cannot be extrapolated well from some of its parts.
+const COLOCATED_SIZE_KEPT: Duration = Duration::from_secs(60);
 const STEP_BYTES: usize = 16 << 20;
 
 /// Parses the setting `quota`; `None` removes it.
@@ -79,10 +81,6 @@ struct Tracker {
     result: Counted,
     /// The basis of that count.
     basis: Basis,
-    /// The bucket's keys and bytes.
-    size: Option<(u64, u64)>,
-    /// When the parts were last complete, or else when the tracking began.
-    complete_at: Option<Instant>,
     /// When that count began, and how long it took.
     counted: Option<(Instant, Duration)>,
     running: Option<(Instant, Basis, Assignment, Count)>,
@@ -92,6 +90,10 @@ struct Tracker {
     is_outdated: bool,
     /// How many times its size fits into its quota, up to 4. Counts are spaced by that.
     headroom: u32,
+    /// The bucket's keys and bytes.
+    size: Option<(u64, u64)>,
+    /// When the parts were last complete, or else when the tracking began.
+    complete_at: Option<Instant>,
 }
 
 impl Tracker {
@@ -135,7 +137,7 @@ impl Tracker {
     }
 
     /// Updates the size from the summed parts of all live and of all dead nodes.
-    fn update_size(&mut self, basis: &Basis, live: BucketPart, dead: BucketPart) {
+    fn update_size(&mut self, basis: &Basis, kept: Duration, live: BucketPart, dead: BucketPart) {
         let complete_at = self.complete_at.get_or_insert_with(Instant::now);
         let Some(sum) = self.result.sum(live, dead) else {
             return;
@@ -145,7 +147,7 @@ impl Tracker {
             *complete_at = Instant::now();
         }
         let took = self.counted.map_or(Duration::ZERO, |(_, took)| took);
-        if is_complete || complete_at.elapsed() > SIZE_KEPT + took * 2 {
+        if is_complete || complete_at.elapsed() > kept + took * 2 {
             self.size = Some((sum.keys, sum.bytes));
         }
     }
@@ -212,7 +214,12 @@ fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Track
             .map(|parts| parts.get(&bucket.0).copied().unwrap_or_default());
         live.add(part);
         tracker.is_outdated |= live.is_written || tracker.basis != basis;
-        tracker.update_size(&basis, live, dead);
+        let kept = if view.config.layout(bucket).colocate > 0 {
+            COLOCATED_SIZE_KEPT
+        } else {
+            SIZE_KEPT
+        };
+        tracker.update_size(&basis, kept, live, dead);
         let total = tracker.size;
         totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
         if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {

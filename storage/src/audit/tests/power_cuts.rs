@@ -54,6 +54,8 @@ fn damaged_edit_is_no_torn_tail() {
     let mut image = Image::after(&[Put, Flush, Put]).rebooted();
     let edit = Image::after(&[Put]).manifest().len();
     image.manifest()[edit + HEADER..][..4].fill(0xaa);
+    // The checksum differs from run to run. If it began with a zero, a tear could explain the damage.
+    image.manifest()[edit] |= 1;
     assert!(!image.opens("overwritten"));
 }
 

@@ -250,3 +250,38 @@ pub(crate) fn correct_usage(handle: &Handle, view: &View, usage: &mut api::Usage
         buckets.insert(at.unwrap_or(buckets.len()), counted);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn last_size_stays_until_the_parts_are_complete_or_its_time_has_passed() {
+        let partitions = [[NodeId(1)], [NodeId(2)]];
+        let replicas = partitions.iter().map(|it| &it[..]);
+        let (assignment, _) = Assignment::new(NodeId(1), &[], replicas);
+        let mut tracker = Tracker {
+            result: assignment.complete(&Count::default()),
+            ..Tracker::default()
+        };
+        let update = |tracker: &mut Tracker, basis: &Basis, kept, (bytes, partitions)| {
+            let live = BucketPart {
+                bytes,
+                partitions,
+                ..BucketPart::default()
+            };
+            tracker.update_size(basis, kept, live, BucketPart::default());
+            tracker.size.map(|(_, bytes)| bytes)
+        };
+        let (same, changed) = (Basis::default(), (RingVersion(1), Vec::new()));
+        let long = COLOCATED_SIZE_KEPT;
+        assert_eq!(update(&mut tracker, &same, long, (100, 1)), None);
+        assert_eq!(update(&mut tracker, &same, long, (100, 2)), Some(100));
+        assert_eq!(update(&mut tracker, &changed, long, (0, 2)), Some(100));
+
+        tracker.complete_at = Some(Instant::now() - SIZE_KEPT * 2);
+        assert_eq!(update(&mut tracker, &same, long, (100, 1)), Some(100));
+        assert_eq!(update(&mut tracker, &same, SIZE_KEPT, (100, 1)), Some(200));
+        assert_eq!(update(&mut tracker, &same, long, (120, 2)), Some(120));
+    }
+}

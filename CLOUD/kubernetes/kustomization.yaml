@@ -13,4 +13,4 @@ images:
   # Your build of docker/Dockerfile, pinned by tag or digest.
   - name: torc
     newName: registry.example/torc
-    newTag: "0.5.0"
+    newTag: "0.6.0"

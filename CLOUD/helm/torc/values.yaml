@@ -1,5 +1,5 @@
 # Your build of docker/Dockerfile, as one string with its tag or digest.
-image: registry.example/torc:0.5.0
+image: registry.example/torc:0.6.0
 imagePullSecrets: []
 
 # Initial size. Upgrades keep the live count: change that with CLOUD/kubernetes/scale.sh.

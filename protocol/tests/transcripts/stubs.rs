@@ -347,6 +347,27 @@ fn full_disk_frees_expired_values_without_the_grace_period() {
     }
 }
 
+/// The floor cannot pass a write that the full disk has refused, and so not a later expiry either.
+#[test]
+fn full_disk_that_has_refused_a_write_frees_values_that_expire_later() {
+    for mode in MODES {
+        let mut cluster = cluster_with(mode, ClusterVersion::LATEST, |node, settings| {
+            tune(node, settings);
+            settings.floor_interval = 1_800 * SECOND;
+        });
+        write(&mut cluster, A, b"k", Some(2));
+        cluster.fill_disk(C, true);
+        write(&mut cluster, A, b"refused", None);
+        pass(&mut cluster, OVERDUE);
+        assert_eq!(values(&cluster, C), 1, "{mode:?}");
+        for node in cluster.ids() {
+            cluster.input(node, Input::CheckFloors);
+        }
+        pass(&mut cluster, 3);
+        assert_eq!(values(&cluster, C), 0, "{mode:?}");
+    }
+}
+
 #[test]
 fn expired_values_are_freed_on_old_and_new_replicas_during_a_ring_change() {
     for mode in MODES {

@@ -139,12 +139,12 @@ impl TombstoneGc {
     /// Queues a scan of the partitions that hold overdue values or early stubs. It runs every `period` microseconds.
     pub(super) fn find_overdue(&mut self, cx: &mut LocalCx<'_>, trees: &TreeSet, period: u64) {
         let topo = cx.topo;
-        let is_urgent = std::mem::take(&mut self.is_expiry_urgent) && may_block_floors(topo);
+        let is_any_disk_full = std::mem::take(&mut self.is_expiry_urgent);
         self.blocked_for += period * u64::from(may_block_floors(topo));
         // A raise is due half an interval before a value is overdue. So a shorter ring change or outage need not
         // make every node read all its data.
-        let is_blocked = is_urgent
-            || (may_block_floors(topo) && self.blocked_for >= topo.settings.floor_interval / 2);
+        let is_blocked =
+            may_block_floors(topo) && self.blocked_for >= topo.settings.floor_interval / 2;
         let Some(clock) = ExpiryClock::read(cx) else {
             return;
         };
@@ -154,9 +154,11 @@ impl TombstoneGc {
             {
                 continue;
             }
+            let is_urgent =
+                is_any_disk_full && (may_block_floors(topo) || cx.is_limited_by_full_disk(tree));
             if !cx.floors.dying(tree).known {
                 // Otherwise the floor collects all expired values, and no stub is early.
-                if is_blocked || topo.clock_offset() > 0 || topo.has_siblings(tree.0) {
+                if is_urgent || is_blocked || topo.clock_offset() > 0 || topo.has_siblings(tree.0) {
                     self.want_collection(tree);
                 }
                 continue;

@@ -650,6 +650,12 @@ impl LocalCx<'_> {
         Hlc::from_micros(limit.micros().saturating_sub(leap))
     }
 
+    /// Returns whether a write that this node's full disk has refused keeps the partition's floor down.
+    pub(crate) fn is_limited_by_full_disk(&self, tree: TreeId) -> bool {
+        let full = self.floors.place(tree).and_then(|place| place.no_room);
+        full.is_some_and(|full| is_of_late(self.topo, self.now, &full))
+    }
+
     /// Records that a write of `version` was refused because the disk is full.
     pub(crate) fn note_full(&mut self, tree: TreeId, version: Hlc) {
         let known = self.floors.place(tree).and_then(|place| place.no_room);

@@ -611,6 +611,10 @@ impl Cluster {
         self.peek(id).shard.open_requests()
     }
 
+    pub fn shard(&self, id: NodeId) -> &Shard {
+        &self.peek(id).shard
+    }
+
     pub fn is_idle(&self, id: NodeId) -> bool {
         self.peek(id).shard.is_idle()
     }

@@ -56,6 +56,8 @@ pub(crate) struct Hints {
     flights: BTreeMap<OpId, SentHint>,
     latest: Latest,
     last_seq: u64,
+    /// The targets of the hints that were on disk at the start, until their totals have been reported.
+    unreported: Vec<NodeId>,
     /// The disk space that this shard's hints may take, in bytes, once it is known.
     space_max: Option<u64>,
     /// Hints up to this sequence number are dropped to free disk space.
@@ -212,6 +214,7 @@ impl Hints {
             target.slots.insert(total.slot, slot);
             hints.last_seq = hints.last_seq.max(total.last_seq);
         }
+        hints.unreported = hints.targets.keys().copied().collect();
         hints
     }
 
@@ -314,6 +317,9 @@ impl Hints {
 
     /// Times out overdue deliveries, and starts new ones to live targets.
     pub(crate) fn housekeeping(&mut self, cx: &mut Cx<'_>) {
+        for target in std::mem::take(&mut self.unreported) {
+            self.report(cx, target);
+        }
         let now = cx.now.mono;
         let late: Vec<OpId> = self
             .flights

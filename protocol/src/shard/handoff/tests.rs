@@ -101,6 +101,36 @@ fn failed_hint_is_forgotten_only_if_disk_full() {
     }
 }
 
+#[test]
+fn hints_on_disk_are_reported_once_after_a_start() {
+    let total = |slot| HintTotal {
+        target: TARGET,
+        slot,
+        count: 2,
+        counted: 0,
+        bytes: 100,
+        last_seq: 2,
+        oldest: 0,
+    };
+    let mut cx = node_two(3);
+    let mut hints = Hints::new(&cx.topo.settings, &[total(0), total(1)]);
+    hints.housekeeping(&mut cx);
+    hints.housekeeping(&mut cx);
+    let mut events = crate::fixture::events(cx.fx);
+    events.retain(|event| matches!(event, Event::Hints { .. }));
+    assert!(
+        matches!(
+            events[..],
+            [Event::Hints {
+                target: TARGET,
+                waiting: 4,
+                bytes: 200
+            }]
+        ),
+        "{events:?}"
+    );
+}
+
 /// Builds a target with `waiting` pending hints and the given count per slot.
 fn waiting(waiting: u64, slots: &[(u8, u64)], delivery: Delivery) -> Hints {
     let slot = |&(index, count): &(u8, u64)| {

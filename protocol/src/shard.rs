@@ -259,6 +259,9 @@ impl Shard {
                 self.replica.logs.fit_to_config(local!(self));
             }
             Input::Repair => self.repair.on_wish(local!(self)),
+            Input::MergeFromLive(bucket, after) => {
+                self.repair.merge_from_live(local!(self), bucket, after);
+            }
             Input::CheckFloors => {
                 self.gc.lead_new(local!(self));
                 self.gc.make_all_due(now.mono);
@@ -395,6 +398,20 @@ impl Shard {
     #[must_use]
     pub fn open_requests(&self) -> usize {
         self.coordinator.open_requests()
+    }
+
+    /// Returns whether this shard has every state that the bucket's registers had at this time: it has since merged
+    /// from all live replicas, and those are a majority.
+    #[must_use]
+    pub fn has_merged_from_live(&self, bucket: BucketId, after: Mono) -> bool {
+        self.repair.has_merged_from_live(&self.topo, bucket, after)
+    }
+
+    /// Returns whether a register of the bucket that was last written up to this time may hold an intent or a commit
+    /// record.
+    #[must_use]
+    pub fn has_unsettled_from(&self, bucket: BucketId, time: Mono) -> bool {
+        self.unsettled.has_bucket_from(bucket, time)
     }
 
     /// Returns this shard's pending tombstone collection and its causes, as in [`crate::io::shard::Event::Floors`].

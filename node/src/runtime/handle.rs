@@ -16,7 +16,7 @@ use torc_storage::Store;
 use super::backpressure::{Permit, Signals};
 use super::cluster_task::ClusterMail;
 use super::published::Published;
-use super::shard_task::Mail;
+use super::shard_task::{Condition, Mail};
 use super::tenants::{Tenant, Tenants};
 use super::values::Values;
 use crate::config::Settings;
@@ -178,6 +178,24 @@ impl RuntimeHandle {
             // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::CheckFloors));
         }
+    }
+
+    /// Returns whether these conditions hold in every shard. The caller sets the deadline.
+    pub(crate) async fn check_shards(
+        &self,
+        conditions: impl IntoIterator<Item = Condition>,
+    ) -> bool {
+        let mut replies = Vec::new();
+        for condition in conditions {
+            for inlet in &self.0.mailboxes.shard_control {
+                let (reply, result) = oneshot::channel();
+                // A shard exits only when the node stops, and then the condition does not hold.
+                let _ = inlet.send(Mail::Check(condition, reply));
+                replies.push(result);
+            }
+        }
+        let results = futures_util::future::join_all(replies).await;
+        results.into_iter().all(|result| result == Ok(true))
     }
 
     /// Makes the shards end this node's snapshots.

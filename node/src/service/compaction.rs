@@ -3,17 +3,16 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{sleep, timeout};
 use torc_client::api::{self, CompactionState};
-use torc_ring::BucketId;
+use torc_ring::{BucketId, Config};
 use torc_storage::{Compaction, Store};
 
 use super::keys::upkeep;
 use super::{Handle, monitor, storage};
+use crate::runtime::shard_task::Condition;
 
-/// The time for the last transactions to resolve their intents, which hold the old pages.
-const RESOLVE_WAIT: Duration = Duration::from_secs(1);
-/// How long this node's replicas may take to receive the new pages.
+/// How long this node's replicas may take to receive the new pages, and then to settle their intents.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 const SYNC_POLL: Duration = Duration::from_millis(200);
 
@@ -54,14 +53,14 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
     let Some(view) = handle.view() else {
         return Ok(());
     };
-    let (mut result, mut has_pages) = (Ok(()), false);
+    let (mut result, mut with_pages) = (Ok(()), Vec::new());
     let is_wanted = |it: &&torc_ring::Bucket| only.is_none_or(|id| id == it.id);
     for bucket in upkeep::buckets(&view.config)
         .filter(is_wanted)
         .collect::<Vec<_>>()
     {
         let erased = upkeep::erase(handle.keys(), bucket.id).await;
-        has_pages |= !matches!(erased, Ok(false));
+        with_pages.extend(matches!(erased, Ok(true)).then_some(bucket.id));
         if let Err(error) = erased {
             result = Err(format!(
                 "bucket `{}`: {}",
@@ -70,24 +69,44 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
             ));
         }
     }
-    if !has_pages {
-        return result;
+    result?;
+    if with_pages.is_empty() {
+        return Ok(());
     }
-    sleep(RESOLVE_WAIT).await;
-    let began = Instant::now();
-    while result.is_ok() {
+    timeout(SYNC_TIMEOUT, catch_up(handle, &view.config, &with_pages))
+        .await
+        .map_err(|_| "this node is behind; wait until `torc status` shows no ring change or lag for it, and compact again")?;
+    timeout(SYNC_TIMEOUT, settle(handle, &with_pages))
+        .await
+        .map_err(|_| "a transaction is unfinished; see `torc status`, and compact again".to_owned())
+}
+
+/// Waits until this node has what was written to these buckets before the call.
+async fn catch_up(handle: &Handle, config: &Config, buckets: &[BucketId]) {
+    let (runtime, began) = (handle.runtime(), handle.now().mono);
+    loop {
         sleep(SYNC_POLL).await;
-        let waited = began.elapsed();
-        if monitor::own_lag(handle, &view.config).await < waited {
-            break;
-        } else if waited > SYNC_TIMEOUT {
-            result = Err(
-                "this node is behind; run `torc status --until synced`, and compact again"
-                    .to_owned(),
-            );
+        let waited = Duration::from_micros(handle.now().mono.since(began));
+        if monitor::own_lag(handle, config).await < waited {
+            return;
+        }
+        // Some lag ends only after a merge from every replica, and so lasts while one is dead.
+        let merged = buckets
+            .iter()
+            .map(|&it| Condition::MergedFromLive(it, began));
+        if !handle.state().dead.is_empty() && runtime.check_shards(merged).await {
+            return;
         }
     }
-    result
+}
+
+/// Waits until this node has resolved its present intents in these buckets, because they hold the old pages.
+async fn settle(handle: &Handle, buckets: &[BucketId]) {
+    let (runtime, began) = (handle.runtime(), handle.now().mono);
+    let settled = || buckets.iter().map(|&it| Condition::Settled(it, began));
+    while !runtime.check_shards(settled()).await {
+        sleep(SYNC_POLL).await;
+    }
 }
 
 pub(crate) fn status(handle: &Handle, store: &Store) -> api::Compaction {

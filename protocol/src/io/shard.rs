@@ -172,6 +172,9 @@ pub enum Input {
     Applied(torc_ring::RingVersion),
     /// Run anti-entropy on all of this shard's partitions with all their replicas, at top priority.
     Repair,
+    /// Merge a bucket from its live replicas, in sessions that begin after this time. Repeat it until
+    /// [`crate::shard::Shard::has_merged_from_live`] holds.
+    MergeFromLive(BucketId, crate::types::time::Mono),
     /// Disk space is short: check now, instead of at their next interval, whether the floors that this
     /// shard leads can be raised.
     CheckFloors,

@@ -31,6 +31,7 @@ use crate::shard::repair::antientropy::Schedule;
 use crate::shard::repair::transfer::{Coverage, EmptyGains};
 use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
+use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::TreeKey;
 use crate::types::partition_set::Stripe;
@@ -476,6 +477,21 @@ impl Repair {
     pub(crate) fn on_wish(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.doubt_all(cx.now);
         self.go_on(cx);
+    }
+
+    /// Handles [`crate::io::shard::Input::MergeFromLive`].
+    pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, bucket: BucketId, after: Mono) {
+        self.catch_up.request_from_live(cx, bucket, after);
+        self.go_on(cx);
+    }
+
+    pub(crate) fn has_merged_from_live(
+        &self,
+        topo: &Topology,
+        bucket: BucketId,
+        after: Mono,
+    ) -> bool {
+        self.catch_up.has_merged_from_live(topo, bucket, after)
     }
 
     /// Sets the bytes that the node may store for partitions that it gains.

@@ -25,6 +25,8 @@ pub(crate) struct Marker {
     /// The last commit that wrote or removed the marker.
     pub(crate) commit: Option<CommitId>,
     pub(crate) check_at: Mono,
+    /// When an unsettled register was last written, or else the start.
+    written_at: Mono,
     /// The size of the register when it was last written or read; 0 if it is not known.
     pub(crate) bytes: usize,
 }
@@ -45,6 +47,7 @@ impl Unsettled {
             ballot: None,
             commit: None,
             check_at: now,
+            written_at: now,
             bytes: 0,
         };
         self.markers.insert(place, marker);
@@ -62,9 +65,10 @@ impl Unsettled {
                     ballot: Some(ballot),
                     commit: None,
                     check_at: now.plus(FIRST_CHECK),
+                    written_at: now,
                     bytes: 0,
                 });
-                marker.bytes = record.len();
+                (marker.bytes, marker.written_at) = (record.len(), now);
                 marker.ballot = marker.ballot.map(|highest| highest.max(ballot));
                 marker.commit = Some(id);
                 self.commits.entry(id).or_default();
@@ -91,8 +95,14 @@ impl Unsettled {
 
     /// Returns whether a register of the bucket may hold an intent or a commit record.
     pub(crate) fn has_bucket(&self, bucket: BucketId) -> bool {
+        self.has_bucket_from(bucket, Mono(u64::MAX))
+    }
+
+    /// Like [`Self::has_bucket`], for the registers that were last written up to this time.
+    pub(crate) fn has_bucket_from(&self, bucket: BucketId, time: Mono) -> bool {
         let places = (bucket, Token(0))..=(bucket, Token(u64::MAX));
-        self.markers.range(places).next().is_some()
+        let mut markers = self.markers.range(places);
+        markers.any(|(_, marker)| marker.written_at <= time)
     }
 
     pub(crate) fn is_in_flight(&self, id: CommitId) -> bool {

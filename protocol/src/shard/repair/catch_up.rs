@@ -7,14 +7,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{NodeId, PartitionId};
+use torc_ring::{BucketId, NodeId, PartitionId};
 
 use self::delegation::Delegation;
 use super::antientropy::{PairId, backoff};
 use super::inventory::Inventories;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::shard_partitions;
+use crate::shard::topology::{Topology, shard_partitions};
 use crate::types::partition_set::Stripe;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, SECOND};
@@ -169,6 +169,25 @@ impl CatchUp {
             },
         );
         covered
+    }
+
+    /// Begins to fetch what the live replicas of a bucket held at this time. Unlike [`Self::request`], this can end
+    /// while a replica is dead.
+    pub(super) fn request_from_live(&mut self, cx: &LocalCx<'_>, bucket: BucketId, at: Mono) {
+        for (partition, peers) in live_peers(cx.topo, bucket) {
+            for peer in peers.into_iter().flatten() {
+                self.want(cx, (partition, peer), at);
+            }
+        }
+    }
+
+    /// Returns whether [`Self::request_from_live`] has ended, with a majority of each partition's replicas.
+    pub(super) fn has_merged_from_live(&self, topo: &Topology, bucket: BucketId, at: Mono) -> bool {
+        let at = at.max(self.valid_after);
+        live_peers(topo, bucket).all(|(partition, peers)| {
+            let has_merged = |&peer: &NodeId| self.merged.get(&(partition, peer)) > Some(&at);
+            peers.is_some_and(|peers| peers.iter().all(has_merged))
+        })
     }
 
     /// Queues a session, unless one has succeeded that began after `after`.
@@ -371,6 +390,28 @@ fn peers(cx: &LocalCx<'_>, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
         peers.extend(owners.current.iter().filter(|&&peer| peer != node));
     }
     Some(peers)
+}
+
+/// Returns this shard's partitions of a bucket, each with its other live replicas. Those are `None` while the partition
+/// moves, a replica recovers, or no majority is alive.
+fn live_peers(
+    topo: &Topology,
+    bucket: BucketId,
+) -> impl Iterator<Item = (PartitionId, Option<Vec<NodeId>>)> {
+    let kept = topo.view.iter().flat_map(move |view| {
+        shard_partitions(&topo.settings, view)
+            .filter(move |&it| view.keeps(topo.node(), bucket, it))
+    });
+    kept.map(move |partition| {
+        let peers = topo.steady_owners((bucket, partition)).and_then(|owners| {
+            let mut live = owners.to_vec();
+            live.retain(|node| !topo.dead.contains(node));
+            let is_majority = 2 * live.len() > owners.len();
+            live.retain(|&node| node != topo.node());
+            is_majority.then_some(live)
+        });
+        (partition, peers)
+    })
 }
 
 #[cfg(test)]

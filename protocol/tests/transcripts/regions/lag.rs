@@ -88,6 +88,30 @@ fn acceptor_that_misses_an_update_is_behind_until_it_catches_up() {
 }
 
 #[test]
+fn replica_merges_from_a_live_majority_while_its_lag_cannot_end() {
+    let mut cluster = synced(ConflictMode::Linearizable, "eu=3");
+    let bucket = cluster.view(A).config.buckets[0].id;
+    cluster.isolate(A);
+    for node in [B, C] {
+        cluster.believe_dead(node, &[A]);
+    }
+    assert!(stored(Some(run(&mut cluster, B, put(b"k", b"v")))).is_some());
+    cluster.heal();
+    cluster.isolate(C);
+    let began = cluster.now.mono;
+    let mut merges = |dead: &[NodeId]| {
+        cluster.believe_dead(A, dead);
+        cluster.input(A, Input::MergeFromLive(bucket, began));
+        cluster.advance(SECOND);
+        let has_merged = cluster.shard(A).has_merged_from_live(bucket, began);
+        (has_merged, has_value(&cluster, &[A], b"k"))
+    };
+    assert_eq!(merges(&[B, C]), (false, false));
+    assert_eq!(merges(&[C]), (true, true));
+    assert_eq!(merges(&[]), (false, true));
+}
+
+#[test]
 fn write_through_a_region_without_replicas_counts_as_lag() {
     let mut cluster = synced(ConflictMode::Lww, "eu=3");
     cluster.isolate(C);

@@ -13,7 +13,7 @@ from pathlib import Path
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
     "node/src": (
-        "log_rate_limiter fair_pool memory_budget owned_task scheduling tcp "
+        "log_rate_limiter fair_pool memory_budget owned_task random scheduling tcp "
         "regions zones absence transfer_space logs config pki status metrics monitor trace transport error"
         " runtime side service http resp node self"
     ),

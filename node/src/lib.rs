@@ -17,6 +17,7 @@ mod monitor;
 pub mod node;
 mod owned_task;
 pub mod pki;
+mod random;
 mod regions;
 mod resp;
 mod runtime;

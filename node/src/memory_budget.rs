@@ -5,10 +5,11 @@
 //! hundreds per connection, all are counted.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::fair_pool::Account;
 

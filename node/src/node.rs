@@ -6,6 +6,8 @@ mod options;
 mod restore;
 mod second_cluster;
 mod stop;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -13,8 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rand::TryRngCore;
+use rand::rngs::OsRng;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use torc_protocol::cluster::Cluster;
 use torc_protocol::cluster_io::{
     BootstrapRefusal, CLUSTER_BOUND, ClusterInput, ClusterSettings, Persisted,
@@ -33,7 +37,6 @@ use self::stop::{Stopping, flush_change_feed};
 use crate::config::{MemoryShares, Settings, Start};
 pub use crate::error::NodeError;
 use crate::metrics::Metrics;
-use crate::pki;
 use crate::runtime::cluster_task::{self, ClusterDependencies, ClusterMail, ClusterReceivers};
 use crate::runtime::join;
 use crate::runtime::shard_task::{
@@ -44,20 +47,39 @@ use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit, peer_queue};
 use crate::service::{Handle, checks, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
+use crate::{pki, random};
 
 /// The current names of the nodes that this one is cut off from: fault injection for demos and tests. See
 /// [`Transport::set_cut`].
 pub type Cuts = watch::Receiver<BTreeSet<String>>;
 
-// size: the startup and shutdown order is easiest to follow in one function.
+/// What a test needs in order to run a node with a paused clock.
+struct PausedClock {
+    /// The wall clock's time at the start. It then follows the paused clock.
+    wall_start: SystemTime,
+    /// Gets the committer, because the clock must wait for its thread.
+    committer: std::sync::mpsc::Sender<Committer>,
+}
+
 /// Runs a node until `stop` resolves, then shuts it down gracefully. Applies changes to `cuts` while it runs.
 ///
 /// # Errors
 /// When the node cannot start or must exit; the message says what to do.
 pub async fn run(
+    settings: Settings,
+    stop: impl Future<Output = ()>,
+    cuts: Option<Cuts>,
+) -> Result<(), NodeError> {
+    random::seed_from_environment(&settings.name);
+    run_with(settings, stop, cuts, None).await
+}
+
+// size: the startup and shutdown order is easiest to follow in one function.
+async fn run_with(
     mut settings: Settings,
     stop: impl Future<Output = ()>,
     cuts: Option<Cuts>,
+    paused: Option<PausedClock>,
 ) -> Result<(), NodeError> {
     let admin_token = settings
         .security
@@ -87,6 +109,9 @@ pub async fn run(
     let (cluster_mail, mut cluster_mail_rx) = mpsc::unbounded_channel();
     let (news, news_rx) = mpsc::unbounded_channel();
     let committer = start_committer(&store, &inlets, &cluster_mail, &metrics)?;
+    if let Some(paused) = &paused {
+        let _ = paused.committer.send(committer.clone());
+    }
     let node = identity(&store, &settings, &committer, &mut cluster_mail_rx).await?;
     let mut persisted = read_state(&store, own_member(&settings, node))?;
     check_start(&settings, &mut persisted)?;
@@ -127,6 +152,9 @@ pub async fn run(
     };
     let runtime =
         RuntimeHandle::with_tasks(Arc::clone(&settings), metrics, node, mailboxes, Some(parts));
+    if let Some(paused) = paused {
+        runtime.set_wall_start(paused.wall_start);
+    }
     let (side, _stop_side) = side::start_with(&settings, &runtime, &store, &committer).await?;
     let handle = Handle::with_runtime(runtime, Some(side));
     handle.start_trace_exporter().map_err(NodeError::Otlp)?;
@@ -158,7 +186,7 @@ pub async fn run(
             change_feed: handle.side().outbox.is_some(),
             change_logs: store.change_logs().iter().map(|log| log.bucket).collect(),
             lost: opened.dirty_boot,
-            ..shard_settings(&settings, node, index, &bounds)?
+            ..shard_settings(&settings, node, index, &bounds)
         };
         let mut shard = Shard::new(of_shard, &opened.hints, now);
         shard.set_decoder(Arc::new(handle.keys().clone()));
@@ -171,7 +199,7 @@ pub async fn run(
         lost: opened.dirty_boot,
         bootstrap_auth: admin_token.map(Auth::bootstrap).unwrap_or_default(),
         bootstrap_buckets: settings.resp_buckets.clone(),
-        ..cluster_settings(&settings)?
+        ..cluster_settings(&settings)
     };
     if opened.dirty_boot {
         warn!(
@@ -387,7 +415,7 @@ async fn identity(
         }
         return Ok(NodeId(id));
     }
-    let node = NodeId(random_u64()?);
+    let node = NodeId(random::value());
     let mut value = node.0.to_be_bytes().to_vec();
     value.extend_from_slice(settings.name.as_bytes());
     let write = Write::StatePut {
@@ -531,13 +559,13 @@ fn read_bounds(store: &Store, which: States) -> Result<Vec<(StateKey, Hlc)>, Nod
     store.states(which)?.into_iter().map(read).collect()
 }
 
-fn cluster_settings(settings: &Settings) -> Result<ClusterSettings, NodeError> {
-    Ok(ClusterSettings {
+fn cluster_settings(settings: &Settings) -> ClusterSettings {
+    ClusterSettings {
         drift_max: settings.clock_drift_max.as_micros() as u64,
         drift_warn: settings.clock_drift_warn.as_micros() as u64,
         replaces: settings.replace.clone(),
-        ..ClusterSettings::new(random_u64()?)
-    })
+        ..ClusterSettings::new(random::value())
+    }
 }
 
 fn shard_settings(
@@ -545,16 +573,16 @@ fn shard_settings(
     node: NodeId,
     index: usize,
     bounds: &Bounds,
-) -> Result<ShardSettings, NodeError> {
+) -> ShardSettings {
     let count = settings.shards;
     debug_assert!(count <= usize::from(CLUSTER_BOUND));
     let shares = MemoryShares::of(settings.memory);
-    Ok(ShardSettings {
+    ShardSettings {
         zone: settings.zone.clone(),
         always_fsyncs: settings.durability == crate::config::Durability::Fsync,
         durable_bound: bounds.shards,
         newest_bound: bounds.newest,
-        seed: random_u64()?,
+        seed: random::value(),
         drift_max: settings.clock_drift_max.as_micros() as u64,
         hint_bytes_max: settings.hints.bytes_per_target / count as u64,
         hint_age_max: settings.hints.age.as_micros() as u64,
@@ -572,7 +600,7 @@ fn shard_settings(
         ballot_cache_bytes: shares.ballot_cache as usize / count,
         indexed_keys_bytes: shares.indexed_keys as usize / count,
         ..ShardSettings::new(node, index as u8, count as u8)
-    })
+    }
 }
 
 /// Starts the bootstrap or join that the settings request.
@@ -586,10 +614,12 @@ fn begin(
     match &settings.start {
         Start::Bootstrap | Start::SingleNode if known.is_none() => {
             let mut secret = [0_u8; 32];
-            fill_random(&mut secret)?;
+            OsRng
+                .try_fill_bytes(&mut secret)
+                .map_err(|_| NodeError::Random)?;
             let input = ClusterInput::Bootstrap {
-                cluster: ClusterId(random_u64()?),
-                seed: random_u64()?,
+                cluster: ClusterId(random::value()),
+                seed: random::value(),
                 secret: Secret(secret),
                 partition_bits: settings.partition_bits,
             };
@@ -630,14 +660,14 @@ fn follow_cuts(transport: &Transport, cuts: Option<Cuts>) {
 async fn watch_disk(handle: RuntimeHandle, store: Store) {
     /// Replaces `floor.interval` while a disk is full.
     const FLOOR_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-    let mut floors_checked = std::time::Instant::now();
+    let mut floors_checked = Instant::now();
     let mut beat = tokio::time::interval(Duration::from_millis(500));
     beat.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         beat.tick().await;
         // A partition's first replica leads its tombstone collection, and may not be the node that is full.
         if floors_checked.elapsed() >= FLOOR_CHECK_INTERVAL && handle.is_any_disk_full() {
-            floors_checked = std::time::Instant::now();
+            floors_checked = Instant::now();
             handle.check_floors();
         }
         handle.report_disk_space(&store);
@@ -665,16 +695,4 @@ async fn watch_certificate(name: String, transport: Transport) {
         tokio::time::sleep(DAY).await;
         pki::warn_before(&name, transport.certificate_end());
     }
-}
-
-fn random_u64() -> Result<u64, NodeError> {
-    let mut bytes = [0_u8; 8];
-    fill_random(&mut bytes)?;
-    Ok(u64::from_le_bytes(bytes))
-}
-
-fn fill_random(bytes: &mut [u8]) -> Result<(), NodeError> {
-    rand::rngs::OsRng
-        .try_fill_bytes(bytes)
-        .map_err(|_| NodeError::Random)
 }

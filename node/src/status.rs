@@ -212,13 +212,17 @@ pub struct State {
 /// A node counts as just returned for this long. Any write that it still withholds then is old enough to be reported as lag.
 const RETURN_PERIOD: Duration = Duration::from_secs(15);
 
+fn has_just_returned(at: Instant) -> bool {
+    tokio::time::Instant::from_std(at).elapsed() < RETURN_PERIOD
+}
+
 impl State {
     /// Returns the nodes that are dead or have just returned.
     pub(crate) fn recently_dead(&self) -> Vec<NodeId> {
         let returned = self
             .returned_at
             .iter()
-            .filter(|(_, at)| at.elapsed() < RETURN_PERIOD);
+            .filter(|&(_, &at)| has_just_returned(at));
         returned
             .map(|(node, _)| node)
             .chain(&self.dead)
@@ -227,14 +231,14 @@ impl State {
     }
 
     pub(crate) fn set_dead(&mut self, dead: Vec<NodeId>) {
-        self.returned_at
-            .retain(|_, at| at.elapsed() < RETURN_PERIOD);
+        let now = tokio::time::Instant::now().into_std();
+        self.returned_at.retain(|_, &mut at| has_just_returned(at));
         for &node in self.dead.iter().filter(|node| !dead.contains(node)) {
-            self.returned_at.insert(node, Instant::now());
+            self.returned_at.insert(node, now);
         }
         self.dead_since.retain(|node, _| dead.contains(node));
         for &node in &dead {
-            self.dead_since.entry(node).or_insert_with(Instant::now);
+            self.dead_since.entry(node).or_insert(now);
         }
         self.dead = dead;
     }

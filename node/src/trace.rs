@@ -8,9 +8,10 @@ pub(crate) mod otlp;
 mod timeline;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 use torc_client::api::Trace;
 use torc_protocol::client::ClientOp;
 use torc_protocol::io::trace::TraceEvent;

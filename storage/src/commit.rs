@@ -208,6 +208,20 @@ impl Committer {
         }
     }
 
+    /// Blocks until every submitted batch is written, and its outcome delivered unless it
+    /// [waits for an fsync of its own](Self::syncs_apart). A test with a paused clock calls this before time passes.
+    pub fn wait_until_idle(&self) {
+        let shared = &self.handle.shared;
+        loop {
+            let writer = shared.writer.lock();
+            if writer.is_none() || self.waiting() == 0 {
+                return;
+            }
+            drop(writer);
+            std::thread::sleep(Duration::from_micros(50));
+        }
+    }
+
     /// Returns the number of queued batches, for metrics.
     pub fn waiting(&self) -> usize {
         self.handle.shared.queue.lock().waiting.len()

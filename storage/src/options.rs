@@ -29,9 +29,11 @@ pub struct Options {
     pub block_cache: usize,
     /// Size of the record cache in bytes, in addition to the block cache; 0 disables it.
     pub record_cache: usize,
-    /// Memtable size in bytes, at least 1 MiB. It is reduced at random by up to a quarter, so that replicas do
-    /// not all flush at once. A little more than twice this much memory may be in use.
+    /// Memtable size in bytes, at least 1 MiB. A little more than twice this much memory may be in use.
     pub write_buffer: usize,
+    /// Reduces the memtable by this many 1,024ths. It should differ between replicas, so that they do not all flush at
+    /// once.
+    pub write_buffer_stagger: u8,
     /// Whether the memtable starts at 32 MiB, and grows with the data up to [`Options::write_buffer`]. It then also
     /// shrinks as the disk fills.
     pub write_buffer_grows: bool,
@@ -69,6 +71,7 @@ impl Options {
             block_cache: 64 << 20,
             record_cache: 64 << 20,
             write_buffer: 32 << 20,
+            write_buffer_stagger: 0,
             write_buffer_grows: false,
             compaction_threads: 1,
             reserve: 512 << 20,

@@ -184,6 +184,7 @@ fn has_ample_space(options: &Options, free: u64) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sizes {
     pub(crate) memtable_bytes: u64,
+    stagger: u8,
     pub(crate) level0_tables: u64,
     file_bytes: u64,
     compaction_bytes: u64,
@@ -194,6 +195,7 @@ impl Sizes {
         let fitting = write_buffer::fitting(free);
         Self {
             memtable_bytes: write_buffer::size(options, data_bytes, free),
+            stagger: options.write_buffer_stagger,
             level0_tables: if has_ample_space(options, free) {
                 level0::FILES
             } else {
@@ -213,7 +215,7 @@ impl Sizes {
         [
             (
                 "write_buffer_size",
-                write_buffer::staggered(self.memtable_bytes),
+                write_buffer::staggered(self.memtable_bytes, self.stagger),
             ),
             ("level0_file_num_compaction_trigger", self.level0_tables),
             // The level below level 0 is as large as that, so a compaction of both needs little space. When this

@@ -4,7 +4,6 @@
 //! large beside the data, or compactions rewrite that too often. A compaction must also fit on the disk
 //! (docs/internals/adr/0093).
 
-use std::hash::{BuildHasher as _, RandomState};
 use std::path::Path;
 
 use crate::options::Options;
@@ -44,12 +43,10 @@ pub(crate) fn data_bytes(db: &Path) -> u64 {
         .sum()
 }
 
-/// Reduces a memtable size at random by up to a quarter. Replicas take the same writes, so with equal sizes
+/// Reduces a memtable size by up to a quarter. Replicas take the same writes, so with equal sizes
 /// they would all flush and compact at once, and every quorum would include a slow replica.
-pub(crate) fn staggered(size: u64) -> u64 {
-    // It only has to differ between processes.
-    let chance = RandomState::new().hash_one(0) % 256;
-    (size - size / 1024 * chance).max(MIN)
+pub(crate) fn staggered(size: u64, stagger: u8) -> u64 {
+    (size - size / 1024 * u64::from(stagger)).max(MIN)
 }
 
 #[cfg(test)]

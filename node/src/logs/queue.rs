@@ -4,9 +4,10 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
+use tokio::time::Instant;
 
 /// Retry interval for a non-blocking output that is full.
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);

@@ -2,9 +2,9 @@
 //! those of different nodes can be added.
 
 use std::collections::VecDeque;
-use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use torc_client::api::MetricsPoint;
 
 use crate::metrics::{Totals, latency_quantile};

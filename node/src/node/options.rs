@@ -18,6 +18,7 @@ pub(super) fn storage(settings: &Settings, open_tables: usize) -> torc_storage::
     options.record_cache = settings.storage.record_cache;
     options.write_buffer = settings.storage.write_buffer;
     options.write_buffer_grows = settings.storage.write_buffer_grows;
+    options.write_buffer_stagger = crate::random::value();
     let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
     options.compaction_threads = (cores / 2).clamp(1, COMPACTION_THREADS_MAX) as u8;
     options.reserve = settings.storage.reserve;

@@ -28,7 +28,8 @@ mod transaction;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::time::Instant;
+
+use tokio::time::Instant;
 
 pub(crate) use self::server::Listener;
 use crate::log_rate_limiter::LogRateLimiter;

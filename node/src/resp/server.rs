@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use torc_redis::{Error, Protocol};
 
@@ -85,7 +85,7 @@ impl Listener {
             route: handle.metrics().route("resp"),
             address: self.address,
             started: Instant::now(),
-            pauses: Pauses::new(Instant::now().into()),
+            pauses: Pauses::new(Instant::now()),
             pipelines: Arc::default(),
             blocked: 0.into(),
             counters: databases.names().iter().map(|_| Arc::default()).collect(),
@@ -109,7 +109,7 @@ impl Listener {
                 () = stopped(stop.clone()) => break,
                 Some(_) = tasks.join_next() => continue,
                 _ = checks.tick() => {
-                    if shared.pauses.on_tick(Instant::now().into()) {
+                    if shared.pauses.on_tick(Instant::now()) {
                         shared.keys.channels().disconnect_subscribers();
                     }
                     is_checked = is_checked || check_database(&handle);

@@ -190,7 +190,7 @@ impl Session {
             self.warn(&format!("a command is waiting: {}", cause.message()));
         }
         let pause = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
-        sleep(pause.mul_f64(rand::random_range(0.5..1.5))).await;
+        sleep(pause.mul_f64(crate::random::in_range(0.5..1.5))).await;
         if self.has_token {
             self.caller.reauthenticate(self.keys())?;
         }

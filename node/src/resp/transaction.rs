@@ -7,9 +7,9 @@ mod footprint;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX};
 use torc_redis::args::integer;
 use torc_redis::{Db, Error, Op, Reply};

@@ -442,7 +442,7 @@ impl ClusterTask {
 
     /// Tells the state machine which members to ping in every round, and the detector when each was last reached.
     fn check_links(&mut self) {
-        let (now, instant) = (self.tools.handle.now().mono, std::time::Instant::now());
+        let (now, instant) = (self.tools.handle.now().mono, Instant::now());
         let (own, mut suspects) = (self.tools.handle.node(), Vec::new());
         for id in self.dialled.iter().map(|it| it.id).filter(|id| *id != own) {
             if self.dead.contains(&id) || !self.tools.transport.is_responsive(id) {

@@ -4,8 +4,9 @@
 //! in `status::FINDING_KINDS`.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tokio::time::Instant;
 use torc_client::api::Finding;
 use torc_protocol::shard_io::ClockFault;
 use torc_protocol::transaction::{IntentStatus, StuckIntent};
@@ -420,7 +421,7 @@ fn writes(found: &mut Findings<'_>, state: &State, config: &Config) {
         Some(ClockFault::BoundNotStored) => found.problem("writes-refused", format!("{node} cannot write because its storage is \
             failing: see its log, and repair the disk or replace the node (`--replace {node}`).")),
         None => {
-            if let Some((_, reasons)) = state.write_refused.filter(|(at, _)| at.elapsed() < REFUSED_SHOWN) {
+            if let Some((_, reasons)) = state.write_refused.filter(|&(at, _)| Instant::from_std(at).elapsed() < REFUSED_SHOWN) {
                 found.problem("writes-refused", format!("Writes through {node} fail: {reasons}. `torc status` shows the findings of the replicas."));
             }
         }

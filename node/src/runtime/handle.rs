@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RangeWatchOp};
 use torc_protocol::cluster_admin::{AdminError, AdminReply, AdminRequest};
 use torc_protocol::key_range::KeyRange;
@@ -56,6 +57,8 @@ struct Inner {
     metrics: Arc<Metrics>,
     node: NodeId,
     started: Instant,
+    /// Only in tests with a paused clock: the wall clock's time at `started`.
+    wall_start: OnceLock<SystemTime>,
     /// Spreads scans over the shards.
     scans: AtomicU16,
     published: Published,
@@ -124,6 +127,7 @@ impl RuntimeHandle {
             metrics,
             node,
             started: Instant::now(),
+            wall_start: OnceLock::new(),
             published: Published::new(mailboxes.requests.len()),
             mailboxes,
             scans: AtomicU16::new(0),
@@ -283,13 +287,20 @@ impl RuntimeHandle {
     /// Returns the monotonic and wall clock times in the core's units.
     #[must_use]
     pub fn now(&self) -> Now {
-        let wall = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or(Duration::ZERO);
+        let wall = match self.0.wall_start.get() {
+            Some(&start) => start + self.0.started.elapsed(),
+            None => SystemTime::now(),
+        };
+        let wall = wall.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
         Now {
             mono: self.mono(),
             wall: Wall(wall.as_micros() as u64),
         }
+    }
+
+    /// Makes the wall clock follow the monotonic one, which a test has paused.
+    pub(crate) fn set_wall_start(&self, start: SystemTime) {
+        let _ = self.0.wall_start.set(start);
     }
 
     pub(super) fn mono(&self) -> Mono {

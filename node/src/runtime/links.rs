@@ -4,8 +4,9 @@
 //! directly, and missing pings reveal one. QUIC needs both directions, so a one-way cut silences both ends.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use torc_ring::NodeId;
 
 use super::cluster_task::DEAD_AFTER_ROUNDS;

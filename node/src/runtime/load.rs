@@ -1,6 +1,6 @@
 //! This node's load, gossiped to all members for status displays and the disk space check of plans.
 
-use std::time::Instant;
+use tokio::time::Instant;
 
 use crate::runtime::RuntimeHandle;
 use crate::status::Load;

@@ -4,9 +4,10 @@
 //! bucket's move to other threads while its slow ones take more than a tenth of the time.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::RwLock;
+use tokio::time::Instant;
 use torc_protocol::io::program::Evaluation;
 use torc_ring::BucketId;
 

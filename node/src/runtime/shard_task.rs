@@ -317,8 +317,7 @@ impl Task {
     /// Returns whether an evaluation may run in the shard's turn.
     fn is_quick(&self, evaluation: &Evaluation) -> bool {
         let costs = &self.tools.handle.tenants().program_costs;
-        evaluation.work() <= INLINE_WORK_MAX
-            && !costs.is_costly(evaluation.bucket, Instant::now().into_std())
+        evaluation.work() <= INLINE_WORK_MAX && !costs.is_costly(evaluation.bucket, Instant::now())
     }
 
     fn due(&self) -> Option<Instant> {
@@ -460,7 +459,7 @@ impl Task {
             {
                 self.write_refused = true;
                 handle.update_state(|state| {
-                    state.write_refused = Some((std::time::Instant::now(), reasons));
+                    state.write_refused = Some((Instant::now().into_std(), reasons));
                 });
             }
             ClientReply::Stored { .. } if std::mem::take(&mut self.write_refused) => {

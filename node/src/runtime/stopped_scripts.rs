@@ -3,9 +3,10 @@
 //! A success does not clear a script, because libraries run the same one on many keys.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 /// A script is reported once it has been stopped this often.
 const REPORTED_AFTER: usize = 3;

@@ -5,8 +5,9 @@ use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use tokio::time::Instant;
 use torc_protocol::client::ClientError;
 use torc_protocol::cluster::Freshness;
 use torc_protocol::time::MS;

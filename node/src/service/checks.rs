@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use torc_client::{RingReport, StatusReport, Verdict};
 use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, RingVersion};

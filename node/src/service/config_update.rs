@@ -88,7 +88,7 @@ where
             Err(error) => return Err(error.into()),
         }
         // A random pause keeps competing nodes from colliding again.
-        sleep(Duration::from_millis(rand::random_range(2..30))).await;
+        sleep(Duration::from_millis(crate::random::in_range(2..30))).await;
         if Instant::now() >= give_up_at {
             return Err(cause_of_timeout().into());
         }

@@ -34,11 +34,12 @@ mod walk;
 mod write;
 
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
 use torc_protocol::context::ContextKey;
 pub(crate) use torc_protocol::io::program::{Entry, Need};
@@ -126,8 +127,8 @@ pub(crate) struct Request<'a> {
 
 impl Request<'_> {
     /// Returns the request of a step that must end by `deadline`.
-    pub(crate) fn until(self, deadline: tokio::time::Instant) -> Self {
-        let timeout = self.timeout.min(deadline - tokio::time::Instant::now());
+    pub(crate) fn until(self, deadline: Instant) -> Self {
+        let timeout = self.timeout.min(deadline - Instant::now());
         Self { timeout, ..self }
     }
 }

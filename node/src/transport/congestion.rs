@@ -194,7 +194,7 @@ mod tests {
 
     impl Path {
         fn new() -> Self {
-            let now = Instant::now();
+            let now = tokio::time::Instant::now().into_std();
             let filter = LossFilter::new(now, Duration::from_millis(150));
             Self { filter, now }
         }

@@ -6,14 +6,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use quinn::{Connection, ConnectionError, ReadError, ReadExactError, RecvStream, SendStream};
 use rand::seq::SliceRandom;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use torc_protocol::cluster_message::ClusterMessage;
 use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_protocol::wire::{self, MESSAGE_LEN_MAX, WIRE_VERSION, WireError};
@@ -84,7 +84,7 @@ pub(super) async fn dial(
     };
     // Shuffle, because the caller may time out after the first address, and that one may be down.
     let mut addresses: Vec<SocketAddr> = addresses.take(ADDRESSES_MAX).collect();
-    addresses.shuffle(&mut rand::rng());
+    crate::random::with(|rng| addresses.shuffle(rng));
     for address in addresses {
         match timeout(HANDSHAKE_TIME, dial_one(inner, address, expected)).await {
             Ok(Ok(node)) => return Ok(node),

@@ -33,12 +33,12 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use torc_protocol::message::PeerMessage;
 use torc_protocol::wire::WIRE_VERSION;
 use torc_ring::{ClusterId, ClusterVersion, Member, NodeId};

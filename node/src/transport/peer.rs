@@ -8,11 +8,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quinn::{Connection, SendStream};
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 use torc_ring::NodeId;
 
 use super::error::Reason;

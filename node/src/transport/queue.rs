@@ -5,11 +5,12 @@
 //! are dropped: a request carries its remaining time, so a late one would be mistaken for a fresh one.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, Request, RequestKind};
 use torc_protocol::record::Record;
 use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncEntry};

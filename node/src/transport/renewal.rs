@@ -4,8 +4,9 @@
 //! outlives the removal of its CA for longer than a handshake may take.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
+use tokio::time::Instant;
 use tracing::{info, warn};
 
 use super::connection::HANDSHAKE_TIME;

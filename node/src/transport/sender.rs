@@ -2,12 +2,12 @@
 //! one keeps a member connected.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::SendStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use torc_protocol::wire;
 
 use super::Inner;
@@ -289,7 +289,7 @@ async fn keep_connected(inner: Arc<Inner>, peer: Arc<Peer>) {
 
 /// Doubles the backoff, with jitter, so that disconnected nodes do not redial in lockstep.
 fn grow(backoff: &mut Duration) -> Duration {
-    let next = backoff.mul_f64(rand::random_range(1.5..2.5));
+    let next = backoff.mul_f64(crate::random::in_range(1.5..2.5));
     *backoff = next.min(BACKOFF_MAX);
     *backoff
 }

@@ -4,6 +4,7 @@ use std::fs::{self, File, OpenOptions};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -240,6 +241,12 @@ impl Node {
             }) {
                 command.env_remove(name);
             }
+        }
+        if let Ok(seed) = std::env::var("TORC_TEST_SEED") {
+            // A later node with this name needs another id.
+            static STARTS: AtomicUsize = AtomicUsize::new(0);
+            let start = STARTS.fetch_add(1, Ordering::Relaxed);
+            command.env("TORC_TEST_SEED", format!("{seed}/{start}"));
         }
         command
             .stdin(Stdio::piped())

@@ -2,10 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
+use tokio::time::Instant;
 use torc_client::api::Finding;
 use torc_protocol::shard_io::View;
 use torc_ring::Quorum;
@@ -167,7 +168,7 @@ impl Call<'_> {
         let timeout = timeout.map(|it| it.min(CONFIG_DEADLINE_MAX));
         Requester {
             credential: Some(self.guard.caller.credential()),
-            deadline: timeout.map(|it| (Instant::now() + it).into()),
+            deadline: timeout.map(|it| Instant::now() + it),
         }
     }
 

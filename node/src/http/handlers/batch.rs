@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -18,6 +18,7 @@ use http::{HeaderName, HeaderValue, Response};
 use hyper::body::Incoming;
 use serde_json::{Value as Json, json};
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 use torc_protocol::record::Record;
 use torc_protocol::register::Outcome;
 use torc_ring::auth::Role;

@@ -1,9 +1,10 @@
 //! Decides which requests are traced, and returns a trace to the client that asked for it.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{HeaderValue, StatusCode};
+use tokio::time::Instant;
 use torc_client::api::Trace;
 
 use super::{access, request_id};

@@ -102,7 +102,7 @@ impl Keys {
 
     /// Counts a request of this tenant, or returns the time until one is allowed.
     fn count(&self, limiter: &Limiter) -> Result<(), Duration> {
-        limiter.check(self.tenant().id, Instant::now().into_std())
+        limiter.check(self.tenant().id, Instant::now())
     }
 
     fn rate_limited(&self, name: &'static str) -> KeyError {

@@ -256,7 +256,7 @@ impl Keys {
             commands,
             is_writer: keys.may_write(),
             began: Instant::now(),
-            seed: rand::random(),
+            seed: crate::random::value(),
             script_time: None,
             long_permit: None,
             large_permit: None,
@@ -291,7 +291,7 @@ impl Keys {
         };
         if let Some(sha) = &keys.script {
             let scripts = &self.runtime().tenants().stopped_scripts;
-            scripts.record(bucket.name(), sha, reason, Instant::now().into_std());
+            scripts.record(bucket.name(), sha, reason, Instant::now());
         }
     }
 

@@ -1,9 +1,10 @@
 //! Runs the steps of a [`TokenListing`].
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{FuturesOrdered, StreamExt as _};
+use tokio::time::Instant;
 use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, ListedKey};
 use torc_protocol::message::Cursor;
 use torc_protocol::scan::{ListQuery, ListStep, ListedPage, TokenListing, TokenPage};

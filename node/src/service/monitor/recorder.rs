@@ -1,10 +1,10 @@
 //! The task that samples this node's metrics and state, ages its activity, and responds to queries about them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
-use tokio::time::MissedTickBehavior;
+use tokio::time::{Instant, MissedTickBehavior};
 use torc_client::api;
 use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, NodeId};

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::io::lag::{Lag, LagReport};
 use torc_protocol::time::SECOND;
@@ -149,7 +150,9 @@ pub(super) fn longest_dead(config: &Config, state: &State) -> u64 {
     let since = config
         .all_members()
         .filter_map(|it| state.dead_since.get(&it.id));
-    since.min().map_or(0, |it| it.elapsed().as_micros() as u64)
+    since
+        .min()
+        .map_or(0, |&it| Instant::from_std(it).elapsed().as_micros() as u64)
 }
 
 fn seconds(lag: Lag) -> f64 {

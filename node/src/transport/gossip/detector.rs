@@ -5,10 +5,11 @@
 //! are contacted directly, a few in each round: more would add to the load that may have delayed them.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rand::Rng;
 use rand::seq::IndexedRandom;
+use tokio::time::Instant;
 use torc_ring::NodeId;
 
 /// Rounds from one exchange to the next while nothing is urgent.

@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use chitchat::NodeState;
+use rand::SeedableRng as _;
+use rand::rngs::SmallRng;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use torc_protocol::hlc::Hlc;
 use torc_ring::{Feature, NodeId};
 use tracing::{debug, warn};
@@ -189,9 +191,8 @@ impl Runner {
         self.detector.observe(state.digest().iter().map(beat), now);
         let is_connected = |node: &NodeId| transport.address_of(*node).is_some();
         let remote = transport.remote_members();
-        let round = self
-            .detector
-            .round(now, &remote, is_connected, &mut rand::rng());
+        let mut rng = SmallRng::seed_from_u64(crate::random::value());
+        let round = self.detector.round(now, &remote, is_connected, &mut rng);
         let encoding = if transport.supports(Feature::LargeClusters) {
             Encoding::Compact
         } else {

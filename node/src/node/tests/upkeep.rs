@@ -1,0 +1,127 @@
+//! The pages of collections leave the disk, also while a node is down.
+
+use std::fs;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use torc_e2e::http::Request;
+use torc_e2e::{wait, workload};
+
+use super::cluster::{Client, Cluster, check};
+
+fn wait_used_bytes(cluster: &Cluster, is_met: impl Fn(f64) -> bool) {
+    cluster.wait_metric(0, "torc_bucket_used_bytes", &[("bucket", "atomic")], is_met);
+}
+
+/// Appends 30 elements of 1 KiB to a list.
+fn push(client: &mut Client, key: &str) {
+    let elements = (0..30).map(|number| format!("{number:01024}"));
+    let command: Vec<_> = ["RPUSH".into(), key.into()]
+        .into_iter()
+        .chain(elements)
+        .collect();
+    assert!(client.call(&command).text().starts_with(':'));
+}
+
+#[test]
+fn pages_are_deleted_with_their_key_while_a_node_is_down() {
+    let cluster = Cluster::start(4, "");
+    cluster.set_bucket("atomic", &json!({"quota": "100MiB"}));
+    cluster.kill(3);
+    let mut client = cluster.client(0);
+    for ordered in [true, false] {
+        cluster.set_bucket("atomic", &json!({ "ordered": ordered }));
+        for key in ["http", "expired", "drained", "trimmed", "a", "b", "c", "d"] {
+            push(&mut client, key);
+        }
+        wait_used_bytes(&cluster, |it| it > 200_000.0);
+        assert_eq!(
+            cluster.ask(0, &Request::delete("/kv/atomic/http")).status,
+            204
+        );
+        assert_eq!(client.inline("LPOP drained 30").items().len(), 30);
+        client.expect(
+            "PEXPIRE expired 500 => :1
+            LTRIM trimmed 1 0 => +OK
+            RENAME a b => +OK
+            SET c v => +OK
+            DEL b c d => :3",
+        );
+        let short_lived = format!("RPUSH e {}", "element ".repeat(2_000));
+        let transaction = ["MULTI", &short_lived, "RENAME e f", "DEL f", "EXEC"];
+        client.try_pipeline(&transaction).unwrap();
+        wait_used_bytes(&cluster, |it| it == 0.0);
+    }
+}
+
+/// Compacts a node, and returns the final status.
+fn compact(cluster: &Cluster, node: usize) -> Value {
+    assert_eq!(
+        cluster
+            .ask_admin(node, &Request::new("POST", "/compact"))
+            .status,
+        202
+    );
+    // RocksDB works in real time, so the world's time is no limit.
+    let status = || {
+        cluster.pass(Duration::from_millis(100));
+        let status = cluster.ask_admin(node, &Request::get("/compact")).json();
+        check(status, |it| it["state"] != "running")
+    };
+    wait::try_every(
+        Duration::ZERO,
+        "the compaction",
+        Duration::from_secs(300),
+        status,
+    )
+    .unwrap()
+}
+
+fn stores(cluster: &Cluster, node: usize, secret: &str) -> bool {
+    let files = fs::read_dir(cluster.data(node).join("db")).unwrap();
+    let mut contents = files.flat_map(|file| fs::read(file.unwrap().path()));
+    contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(&secret[2..10]))
+}
+
+/// Creates a list with pages, and returns its first element, which compression leaves as it is.
+fn create_list_with_secret(client: &mut Client) -> String {
+    let mut random = workload::Random(1);
+    let letters = (0..12).map(|_| char::from(b'G' + random.below(20) as u8));
+    let secret: String = letters.collect();
+    client.expect(&format!("RPUSH list {secret} => :1"));
+    push(client, "list");
+    secret
+}
+
+/// A restart leaves every replica's lag unknown until it has merged from all others, which a dead one prevents.
+#[test]
+fn compaction_erases_items_after_a_restart_beside_a_dead_node() {
+    let cluster = Cluster::start(3, "");
+    let mut client = cluster.client(0);
+    let secret = create_list_with_secret(&mut client);
+    cluster.kill(2);
+    cluster.kill(1);
+    cluster.restart(1);
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(stores(&cluster, 0, &secret));
+
+    client.expect(&format!("LPOP list => {secret}"));
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(!stores(&cluster, 0, &secret));
+}
+
+#[test]
+fn compaction_erases_items_that_were_removed_while_the_node_was_down() {
+    let cluster = Cluster::start(3, "");
+    let secret = create_list_with_secret(&mut cluster.client(0));
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(stores(&cluster, 0, &secret));
+
+    cluster.kill(0);
+    cluster.client(1).expect(&format!("LPOP list => {secret}"));
+    assert_eq!(compact(&cluster, 1)["state"], "done");
+    cluster.kill(2);
+    cluster.restart(0);
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(!stores(&cluster, 0, &secret));
+}

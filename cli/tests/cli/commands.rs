@@ -17,14 +17,7 @@ use tempfile::TempDir;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn torc(arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_torc"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("TORC_") {
-            command.env_remove(name);
-        }
-    }
-    command.args(arguments).stdin(Stdio::null());
-    command
+    crate::command(crate::TORC, arguments)
 }
 
 fn run(arguments: &[&str]) -> Output {

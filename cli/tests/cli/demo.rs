@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
@@ -21,19 +21,13 @@ struct Demo {
 }
 
 fn torc(home: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_torc"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("TORC_") {
-            command.env_remove(name);
-        }
-    }
+    let program = std::env::var_os("TORC_TEST_DEMO_BIN").unwrap_or_else(|| crate::TORC.into());
+    let mut command = crate::command(program, arguments);
     command
-        .args(arguments)
         .env("HOME", home)
         .env("TMPDIR", home.join("tmp"))
         .env_remove("XDG_DATA_HOME")
-        .env_remove("XDG_RUNTIME_DIR")
-        .stdin(Stdio::null());
+        .env_remove("XDG_RUNTIME_DIR");
     command
 }
 

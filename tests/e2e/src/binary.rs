@@ -21,6 +21,11 @@ pub fn torc() -> &'static Path {
     })
 }
 
+/// Returns the binary of `make demo` if `scripts/test.sh` has built it, or else [`torc`].
+pub fn demo() -> PathBuf {
+    env::var_os("TORC_TEST_DEMO_BIN").map_or_else(|| torc().to_owned(), PathBuf::from)
+}
+
 /// Test executables are in `PROFILE/deps`, binaries in `PROFILE`.
 fn in_target_directory() -> PathBuf {
     let mut path = env::current_exe().expect("the path of the test executable");

@@ -6,6 +6,7 @@
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use tempfile::TempDir;
 
 use crate::http::Request;
 use crate::process::torc;
-use crate::{ports, wait};
+use crate::{ports, wait, workload};
 
 pub use crate::node::{Node, shown};
 
@@ -22,11 +23,14 @@ pub use crate::node::{Node, shown};
 pub const READY_MAX: Duration = Duration::from_secs(30);
 /// How long nodes may take to join. They join one at a time, and each join involves every partition.
 const JOINED_MAX: Duration = Duration::from_secs(180);
+const SMALL_CLUSTER_MAX: usize = 12;
 /// The addresses that a joining node is given.
 const CONTACTS_MAX: usize = 3;
 /// How long a graceful shutdown may take (`operations.md` promises 10 s).
 pub const STOP_MAX: Duration = Duration::from_secs(10);
-/// How long an ordinary request may take; above the store's own default deadline of 2 s.
+/// The nodes' `deadline`, unless a test decides otherwise. It outlasts the stalls of a busy machine.
+pub const DEADLINE: Duration = Duration::from_secs(20);
+/// How long a request with torc's default deadline of 2 s may take.
 pub const REQUEST_MAX: Duration = Duration::from_secs(5);
 
 /// How a node gets its first configuration.
@@ -53,17 +57,33 @@ pub struct Options {
     pub config: Option<String>,
     /// How long [`Node::ask`] waits for a response.
     pub request_max: Duration,
+    /// Whether the nodes keep torc's default `deadline`, instead of [`DEADLINE`].
+    pub has_default_deadline: bool,
 }
 
 impl Options {
-    /// Options for nodes that use a broker, with this `torc.toml`. A broker syncs every message before it confirms
-    /// it, which can outlast the default deadline while other tests load the machine.
-    pub fn with_broker(config: &str) -> Self {
+    /// Options with this `torc.toml`.
+    pub fn with_config(config: &str) -> Self {
         Self {
-            config: Some(format!("deadline = \"20s\"\n{config}")),
-            request_max: Duration::from_secs(30),
+            config: Some(config.to_owned()),
             ..Self::default()
         }
+    }
+
+    /// Keeps torc's default deadline, for a test of availability, or one that waits for a timeout.
+    #[must_use]
+    pub fn default_deadline(self) -> Self {
+        Self {
+            has_default_deadline: true,
+            request_max: REQUEST_MAX,
+            ..self
+        }
+    }
+
+    /// Returns whether the test keeps the default deadline, or sets `deadline` or `deadline_max` itself.
+    pub(crate) fn decides_deadline(&self) -> bool {
+        let mut settings = self.config.iter().chain(&self.arguments);
+        self.has_default_deadline || settings.any(|it| it.contains("deadline"))
     }
 }
 
@@ -76,7 +96,8 @@ impl Default for Options {
             arguments: Vec::new(),
             environment: Vec::new(),
             config: None,
-            request_max: REQUEST_MAX,
+            request_max: READY_MAX,
+            has_default_deadline: false,
         }
     }
 }
@@ -87,6 +108,8 @@ pub struct Cluster {
     directory: Option<TempDir>,
     pki: PathBuf,
     options: Options,
+    /// Differs between the clusters of a test.
+    seed: String,
     /// The nodes, in the order in which they were added.
     pub nodes: Vec<Node>,
 }
@@ -94,6 +117,7 @@ pub struct Cluster {
 impl Cluster {
     /// Creates an empty cluster with its own certificate authority.
     pub fn empty(mut options: Options) -> Self {
+        static CLUSTERS: AtomicU32 = AtomicU32::new(0);
         let directory = TempDir::with_prefix("torc-e2e-")
             .unwrap_or_else(|error| panic!("create a directory for the cluster: {error}"));
         if let Some(config) = &options.config {
@@ -109,6 +133,11 @@ impl Cluster {
             directory: Some(directory),
             pki,
             options,
+            seed: format!(
+                "{}/{}",
+                workload::seed(),
+                CLUSTERS.fetch_add(1, Ordering::Relaxed)
+            ),
             nodes: Vec::new(),
         };
         let mut command = torc(cluster.folder());
@@ -139,13 +168,18 @@ impl Cluster {
 
     /// Starts all nodes that were added as one cluster; `peers` are the addresses under which others
     /// reach them. Returns when each is ready and knows all members.
+    ///
+    /// The order of joins decides the ring, so each node waits for the one before it, except in a large cluster.
     pub fn form(&mut self, peers: &[SocketAddr]) {
+        let is_large = self.nodes.len() > SMALL_CLUSTER_MAX;
         for (number, node) in self.nodes.iter_mut().enumerate() {
-            // The first node must be ready before the others join. They may join concurrently.
             if number == 0 {
                 node.start(&Formation::Bootstrap);
-            } else {
-                node.launch(&Formation::Join(peers[..number.min(CONTACTS_MAX)].to_vec()));
+                continue;
+            }
+            node.launch(&Formation::Join(peers[..number.min(CONTACTS_MAX)].to_vec()));
+            if !is_large {
+                wait_stable_ring(node, number + 1);
             }
         }
         self.wait_members(self.nodes.len());
@@ -189,6 +223,8 @@ impl Cluster {
             prefix: Vec::new(),
             binary: None,
             child: None,
+            seed: format!("{}/{}", self.seed, self.nodes.len()),
+            starts: 0,
         };
         self.nodes.push(node);
         self.last()
@@ -204,28 +240,29 @@ impl Cluster {
     /// alive.
     pub fn wait_members(&self, size: usize) {
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
-            node.wait_ready_for(JOINED_MAX);
-            // In a large cluster, frequent polls would take all of this node's share of the CPU.
-            let wait = if size > 12 {
-                wait::slowly_until
-            } else {
-                wait::until
-            };
-            wait(
-                &format!("{size} members on {}", node.name),
-                JOINED_MAX,
-                || match (node.members()?, node.is_changing()?) {
-                    (members, false) if members.len() == size => Ok(()),
-                    (members, changing) => {
-                        Err(format!("members {members:?}, changing: {changing}"))
-                    }
-                },
-            );
+            wait_stable_ring(node, size);
         }
         let running = self.nodes.iter().filter(|node| node.is_launched()).count();
         for node in self.nodes.iter().filter(|node| node.is_launched()) {
             node.wait_metric("torc_nodes_live", &[], |live| live >= running as f64);
         }
+    }
+
+    /// Waits until every replica has every write, and has been compared with the others since the last start or ring
+    /// change. The nodes' hints are delivered by then.
+    #[track_caller]
+    pub fn wait_synced(&self) {
+        let words = format!("status --until synced --timeout {}s", JOINED_MAX.as_secs());
+        self.nodes[0].assert_command(&words, 0, "");
+    }
+
+    /// Returns the indexes of the nodes that store a key, in order of preference.
+    #[track_caller]
+    pub fn replicas_of(&self, bucket: &str, key: &str) -> Vec<usize> {
+        let asked = self.nodes.iter().find(|node| node.is_launched());
+        let names = asked.expect("a running node").replica_names(bucket, key);
+        let index = |name: &String| self.nodes.iter().position(|node| node.name == *name);
+        names.iter().filter_map(index).collect()
     }
 
     /// Creates a `linearizable` bucket, and waits until every node serves it.
@@ -305,4 +342,23 @@ impl Drop for Cluster {
             );
         }
     }
+}
+
+/// Waits until a node is ready, and has a stable ring of `size` members.
+fn wait_stable_ring(node: &Node, size: usize) {
+    node.wait_ready_for(JOINED_MAX);
+    // In a large cluster, frequent polls would take all of this node's share of the CPU.
+    let wait = if size > SMALL_CLUSTER_MAX {
+        wait::slowly_until
+    } else {
+        wait::until
+    };
+    wait(
+        &format!("{size} members on {}", node.name),
+        JOINED_MAX,
+        || match (node.members()?, node.is_changing()?) {
+            (members, false) if members.len() == size => Ok(()),
+            (members, changing) => Err(format!("members {members:?}, changing: {changing}")),
+        },
+    );
 }

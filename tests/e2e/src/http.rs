@@ -261,6 +261,21 @@ impl Connection {
         !self.buffered.is_empty() || peeked != Err(io::ErrorKind::WouldBlock) || restored.is_err()
     }
 
+    /// Takes what has arrived, without waiting. Returns whether the server has closed the connection, after which
+    /// [`Self::receive`] does not wait either.
+    ///
+    /// # Errors
+    /// If the connection has failed.
+    pub fn poll_closed(&mut self) -> Result<bool, HttpError> {
+        self.stream.set_nonblocking(true)?;
+        let read = self.stream.read_to_end(&mut self.buffered);
+        self.stream.set_nonblocking(false)?;
+        match read {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(false),
+            read => Ok(read.map(|_| true)?),
+        }
+    }
+
     /// Reads one response. Set `bodiless` for responses to `HEAD`.
     ///
     /// # Errors

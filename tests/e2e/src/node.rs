@@ -10,9 +10,10 @@ use std::{io, thread};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::cluster::{Formation, Options, READY_MAX, REQUEST_MAX, STOP_MAX};
+use crate::cluster::{DEADLINE, Formation, Options, READY_MAX, REQUEST_MAX, STOP_MAX};
 use crate::http::{self, Request, Response};
-use crate::process::{command, spawn};
+use crate::metrics::series;
+use crate::process::{SEED_VARIABLE, command, spawn};
 use crate::usage::Usage;
 use crate::wait;
 
@@ -41,6 +42,8 @@ pub struct Node {
     pub(crate) log: PathBuf,
     pub(crate) pki: PathBuf,
     pub(crate) child: Option<Child>,
+    pub(crate) seed: String,
+    pub(crate) starts: u32,
 }
 
 impl Node {
@@ -75,6 +78,12 @@ impl Node {
             Formation::Known => {}
         }
         command.args(&self.options.arguments);
+        // Each start has its own seed, because a wiped node needs a new id.
+        self.starts += 1;
+        command.env(SEED_VARIABLE, format!("{}/{}", self.seed, self.starts));
+        if !self.options.decides_deadline() {
+            command.env("TORC_DEADLINE", format!("{}s", DEADLINE.as_secs()));
+        }
         command.envs(
             self.options
                 .environment
@@ -290,15 +299,57 @@ impl Node {
         if response.status != 200 {
             return Err(format!("/metrics returned {}", response.status));
         }
-        Ok(sum_series(&response.text(), name, labels))
+        Ok(series(&response.text(), name, labels))
     }
 
-    /// Waits until a metric (0 while it has no series) satisfies a condition.
+    /// Returns a metric that must have a series.
+    #[track_caller]
+    pub fn metric_value(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
+        match self.metric(name, labels) {
+            Ok(Some(value)) => value,
+            other => panic!("{name}{labels:?} on {}: {other:?}", self.name),
+        }
+    }
+
+    /// Returns a metric that has a series only for what has happened, such as the hints of each target.
+    #[track_caller]
+    pub fn count(&self, name: &str, labels: &[(&str, &str)]) -> f64 {
+        match self.metric(name, labels) {
+            Ok(value) => value.unwrap_or(0.0),
+            Err(error) => panic!("{name} on {}: {error}", self.name),
+        }
+    }
+
+    /// Waits until such a metric is 0, or has no series.
+    #[track_caller]
+    pub fn wait_none(&self, name: &str, labels: &[(&str, &str)]) {
+        let what = format!("no {name}{labels:?} on {}", self.name);
+        wait::slowly_until(&what, READY_MAX, || match self.metric(name, labels)? {
+            Some(value) if value != 0.0 => Err(value.to_string()),
+            _ => Ok(()),
+        });
+    }
+
+    /// Returns the names of the nodes that store a key, in order of preference.
+    #[track_caller]
+    pub fn replica_names(&self, bucket: &str, key: &str) -> Vec<String> {
+        let request = Request::get(&format!("/ring/owners?bucket={bucket}&key={key}"));
+        let response = self.ask_admin(&request).map(|it| it.json());
+        let owners = response
+            .as_ref()
+            .ok()
+            .and_then(|it| it["owners"].as_array());
+        let owners = owners.unwrap_or_else(|| panic!("the replicas of {key}: {response:?}"));
+        let names = owners.iter().filter_map(|it| it["name"].as_str());
+        names.map(str::to_owned).collect()
+    }
+
+    /// Waits until a metric has a series, and satisfies a condition.
     #[track_caller]
     pub fn wait_metric(&self, name: &str, labels: &[(&str, &str)], is_met: impl Fn(f64) -> bool) {
         let what = format!("{name}{labels:?} on {}", self.name);
         wait::slowly_until(&what, READY_MAX, || match self.metric(name, labels) {
-            Ok(value) if is_met(value.unwrap_or(0.0)) => Ok(()),
+            Ok(Some(value)) if is_met(value) => Ok(()),
             Ok(value) => Err(format!("{value:?}")),
             Err(error) => Err(error),
         });
@@ -313,23 +364,6 @@ pub fn shown(result: Result<Response, String>) -> String {
     }
 }
 
-/// Sum of the series of a metric in the Prometheus text format.
-pub fn sum_series(text: &str, name: &str, labels: &[(&str, &str)]) -> Option<f64> {
-    let wanted: Vec<_> = labels
-        .iter()
-        .map(|(key, value)| format!("{key}=\"{value}\""))
-        .collect();
-    text.lines()
-        .filter_map(|line| line.strip_prefix(name))
-        .filter_map(|rest| match rest.strip_prefix('{') {
-            Some(labelled) => labelled.rsplit_once("} "),
-            None => rest.strip_prefix(' ').map(|value| ("", value)),
-        })
-        .filter(|(labels, _)| wanted.iter().all(|label| labels.contains(label.as_str())))
-        .filter_map(|(_, value)| value.split(' ').next()?.parse::<f64>().ok())
-        .reduce(|sum, value| sum + value)
-}
-
 fn open_log(path: &Path) -> (Stdio, Stdio) {
     let open = || -> io::Result<(File, File)> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
@@ -338,20 +372,5 @@ fn open_log(path: &Path) -> (Stdio, Stdio) {
     match open() {
         Ok((out, err)) => (out.into(), err.into()),
         Err(error) => panic!("open {}: {error}", path.display()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::sum_series;
-
-    #[test]
-    fn a_metric_is_read_with_and_without_labels() {
-        let text = "# TYPE torc_a gauge\ntorc_a 3\ntorc_ab 9\ntorc_b{x=\"1\",y=\"2\"} 4\ntorc_b{x=\"1\",y=\"3\"} 5.5 1700\n";
-        assert_eq!(sum_series(text, "torc_a", &[]), Some(3.0));
-        assert_eq!(sum_series(text, "torc_b", &[]), Some(9.5));
-        assert_eq!(sum_series(text, "torc_b", &[("y", "2")]), Some(4.0));
-        assert_eq!(sum_series(text, "torc_b", &[("x", "2")]), None);
-        assert_eq!(sum_series(text, "torc_c", &[]), None);
     }
 }

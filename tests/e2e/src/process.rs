@@ -8,7 +8,10 @@ use std::sync::mpsc;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::thread;
 
-use crate::binary;
+use crate::{binary, workload};
+
+/// Decides the ids and the ring of the nodes that a light build starts.
+pub(crate) const SEED_VARIABLE: &str = "TORC_TEST_SEED";
 
 /// Returns a command for the tested binary that ignores the caller's settings. Per-user files go to `home`.
 pub fn torc(home: &Path) -> Command {
@@ -40,6 +43,7 @@ pub(crate) fn command(prefix: &[String], program: &Path, home: &Path) -> Command
         }
     }
     command
+        .env(SEED_VARIABLE, workload::seed().to_string())
         .env("HOME", home)
         .env_remove("XDG_CONFIG_HOME")
         .env_remove("XDG_DATA_HOME");

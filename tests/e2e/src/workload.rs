@@ -589,17 +589,15 @@ impl Random {
     }
 }
 
-/// A seed for this run: `TORC_SEED` if it is set, else a new one. Printed either way.
+/// The seed of this process: `TORC_SEED`, or else 1. It is printed once.
 pub fn seed() -> u64 {
-    let given = std::env::var("TORC_SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok());
-    let seed = given.unwrap_or_else(|| {
-        let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-        since.map_or(0, |since| since.as_nanos() as u64)
-    });
-    eprintln!("TORC_SEED={seed}");
-    seed
+    static SEED: std::sync::OnceLock<u64> = std::sync::OnceLock::new();
+    *SEED.get_or_init(|| {
+        let given = std::env::var("TORC_SEED");
+        let seed = given.map_or(1, |it| it.parse().expect("TORC_SEED must be a number"));
+        eprintln!("TORC_SEED={seed}");
+        seed
+    })
 }
 
 /// Whether the long form of a test was asked for (`TORC_LONG=1`).

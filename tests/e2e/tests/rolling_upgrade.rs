@@ -1,10 +1,6 @@
 //! A rolling upgrade from a released binary under quorum load, one zone at a time, with more nodes than replicas.
 //! Run by `make upgrade-test`.
 
-#[allow(dead_code)] // The Redis tests use the rest.
-#[path = "services/resp/client.rs"]
-mod redis;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -19,7 +15,7 @@ use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Formation, Options, READY_MAX, REQUEST_MAX, STOP_MAX};
 use torc_e2e::http::{self, Request, Response};
 use torc_e2e::workload::{Load, Mix, seed};
-use torc_e2e::{linearize, ports, wait};
+use torc_e2e::{linearize, ports, redis, wait};
 use torc_ring::{ClusterVersion, Feature};
 
 const FINALIZE: &str = "upgrade finalize --yes";
@@ -393,7 +389,7 @@ fn start_old_cluster(old: &Path, supports: impl Fn(Feature) -> bool) -> (Cluster
     let mut listeners = Vec::new();
     let mut cluster = Cluster::empty(Options {
         config: has_regions.then(|| "partition_bits = 5\n".to_owned()),
-        ..Options::default()
+        ..Options::default().default_deadline()
     });
     let size = if has_regions { ZONES.len() } else { EU_NODES };
     for (index, zone) in ZONES.into_iter().enumerate().take(size) {

@@ -19,7 +19,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Starts a cluster with the `linearizable` bucket `b`.
 fn start(nodes: usize) -> Cluster {
-    let config = Some("partition_bits = 2\ndeadline = \"10s\"\n".to_owned());
+    let config = Some("partition_bits = 2\n".to_owned());
     let options = Options {
         config,
         ..Options::default()

@@ -77,7 +77,7 @@ fn combined_reads_equal_single_ones() {
     cluster.create_linearizable_bucket("atomic");
     let node = &cluster.nodes[0];
     let mut config = ClientConfig::new([node.http.to_string()]);
-    (config.deadline, config.hedge_after) = (Duration::from_mins(1), None);
+    (config.deadline, config.hedge_after) = (Duration::from_secs(60), None);
     let client = Client::new(config).expect("a client");
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()

@@ -16,7 +16,7 @@ fn incr(node: &Node, name: usize, by: u32, status: u16) -> String {
 
 #[test]
 fn hot_counter_remembers_every_idempotency_key_across_a_crash() {
-    let config = Some("partition_bits = 2\ndeadline = \"20s\"\n".to_owned());
+    let config = Some("partition_bits = 2\n".to_owned());
     let options = Options {
         config,
         ..Options::default()

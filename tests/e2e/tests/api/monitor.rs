@@ -13,7 +13,7 @@ use super::expiry::expect;
 /// Returns a cluster of three nodes that are not started yet.
 fn three_nodes() -> Cluster {
     let mut cluster = Cluster::empty(Options {
-        config: Some("partition_bits = 2\ndeadline = \"10s\"\n".to_owned()),
+        config: Some("partition_bits = 2\n".to_owned()),
         ..Options::default()
     });
     for _ in 0..3 {

@@ -41,7 +41,7 @@ pub(crate) fn succeed(cluster: &Cluster, arguments: &str) -> String {
 
 #[test]
 fn read_only_buckets_refuse_writes_and_restore_as_writable() {
-    let config = Some("partition_bits = 2\ndeadline = \"10s\"\n".to_owned());
+    let config = Some("partition_bits = 2\n".to_owned());
     let options = Options {
         config,
         ..Options::default()

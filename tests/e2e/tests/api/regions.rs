@@ -15,11 +15,6 @@ use super::read_only::{cli, succeed};
 
 fn start(sizes: &[(&'static str, usize)]) -> Regions {
     let mut regions = Regions::plan(sizes, 20, 0);
-    for node in &mut regions.cluster.nodes {
-        node.options
-            .arguments
-            .extend(["--set", "deadline=10s"].map(str::to_owned));
-    }
     regions.start(&["eu", "us"]);
     regions
 }

@@ -16,12 +16,11 @@ use super::cas::{etag, expect};
 const KEYS: [&str; 6] = ["a", "dir/1", "dir/2", "dir/sub/1", "other/1", "z"];
 
 fn start(nodes: usize) -> Cluster {
-    let config = Some("partition_bits = 4\nshards = 2\ndeadline = \"10s\"\n".to_owned());
+    let config = Some("partition_bits = 4\nshards = 2\n".to_owned());
     Cluster::start(
         nodes,
         Options {
             config,
-            request_max: READY_MAX,
             ..Options::default()
         },
     )
@@ -280,11 +279,7 @@ fn watchers_of_one_range_share_their_scans() {
     let known = expect(node, &Request::get("/kv/default?prefix=app/"), 200);
     let watch =
         Request::get("/kv/default?prefix=app/&wait=20s").header("if-none-match", etag(&known));
-    let scans = || {
-        node.metric("torc_replica_ops_total", &[("op", "scan")])
-            .expect("metrics")
-            .unwrap_or(0.0)
-    };
+    let scans = || node.metric_value("torc_replica_ops_total", &[("op", "scan")]);
     std::thread::scope(|scope| {
         let watchers: Vec<_> = (0..WATCHERS)
             .map(|_| scope.spawn(|| expect(node, &watch, 200)))

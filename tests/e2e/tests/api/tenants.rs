@@ -11,7 +11,7 @@ use super::cas::expect;
 fn start(config: &str) -> Cluster {
     let options = Options {
         config: Some(format!("partition_bits = 2\n{config}")),
-        ..Options::default()
+        ..Options::default().default_deadline()
     };
     Cluster::start(1, options)
 }

@@ -29,12 +29,11 @@ fn wait_for_local_replicas(node: &Node, expected: impl Fn(usize) -> Option<Vec<u
 
 #[test]
 fn restarted_node_catches_up_without_hints_or_reads() {
-    let config = "partition_bits = 5\ndeadline = \"20s\"\n[hints]\nbytes_per_target = \"0B\"\n\n[antientropy]\nage_target = \"5s\"\n";
+    let config = "partition_bits = 5\n[hints]\nbytes_per_target = \"0B\"\n\n[antientropy]\nage_target = \"5s\"\n";
     let mut cluster = Cluster::start(
         3,
         Options {
             config: Some(config.to_owned()),
-            request_max: READY_MAX,
             ..Options::default()
         },
     );

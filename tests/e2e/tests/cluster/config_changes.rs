@@ -13,7 +13,7 @@ use torc_e2e::wait;
 fn three_nodes() -> Cluster {
     let options = Options {
         config: Some("partition_bits = 2\n".to_owned()),
-        ..Options::default()
+        ..Options::default().default_deadline()
     };
     Cluster::start(3, options)
 }

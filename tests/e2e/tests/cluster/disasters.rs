@@ -17,7 +17,7 @@ pub(super) fn small_cluster(size: usize) -> Cluster {
         size,
         Options {
             config,
-            ..Options::default()
+            ..Options::default().default_deadline()
         },
     )
 }
@@ -113,12 +113,8 @@ fn a_restarted_survivor_recovers_and_the_excluded_are_refused() {
 fn two_survivors_of_five_keep_every_key_that_either_holds() {
     let mut cluster = filled(5);
     let survives = |key: &String| {
-        let owners = admin_json(
-            &cluster.nodes[0],
-            &format!("/ring/owners?bucket=default&key={key}"),
-        )["owners"]
-            .to_string();
-        owners.contains("node-1") || owners.contains("node-2")
+        let replicas = cluster.replicas_of("default", key);
+        replicas.iter().any(|&node| node < 2)
     };
     let surviving: Vec<String> = keys().filter(survives).collect();
     assert!(surviving.len() > 10);

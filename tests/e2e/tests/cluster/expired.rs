@@ -27,7 +27,7 @@ fn data_bytes(node: &Node) -> u64 {
 }
 
 fn metric(node: &Node, name: &str) -> f64 {
-    node.metric(name, &[]).expect("metrics").unwrap_or(0.0)
+    node.metric_value(name, &[])
 }
 
 #[test]

@@ -42,8 +42,7 @@ fn tombstones(node: &Node) -> Result<f64, String> {
 }
 
 fn collected(node: &Node) -> f64 {
-    let count = node.metric("torc_tombstones_collected_total", &[]);
-    count.ok().flatten().unwrap_or(0.0)
+    node.metric_value("torc_tombstones_collected_total", &[])
 }
 
 /// Waits until each of these nodes, which replicate every key, has collected [`key_count`] more tombstones than `before`,

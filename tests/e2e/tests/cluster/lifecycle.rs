@@ -32,7 +32,7 @@ fn assert_all_nodes_serve_all_keys(cluster: &Cluster) {
 
 #[test]
 fn three_nodes_serve_every_key_and_restart_without_join_flags() {
-    let mut cluster = Cluster::start(3, Options::default());
+    let mut cluster = Cluster::start(3, Options::default().default_deadline());
     for (writer, node) in cluster.nodes.iter().enumerate() {
         node.put(&key(writer), format!("value of {writer}"));
     }
@@ -298,4 +298,32 @@ fn finalizing_succeeds_beside_other_config_changes() {
             });
         }
     });
+}
+
+#[test]
+fn nodes_that_join_at_once_all_become_members() {
+    let mut cluster = small_cluster(1);
+    let contact = Formation::Join(vec![cluster.nodes[0].peer]);
+    for _ in 1..6 {
+        cluster.add().launch(&contact);
+    }
+    cluster.wait_members(6);
+    for (writer, node) in cluster.nodes.iter().enumerate() {
+        node.put(&key(writer), format!("value of {writer}"));
+    }
+    assert_all_nodes_serve_all_keys(&cluster);
+}
+
+#[test]
+fn the_seed_decides_the_replicas_of_each_key() {
+    let placement = |seed: &str| {
+        let mut options = Options::with_config("partition_bits = 5\n");
+        options.environment = vec![("TORC_TEST_SEED".to_owned(), seed.to_owned())];
+        let cluster = Cluster::start(4, options);
+        let replicas = |number| cluster.replicas_of("default", &format!("key-{number}"));
+        (0..20).map(replicas).collect::<Vec<_>>()
+    };
+    let first = placement("one");
+    assert_eq!(first, placement("one"));
+    assert_ne!(first, placement("another"));
 }

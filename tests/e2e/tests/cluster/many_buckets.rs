@@ -56,12 +56,7 @@ fn a_bucket_beyond_the_limit_is_refused() {
 /// Uses the default number of partitions. The long form goes up to the limit.
 #[test]
 fn no_write_fails_while_many_buckets_are_created() {
-    let options = Options {
-        config: Some("deadline = \"20s\"\n".to_owned()),
-        request_max: READY_MAX,
-        ..Options::default()
-    };
-    let cluster = Cluster::start(3, options);
+    let cluster = Cluster::start(3, Options::default());
     let mix = Mix {
         clients: 2,
         timeout: READY_MAX,

@@ -1,9 +1,6 @@
 //! Data directories written by each release (`released/generate*.sh`) open intact and can be upgraded.
 
 mod fixture;
-#[allow(dead_code)] // The Redis tests use the rest.
-#[path = "../services/resp/client.rs"]
-mod redis;
 mod v0_2;
 mod v0_3;
 mod v0_4;

@@ -15,7 +15,8 @@ use torc_e2e::usage::Usage;
 use torc_e2e::wait;
 
 /// Small caches fill up quickly, so that later growth has another cause.
-const CONFIG: &str = "deadline = \"20s\"\n[storage]\nwrite_buffer = \"2MiB\"\nblock_cache = \"4MiB\"\nrecord_cache = \"2MiB\"\n";
+const CONFIG: &str =
+    "[storage]\nwrite_buffer = \"2MiB\"\nblock_cache = \"4MiB\"\nrecord_cache = \"2MiB\"\n";
 /// Keys, the size of their values in bytes, and operations a second.
 const RECORDS: u32 = 1_000;
 const VALUE_BYTES: u32 = 8 * 1024;

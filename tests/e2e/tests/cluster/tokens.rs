@@ -181,7 +181,7 @@ fn old_cluster_secret_is_accepted_until_it_is_revoked() {
 fn old_secrets_can_be_revoked_once_queued_writes_have_expired() {
     let broker = torc_e2e::ports::free();
     let config = format!("[queue]\nbrokers = [\"{broker}\"]\nlifetime = \"1s\"\n");
-    let cluster = Cluster::start(1, Options::with_broker(&config));
+    let cluster = Cluster::start(1, Options::with_config(&config));
     cluster.nodes[0].assert_command("auth rotate-secret", 0, "rotated");
     cluster.nodes[0].wait_command("auth revoke-old-secrets --yes", "only the current");
 }

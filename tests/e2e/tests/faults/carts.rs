@@ -83,7 +83,7 @@ fn wait_until_replicas_agree(cluster: &Cluster, status: u16) {
 async fn carts_hold_every_acknowledged_item_after_a_partition_heals() {
     let mut cluster = Cluster::empty(Options {
         config: Some("partition_bits = 2\n".to_owned()),
-        ..Options::default()
+        ..Options::default().default_deadline()
     });
     let network = Network::start(&[(); 3].map(|()| cluster.add().peer), seed());
     let fronts = [0, 1, 2].map(|node| network.front(node));

@@ -109,7 +109,7 @@ fn no_increment_is_lost_or_applied_twice() {
     let mut cluster = Cluster::empty(Options {
         config: Some("partition_bits = 4\n".to_owned()),
         request_max: READY_MAX,
-        ..Options::default()
+        ..Options::default().default_deadline()
     });
     let peers = [(); 4].map(|()| cluster.add().peer);
     let network = Network::start(&peers, seed());

@@ -245,6 +245,16 @@ fn full_disk_collects_expired_values_early() {
     let full = &cluster.nodes[1];
     assert_eq!(load(&cluster.nodes[0], 100), 100);
     assert!(data_bytes(full) > 50 * VALUE_BYTES);
+    // A refused write keeps its partition's floor below the expiries, so those values must go in another way.
+    disk.squeeze(15 << 20, || {
+        let health = full.ask(&Request::get("/health"))?.text();
+        health.contains("`torc compact").then_some(()).ok_or(health)
+    });
+    for number in 0..4 {
+        let put = Request::put(&format!("/kv/big/refused-{number}"), value());
+        let response = cluster.nodes[0].ask(&put).expect("a response");
+        assert_eq!(response.status, 507, "{}", response.text());
+    }
     wait::until("the expired values to be freed", TIMEOUT, || {
         disk.squeeze(15 << 20, || Ok(()));
         let bytes = data_bytes(full);

@@ -86,7 +86,7 @@ fn run_outage_under_load(outage: Outage) {
         Outage::Paused => cluster.nodes[2].resume(),
     }
     for node in &cluster.nodes[..2] {
-        node.wait_metric("torc_hints_waiting", &[], |waiting| waiting == 0.0);
+        node.wait_none("torc_hints_waiting", &[]);
     }
     cluster.wait_members(3);
     load.wait_for_successes(operations_per_phase);
@@ -161,6 +161,12 @@ fn hints_survive_a_crash_of_their_holders() {
         node.wait_metric("torc_hints_waiting", &[], |waiting| waiting >= 25.0);
     }
     cluster.kill_all();
+    for node in &mut cluster.nodes[..2] {
+        node.launch(&Formation::Known);
+    }
+    for node in &cluster.nodes[..2] {
+        node.wait_metric("torc_hints_waiting", &[], |waiting| waiting >= 25.0);
+    }
     cluster.restart_all();
     for number in 0..50 {
         let target = format!("{}?r=one", target(number));
@@ -175,7 +181,7 @@ fn hints_survive_a_crash_of_their_holders() {
         );
     }
     for node in &cluster.nodes[..2] {
-        node.wait_metric("torc_hints_waiting", &[], |waiting| waiting == 0.0);
+        node.wait_none("torc_hints_waiting", &[]);
     }
 }
 

@@ -48,9 +48,7 @@ fn is_in_a_file(directory: &Path, bytes: &[u8]) -> bool {
 
 #[track_caller]
 fn wait_for_hints(node: &Node, count: u32) {
-    node.wait_metric("torc_hints_waiting", &[], |waiting| {
-        (waiting - f64::from(count)).abs() < 0.5
-    });
+    node.wait_metric("torc_hints_waiting", &[], |it| it as u32 == count);
 }
 
 #[test]
@@ -75,7 +73,7 @@ fn expired_hint_is_erased_while_its_target_is_down() {
     // Through another node, so that the deletion's hint does not replace the value's.
     let deleted = cluster.nodes[1].ask(&Request::delete("/kv/default/secret"));
     assert_eq!(deleted.map(|response| response.status), Ok(204));
-    wait_for_hints(holder, 0);
+    holder.wait_none("torc_hints_waiting", &[]);
     for node in &cluster.nodes[..2] {
         node.assert_command("compact", 0, "compacted");
         assert!(!is_in_a_file(&node.data, &secret), "{}", node.name);
@@ -99,7 +97,7 @@ fn hints_yield_their_space_to_client_writes() {
     wait_for_hints(node, 96);
     // Another program leaves less than the reserve. Only dropping the hints can restore it.
     disk.ballast(disk.free() - 20 * MIB);
-    wait_for_hints(node, 0);
+    node.wait_none("torc_hints_waiting", &[]);
     let put = Request::put("/kv/default/after", "v");
     wait::until("space for a write", READY_MAX, || {
         match node.ask(&put)?.status {

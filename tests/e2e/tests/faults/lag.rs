@@ -9,7 +9,7 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::regions::Regions;
 
-use crate::settings::{delay_detection, extend_deadline};
+use crate::settings::delay_detection;
 
 const SYNCED: &str = "status --until synced --timeout 2m";
 
@@ -44,7 +44,6 @@ mod heavy {
     fn synced_waits_for_the_writes_of_a_crashed_coordinator() {
         let mut regions = Regions::plan(&[("eu", 5), ("us", 3)], 20, 0);
         for node in &mut regions.cluster.nodes {
-            extend_deadline(&mut node.options);
             delay_detection(&mut node.options);
         }
         regions.start(&["eu", "us"]);
@@ -88,9 +87,7 @@ mod heavy {
 
 #[test]
 fn hints_on_another_node_keep_the_cluster_degraded() {
-    let mut options = Options::default();
-    extend_deadline(&mut options);
-    let mut cluster = Cluster::start(3, options);
+    let mut cluster = Cluster::start(3, Options::default());
     let slow = ["--set", "hints.rate=1KiB"].map(str::to_owned);
     cluster.nodes[0].stop();
     cluster.nodes[0].options.arguments.extend(slow);
@@ -113,7 +110,6 @@ fn hints_on_another_node_keep_the_cluster_degraded() {
 #[test]
 fn healthy_waits_for_writes_that_have_no_hints() {
     let mut options = Options::default();
-    extend_deadline(&mut options);
     let no_hints = ["--set", "hints.bytes_per_target=0B"];
     options.arguments.extend(no_hints.map(str::to_owned));
     let mut cluster = Cluster::start(3, options);

@@ -84,13 +84,7 @@ fn removal_through_ring_commit_warns_of_lost_writes() {
 
 #[test]
 fn ring_change_shows_in_metrics_without_the_default_bucket() {
-    // The first write waits until the bucket's deletion is committed, which can take seconds beside other tests.
-    let options = Options {
-        config: Some("deadline = \"20s\"".to_owned()),
-        request_max: READY_MAX,
-        ..Options::default()
-    };
-    let mut cluster = Cluster::start(3, options);
+    let mut cluster = Cluster::start(3, Options::default());
     let node = &cluster.nodes[0];
     node.assert_command("bucket create other", 0, "other");
     node.assert_command("bucket delete default --yes", 0, "default");

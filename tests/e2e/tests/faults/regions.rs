@@ -10,14 +10,13 @@ use torc_e2e::regions::Regions;
 use torc_e2e::wait;
 use torc_e2e::workload::{Extras, Load, Mix, Random, Seen, is_long, seed};
 
-use crate::settings::{delay_detection, extend_deadline};
+use crate::settings::delay_detection;
 
 const EVERYWHERE: &str = r#"{"replicas":{"eu":3,"us":3}}"#;
 
 fn two_regions(rtt_ms: u64, lost: u32) -> Regions {
     let mut regions = Regions::plan(&[("eu", 3), ("us", 3)], rtt_ms, lost);
     for node in &mut regions.cluster.nodes {
-        extend_deadline(&mut node.options);
         delay_detection(&mut node.options);
     }
     regions

@@ -1,9 +1,9 @@
 //! Node settings that keep these tests cheap, and valid on a starved machine.
 
-use torc_e2e::cluster::{Options, READY_MAX};
+use torc_e2e::cluster::Options;
 use torc_e2e::workload::is_long;
 
-/// Returns options with this `torc.toml` and a long deadline. The short form has 16 partitions instead of 1,024.
+/// Returns options with this `torc.toml`. The short form has 16 partitions instead of 1,024.
 pub(crate) fn options(durability: &'static str, config: &str) -> Options {
     options_for(is_long(), durability, config)
 }
@@ -11,21 +11,11 @@ pub(crate) fn options(durability: &'static str, config: &str) -> Options {
 /// Like [`options`], for a test that decides by itself whether it runs in its long form.
 pub(crate) fn options_for(long: bool, durability: &'static str, config: &str) -> Options {
     let partitions = if long { "" } else { "partition_bits = 4\n" };
-    let mut options = Options {
+    Options {
         durability,
         config: Some(format!("{partitions}{config}")),
         ..Options::default()
-    };
-    extend_deadline(&mut options);
-    options
-}
-
-/// Lets a request without a deadline of its own outlast a stalled process.
-pub(crate) fn extend_deadline(options: &mut Options) {
-    options
-        .arguments
-        .extend(["--set", "deadline=10s"].map(str::to_owned));
-    options.request_max = READY_MAX;
+    }
 }
 
 /// Marks a node down after 2.5 s of silence instead of 1 s, so that a stalled process does not count as dead. The

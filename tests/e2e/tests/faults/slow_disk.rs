@@ -63,7 +63,6 @@ fn write_until_enough(node: &Node, writer: usize, counts: &Counts) -> Vec<(Strin
 fn excess_writes_are_refused_before_replication() {
     let mut cluster = Cluster::empty(Options {
         config: Some(CONFIG.to_owned()),
-        request_max: READY_MAX,
         ..Options::default()
     });
     let peers: Vec<_> = (0..3).map(|_| cluster.add().peer).collect();

@@ -353,9 +353,7 @@ fn staleness_probes_use_all_nodes_given_one_address() {
 
 fn small_cluster(nodes: usize, settings: &str) -> Cluster {
     let options = Options {
-        config: Some(format!(
-            "partition_bits = 4\ndeadline = \"20s\"\n{settings}"
-        )),
+        config: Some(format!("partition_bits = 4\n{settings}")),
         ..Options::default()
     };
     Cluster::start(nodes, options)

@@ -107,8 +107,8 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
     let output = home.path().join("output");
     let file = fs::File::create(&output).expect("a file for the output");
     let program = home.path().join("torc");
-    fs::hard_link(binary::torc(), &program)
-        .or_else(|_| fs::copy(binary::torc(), &program).map(drop))
+    fs::hard_link(binary::demo(), &program)
+        .or_else(|_| fs::copy(binary::demo(), &program).map(drop))
         .expect("a copy of the binary");
     let mut command = torc_at(&program, home.path());
     command

@@ -24,7 +24,7 @@ fn directory() -> TempDir {
 /// Returns node options with these lines in the `[cache]` section, and a deadline that allows for a busy machine.
 fn cache_options(lines: &str) -> Options {
     Options {
-        config: Some(format!("deadline = \"20s\"\n[cache]\n{lines}\n")),
+        config: Some(format!("[cache]\n{lines}\n")),
         request_max: RESPONSE_MAX,
         ..Options::default()
     }

@@ -30,12 +30,10 @@ fn browser() -> Browser {
     browser
 }
 
-/// Returns options with a long deadline, because a browser can starve a node of CPU for longer than the default.
 /// Only the long form has the default number of partitions.
 fn options() -> Options {
     Options {
         config: (!is_long()).then(|| "partition_bits = 6\n".to_owned()),
-        arguments: ["--set", "deadline=10s"].map(str::to_owned).into(),
         ..Options::default()
     }
 }

@@ -26,10 +26,7 @@ fn runtime() -> tokio::runtime::Runtime {
 }
 
 fn refused(node: &Node, reason: &str) -> f64 {
-    let counted = node
-        .metric(REFUSED, &[("reason", reason)])
-        .expect("metrics");
-    counted.unwrap_or(0.0)
+    node.count(REFUSED, &[("reason", reason)])
 }
 
 /// Runs `misbehave` several times. Checks that each attempt is counted under `reason`, and that the warning is not

@@ -8,7 +8,8 @@ use torc_e2e::workload::Random;
 
 use super::wait_ring;
 
-const CONFIG: &str = "partition_bits = 5\ndeadline = \"20s\"\n[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"24MiB\"\n";
+const CONFIG: &str =
+    "partition_bits = 5\n[storage]\nwrite_buffer = \"4MiB\"\nreserve = \"24MiB\"\n";
 const VALUE_BYTES: usize = 64 << 10;
 /// About 45 MiB on each of four nodes, of which a third would be added.
 const KEYS: usize = 960;
@@ -36,7 +37,6 @@ fn decommission_without_space_is_refused_then_pauses_and_a_join_amends_it() {
     };
     let mut cluster = Cluster::empty(Options {
         config: Some(CONFIG.to_owned()),
-        request_max: READY_MAX,
         ..Options::default()
     });
     let add = |(index, disk): (usize, &Tmpfs)| {

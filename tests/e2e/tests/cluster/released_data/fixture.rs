@@ -7,10 +7,10 @@ use std::process::Command;
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
 use torc_e2e::http::{Request, Response};
-use torc_e2e::{ports, process, wait};
+use torc_e2e::{ports, process, redis, wait};
 use torc_ring::ClusterVersion;
 
-use super::{REOPENED_AT, redis, unpack};
+use super::{REOPENED_AT, unpack};
 
 /// The keys of the buckets `default` and `hashed`.
 const KEYS: [&str; 6] = ["a/1", "a/2", "b/1", "b/2", "c/1", "c/2"];

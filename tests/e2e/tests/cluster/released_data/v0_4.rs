@@ -4,13 +4,13 @@
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
+use torc_e2e::redis::Reply;
 use torc_e2e::{process, wait};
 
 use super::fixture::{
     Fixture, assert_change_streams_resume, assert_cursor_resumes, assert_expires_in_a_day,
     assert_redis_scans_resume, assert_scans_resume, bucket, get, post, send,
 };
-use super::redis::Reply;
 
 const TYPES: [&str; 5] = ["hash", "set", "zset", "list", "stream"];
 /// The first length of the collections that have pages.

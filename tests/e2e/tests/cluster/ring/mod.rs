@@ -86,7 +86,7 @@ impl Scenario {
             3,
             Options {
                 config: Some(format!(
-                    "transfer_rate = \"{rate}\"\npartition_bits = {partition_bits}\ndeadline = \"20s\"\n"
+                    "transfer_rate = \"{rate}\"\npartition_bits = {partition_bits}\n"
                 )),
                 environment,
                 ..Options::default()
@@ -193,8 +193,7 @@ impl Scenario {
     }
 
     fn moved_by(&self, name: &str) -> f64 {
-        let moved = self.node(name).metric("torc_transfer_bytes_total", &[]);
-        moved.ok().flatten().unwrap_or(0.0)
+        self.node(name).count("torc_transfer_bytes_total", &[])
     }
 
     fn moved(&self) -> f64 {

@@ -46,7 +46,7 @@ fn unthrottled_transfers_use_bounded_memory() {
     let partition_bits = if long { 10 } else { 5 };
     let options = Options {
         config: Some(format!(
-            "transfer_rate = \"0B\"\npartition_bits = {partition_bits}\ndeadline = \"20s\"\n"
+            "transfer_rate = \"0B\"\npartition_bits = {partition_bits}\n"
         )),
         ..Options::default()
     };
@@ -116,6 +116,5 @@ fn unthrottled_transfers_use_bounded_memory() {
 }
 
 fn moved_by(node: &Node) -> f64 {
-    let moved = node.metric("torc_transfer_bytes_total", &[]);
-    moved.ok().flatten().unwrap_or(0.0)
+    node.count("torc_transfer_bytes_total", &[])
 }

@@ -17,7 +17,7 @@ const DROPPED: &str = "torc_log_lines_dropped_total";
 fn logging_to_a_pipe() -> (Cluster, File) {
     let mut cluster = Cluster::empty(Options {
         environment: vec![("TORC_LOG".to_owned(), "torc_node=debug,info".to_owned())],
-        ..Options::default()
+        ..Options::default().default_deadline()
     });
     let path = cluster.folder().join("node-1.log");
     mkfifo(&path, Mode::S_IRWXU).expect("create a pipe");

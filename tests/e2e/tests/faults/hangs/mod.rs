@@ -17,7 +17,7 @@ fn three_nodes(durability: &'static str) -> Cluster {
         durability,
         config: Some("partition_bits = 4\n".to_owned()),
         request_max: READY_MAX,
-        ..Options::default()
+        ..Options::default().default_deadline()
     });
     for _ in 0..3 {
         cluster.add();

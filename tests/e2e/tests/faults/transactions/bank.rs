@@ -17,7 +17,7 @@ use torc_e2e::wait;
 use torc_e2e::workload::{Load, Mix, Random, is_long, seed};
 
 use super::{each, numbers, read, transaction, wait_until_settled};
-use crate::settings::{delay_detection, extend_deadline};
+use crate::settings::delay_detection;
 
 const ACCOUNTS: usize = 20;
 const OPENING_BALANCE: i64 = 10;
@@ -242,7 +242,6 @@ impl Bank {
 fn transfers_apply_once_and_snapshots_add_up_under_faults() {
     let mut cluster = Cluster::empty(Options {
         config: Some("partition_bits = 4\n".to_owned()),
-        request_max: READY_MAX,
         ..Options::default()
     });
     let peers = [(); 4].map(|()| cluster.add().peer);
@@ -304,7 +303,6 @@ fn five_replicas_in_three_regions_survive_the_loss_of_each() {
     const REGIONS: [&str; 3] = ["eu", "us", "ap"];
     let mut regions = Regions::plan(&[("eu", 2), ("us", 2), ("ap", 1)], 20, 0);
     for node in &mut regions.cluster.nodes {
-        extend_deadline(&mut node.options);
         delay_detection(&mut node.options);
     }
     regions.start(&REGIONS);

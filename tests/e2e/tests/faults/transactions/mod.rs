@@ -27,7 +27,6 @@ fn start() -> Cluster {
 fn start_with(config: &str) -> Cluster {
     let options = Options {
         config: Some(config.to_owned()),
-        request_max: READY_MAX,
         ..Options::default()
     };
     let cluster = Cluster::start(3, options);

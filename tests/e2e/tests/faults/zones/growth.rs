@@ -2,7 +2,7 @@
 
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
-use torc_e2e::node::sum_series;
+use torc_e2e::metrics::sum_series;
 use torc_e2e::wait;
 
 use super::Zones;

@@ -1,10 +1,6 @@
 //! Six nodes in three zones, so that most requests reach a node that is no replica of their key.
 
 mod growth;
-mod pubsub;
-#[allow(dead_code)] // The Redis tests use the rest.
-#[path = "../../services/resp/client.rs"]
-mod redis;
 mod traffic;
 
 use std::fs;
@@ -14,7 +10,7 @@ use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, STOP_MAX};
 use torc_e2e::http::Request;
 use torc_e2e::workload::is_long;
-use torc_e2e::{ports, shim, wait};
+use torc_e2e::{ports, redis, shim, wait};
 
 use self::traffic::{BUCKETS, Listeners, Traffic};
 use crate::settings::{delay_detection, options};

@@ -9,10 +9,8 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::{self, Request, Response};
-use torc_e2e::wait;
 use torc_e2e::workload::is_long;
-
-use super::redis;
+use torc_e2e::{redis, wait};
 
 /// The buckets that the clients use, with their flags.
 pub(super) const BUCKETS: [(&str, &str); 4] = [

@@ -51,7 +51,7 @@ fn own_demo(script: &str) -> Option<&str> {
 /// Runs these pages in order. The demo skips ports in use from `base_port` on, which must lie outside the range of
 /// `torc_e2e::ports` and differ between tests.
 fn follow(base_port: u16, pages: &[Page]) {
-    follow_with(binary::torc(), base_port, pages);
+    follow_with(&binary::demo(), base_port, pages);
 }
 
 /// Runs the tutorial and the tour with another copy of `torc`. `manual` is the directory that holds their `README.md`.

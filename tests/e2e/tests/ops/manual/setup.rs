@@ -75,5 +75,8 @@ fn security_guide_leaves_no_context_and_no_node() {
         serde_json::from_str::<serde_json::Value>(&contexts).expect("JSON"),
         serde_json::json!({"current": null, "contexts": []})
     );
-    assert_eq!(terminal.run("wait; env | sed -n /^TORC_/p"), "");
+    assert_eq!(
+        terminal.run("wait; env -u TORC_TEST_SEED | sed -n /^TORC_/p"),
+        ""
+    );
 }

@@ -96,12 +96,9 @@ fn kill(site: &mut Site, nodes: &[usize]) {
 }
 
 fn kill_two_replicas(site: &mut Site) {
-    let nodes = &site.cluster.nodes;
-    let owners = nodes[0].ask_admin(&Request::get(&format!("/ring/owners?key={KEY}")));
-    let owners = owners.expect("a response").json()["owners"].to_string();
-    let replicas: Vec<_> = (1..NODES)
-        .filter(|at| owners.contains(&nodes[*at].name))
-        .collect();
+    let mut replicas = site.cluster.replicas_of("default", KEY);
+    // The first node serves the client.
+    replicas.retain(|&node| node != 0);
     kill(site, &replicas[..2]);
 }
 

@@ -2,9 +2,8 @@
 
 use torc_e2e::cluster::{Cluster, Options, READY_MAX};
 use torc_e2e::http::Request;
+use torc_e2e::redis::Client;
 use torc_e2e::{ports, wait};
-
-use crate::resp::client::Client;
 
 #[test]
 fn requests_errors_and_keys_are_counted_for_existing_buckets_only() {
@@ -42,7 +41,7 @@ fn requests_errors_and_keys_are_counted_for_existing_buckets_only() {
     });
 
     node.assert_command("bucket delete shop --yes", 0, "");
-    node.wait_metric("torc_bucket_requests_total", &[shop], |it| it < 1.0);
+    node.wait_none("torc_bucket_requests_total", &[shop]);
     assert_eq!(status("/kv/shop/a"), 404);
     let text = node
         .ask_admin(&Request::get("/metrics"))

@@ -9,12 +9,11 @@ use std::time::Duration;
 use torc_e2e::cluster::{Cluster, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::proxy::{Link, Network};
+use torc_e2e::redis::Client;
 use torc_e2e::services::beside::Worker;
 use torc_e2e::services::prometheus::{Prometheus, Scraped};
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::{ports, shim};
-
-use crate::resp::client::Client;
 
 /// Nodes `i` and `i + 3` share a zone.
 pub(super) const NODES: usize = 6;
@@ -50,7 +49,7 @@ impl Site {
             "partition_bits = 4\n[gossip]\ninterval = \"300ms\"\n[queue]\nbrokers = [\"{}\"]\n",
             rabbit.addresses()[0]
         );
-        let mut cluster = Cluster::empty(Options::with_broker(&config));
+        let mut cluster = Cluster::empty(Options::with_config(&config));
         let peers: Vec<_> = (0..=NODES).map(|_| cluster.add().peer).collect();
         let (network, mut listeners) = (Network::start(&peers, 1), Vec::new());
         for (at, node) in cluster.nodes.iter_mut().enumerate() {

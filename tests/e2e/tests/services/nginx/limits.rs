@@ -45,7 +45,7 @@ fn a_refused_upload_gets_its_status_and_disables_no_node() {
     std::fs::write(&token, SECRET).expect("write");
     let options = Options {
         config: Some(format!("admin_token_file = \"{}\"", token.path().display())),
-        ..Options::default()
+        ..Options::default().default_deadline()
     };
     let mut cluster = Cluster::empty(options);
     cluster.add().start(&Formation::Bootstrap);
@@ -89,7 +89,7 @@ fn the_largest_batch_passes() {
     }
     let options = Options {
         config: Some("limits.value_bytes = \"64MiB\"".into()),
-        ..Options::default()
+        ..Options::default().default_deadline()
     };
     let cluster = Cluster::start(1, options);
     let proxy = Proxy::start("nginx.conf", &cluster.addresses());
@@ -135,7 +135,7 @@ fn a_streamed_write_is_never_sent_twice() {
         proxy.stop();
     }
 
-    let cluster = Cluster::start(1, Options::default());
+    let cluster = Cluster::start(1, Options::default().default_deadline());
     let proxy = Proxy::start(
         "nginx.conf",
         &[ports::free(), ports::free(), cluster.nodes[0].http],

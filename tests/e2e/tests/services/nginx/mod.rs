@@ -97,7 +97,7 @@ fn keys_pass_nginx_unchanged() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
-    let cluster = Cluster::start(1, Options::default());
+    let cluster = Cluster::start(1, Options::default().default_deadline());
     let node = &cluster.nodes[0];
     for config in BOTH {
         let proxy = Proxy::start(config, &cluster.addresses());
@@ -212,7 +212,7 @@ fn transactions_pass_nginx_at_most_once() {
     if torc_e2e::lacks(&["nginx"]) {
         return;
     }
-    let cluster = Cluster::start(1, Options::default());
+    let cluster = Cluster::start(1, Options::default().default_deadline());
     cluster.create_linearizable_bucket("b");
     let transaction = |value_bytes: usize| {
         let value = "v".repeat(value_bytes);

@@ -53,7 +53,7 @@ impl Platform {
             options.cache,
             list(&rabbit.addresses())
         );
-        let cluster = Cluster::start(3, Options::with_broker(&config));
+        let cluster = Cluster::start(3, Options::with_config(&config));
         let nginx = Proxy::start("nginx.conf", &cluster.addresses());
         let platform = Self {
             nginx,

@@ -14,7 +14,7 @@ use super::support::{EventLog, WAIT_MAX, config, listen, wait_connected};
 /// Starts nodes that publish their changes, with further settings of the queue.
 fn start(rabbit: &Rabbit, size: usize, settings: &str) -> Cluster {
     let config = config(rabbit, &format!("changes = true\n{settings}"));
-    let cluster = Cluster::start(size, Options::with_broker(&config));
+    let cluster = Cluster::start(size, Options::with_config(&config));
     cluster.nodes.iter().for_each(wait_connected);
     cluster
 }

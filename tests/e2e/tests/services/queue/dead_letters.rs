@@ -54,7 +54,7 @@ fn write_over_the_delivery_limit_is_applied(rabbit: &Rabbit, cluster: &Cluster, 
 }
 
 fn write_of_another_cluster_is_passed_on(cluster: &Cluster, config: &str) {
-    let other = Cluster::start(1, Options::with_broker(config));
+    let other = Cluster::start(1, Options::with_config(config));
     let node = &other.nodes[0];
     wait_connected(node);
     let write = enqueue(node, "/kv/default/theirs");

@@ -18,7 +18,7 @@ fn blocked_writes_wait_apart_and_dead_letters_are_not_pending() {
     }
     let rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
-    let mut cluster = Cluster::start(3, Options::with_broker(&config));
+    let mut cluster = Cluster::start(3, Options::with_config(&config));
     cluster.nodes.iter().for_each(wait_connected);
     blocked_buckets_do_not_delay_others(&mut cluster, &config);
     dead_letters::every_dead_letter_has_a_true_state(&rabbit, &cluster, &config);

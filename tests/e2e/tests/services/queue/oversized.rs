@@ -24,7 +24,7 @@ pub(super) fn concurrent_writes_get_their_own_confirmations(rabbit: &Rabbit) {
 
 /// Each writer has a value size, a number of writes, and the status that they must get.
 fn write_concurrently(rabbit: &Rabbit, writers: &[(usize, usize, u16)]) {
-    let cluster = Cluster::start(1, Options::with_broker(&config(rabbit, "")));
+    let cluster = Cluster::start(1, Options::with_config(&config(rabbit, "")));
     let node = &cluster.nodes[0];
     wait_connected(node);
     thread::scope(|threads| {

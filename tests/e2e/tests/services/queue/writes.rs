@@ -25,7 +25,7 @@ fn queued_writes_take_effect_once_despite_failures() {
     }
     let mut rabbit = Rabbit::start(1);
     let config = config(&rabbit, "");
-    let mut cluster = Cluster::start(3, Options::with_broker(&config));
+    let mut cluster = Cluster::start(3, Options::with_config(&config));
     cluster.nodes.iter().for_each(wait_connected);
     // An older node can still connect during a rolling upgrade.
     declare_as_0_3_0(rabbit.addresses()[0], 1_000_000);
@@ -249,7 +249,7 @@ fn queue_enforces_its_limits() {
 
 fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit, hangs: bool) {
     let config = config(rabbit, "");
-    let mut cluster = Cluster::start(1, Options::with_broker(&config));
+    let mut cluster = Cluster::start(1, Options::with_config(&config));
     let later = ports::free();
     let silent = hangs.then(|| std::net::TcpListener::bind(later).expect("listen"));
     let mut worker = Worker::start(cluster.folder(), &config, &[later], &[]);
@@ -276,7 +276,7 @@ fn worker_does_not_count_while_it_reaches_no_node(rabbit: &Rabbit, hangs: bool) 
 fn expired_write_fails_and_is_dead_lettered(rabbit: &Rabbit) {
     let seconds = if is_long() { 15 } else { 6 };
     let config = config(rabbit, &format!("lifetime = \"{seconds}s\""));
-    let cluster = Cluster::start(1, Options::with_broker(&config));
+    let cluster = Cluster::start(1, Options::with_config(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let accepted = node
@@ -318,7 +318,7 @@ fn expired_write_fails_and_is_dead_lettered(rabbit: &Rabbit) {
 
 fn new_length_applies_to_the_existing_queue(rabbit: &Rabbit, length: usize) {
     let config = config(rabbit, &format!("length = {length}"));
-    let cluster = Cluster::start(1, Options::with_broker(&config));
+    let cluster = Cluster::start(1, Options::with_config(&config));
     let node = &cluster.nodes[0];
     wait_connected(node);
     let accepted: Vec<_> = (0..length)

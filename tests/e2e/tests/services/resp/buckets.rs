@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::thread;
 
 use torc_e2e::http::Request;
+use torc_e2e::redis::Client;
 
 use super::Nodes;
-use super::client::Client;
 
 #[test]
 fn each_conflict_mode_serves_only_supported_commands() {
@@ -173,7 +173,7 @@ fn bucket_settings_and_rate_limits_apply() {
     );
     // The node delays the commands that exceed the rate.
     let replies = client.try_pipeline(&vec!["GET a"; 200]).expect("replies");
-    let texts: BTreeSet<_> = replies.iter().map(super::client::Reply::text).collect();
+    let texts: BTreeSet<_> = replies.iter().map(torc_e2e::redis::Reply::text).collect();
     assert_eq!(Vec::from_iter(texts), ["11"]);
     node.wait_metric("torc_shed_total", &[("reason", "rate")], |it| it > 0.0);
 }

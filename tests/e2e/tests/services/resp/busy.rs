@@ -3,10 +3,9 @@
 use std::net::Shutdown;
 use std::thread;
 
-use super::Nodes;
-use super::client::{Client, Reply};
+use torc_e2e::redis::{Client, Reply};
 
-const CONFIG: &str = "deadline = \"10s\"";
+use super::Nodes;
 
 fn pipeline(client: &mut Client, lines: &[impl AsRef<str>]) -> Vec<String> {
     let replies = client.try_pipeline(lines).expect("replies");
@@ -54,7 +53,7 @@ fn wide_transaction_stops_when_its_client_leaves() {
 
 #[test]
 fn pipelined_commands_take_effect_in_order_and_fail_alone() {
-    let nodes = Nodes::start(1, "deadline = \"20s\"\n[limits]\nvalue_bytes = \"1KiB\"");
+    let nodes = Nodes::start(1, "[limits]\nvalue_bytes = \"1KiB\"");
     let mut client = nodes.client();
     let too_large = format!("SET b {}", "v".repeat(1_025));
     for database in ["0", "1"] {
@@ -93,7 +92,7 @@ fn pipelined_commands_take_effect_in_order_and_fail_alone() {
 
 #[test]
 fn readers_never_see_a_later_write_of_a_pipeline_first() {
-    let nodes = Nodes::start(3, CONFIG);
+    let nodes = Nodes::start(3, "");
     let (mut writer, mut reader) = (nodes.client(), Client::connect(nodes.resp[1]));
     thread::scope(|scope| {
         let writing = scope.spawn(move || {
@@ -134,7 +133,7 @@ mod heavy {
     #[test]
     fn multi_never_fails_beside_other_clients() {
         const TURNS: usize = 40;
-        let nodes = Nodes::start(3, CONFIG);
+        let nodes = Nodes::start(3, "");
         let scripts: [&[&str]; 3] = [
             &["MULTI", "INCR n", "EXPIRE n 600", "EXEC"],
             &["MULTI", "INCR other", "INCR n", "EXEC"],

@@ -139,7 +139,7 @@ mod heavy {
 
     #[test]
     fn applications_work_unchanged() {
-        let nodes = Nodes::start(2, "deadline = \"20s\"");
+        let nodes = Nodes::start(2, "");
         pytest(&nodes, "apps/test_quick.py", REQUIREMENTS);
         if std::env::var_os("TORC_LONG").is_some() {
             pytest(&nodes, "apps/test_long.py", APP_REQUIREMENTS);

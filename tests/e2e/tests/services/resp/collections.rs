@@ -6,10 +6,10 @@ use std::thread;
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
+use torc_e2e::redis::{Client, Reply};
 use torc_e2e::wait;
 
 use super::Nodes;
-use super::client::{Client, Reply};
 use super::paged::run;
 
 const MEMBERS: usize = 3_000;
@@ -111,7 +111,7 @@ fn http_reads_a_collection_in_pages_and_deletes_it() {
 
 #[test]
 fn backup_export_and_mirror_copy_whole_collections() {
-    let nodes = Nodes::start(1, "deadline = \"20s\"\nlimits.value_bytes = \"16KiB\"");
+    let nodes = Nodes::start(1, "limits.value_bytes = \"16KiB\"");
     let mut client = nodes.client();
     run(&nodes, "bucket update atomic --changes 64MiB");
     fill_all(&mut client);

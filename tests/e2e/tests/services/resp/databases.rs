@@ -4,9 +4,10 @@ use std::thread;
 
 use serde_json::{Value, json};
 
-use super::Nodes;
+use torc_e2e::redis::Client;
+
 use super::access::{admin, create_token, require_tokens};
-use super::client::Client;
+use super::{DEFAULT_DEADLINE, Nodes};
 
 fn implicit_buckets(nodes: &Nodes, token: &str) -> Vec<usize> {
     let all = admin(
@@ -23,7 +24,7 @@ fn implicit_buckets(nodes: &Nodes, token: &str) -> Vec<usize> {
 
 #[test]
 fn database_is_created_at_its_first_use_with_a_node_down() {
-    let mut nodes = Nodes::with_buckets(4, "", "redis");
+    let mut nodes = Nodes::with_buckets(4, DEFAULT_DEADLINE, "redis");
     nodes.cluster.nodes[0].assert_command("bucket update redis --quota 1GiB", 0, "");
     nodes.cluster.nodes[3].kill();
     let mut client = nodes.client();

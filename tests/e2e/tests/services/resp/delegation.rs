@@ -6,11 +6,11 @@ use std::thread;
 
 use serde_json::json;
 use torc_e2e::cluster::READY_MAX;
+use torc_e2e::redis::Client;
 use torc_e2e::wait;
 
-use super::Nodes;
 use super::access::{create_token, require_tokens};
-use super::client::Client;
+use super::{DEFAULT_DEADLINE, Nodes};
 
 const STEPS: &str = "torc_consensus_steps_total";
 const DELEGATED: [(&str, &str); 1] = [("step", "delegated")];
@@ -88,7 +88,7 @@ fn find_home(nodes: &Nodes) -> usize {
 
 #[test]
 fn clients_of_other_nodes_get_true_replies_when_the_home_is_frozen_or_killed() {
-    let mut nodes = Nodes::with_buckets(4, "shards = 1", "redis");
+    let mut nodes = Nodes::with_buckets(4, &format!("shards = 1\n{DEFAULT_DEADLINE}"), "redis");
     let connect = |all: &[_]| all.repeat(3).into_iter().map(Client::connect).collect();
     let mut home = 0;
     let next = while_busy(connect(&nodes.resp), 1, |_| home = find_home(&nodes));

@@ -8,12 +8,12 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use torc_e2e::redis::{Client, Reply, encode};
 use torc_e2e::services::{SERVICE_MAX, Service, program};
 use torc_e2e::workload::seed;
 use torc_e2e::{lacks, ports, wait};
 
 use super::Nodes;
-use super::client::{Client, Reply, encode};
 use super::generate::{Command, Generator};
 use super::grammar::Grammar;
 
@@ -372,7 +372,7 @@ fn collections_and_scripts_get_the_replies_of_redis() {
 
 #[test]
 fn collections_with_tiny_pages_get_the_replies_of_redis() {
-    compare_collections("deadline = \"20s\"\ncollection_page_bytes = \"64B\"", "2");
+    compare_collections("collection_page_bytes = \"64B\"", "2");
 }
 
 #[test]

@@ -8,12 +8,12 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{self, Request};
-use torc_e2e::node::sum_series;
+use torc_e2e::metrics::sum_series;
+use torc_e2e::redis::{Client, encode};
 use torc_e2e::wait;
 
-use super::Nodes;
 use super::access::{admin, create_token, require_tokens};
-use super::client::{Client, encode};
+use super::{DEFAULT_DEADLINE, Nodes};
 
 /// A `DEL` that a rate limit of 100 keys per second keeps running for minutes.
 fn long_delete() -> Vec<u8> {
@@ -153,7 +153,7 @@ fn steady_slow_reader_gets_its_whole_reply() {
 
 #[test]
 fn node_without_a_majority_closes_and_refuses_connections() {
-    let nodes = Nodes::start(3, "");
+    let nodes = Nodes::start(3, DEFAULT_DEADLINE);
     let (pooled, others) = (nodes.client(), &nodes.cluster.nodes[1..]);
     others.iter().for_each(Node::pause);
     assert_eq!(pooled.rest(), "");
@@ -167,7 +167,7 @@ fn node_without_a_majority_closes_and_refuses_connections() {
 
 #[test]
 fn decommissioned_node_answers_every_write_that_took_effect() {
-    let mut nodes = Nodes::with_buckets(4, "", "redis");
+    let mut nodes = Nodes::with_buckets(4, DEFAULT_DEADLINE, "redis");
     let writers = (0..8).map(|list| {
         let (mut client, push) = (
             Client::connect(nodes.resp[3]),

@@ -10,11 +10,11 @@ use std::thread;
 use std::time::Duration;
 
 use torc_e2e::cluster::{Formation, READY_MAX};
+use torc_e2e::redis::{Client, Reply};
 use torc_e2e::wait;
 use torc_e2e::workload::{Random, seed};
 
-use super::Nodes;
-use super::client::{Client, Reply};
+use super::{DEFAULT_DEADLINE, Nodes};
 
 /// The increments of one counter.
 #[derive(Default)]
@@ -140,7 +140,7 @@ mod heavy {
 
     #[test]
     fn killed_nodes_lose_no_acknowledged_redis_update() {
-        let Nodes { mut cluster, resp } = Nodes::start(3, "");
+        let Nodes { mut cluster, resp } = Nodes::start(3, DEFAULT_DEADLINE);
         let kills = if std::env::var_os("TORC_LONG").is_some() {
             30
         } else {

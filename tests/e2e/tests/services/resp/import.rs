@@ -1,10 +1,10 @@
 //! `torc import` from a Redis server and from its RDB file.
 
+use torc_e2e::redis::Client;
 use torc_e2e::services::redis::Redis;
 use torc_e2e::{lacks, process};
 
 use super::Nodes;
-use super::client::Client;
 
 /// Commands whose replies are the same in torc and in Redis after an import.
 const READS: [&str; 12] = [

@@ -1,8 +1,9 @@
 //! Oversized, malformed, slow and endless input.
 
+use torc_e2e::redis::{Client, encode};
+
 use super::Nodes;
 use super::access::require_tokens;
-use super::client::{Client, encode};
 
 const MIB: usize = 1 << 20;
 
@@ -173,7 +174,7 @@ fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
 
 #[test]
 fn transaction_refuses_a_command_over_a_limit_when_it_is_queued() {
-    let nodes = Nodes::start(1, "memory = \"128MiB\"\ndeadline = \"20s\"");
+    let nodes = Nodes::start(1, "memory = \"128MiB\"\n");
     let mut client = nodes.client();
     let (large, half) = ("v".repeat(MIB + 1), "v".repeat(MIB / 2 + 1));
     let list = |count: usize, item: &dyn Fn(usize) -> String| {

@@ -3,7 +3,6 @@
 mod access;
 mod buckets;
 mod busy;
-pub(crate) mod client;
 mod clients;
 mod collections;
 mod databases;
@@ -29,11 +28,13 @@ use std::net::SocketAddr;
 
 use torc_e2e::cluster::{Cluster, Options};
 use torc_e2e::ports;
-
-use self::client::Client;
+use torc_e2e::redis::Client;
 
 /// Settings under which requests keep waiting for a paused node, because it is not marked down.
 const PATIENT: &str = "deadline = \"5m\"\ndeadline_max = \"10m\"\n[gossip]\ninterval = \"5s\"";
+
+/// torc's default, for the tests of availability.
+const DEFAULT_DEADLINE: &str = "deadline = \"2s\"";
 
 /// Nodes that serve the Redis protocol. Database 0 is the `linearizable` bucket `atomic`, and database 1 the `lww`
 /// bucket `default`. The buckets `second` and `third` are for a test to create.
@@ -63,12 +64,6 @@ impl Nodes {
 
     /// Returns nodes that have not started.
     fn plan(size: usize, config: &str, buckets: &str) -> Self {
-        // A long deadline allows for a busy machine. Larger clusters lose nodes, and need requests to time out.
-        let config = if size == 1 && config.is_empty() {
-            "deadline = \"20s\""
-        } else {
-            config
-        };
         let mut cluster = Cluster::empty(Options {
             config: Some(format!("partition_bits = 4\n{config}")),
             ..Options::default()

@@ -4,11 +4,11 @@ use std::fs;
 use std::process::Command;
 
 use torc_e2e::cluster::READY_MAX;
+use torc_e2e::redis::Client;
 use torc_e2e::services::{Service, docker, program};
 use torc_e2e::{lacks, ports, process, wait};
 
 use super::Nodes;
-use super::client::Client;
 
 /// Runs the container's start scripts and Nginx, with the cluster's directory in place of the container's paths.
 pub(super) fn start(nodes: &Nodes, listen: &str) -> Service {

@@ -17,6 +17,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{Connection, Request};
+use torc_e2e::redis::{Reply, encode};
 use torc_e2e::{wait, workload};
 
 use self::commands::Scale;
@@ -24,7 +25,6 @@ use self::crowd::Crowd;
 use self::requests::Load;
 use self::uploads::{Uploads, is_readable_within};
 use super::Nodes;
-use super::client::{Reply, encode};
 
 const MEMORY: u64 = 512 << 20;
 /// Commands that go through a whole bucket end after `deadline_max`.
@@ -232,7 +232,7 @@ mod heavy {
 
 #[test]
 fn first_read_of_a_short_watch_has_the_usual_deadline() {
-    let nodes = Nodes::start(2, "deadline = \"20s\"");
+    let nodes = Nodes::start(2, "");
     let [node, other] = &nodes.cluster.nodes[..] else {
         panic!("two nodes");
     };

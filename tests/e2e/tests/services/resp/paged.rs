@@ -14,12 +14,10 @@ use std::process::Command;
 
 use serde_json::Value;
 use torc_e2e::process;
+use torc_e2e::redis::Client;
 use torc_e2e::workload::Random;
 
 use super::Nodes;
-use super::client::Client;
-
-const CONFIG: &str = "deadline = \"20s\"\n";
 
 /// Returns about `bytes` of text that compresses only to half.
 fn element(number: usize, bytes: usize) -> String {
@@ -48,7 +46,7 @@ fn push(client: &mut Client, key: &str, numbers: std::ops::Range<usize>) {
 #[track_caller]
 fn assert_list(client: &mut Client, key: &str, numbers: std::ops::Range<usize>) {
     let reply = client.inline(&format!("LRANGE {key} 0 -1"));
-    let found = reply.items().iter().map(super::client::Reply::text);
+    let found = reply.items().iter().map(torc_e2e::redis::Reply::text);
     assert!(
         found.eq(numbers.map(|number| element(number, 1 << 10))),
         "{key} differs"

@@ -10,11 +10,11 @@ use std::thread;
 use std::time::Duration;
 
 use torc_e2e::cluster::{Formation, READY_MAX};
+use torc_e2e::redis::{Client, Reply};
 use torc_e2e::wait;
 use torc_e2e::workload::{Random, seed};
 
-use super::Nodes;
-use super::client::{Client, Reply};
+use super::{DEFAULT_DEADLINE, Nodes};
 
 const RELEASE: &str =
     "if redis.call('get', KEYS[1]) == ARGV[1] then redis.call('del', KEYS[1]) end return 1";
@@ -35,7 +35,7 @@ fn next(client: &mut Client) -> String {
 
 #[test]
 fn waiters_and_subscribers_hear_of_other_nodes() {
-    let nodes = Nodes::start(2, "deadline = \"20s\"");
+    let nodes = Nodes::start(2, "");
     let (mut near, mut far) = (nodes.client(), Client::connect(nodes.resp[1]));
     let cases = [
         ("BLPOP none list 0", "RPUSH list a => :1", "[list a]"),
@@ -198,7 +198,10 @@ mod heavy {
 
     #[test]
     fn killed_nodes_lose_no_job_and_give_no_lock_twice() {
-        let Nodes { mut cluster, resp } = Nodes::start(3, "collection_page_bytes = \"256B\"");
+        let Nodes { mut cluster, resp } = Nodes::start(
+            3,
+            &format!("collection_page_bytes = \"256B\"\n{DEFAULT_DEADLINE}"),
+        );
         let kills = if std::env::var_os("TORC_LONG").is_some() {
             30
         } else {

@@ -1,7 +1,7 @@
 //! Storage quotas, through every kind of write.
 
 use serde_json::json;
-use torc_e2e::cluster::{Formation, Node, READY_MAX};
+use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::{Request, Response};
 use torc_e2e::wait;
 
@@ -20,7 +20,7 @@ fn wait_for(node: &Node, request: &Request, status: u16) -> Response {
 
 #[test]
 fn full_bucket_refuses_new_data_until_keys_are_deleted() {
-    let nodes = Nodes::start(3, "deadline = \"10s\"");
+    let nodes = Nodes::start(3, "");
     let (all, node) = (&nodes.cluster.nodes, &nodes.cluster.nodes[0]);
     node.assert_command(
         "bucket update atomic --quota lots",
@@ -109,119 +109,4 @@ fn full_bucket_refuses_new_data_until_keys_are_deleted() {
     wait_for(node, &put, 507);
     node.assert_command("bucket update atomic --quota off", 0, "");
     wait_for(node, &put, 204);
-}
-
-#[test]
-fn every_node_knows_the_size_also_while_another_is_down() {
-    let mut nodes = Nodes::start(2, "deadline = \"10s\"");
-    let node = &nodes.cluster.nodes[0];
-    node.assert_command(
-        "bucket create second -n 1 --colocate 1 --quota 10KiB",
-        0,
-        "",
-    );
-    wait_for(node, &Request::put("/kv/second/a/1", vec![0; 20_000]), 204);
-    for node in &nodes.cluster.nodes {
-        let size = 20_000.0..20_200.0;
-        node.wait_metric("torc_bucket_used_bytes", &[("bucket", "second")], |it| {
-            size.contains(&it)
-        });
-        wait_for(node, &Request::put("/kv/second/a/2", "v"), 507);
-    }
-    nodes.cluster.nodes[1].kill();
-    let node = &nodes.cluster.nodes[0];
-    node.wait_command("status", "1 of 2 nodes alive");
-    // Sizes are published four times a second.
-    std::thread::sleep(std::time::Duration::from_secs(1));
-    let size = node.metric("torc_bucket_used_bytes", &[("bucket", "second")]);
-    assert!((20_000.0..20_200.0).contains(&size.expect("metrics").expect("a size")));
-}
-
-#[test]
-fn size_follows_writes_and_deletes_while_a_node_is_down() {
-    const KEYS: usize = 40;
-    let mut nodes = Nodes::start(4, "deadline = \"10s\"");
-    let create = "bucket create second --quota 600KiB";
-    nodes.cluster.nodes[0].assert_command(create, 0, "");
-    let path = |number: usize| format!("/kv/second/{number}");
-    let write = |node: &Node, numbers: std::ops::Range<usize>| {
-        for number in numbers {
-            wait_for(node, &Request::put(&path(number), vec![0; 10_000]), 204);
-        }
-    };
-    let wait_size = |nodes: &[Node], keys: usize| {
-        let size = keys as f64 * 10_000.0..=keys as f64 * 10_100.0;
-        for node in nodes {
-            node.wait_metric("torc_bucket_used_bytes", &[("bucket", "second")], |it| {
-                size.contains(&it)
-            });
-        }
-    };
-    write(&nodes.cluster.nodes[0], 0..KEYS);
-    wait_size(&nodes.cluster.nodes, KEYS);
-
-    nodes.cluster.nodes[3].kill();
-    let live = &nodes.cluster.nodes[..3];
-    // The 62nd value takes the bucket past its quota.
-    write(&live[0], KEYS..61);
-    wait_size(live, 61);
-    write(&live[0], 61..62);
-    wait_size(live, 62);
-    let probe = Request::put("/kv/second/probe", "v");
-    assert_eq!(live[0].ask(&probe).expect("a response").status, 507);
-
-    for number in 10..62 {
-        let response = live[0].ask(&Request::delete(&path(number)));
-        assert_eq!(response.expect("a response").status, 204);
-    }
-    wait_size(live, 10);
-    write(&live[0], 10..11);
-
-    nodes.cluster.restart_all();
-    wait_size(&nodes.cluster.nodes, 11);
-}
-
-#[test]
-fn size_stays_the_same_through_a_death_and_a_join() {
-    let mut nodes = Nodes::start(4, "deadline = \"10s\"");
-    let buckets = [("second", ""), ("third", "--colocate 1")];
-    let node = &nodes.cluster.nodes[0];
-    for (bucket, layout) in buckets {
-        node.assert_command(
-            format!("bucket create {bucket} --quota 1GiB {layout}").trim(),
-            0,
-            "",
-        );
-        for number in 0..40 {
-            let put = Request::put(
-                &format!("/kv/{bucket}/group/{number}?w=all"),
-                vec![0; 10_000],
-            );
-            wait_for(node, &put, 204);
-        }
-    }
-    let is_right = |size: f64| (400_000.0..404_000.0).contains(&size);
-    for (bucket, _) in buckets {
-        node.wait_metric("torc_bucket_used_bytes", &[("bucket", bucket)], is_right);
-    }
-
-    nodes.cluster.nodes[3].kill();
-    nodes.cluster.nodes[0].wait_command("status", "3 of 4 nodes alive");
-    let seed = nodes.cluster.nodes[0].peer;
-    nodes.cluster.add().launch(&Formation::Join(vec![seed]));
-    let (old, new) = (&nodes.cluster.nodes[0], &nodes.cluster.nodes[4]);
-    let mut wrong = Vec::new();
-    wait::until("the end of the join", READY_MAX, || {
-        let mut has_counted = true;
-        for (bucket, _) in buckets {
-            let size = |it: &Node| it.metric("torc_bucket_used_bytes", &[("bucket", bucket)]);
-            let (old, new) = (size(old)?.expect("a size"), size(new).ok().flatten());
-            has_counted &= new.is_some();
-            wrong.extend(new.into_iter().chain([old]).filter(|it| !is_right(*it)));
-        }
-        let has_joined = old.members()?.len() == 5 && !old.is_changing()?;
-        let progress = format!("joined: {has_joined}, counted: {has_counted}");
-        (has_joined && has_counted).then_some(()).ok_or(progress)
-    });
-    assert_eq!(wrong, [0.0; 0]);
 }

@@ -5,9 +5,10 @@ mod numbers;
 
 use serde_json::json;
 
+use torc_e2e::redis::Client;
+
 use super::Nodes;
 use super::access::{create_token, require_tokens};
-use super::client::Client;
 
 #[track_caller]
 fn assert_eval(client: &mut Client, script: &str, expected: &str) {
@@ -69,7 +70,7 @@ fn endless_or_greedy_script_is_stopped_and_writes_nothing() {
         let (mut client, mut other) = (nodes.client(), nodes.client());
         let script = format!("redis.call('hset', KEYS[1], 'a', 1) {body}");
         client
-            .send(&super::client::encode(&["EVAL", &script, "1", "k"]))
+            .send(&torc_e2e::redis::encode(&["EVAL", &script, "1", "k"]))
             .expect("send");
         other.expect("RPUSH other a => :1\nLPOP other => a");
         let reply = client.receive().expect("a reply").text();
@@ -175,7 +176,7 @@ fn time_limit_covers_all_runs_of_a_script() {
 
 #[test]
 fn random_choices_name_keys_and_ignore_the_page_cache() {
-    let mut nodes = Nodes::start(1, "collection_page_bytes = \"256B\"\ndeadline = \"20s\"");
+    let mut nodes = Nodes::start(1, "collection_page_bytes = \"256B\"\n");
     let fill = "for i = 1, 4000 do redis.call('sadd', 'set', i) end return 1";
     assert_eval(&mut nodes.client(), fill, ":1");
     nodes.cluster.kill_all();
@@ -201,7 +202,7 @@ fn random_choices_name_keys_and_ignore_the_page_cache() {
 
 #[test]
 fn status_names_a_script_that_keeps_exceeding_a_limit() {
-    let nodes = Nodes::start(1, "memory = \"128MiB\"\ndeadline = \"20s\"");
+    let nodes = Nodes::start(1, "memory = \"128MiB\"\n");
     let mut client = nodes.client();
     let sha = client
         .call(&["SCRIPT", "LOAD", "return #('x'):rep(1e7)"])

@@ -6,11 +6,11 @@ use std::process::Stdio;
 
 use serde_json::json;
 use torc_e2e::cluster::READY_MAX;
+use torc_e2e::redis::Client;
 use torc_e2e::{lacks, process, wait};
 
 use super::Nodes;
 use super::access::{create_token, require_tokens};
-use super::client::Client;
 
 /// Returns the name and the flags of each listed connection.
 fn listed(client: &mut Client, options: &str) -> String {

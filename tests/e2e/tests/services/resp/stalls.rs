@@ -1,6 +1,5 @@
-//! Clients wait through frozen and cut-off nodes, and get the true outcome of each command.
+//! Busy clients lose no command to frozen and cut-off processes. The tests in `node/src/node/tests` have the single cases.
 
-use std::net::Shutdown;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread;
@@ -8,15 +7,14 @@ use std::time::Duration;
 
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::proxy::{Link, Network};
+use torc_e2e::redis::Client;
 use torc_e2e::wait;
 use torc_e2e::workload::seed;
 
-use super::Nodes;
-use super::client::{Client, Reply};
+use super::{DEFAULT_DEADLINE, Nodes};
 
 /// Attempts time out quickly, and no node is marked down.
 const HASTY: &str = "deadline = \"500ms\"\ngossip.interval = \"5s\"";
-const RETRIES: &str = "torc_resp_retries_total";
 
 fn start(size: usize, config: &str) -> (Nodes, Network) {
     let mut nodes = Nodes::plan(size, config, "redis,default");
@@ -39,138 +37,6 @@ fn cut_off(nodes: &Nodes, network: &Network, node: usize) {
     for other in (0..nodes.resp.len()).filter(|&it| it != node) {
         network.set(node, other, cut);
         network.set(other, node, cut);
-    }
-}
-
-fn send(nodes: &Nodes, lines: &str) -> Client {
-    let mut client = nodes.client();
-    client.send(format!("{lines}\n").as_bytes()).expect("send");
-    client
-}
-
-fn texts(replies: &[Reply]) -> String {
-    let texts: Vec<_> = replies.iter().map(Reply::text).collect();
-    texts.join(" ")
-}
-
-#[test]
-fn every_kind_of_command_waits_for_a_quorum() {
-    let (nodes, network) = start(3, HASTY);
-    let mut client = nodes.client();
-    client.expect("SET text a => +OK\nRPUSH jobs 1 => :1\nRPUSH kept 1 => :1");
-    client.expect("SELECT 1 => +OK\nSET old a => +OK\nSELECT 0 => +OK");
-    cut_off(&nodes, &network, 0);
-    let cases = [
-        ("GET text\nSTRLEN text", "a :1"),
-        ("MGET text none", "[a $-1]"),
-        ("INCR n", ":1"),
-        ("SET lock me NX", "+OK"),
-        ("INCR m\nINCR m\nINCR m\nGET m", ":1 :2 :3 3"),
-        ("BRPOP jobs 0.1", "[jobs 1]"),
-        ("BRPOP none 0.1", "*-1"),
-        ("EVAL \"return redis.call('incr', 'e')\" 0", ":1"),
-        ("MULTI\nRPUSH list a\nEXEC", "+OK +QUEUED [:1]"),
-        ("WATCH w\nMULTI\nINCR w\nEXEC", "+OK +OK +QUEUED [:1]"),
-        ("KEYS tex*", "[text]"),
-        ("SELECT 1\nSET a 1\nDEL old\nGET a", "+OK +OK :1 1"),
-        ("SELECT 5\nINCR n", "+OK :1"),
-    ];
-    let mut clients = cases.map(|(lines, _)| send(&nodes, lines));
-    // Its first attempt cannot read `none`, and there must be no second one.
-    drop(send(&nodes, "BRPOP none kept 0"));
-    nodes.cluster.nodes[0].wait_metric(RETRIES, &[], |it| it >= 30.0);
-    network.set_all(Link::default());
-    for ((lines, expected), client) in cases.iter().zip(&mut clients) {
-        let replies = lines.lines().map(|_| client.receive().expect("a reply"));
-        assert_eq!(texts(&replies.collect::<Vec<_>>()), *expected, "{lines}");
-    }
-    client.expect("MGET n m e w => [1 3 1 1]\nLLEN kept => :1");
-}
-
-#[test]
-fn pipeline_is_not_repeated_after_its_client_has_left() {
-    let (nodes, network) = start(3, HASTY);
-    nodes.client().expect("RPUSH jobs 1 2 => :2");
-    cut_off(&nodes, &network, 0);
-    let departed = send(&nodes, "LPOP jobs\nLLEN none\nLPOP jobs\nLLEN none");
-    let stream = departed.drained_stream().expect("no reply");
-    stream.shutdown(Shutdown::Write).expect("close");
-    nodes.cluster.nodes[0].wait_metric(RETRIES, &[], |it| it >= 1.0);
-    network.set_all(Link::default());
-    let replies = departed.rest();
-    assert_eq!(replies.matches("-TRYAGAIN").count(), 4, "{replies}");
-    nodes.client().expect("LLEN jobs => :2");
-}
-
-#[test]
-fn pipeline_without_time_left_is_repeated_only_for_a_connected_client() {
-    let (nodes, network) = start(3, &format!("deadline_max = \"500ms\"\n{HASTY}"));
-    nodes.client().expect("INCR n => :1");
-    cut_off(&nodes, &network, 0);
-    // The first read uses up the time. An increment's outcome is unknown only if it has run alone.
-    let lines = "GET none\nINCR n\nLLEN none\nINCR n\nLLEN none";
-    let departed = send(&nodes, lines);
-    let stream = departed.drained_stream().expect("no reply");
-    stream.shutdown(Shutdown::Write).expect("close");
-    let replies = departed.rest();
-    assert_eq!(replies.matches("-TRYAGAIN").count(), 5, "{replies}");
-
-    let mut connected = send(&nodes, lines);
-    let replies = [(); 2].map(|()| connected.receive().expect("a reply").text());
-    assert!(replies[1].starts_with("-UNKNOWN"), "{replies:?}");
-}
-
-#[test]
-fn error_codes_are_the_last_resort() {
-    let (nodes, network) = start(3, &format!("deadline_max = \"2s\"\n{HASTY}"));
-    nodes.client().expect("RPUSH jobs 1 => :1");
-    cut_off(&nodes, &network, 0);
-    // The pop cannot read `none`, so it writes nothing and its outcome is never in doubt.
-    let (mut pop, mut client) = (send(&nodes, "BRPOP none jobs 1"), nodes.client());
-    client.expect("GET n => -TRYAGAIN...\nINCR n => -UNKNOWN...");
-    network.set_all(Link::default());
-    assert_eq!(pop.receive().expect("a reply").text(), "[jobs 1]");
-}
-
-#[test]
-fn cut_off_node_keeps_only_the_connections_that_write() {
-    let (nodes, network) = start(3, "");
-    cut_off(&nodes, &network, 0);
-    let writes = ["INCR n", "HSET taken job 1"].map(|it| send(&nodes, it));
-    let others = ["GET n", "BRPOP jobs 0"].map(|it| send(&nodes, it));
-    assert_eq!(others.map(Client::rest), ["", ""]);
-    network.set_all(Link::default());
-    let replies = writes.map(|mut it| it.receive().expect("a reply"));
-    assert_eq!(texts(&replies), ":1 :1");
-    Client::connect(nodes.resp[1]).expect("GET n => 1");
-}
-
-#[test]
-fn resumed_node_catches_up_with_the_cluster() {
-    let nodes = Nodes::with_buckets(3, "", "redis");
-    let (frozen, mut other) = (&nodes.cluster.nodes[0], Client::connect(nodes.resp[1]));
-    let mut subscriber = nodes.client();
-    subscriber.expect("SUBSCRIBE news => [subscribe news :1]");
-    frozen.pause();
-    for number in 0..10 {
-        other.expect(&format!("PUBLISH news {number} => :..."));
-        thread::sleep(Duration::from_millis(300));
-    }
-    // A signal takes effect with a delay. By now, the node cannot read this before it resumes.
-    let abandoned = send(&nodes, "SET lock stale");
-    let stream = abandoned.drained_stream().expect("no reply");
-    stream.shutdown(Shutdown::Write).expect("close");
-    other.expect("SET lock new NX => +OK\nSELECT 7 => +OK\nSET k v => +OK");
-    let mut counter = send(&nodes, "SELECT 7\nDBSIZE");
-    frozen.resume();
-    let reply = abandoned.rest();
-    assert!(reply.starts_with("-TRYAGAIN"), "{reply}");
-    other.expect("SELECT 0 => +OK\nGET lock => new");
-    let replies = [(); 2].map(|()| counter.receive().expect("a reply"));
-    assert_eq!(texts(&replies), "+OK :1");
-    for number in 0..10 {
-        let message = subscriber.receive().expect("a message").text();
-        assert_eq!(message, format!("[message news {number}]"));
     }
 }
 
@@ -245,7 +111,7 @@ mod long {
 
     /// Runs a test of `apps/test_faults.py` behind Nginx, while each of five nodes in turn is disturbed.
     fn run_workers(test: &str, disturb: impl Fn(&mut Nodes, &Network, usize)) {
-        let ((mut nodes, network), address) = (start(5, ""), ports::free());
+        let ((mut nodes, network), address) = (start(5, DEFAULT_DEADLINE), ports::free());
         let _nginx = nginx::start(&nodes, &address.to_string());
         wait::until("Nginx", READY_MAX, || Client::try_connect(address));
         let directory = nodes.cluster.folder().to_owned();

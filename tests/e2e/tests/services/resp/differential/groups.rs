@@ -118,5 +118,5 @@ fn consumer_groups_get_the_replies_of_redis() {
 
 #[test]
 fn consumer_groups_with_tiny_pages_get_the_replies_of_redis() {
-    compare("deadline = \"20s\"\ncollection_page_bytes = \"256B\"", "2");
+    compare("collection_page_bytes = \"256B\"", "2");
 }

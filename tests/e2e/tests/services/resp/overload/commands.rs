@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use torc_e2e::cluster::READY_MAX;
+use torc_e2e::redis::{Client, Reply, encode};
 use torc_e2e::wait;
 
 use super::requests::{DEADLINE_MAX, Load, MAY_FAIL, Protocol};
 use crate::resp::Nodes;
-use crate::resp::client::{Client, Reply, encode};
 
 /// The sizes of the keys and arguments.
 #[derive(Clone, Copy)]

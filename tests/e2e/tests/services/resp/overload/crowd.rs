@@ -7,11 +7,11 @@ use std::time::{Duration, Instant};
 
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Connection;
+use torc_e2e::redis::{Client, Reply};
 
 use super::requests::{Load, Protocol};
 use super::uploads::Uploads;
 use crate::resp::Nodes;
-use crate::resp::client::{Client, Reply};
 
 /// How long after its deadline a response may come, because the node waits for a busy machine's CPU.
 const SLACK: Duration = Duration::from_secs(1);

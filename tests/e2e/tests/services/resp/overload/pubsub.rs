@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use serde_json::json;
+use torc_e2e::redis::{Client, encode};
 use torc_e2e::workload;
 
 use super::uploads::is_readable_within;
 use crate::resp::Nodes;
 use crate::resp::access::{create_token, require_tokens};
-use crate::resp::client::{Client, encode};
 
-const CONFIG: &str = "deadline = \"20s\"\n[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"";
+const CONFIG: &str = "[limits]\nbodies = \"32MiB\"\nheader_timeout = \"10m\"";
 
 fn subscriber(nodes: &Nodes, channel: &str) -> Client {
     let mut client = nodes.client();

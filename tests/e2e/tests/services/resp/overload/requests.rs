@@ -5,9 +5,8 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Cluster, Node, READY_MAX};
 use torc_e2e::http::{self, Request, Response};
+use torc_e2e::redis::encode;
 use torc_e2e::wait;
-
-use crate::resp::client::encode;
 
 const MIB: usize = 1 << 20;
 /// The keys of a listing's largest page.

@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
+use torc_e2e::redis::Client;
 use torc_e2e::{wait, workload};
 
 use super::MEMORY;
 use super::uploads::is_readable_within;
 use crate::resp::Nodes;
-use crate::resp::client::Client;
 
 const KEYS: usize = 1_000;
 /// With one shard, a tenant may watch 1,024 keys.
-const CONFIG: &str = "memory = \"512MiB\"\nshards = 1\ndeadline = \"20s\"";
+const CONFIG: &str = "memory = \"512MiB\"\nshards = 1\n";
 
 /// Sends a command, and adds its client to `waiting` unless the node has no memory for it.
 fn block(nodes: &Nodes, waiting: &mut Vec<Client>, command: &str) {

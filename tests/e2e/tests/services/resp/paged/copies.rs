@@ -6,7 +6,7 @@ use torc_e2e::services::nginx::Proxy;
 use torc_e2e::workload::{Random, seed};
 
 use super::{
-    CONFIG, Client, Nodes, assert_list, element, export, fails, files, flip_bit, push, report, run,
+    Client, Nodes, assert_list, element, export, fails, files, flip_bit, push, report, run,
 };
 
 const MIRROR: &str = "mirror -b atomic --to-bucket third --cursor-file cursor";
@@ -65,7 +65,7 @@ fn change(client: &mut Client, random: &mut Random, round: usize, count: usize) 
 
 #[test]
 fn backups_and_mirrors_equal_their_collections_after_random_changes() {
-    let nodes = start(&format!("{CONFIG}collection_page_bytes = \"2KiB\""));
+    let nodes = start("collection_page_bytes = \"2KiB\"");
     let (mut client, mut random, mut states) = (nodes.client(), Random(seed()), Vec::new());
     for round in 0..11 {
         change(
@@ -113,7 +113,7 @@ fn backups_and_mirrors_equal_their_collections_after_random_changes() {
 
 #[test]
 fn push_to_a_long_list_is_all_that_is_copied() {
-    let nodes = start(CONFIG);
+    let nodes = start("");
     let mut client = nodes.client();
     push(&mut client, "list", 0..2_000);
     run(&nodes, "backup create dest -b atomic");
@@ -149,7 +149,7 @@ fn push_to_a_long_list_is_all_that_is_copied() {
 
 #[test]
 fn export_and_import_stream_a_collection_through_files() {
-    let nodes = start(CONFIG);
+    let nodes = start("");
     let mut client = nodes.client();
     // An export has the list in base64, and the hash as text.
     for number in 0..36 {
@@ -169,7 +169,7 @@ fn export_and_import_stream_a_collection_through_files() {
 
 #[test]
 fn damaged_file_costs_only_its_own_keys() {
-    let nodes = start(CONFIG);
+    let nodes = start("");
     let mut client = nodes.client();
     for key in ["a-list", "b-list"] {
         push(&mut client, key, 0..100);
@@ -201,7 +201,7 @@ fn damaged_file_costs_only_its_own_keys() {
 
 #[test]
 fn mirror_lowers_the_last_id_of_a_stream() {
-    let nodes = start(CONFIG);
+    let nodes = start("");
     let mut client = nodes.client();
     for length in [140, 130] {
         client.inline("DEL stream");
@@ -221,7 +221,7 @@ fn names_that_nginx_refuses_are_copied_through_it() {
     if lacks(&["nginx"]) {
         return;
     }
-    let nodes = start(CONFIG);
+    let nodes = start("");
     for key in ["\0%41?#", "../../../x", ".."] {
         push(&mut nodes.client(), key, 0..100);
     }

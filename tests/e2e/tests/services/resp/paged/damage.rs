@@ -4,11 +4,11 @@ use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
 use torc_e2e::wait;
 
-use super::{CONFIG, Nodes, export, fails, push, report, run};
+use super::{Nodes, export, fails, push, report, run};
 
 #[test]
 fn damage_stays_with_its_key_until_a_restore_replaces_it() {
-    let mut nodes = Nodes::start(3, CONFIG);
+    let mut nodes = Nodes::start(3, "");
     run(
         &nodes,
         "bucket create second --conflict linearizable -n 1 --changes 64MiB",

@@ -8,11 +8,11 @@ use torc_e2e::shim::Clock;
 use torc_e2e::wait;
 
 use super::super::collections::{content, fill_all};
-use super::{CONFIG, Nodes, assert_list, files, flip_bit, push, run};
+use super::{Nodes, assert_list, files, flip_bit, push, run};
 
 #[test]
 fn collections_survive_crashes_a_dead_node_and_a_ring_change() {
-    let mut nodes = Nodes::start(4, CONFIG);
+    let mut nodes = Nodes::start(4, "");
     let mut client = nodes.client();
     fill_all(&mut client);
     push(&mut client, "queue", 0..100);
@@ -40,7 +40,7 @@ fn collections_survive_crashes_a_dead_node_and_a_ring_change() {
 
 #[test]
 fn corrupt_page_is_never_served() {
-    let mut nodes = Nodes::start(1, CONFIG);
+    let mut nodes = Nodes::start(1, "");
     push(&mut nodes.client(), "list", 0..500);
     run(&nodes, "compact");
     let node = &mut nodes.cluster.nodes[0];
@@ -72,7 +72,7 @@ fn corrupt_page_is_never_served() {
 
 #[test]
 fn wrong_clock_on_one_node_deletes_no_page() {
-    let mut nodes = Nodes::start(3, CONFIG);
+    let mut nodes = Nodes::start(3, "");
     let clock = Clock::in_file(nodes.cluster.folder().join("clock")).expect("a clock");
     let node = &mut nodes.cluster.nodes[2];
     node.stop();
@@ -94,7 +94,7 @@ fn wrong_clock_on_one_node_deletes_no_page() {
 
 #[test]
 fn rolled_back_disk_serves_no_old_page() {
-    let mut nodes = Nodes::start(3, CONFIG);
+    let mut nodes = Nodes::start(3, "");
     let (mut client, image) = (nodes.client(), nodes.cluster.folder().join("image"));
     push(&mut client, "queue", 0..100);
     let node = &mut nodes.cluster.nodes[2];

@@ -10,7 +10,7 @@ use torc_e2e::shim::Clock;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::{process, wait};
 
-use super::{CONFIG, Nodes, command, export, files, flip_bit, push, report, run};
+use super::{Nodes, command, export, files, flip_bit, push, report, run};
 
 struct Follower {
     child: Child,
@@ -134,7 +134,7 @@ fn full_destination_is_pruned_by_the_follower() {
     let Some(disk) = Tmpfs::mount_or_skip(2) else {
         return;
     };
-    let (nodes, dest) = (Nodes::start(1, CONFIG), disk.path().display());
+    let (nodes, dest) = (Nodes::start(1, ""), disk.path().display());
     let mut client = nodes.client();
     let follower = Follower::start(
         &nodes,
@@ -157,7 +157,7 @@ fn full_destination_is_pruned_by_the_follower() {
 
 #[test]
 fn tools_go_by_the_clock_of_the_cluster() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     let mut client = nodes.client();
     push(&mut client, "list", 0..100);
     client.expect("EXPIRE list 3600 => :1\nSET plain v EX 3600 => +OK");
@@ -196,7 +196,7 @@ fn tools_go_by_the_clock_of_the_cluster() {
 
 #[test]
 fn first_point_does_not_build_on_a_damaged_file() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     push(&mut nodes.client(), "list", 0..100);
     run(&nodes, "backup create dest -b atomic");
     let stored = files(&nodes.cluster.folder().join("dest"));

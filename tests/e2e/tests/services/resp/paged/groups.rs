@@ -6,7 +6,7 @@ use torc_e2e::http::Request;
 use torc_e2e::wait;
 
 use super::super::collections::wait_used_bytes;
-use super::{CONFIG, Client, Nodes, run};
+use super::{Client, Nodes, run};
 
 /// Adds entries to the stream `jobs`, which gets the group `g`. Their IDs count from 0-1.
 pub(super) fn produce(client: &mut Client, count: usize, bytes: usize) {
@@ -73,7 +73,7 @@ fn block<const N: usize>(nodes: &Nodes, readers: [&str; N]) -> [Client; N] {
 
 #[test]
 fn blocked_consumers_get_entries_and_errors_through_another_node() {
-    let nodes = Nodes::start(2, CONFIG);
+    let nodes = Nodes::start(2, "");
     let mut far = Client::connect(nodes.resp[1]);
     let next = |mut client: Client| client.receive().expect("a reply").text();
     far.expect("XGROUP CREATE jobs g $ MKSTREAM => +OK\nXGROUP CREATE jobs h $ => +OK");
@@ -112,7 +112,7 @@ fn backlog_is_delivered_in_batches_and_its_pages_are_freed() {
     } else {
         11_000
     };
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     run(&nodes, "bucket update atomic --quota 1GiB");
     let mut client = nodes.client();
     produce(&mut client, count, 1);
@@ -139,7 +139,7 @@ fn backlog_is_delivered_in_batches_and_its_pages_are_freed() {
 
 #[test]
 fn full_bucket_lets_consumers_drain_a_stream_but_not_grow_it_without_end() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     let mut client = nodes.client();
     produce(&mut client, 200, 100);
     client.expect(&format!(
@@ -157,7 +157,7 @@ fn full_bucket_lets_consumers_drain_a_stream_but_not_grow_it_without_end() {
 
 #[test]
 fn groups_are_items_of_the_document() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     let upload = |items: &Value, edits: Value| {
         let part = json!({
             "key": "jobs", "upload": "u", "offset": 0, "commit": true, "collection": {"type": "stream", "items": items},

@@ -8,12 +8,12 @@ use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
 use torc_e2e::workload::Random;
 
-use super::super::collections::{fill_all, wait_used_bytes};
-use super::{CONFIG, Nodes, assert_list, element, export, fails, files, groups, push, run};
+use super::super::collections::fill_all;
+use super::{Nodes, assert_list, element, export, fails, files, groups, push, run};
 
 #[test]
 fn compaction_erases_the_removed_items_of_collections() {
-    let mut nodes = Nodes::start(3, CONFIG);
+    let mut nodes = Nodes::start(3, "");
     let (mut client, mut random) = (nodes.client(), Random(1));
     // Letters that nothing else uses, so that compression leaves them as they are.
     let secrets = [(); 8].map(|()| {
@@ -71,7 +71,7 @@ fn compaction_erases_the_removed_items_of_collections() {
 }
 
 fn start_on(disk: &Tmpfs, storage_settings: &str) -> Nodes {
-    let mut nodes = Nodes::start(1, &format!("{CONFIG}[storage]\n{storage_settings}"));
+    let mut nodes = Nodes::start(1, &format!("[storage]\n{storage_settings}"));
     let node = &mut nodes.cluster.nodes[0];
     node.stop();
     node.data = disk.path().join("data");
@@ -150,36 +150,8 @@ fn full_disk_refuses_additions_to_collections_and_takes_removals() {
 }
 
 #[test]
-fn pages_are_deleted_with_their_key_while_a_node_is_down() {
-    let mut nodes = Nodes::start(4, CONFIG);
-    run(&nodes, "bucket update atomic --quota 100MiB");
-    nodes.cluster.nodes[3].stop();
-    let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
-    for ordered in ["--ordered", "--no-ordered"] {
-        run(&nodes, &format!("bucket update atomic {ordered}"));
-        for key in ["http", "expired", "drained", "trimmed", "a", "b", "c", "d"] {
-            push(&mut client, key, 0..30);
-        }
-        wait_used_bytes(node, |it| it > 200_000.0);
-        assert_eq!(
-            node.ask(&Request::delete("/kv/atomic/http"))
-                .expect("a response")
-                .status,
-            204
-        );
-        assert_eq!(client.inline("LPOP drained 30").items().len(), 30);
-        client.expect("PEXPIRE expired 500 => :1\nLTRIM trimmed 1 0 => +OK\nRENAME a b => +OK\nSET c v => +OK\nDEL b c d => :3");
-        let short_lived = format!("RPUSH e {}", "element ".repeat(2_000));
-        client
-            .try_pipeline(&["MULTI", &short_lived, "RENAME e f", "DEL f", "EXEC"])
-            .expect("replies");
-        wait_used_bytes(node, |it| it == 0.0);
-    }
-}
-
-#[test]
 fn unfinished_upload_is_dropped_by_the_next_and_by_a_compaction() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     run(&nodes, "bucket update atomic --quota 100MiB");
     let send = |(upload, offset): (&str, u64)| {
         let collection = serde_json::json!({ "type": "list", "items": [["x".repeat(9_000)]] });

@@ -10,11 +10,11 @@ use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
 
 use super::super::access::{create_token, require_tokens};
-use super::{CONFIG, Client, Nodes, assert_list, element, export, push, report, run};
+use super::{Client, Nodes, assert_list, element, export, push, report, run};
 
 #[test]
 fn snapshots_and_backups_hold_whole_moves_between_collections() {
-    let nodes = Nodes::start(3, CONFIG);
+    let nodes = Nodes::start(3, "");
     let mut client = nodes.client();
     push(&mut client, "a", 0..150);
     push(&mut client, "b", 150..300);
@@ -35,7 +35,7 @@ fn snapshots_and_backups_hold_whole_moves_between_collections() {
     let lists = ["a", "b"].map(|key| client.inline(&format!("LRANGE {key} 0 -1")));
     let mut found = lists
         .iter()
-        .flat_map(|it| it.items().iter().map(super::super::client::Reply::text))
+        .flat_map(|it| it.items().iter().map(torc_e2e::redis::Reply::text))
         .collect::<Vec<_>>();
     let mut expected = (0..300)
         .map(|number| element(number, 1 << 10))
@@ -49,7 +49,7 @@ fn snapshots_and_backups_hold_whole_moves_between_collections() {
 
 #[test]
 fn collection_is_one_key_for_scans_revisions_retries_and_tokens() {
-    let nodes = Nodes::start(1, CONFIG);
+    let nodes = Nodes::start(1, "");
     let (node, mut client) = (&nodes.cluster.nodes[0], nodes.client());
     let ask = |request: Request| node.ask(&request).expect("a response");
     let revision = || {
@@ -125,7 +125,7 @@ fn collection_is_one_key_for_scans_revisions_retries_and_tokens() {
 
 #[test]
 fn no_client_starves_on_busy_collections() {
-    let nodes = Nodes::start(3, CONFIG);
+    let nodes = Nodes::start(3, "");
     push(&mut nodes.client(), "a", 0..100);
     push(&mut nodes.client(), "b", 0..100);
     let scripts: [&[&str]; 3] = [

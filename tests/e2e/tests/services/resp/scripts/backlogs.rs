@@ -1,7 +1,8 @@
 //! The large scripts and transactions with which job queues and caches handle a backlog.
 
+use torc_e2e::redis::{Client, Reply, encode};
+
 use crate::resp::Nodes;
-use crate::resp::client::{Client, Reply, encode};
 
 /// Starts nodes with the default `memory` of a machine with 4 GiB.
 fn start() -> Nodes {
@@ -10,7 +11,7 @@ fn start() -> Nodes {
     } else {
         1
     };
-    Nodes::start(size, "memory = \"2GiB\"\ndeadline = \"20s\"")
+    Nodes::start(size, "memory = \"2GiB\"\n")
 }
 
 #[track_caller]

@@ -1,6 +1,7 @@
 //! Compares the JSON and the numbers of scripts with those of `redis-server`.
 
-use crate::resp::client::Client;
+use torc_e2e::redis::Client;
+
 use crate::resp::differential::Servers;
 
 /// Texts are built from these.

@@ -1,22 +1,24 @@
 //! A minimal Redis client that keeps every detail of a reply.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
-use torc_e2e::cluster::READY_MAX;
+use crate::cluster::READY_MAX;
 
+/// A reply, as it was sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reply {
+pub enum Reply {
     /// A status, an error, a number or a null, with its type byte.
     Line(String),
     /// A string with its type byte. Bytes that are not printable ASCII are escaped.
     Blob(char, String),
+    /// An array, a set or a map, with its type byte.
     List(char, Vec<Reply>),
 }
 
 impl Reply {
     /// Returns a line as it is, a string without its type, and a list in brackets.
-    pub(crate) fn text(&self) -> String {
+    pub fn text(&self) -> String {
         match self {
             Self::Line(text) | Self::Blob(_, text) => text.clone(),
             Self::List(_, items) => {
@@ -26,8 +28,9 @@ impl Reply {
         }
     }
 
+    /// Returns the items of a list.
     #[track_caller]
-    pub(crate) fn items(&self) -> &[Self] {
+    pub fn items(&self) -> &[Self] {
         match self {
             Self::List(_, items) => items,
             other => panic!("not a list: {other:?}"),
@@ -35,7 +38,8 @@ impl Reply {
     }
 }
 
-pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
+/// Encodes a command.
+pub fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", args.len()).into_bytes();
     for arg in args.iter().map(AsRef::as_ref) {
         bytes.extend(format!("${}\r\n", arg.len()).bytes());
@@ -45,32 +49,54 @@ pub(crate) fn encode(args: &[impl AsRef<[u8]>]) -> Vec<u8> {
     bytes
 }
 
-pub(crate) struct Client(BufReader<TcpStream>);
+/// A connection. Its methods panic or return an error if the connection fails.
+#[derive(Debug)]
+pub struct Client<S = TcpStream>(BufReader<S>);
 
 impl Client {
-    pub(crate) fn try_connect(address: SocketAddr) -> io::Result<Self> {
+    /// Connects.
+    ///
+    /// # Errors
+    /// If nothing listens there.
+    pub fn try_connect(address: SocketAddr) -> io::Result<Self> {
         let stream = TcpStream::connect(address)?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(READY_MAX))?;
         stream.set_write_timeout(Some(READY_MAX))?;
-        Ok(Self(BufReader::new(stream)))
+        Ok(Self::over(stream))
     }
 
+    /// Connects, which must succeed.
     #[track_caller]
-    pub(crate) fn connect(address: SocketAddr) -> Self {
+    pub fn connect(address: SocketAddr) -> Self {
         Self::try_connect(address).expect("a connection")
     }
+}
 
-    pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
+impl<S: Read + Write> Client<S> {
+    /// Uses this stream, whose reads and writes must block.
+    pub fn over(stream: S) -> Self {
+        Self(BufReader::new(stream))
+    }
+
+    /// Sends these bytes as they are.
+    ///
+    /// # Errors
+    /// If the connection has failed.
+    pub fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.0.get_mut().write_all(bytes)
     }
 
     /// Returns the socket, unless the start of the next reply has been read from it.
-    pub(crate) fn drained_stream(&self) -> Option<&TcpStream> {
+    pub fn drained_stream(&self) -> Option<&S> {
         self.0.buffer().is_empty().then(|| self.0.get_ref())
     }
 
-    pub(crate) fn receive(&mut self) -> io::Result<Reply> {
+    /// Receives the next reply or message.
+    ///
+    /// # Errors
+    /// If the connection ends or times out first.
+    pub fn receive(&mut self) -> io::Result<Reply> {
         self.receive_with(|bytes| {
             if bytes.iter().all(u8::is_ascii_graphic) {
                 String::from_utf8_lossy(bytes).into_owned()
@@ -81,7 +107,10 @@ impl Client {
     }
 
     /// Receives a reply with empty strings. Converting large ones takes far longer than reading them.
-    pub(crate) fn skim(&mut self) -> io::Result<Reply> {
+    ///
+    /// # Errors
+    /// Like [`Self::receive`].
+    pub fn skim(&mut self) -> io::Result<Reply> {
         self.receive_with(|_| String::new())
     }
 
@@ -109,26 +138,31 @@ impl Client {
     }
 
     /// Sends inline commands as one pipeline, and returns their replies.
-    pub(crate) fn try_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<Vec<Reply>> {
+    ///
+    /// # Errors
+    /// Like [`Self::receive`].
+    pub fn try_pipeline(&mut self, lines: &[impl AsRef<str>]) -> io::Result<Vec<Reply>> {
         let lines: Vec<_> = lines.iter().flat_map(|it| [it.as_ref(), "\r\n"]).collect();
         self.send(lines.concat().as_bytes())?;
         (0..lines.len() / 2).map(|_| self.receive()).collect()
     }
 
+    /// Runs a command.
     #[track_caller]
-    pub(crate) fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Reply {
+    pub fn call(&mut self, args: &[impl AsRef<[u8]>]) -> Reply {
         self.send(&encode(args)).expect("send");
         self.receive().expect("a reply")
     }
 
+    /// Runs an inline command.
     #[track_caller]
-    pub(crate) fn inline(&mut self, line: &str) -> Reply {
+    pub fn inline(&mut self, line: &str) -> Reply {
         self.try_pipeline(&[line]).expect("a reply").remove(0)
     }
 
     /// Runs lines of the form `COMMAND => REPLY`. An expected reply that ends in `...` is a prefix.
     #[track_caller]
-    pub(crate) fn expect(&mut self, script: &str) {
+    pub fn expect(&mut self, script: &str) {
         for line in script.lines().filter(|line| !line.trim().is_empty()) {
             let (command, expected) = line.split_once(" => ").expect("an arrow");
             let reply = self.inline(command).text();
@@ -140,7 +174,7 @@ impl Client {
 
     /// Reads until the server closes the connection, and returns what it sent.
     #[track_caller]
-    pub(crate) fn rest(mut self) -> String {
+    pub fn rest(mut self) -> String {
         let mut bytes = Vec::new();
         if let Err(error) = self.0.read_to_end(&mut bytes) {
             assert_eq!(error.kind(), io::ErrorKind::ConnectionReset);
@@ -150,7 +184,7 @@ impl Client {
 
     /// Returns one page of a `SCAN`, and the next cursor.
     #[track_caller]
-    pub(crate) fn scan(&mut self, cursor: &str, options: &[&str]) -> (Vec<String>, String) {
+    pub fn scan(&mut self, cursor: &str, options: &[&str]) -> (Vec<String>, String) {
         let reply = self.call(&[&["SCAN", cursor], options].concat());
         let keys = reply.items()[1].items().iter().map(Reply::text).collect();
         (keys, reply.items()[0].text())
@@ -158,7 +192,7 @@ impl Client {
 
     /// Returns the keys of a full `SCAN`, sorted.
     #[track_caller]
-    pub(crate) fn scan_all(&mut self, options: &[&str]) -> Vec<String> {
+    pub fn scan_all(&mut self, options: &[&str]) -> Vec<String> {
         let (mut all, mut cursor) = self.scan("0", options);
         while cursor != "0" {
             let (keys, next) = self.scan(&cursor, options);

@@ -147,7 +147,7 @@ bench: deps ## run the benchmarks (SIZE=large adds the slow rows; BENCH_ARGS=--e
 fuzz: deps ## fuzz all parsers of external input (FUZZ_SECONDS=... or FUZZ_RUNS=...)
 	@$(ENV) scripts/fuzz.sh
 
-upgrade-test: deps ## test a rolling upgrade from each release under load (RELEASES="0.1.0 0.2.0 0.3.0 0.4.0")
+upgrade-test: deps ## test a rolling upgrade from each release under load (RELEASES="0.1.0 0.2.0 0.3.0 0.4.0 0.5.0")
 	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
 chaos: light ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)

@@ -22,6 +22,7 @@ fn released_frames_are_unchanged() {
     // Only the frames that each release added.
     assert_unchanged(include_str!("released-0.3.0"), 30);
     assert_unchanged(include_str!("released-0.4.0"), 39);
+    assert_unchanged(include_str!("released-0.5.0"), 24);
 }
 
 fn assert_unchanged(frames: &str, count: usize) {
@@ -43,7 +44,8 @@ fn assert_unchanged(frames: &str, count: usize) {
 fn config(name: &str) -> Config {
     let mut configs = entries(concat!(
         include_str!("released-0.3.0-configs"),
-        include_str!("released-0.4.0-configs")
+        include_str!("released-0.4.0-configs"),
+        include_str!("released-0.5.0-configs")
     ));
     let (_, bytes) = configs.find(|entry| entry.0 == name).expect(name);
     let config = wire::decode_config(&bytes).expect(name);
@@ -115,4 +117,22 @@ fn released_configs_keep_the_sections_of_version_30() {
     assert_eq!(old_secrets, std::slice::from_ref(before.signing_secret()));
     let lost = before.bucket("lost").expect("the bucket").id;
     assert!(!before.is_read_only(lost) && after.is_read_only(lost));
+}
+
+/// `generate-0.5.sh` in the end-to-end tests describes the cluster that stored these configs.
+#[test]
+fn released_configs_keep_the_sections_of_version_35() {
+    let id = |config: &Config, name: &str| {
+        let member = config.all_members().find(|member| member.name == name);
+        member.expect(name).id
+    };
+    let replacing = config("replacement");
+    assert_eq!(replacing.cluster_version, ClusterVersion(35));
+    assert_eq!(
+        replacing.replacement_of(id(&replacing, "node-8")),
+        Some(id(&replacing, "node-9"))
+    );
+    let joined = config("hint holders");
+    let holders = &joined.extensions.hint_holders;
+    assert!(holders.contains(id(&joined, "node-1")), "{holders:?}");
 }

@@ -749,6 +749,32 @@ fn registers() -> Vec<(&'static str, PeerBody)> {
     ]
 }
 
+fn removals_on_full_disks() -> Vec<(&'static str, PeerBody)> {
+    use torc_protocol::register::{
+        AcceptorRequest, Action, ProposerRequest, State, Update, UpdateId,
+    };
+
+    let id = UpdateId {
+        version: version(),
+        oldest_open: Hlc(1),
+    };
+    let shrink = RequestKind::Proposer {
+        key: key(),
+        request: ProposerRequest::Update(id, Box::new(Update::new(Action::Shrink))),
+    };
+    let accept = RequestKind::Acceptor {
+        key: key(),
+        request: AcceptorRequest::AcceptInReserve {
+            record: State::absent(Hlc(0)).to_record(version()),
+            clock: version().hlc,
+        },
+    };
+    vec![
+        ("update shrink", request(shrink)),
+        ("acceptor accept in reserve", request(accept)),
+    ]
+}
+
 fn expiry_updates() -> Vec<(&'static str, PeerBody)> {
     use torc_protocol::register::{
         Action, Expiry, Outcome, ProposerRequest, RegisterReply, Update, UpdateId,
@@ -850,7 +876,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::stripes::samples())
         .chain(crate::snapshots::samples())
         .chain(crate::shares::samples())
-        .chain(crate::absent::samples());
+        .chain(crate::absent::samples())
+        .chain(removals_on_full_disks());
     bodies
         .map(|(name, body)| {
             (

@@ -36,8 +36,52 @@ fn no_option_is_dropped() {
     }
 }
 
+/// These bytes are frozen: nodes of 0.5.0 send and expect them.
 #[test]
-fn the_format_is_pinned() {
+fn released_scripts_and_replies_are_unchanged() {
+    let script = Arc::new(Script::compile(b"return 1").unwrap());
+    let call = Eval::new(script, (&["k".into()], &["a".into()]), true);
+    let request = Request {
+        secret_hash: Some([b'h'; 32]),
+        needs_token: true,
+        ..Request::default()
+    };
+    let encoded = request.encode(&[Op::Eval(call).into()]).unwrap();
+    let expected = b"\x01hhhhhhhhhhhhhhhhhhhhhhhhhhhhhhhh\x01\0\0\0\0\
+        \x01\x01\x28e0e1f9fabfc9d4800c877a703b823ac0578ff8db\x01\x01k\x01\x01a\x01";
+    assert_eq!(encoded, &expected[..]);
+
+    let error = Error {
+        text: "E".into(),
+        status: 200,
+        is_denial: true,
+        is_over_limit: false,
+    };
+    let replies = vec![
+        Reply::Error(error),
+        Reply::Double(2.0),
+        Reply::Boolean(true),
+        Reply::Text("t".into()),
+        Reply::Set(vec![Reply::Null, Reply::NullArray]),
+    ];
+    let blocked = Blocked {
+        keys: vec!["k".into()],
+        kind: Kind::Zset,
+        timeout: Some(Duration::new(3, 4)),
+        args: vec!["a".into()],
+    };
+    let expected =
+        b"\x08\x09\x05\x01\x01E\xc8\x01\0\x03\0\0\0\0\0\0\0\x40\x04\x01\x06\x01t\x0a\x02\x07\x08\
+        \x01\x01\x01k\x02\x01\x03\x04\x01\x01a";
+    assert_eq!(
+        encode_replies(replies, Some(blocked)).unwrap(),
+        &expected[..]
+    );
+}
+
+/// These bytes are frozen too.
+#[test]
+fn released_commands_are_unchanged() {
     let request = Request {
         is_resp3: true,
         database: 2,

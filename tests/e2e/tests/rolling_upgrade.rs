@@ -33,6 +33,8 @@ struct FleetState {
     absent: BTreeSet<usize>,
     /// The nodes that run the old binary.
     old: BTreeSet<usize>,
+    /// Whether the old binary is 0.4.0 or earlier.
+    old_fails_siblings: bool,
 }
 
 impl Fleet {
@@ -62,7 +64,9 @@ impl FleetState {
         let is_siblings_write =
             request.method() != "GET" && request.target().starts_with("/kv/carts/");
         let forwards_blindly = self.old.contains(&coordinator) && !self.absent.is_empty();
-        is_siblings_write && (forwards_blindly || !self.old.is_disjoint(&self.absent))
+        self.old_fails_siblings
+            && is_siblings_write
+            && (forwards_blindly || !self.old.is_disjoint(&self.absent))
     }
 }
 
@@ -304,6 +308,45 @@ fn use_collections(listeners: &[SocketAddr], fleet: &Fleet) -> Rounds {
     })
 }
 
+/// Uses the consumer groups of 0.5.0. Each command goes through another node, and one entry is always pending.
+fn use_consumer_groups(listeners: &[SocketAddr], fleet: &Fleet) -> Rounds {
+    let mut client = fleet.client_of_all(listeners);
+    let mut call = move |line: &str| client.call(&Vec::from_iter(line.split(' ')));
+    assert_eq!(call("XGROUP CREATE jobs g 0 MKSTREAM"), "+OK");
+    Rounds::start("consumer groups", move |round| {
+        let id = format!("{round}-1");
+        assert_eq!(call(&format!("XADD jobs {id} f v")), id);
+        let delivered = call("XREADGROUP GROUP g first STREAMS jobs >");
+        assert_eq!(delivered, format!("[[jobs [[{id} [f v]]]]]"));
+        let claimed = call(&format!("XCLAIM jobs g second 0 {id} JUSTID"));
+        assert_eq!(claimed, format!("[{id}]"));
+        let acknowledged = call(&format!("XACK jobs g {}-1", round - 1));
+        assert_eq!(acknowledged, if round == 1 { ":0" } else { ":1" });
+        let pending = call("XPENDING jobs g");
+        assert_eq!(pending, format!("[:1 {id} {id} [[second 1]]]"));
+    })
+}
+
+/// Increments one key through several nodes at once, so that 0.5.0 sends the commands to the key's home.
+fn use_a_busy_key(listeners: &[SocketAddr], fleet: &Fleet) -> Rounds {
+    const EACH: usize = 5;
+    let mut clients = [0..2, 2..4, 4..6].map(|nodes| fleet.client(listeners, nodes));
+    let mut sum = 0;
+    Rounds::start("a busy key", move |_| {
+        let replies: BTreeSet<String> = std::thread::scope(|scope| {
+            let threads = clients
+                .each_mut()
+                .map(|client| scope.spawn(|| [(); EACH].map(|()| client.call(&["INCR", "busy"]))));
+            let replies = threads.into_iter().map(|it| it.join().expect("a client"));
+            replies.flatten().collect()
+        });
+        let before = sum;
+        sum += clients.len() * EACH;
+        let expected = (before + 1..=sum).map(|number| format!(":{number}"));
+        assert_eq!(replies, expected.collect());
+    })
+}
+
 /// Checks the peer queries of 0.4.0 in both directions between the first two nodes: pub/sub, lag and events.
 fn assert_queries_work(cluster: &Cluster, listeners: &[SocketAddr]) {
     for (from, to) in [(0, 1), (1, 0)] {
@@ -426,7 +469,10 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     let supports = |feature: Feature| ClusterVersion(version) >= feature.version();
     let (mut cluster, listeners) = start_old_cluster(&old, supports);
     let fleet = Fleet::default();
-    fleet.update(|state| state.old.extend(0..cluster.nodes.len()));
+    fleet.update(|state| {
+        state.old.extend(0..cluster.nodes.len());
+        state.old_fails_siblings = !supports(Feature::AbsentMembers);
+    });
     let mut rounds = Vec::new();
     if supports(Feature::BlobFiles) {
         rounds.push(use_conflict_modes(&cluster, &fleet));
@@ -440,6 +486,10 @@ fn a_rolling_upgrade_with_a_rollback_loses_no_write_and_fails_no_request() {
     }
     if supports(Feature::Collections) {
         rounds.push(use_collections(&listeners, &fleet));
+    }
+    if supports(Feature::ConsumerGroups) {
+        rounds.push(use_consumer_groups(&listeners, &fleet));
+        rounds.push(use_a_busy_key(&listeners, &fleet));
     }
     let mix = Mix {
         clients: 4,

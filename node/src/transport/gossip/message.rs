@@ -254,6 +254,21 @@ mod tests {
         );
     }
 
+    /// These bytes are frozen: nodes of 0.5.0 send and expect them.
+    #[test]
+    fn released_compact_encoding_is_unchanged() {
+        let mut own = digest(2);
+        (own[0].bound, own[1].bound) = (5, 6);
+        let (digest, delta) = (own.clone(), EMPTY_DELTA);
+        let message = Message::SynAck { digest, delta };
+        let released = b"\x01\x01\x64\xb7\x05\xf5\x01\xeb\xf5\x4b\xc1\xb9\x55\x80\x87\x01\x05\xc2\xb9\x55\x80\x87\x01\x03\x00";
+        assert_eq!(message.encode(Encoding::Compact, "c"), released);
+        assert_eq!(
+            Message::decode(released, "c", &own),
+            Ok((message, Encoding::Compact))
+        );
+    }
+
     #[test]
     fn compact_digest_takes_seven_bytes_per_member_and_needs_the_same_generations() {
         let mut own = digest(1_000);

@@ -10,6 +10,7 @@ mod v0_3_methods;
 mod v0_3_types;
 mod v0_4_methods;
 mod v0_4_types;
+mod v0_5;
 
 use std::time::Duration;
 

@@ -4,6 +4,7 @@ mod fixture;
 mod v0_2;
 mod v0_3;
 mod v0_4;
+mod v0_5;
 
 use std::path::Path;
 use std::process::Command;

@@ -391,7 +391,8 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use super::{Answer, Batch, TAG};
+    use super::super::notices::Notice;
+    use super::{Answer, Batch, Fingerprint, TAG};
 
     /// These texts are frozen: nodes of 0.4.0 send and expect them.
     #[test]
@@ -409,5 +410,28 @@ mod tests {
         let response = r#"[{"count":1},{"count":0,"names":["Yw=="]}]"#;
         let answers: Vec<Answer> = serde_json::from_str(response).unwrap();
         assert_eq!(serde_json::to_string(&answers).unwrap(), response);
+    }
+
+    /// These texts and hashes are frozen: nodes of 0.5.0 send and expect them.
+    #[test]
+    fn released_leases_and_notices_are_unchanged() {
+        let request = r#"{"from":1,"run":2,"number":3,"items":[{"confirm_config":4},{"lease":5}]}"#;
+        let batch: Batch = serde_json::from_str(request).unwrap();
+        assert_eq!(serde_json::to_string(&batch).unwrap(), request);
+
+        let response = r#"{"count":0,"lease":[[null,1186592795],[2,617968476]]}"#;
+        let answer: Answer = serde_json::from_str(response).unwrap();
+        assert_eq!(serde_json::to_string(&answer).unwrap(), response);
+        let fingerprints = [Fingerprint::of_channel(b"c"), Fingerprint::of_prefix(b"ab")];
+        assert_eq!(answer.lease.unwrap(), fingerprints);
+
+        for text in [
+            r#"{"revoke":1}"#,
+            r#"{"dropped":{"bucket":"b","channels":["Yw=="],"age_ms":2}}"#,
+            r#"{"dropped":{"bucket":"b","channels":null,"age_ms":2}}"#,
+        ] {
+            let notice: Notice = serde_json::from_str(text).unwrap();
+            assert_eq!(notice.encode(), format!("\x02{text}"));
+        }
     }
 }

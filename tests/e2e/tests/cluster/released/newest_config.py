@@ -1,4 +1,7 @@
-"""Prints the newest decided config in a data directory's WALs, in hexadecimal. Usage: newest_config.py DIRECTORY"""
+"""Prints the newest decided config in a data directory's WALs, in hexadecimal.
+
+Usage: newest_config.py DIRECTORY [SECTION]. With a section, only the configs that have it count.
+"""
 
 import re
 import struct
@@ -30,4 +33,5 @@ def configs(directory):
             yield match[1], data[match.end() + CHECKSUM_BYTES : match.end() + length]
 
 
-print(max(configs(Path(sys.argv[1])))[1].hex())
+section = "".join(sys.argv[2:]).encode()
+print(max(entry for entry in configs(Path(sys.argv[1])) if section in entry[1])[1].hex())

@@ -1,7 +1,8 @@
 //! The replies of each release, which the files `released-*` freeze as lines of the form `COMMAND => REPLY`.
 
+use torc_e2e::redis::Reply;
+
 use super::Nodes;
-use super::client::Reply;
 
 /// The replies that have been corrected since, as the changelog lists them.
 const CORRECTIONS: [(&str, &str); 4] = [
@@ -42,6 +43,11 @@ fn the_replies_of_0_3_are_unchanged() {
 #[test]
 fn the_replies_of_0_4_are_unchanged() {
     assert_unchanged(include_str!("released-0.4.0"));
+}
+
+#[test]
+fn the_replies_of_0_5_are_unchanged() {
+    assert_unchanged(include_str!("released-0.5.0"));
 }
 
 fn assert_unchanged(transcript: &str) {

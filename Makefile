@@ -5,6 +5,15 @@
 SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
+# torc builds only on Linux. Elsewhere, only the targets that use Docker work.
+SYSTEM := $(if $(filter Windows_NT,$(OS)),Windows,$(patsubst Darwin,macOS,$(shell uname -s)))
+ifneq ($(SYSTEM),Linux)
+ifneq ($(filter-out help image up down,$(MAKECMDGOALS)),)
+$(error torc builds only on Linux, and this is $(SYSTEM). With Docker, `make up` starts a cluster on port 8080. \
+  $(if $(filter Windows,$(SYSTEM)),Run it in WSL 2,For the other commands use a virtual machine with Debian 12))
+endif
+endif
+
 # Nodes of `make demo`, and further arguments of `torc demo`.
 NODES ?= 3
 DEMO_ARGS ?=

@@ -1,4 +1,5 @@
-//! Finds the commit and the kind of build for `torc --version`, and links the allocator's options.
+//! Finds the commit and the kind of build for `torc --version`, and links the allocator's options and the check of
+//! the CPU.
 
 use std::env;
 use std::path::Path;
@@ -15,17 +16,37 @@ fn main() {
         // Keeps hot code in its own section, whose size shows how well the profile fits (`scripts/hot-code-size.sh`).
         println!("cargo::rustc-link-arg-bins=-Wl,-z,keep-text-section-prefix");
     }
-    // Rust links through the C compiler, which compiles this file for the right target.
-    println!("cargo::rerun-if-changed=allocator.c");
-    println!(
-        "cargo::rustc-link-arg-bins={}/allocator.c",
-        env::var("CARGO_MANIFEST_DIR").expect("set by cargo")
-    );
+    link_source("allocator.c");
+    if env::var("CARGO_CFG_TARGET_ARCH").as_deref() == Ok("x86_64") {
+        println!(
+            "cargo::rustc-link-arg-bins=-DREQUIRED_FEATURES={}",
+            required_features()
+        );
+        link_source("cpu.c");
+    }
     // A shared RocksDB outside the loader's path must be found without `LD_LIBRARY_PATH`.
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     if let Ok(directory) = env::var("ROCKSDB_LIB_DIR") {
         println!("cargo::rustc-link-arg-bins=-Wl,-rpath,{directory}");
     }
+}
+
+/// Rust links through the C compiler, which compiles this file for the right target.
+fn link_source(name: &str) {
+    let directory = env::var("CARGO_MANIFEST_DIR").expect("set by cargo");
+    println!("cargo::rerun-if-changed={name}");
+    println!("cargo::rustc-link-arg-bins={directory}/{name}");
+}
+
+/// Returns the checks of `cpu.c`, for those target features that the C compiler can test.
+fn required_features() -> String {
+    let enabled = env::var("CARGO_CFG_TARGET_FEATURE").unwrap_or_default();
+    let testable = "sse3 ssse3 sse4.1 sse4.2 popcnt aes pclmulqdq avx avx2 bmi2 fma avx512f";
+    let required = testable
+        .split(' ')
+        .filter(|name| enabled.split(',').any(|it| it == *name));
+    let checks = required.map(|name| format!("REQUIRE(\"{}\")", name.trim_end_matches("qdq")));
+    checks.collect::<Vec<_>>().concat()
 }
 
 /// Describes the optimization. `scripts/packaging/dist.sh` reads this text.

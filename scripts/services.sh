@@ -40,6 +40,7 @@ look() {
   need ip iproute2
   need openssl openssl
   need shellcheck shellcheck
+  [ "$(uname -m)" != x86_64 ] || need qemu-x86_64 qemu-user
   need go golang-go
   need javac default-jdk-headless
   need node nodejs

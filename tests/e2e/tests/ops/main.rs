@@ -7,6 +7,7 @@ mod compose;
 mod data;
 mod demo;
 mod kubernetes;
+mod machines;
 mod manual;
 mod packaging;
 mod shell;

@@ -44,6 +44,9 @@ PHASE := $(ENV) scripts/phase.sh
 RELEASE = scripts/release.sh $(LOCKED) -p torc
 # Selecting a test makes cargo enable the same features as for `make test`, which then reuses everything.
 LIGHT := --workspace --bin torc --test cli
+NAMED = CARGO="$(CARGO)" scripts/test-named.sh
+LINT_LEVEL = $$(scripts/lint-level.sh)
+LINK = $(ENV) mkdir -p target/bin && ln -sf "$$(realpath "$$CARGO_TARGET_DIR")/$(1)" target/bin/torc
 PARTS := fmt-check length purity script-lint workflow-lint deny clippy fuzz-check doc-check
 
 .PHONY: help deps services build light install demo image up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
@@ -66,11 +69,17 @@ install: build ## install torc, its man pages and completions under PREFIX (~/.l
 
 include scripts/packaging/release.mk
 
-light: deps ## build the lightly optimized binary of `make demo` and the tests, as target/bin/torc
-	@$(ENV) $(CARGO) build $(LOCKED) $(LIGHT) && mkdir -p target/bin && \
-	  ln -sf "$$(realpath "$$CARGO_TARGET_DIR")/debug/torc" target/bin/torc
+light: deps ## build the lightly optimized binary of the tests, as target/bin/torc
+	@$(ENV) $(CARGO) build $(LOCKED) $(LIGHT)
+	@$(call LINK,debug/torc)
 
-demo: light ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
+# Cargo gives both builds the same path, so this one moves aside.
+demo-build: deps
+	@$(ENV) $(CARGO) build $(LOCKED) --config .cargo/demo.toml --no-default-features $(LIGHT) && cd "$$CARGO_TARGET_DIR" && \
+	  mkdir -p demo && ln -f debug/torc demo/torc && rm debug/torc
+
+demo: demo-build ## start a local cluster (NODES=3, DEMO_ARGS=...); Ctrl-C stops it
+	@$(call LINK,demo/torc)
 	@$(ENV) exec target/bin/torc demo --nodes $(NODES) $(DEMO_ARGS)
 
 # Docker's older builder also runs the stage `prebuilt`, which needs docker/build/torc to exist.

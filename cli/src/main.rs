@@ -6,7 +6,6 @@ mod support;
 use std::process::ExitCode;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use tikv_jemallocator::Jemalloc;
 
 use crate::commands::{
     auth, autoscale, backup, batch, bench, bucket, changes, compact, completions, config, context,
@@ -20,8 +19,9 @@ use crate::support::{VERSION, contexts, errors, help, transfer};
 
 /// Also used by RocksDB. Requests make many small, short-lived allocations on several threads, for which the system
 /// allocator takes locks and is slower.
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const AFTER_HELP: &str = "Run `torc help COMMAND` for a command's options, or `torc demo` to try torc on this machine.\n\n\
     Exit codes: 0 success, 1 refused or not found, 2 usage error, 3 cluster unreachable or no quorum.";

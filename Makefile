@@ -105,11 +105,11 @@ test-long: deps mdbook ## run all tests in their long form, with new seeds (take
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
 
 mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants
-	@$(ENV) UPDATE_MUTANT_SEEDS=1 $(CARGO) test $(LOCKED) --workspace --test sim every_deliberate_bug -- --nocapture
+	@UPDATE_MUTANT_SEEDS=1 $(NAMED) sim every_deliberate_bug
 
-# Selecting the CLI's tests makes cargo build the binary, with the same features as `make test`.
 reference: deps ## regenerate docs/reference from the code, and the diagrams from their sources
-	@$(ENV) UPDATE_REFERENCE=1 $(CARGO) test $(LOCKED) --workspace --test ops --test cli -- manual::reference manual::diagrams
+	@UPDATE_REFERENCE=1 $(NAMED) ops manual::reference
+	@UPDATE_REFERENCE=1 $(NAMED) ops manual::diagrams
 
 lint: deps $(PARTS) ## check formatting, function sizes, core purity, scripts, licences and advisories, clippy, docs
 
@@ -133,21 +133,21 @@ deny: deps
 	@$(PHASE) "lint: licences, sources, advisories" scripts/deny.sh
 
 clippy: deps
-	@$(PHASE) "lint: clippy" $(CARGO) clippy $(LOCKED) --workspace --all-targets -- -D warnings
+	@$(PHASE) "lint: clippy" $(CARGO) clippy $(LOCKED) --workspace --all-targets -- $(LINT_LEVEL)
 
 # The same command as above, so that cargo only lists what it has checked.
 fuzz-check: deps
-	@$(ENV) $(CARGO) clippy $(LOCKED) --quiet --workspace --all-targets --message-format json -- -D warnings | \
+	@$(ENV) $(CARGO) clippy $(LOCKED) --quiet --workspace --all-targets --message-format json -- $(LINT_LEVEL) | \
 	  scripts/phase.sh "lint: the fuzz crate compiles" scripts/check-fuzz.py
 
 doc-check: deps
-	@$(PHASE) "lint: documentation" env RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace
+	@$(PHASE) "lint: documentation" env RUSTDOCFLAGS="$(LINT_LEVEL)" $(CARGO) doc $(LOCKED) --no-deps --workspace
 
 fmt: ## format the code
 	@$(ENV) cargo fmt --all
 
 doc: deps ## build the API documentation
-	@$(ENV) RUSTDOCFLAGS="-D warnings" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
+	@$(ENV) RUSTDOCFLAGS="$(LINT_LEVEL)" $(CARGO) doc $(LOCKED) --no-deps --workspace && \
 	  echo "open $$CARGO_TARGET_DIR/doc/torc_protocol/index.html"
 
 mdbook:
@@ -169,12 +169,10 @@ upgrade-test: deps ## test a rolling upgrade from each release under load (RELEA
 	@CARGO="$(CARGO)" scripts/upgrade-test.sh $(LOCKED)
 
 chaos: light ## inject random faults into a cluster under load (CHAOS_SECONDS=120, CHAOS_SEED=...)
-	@$(ENV) CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) \
-	  $(CARGO) test $(LOCKED) --workspace --test faults chaos:: -- --nocapture --test-threads=1
+	@CHAOS_SECONDS=$(CHAOS_SECONDS) $(if $(CHAOS_SEED),CHAOS_SEED=$(CHAOS_SEED)) $(NAMED) faults chaos::
 
 soak: light ## check a cluster under steady load for resource leaks (SOAK_SECONDS=86400)
-	@$(ENV) SOAK_SECONDS=$(SOAK_SECONDS) \
-	  $(CARGO) test $(LOCKED) --workspace --test cluster soak:: -- --nocapture
+	@SOAK_SECONDS=$(SOAK_SECONDS) $(NAMED) cluster soak::
 
 clean: ## remove build output; compiled RocksDB objects stay in the compiler cache
 	@$(ENV) cargo clean && echo "kept $$CCACHE_DIR and $$TORC_CACHE_DIR/tools; remove $$TORC_CACHE_DIR to start from nothing"

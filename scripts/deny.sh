@@ -1,7 +1,7 @@
 #!/bin/sh
 # Licences, sources, bans and known vulnerabilities of all dependencies (rules: deny.toml).
 # The first three need no network and must pass. Advisories need the RustSec database: where it cannot
-# be fetched this is said plainly, and is no failure.
+# be fetched, the check is listed as skipped. With NEEDS_ADVISORIES=1, as for a release, it fails.
 set -eu
 cd "$(dirname "$0")/.."
 . scripts/env.sh
@@ -37,6 +37,10 @@ trap 'rm -f "$log"' EXIT
 if GIT_TERMINAL_PROMPT=0 timeout "$FETCH_SECONDS_MAX" "$deny" --color never fetch db >"$log" 2>&1; then
   "$deny" --log-level error --offline check --hide-inclusion-graph advisories
 else
-  echo "SKIPPED: the advisory database could not be fetched, so advisories were not checked"
   grep -v '^[[:space:]]*$' "$log" | tail -n 3 | cut -c1-300 | sed 's/^/deny:   /'
+  if [ -n "${NEEDS_ADVISORIES:-}" ]; then
+    echo "deny: cannot fetch the advisory database, and a release must be checked against it" >&2
+    exit 1
+  fi
+  echo "SKIPPED: the advisory database could not be fetched, so advisories were not checked"
 fi

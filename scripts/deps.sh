@@ -31,7 +31,8 @@ rust_now=$(printf '%s\n' "$rustc_line" | sed -n 's/^rustc \([0-9]*\.[0-9]*\).*/\
 if [ "$(printf '%s\n%s\n' "$rust_min" "$rust_now" | sort -V | head -n 1)" != "$rust_min" ]; then
   fail "Rust $rust_now is too old, torc needs $rust_min or later: rustup update stable"
 fi
-if ! have cargo-fmt || ! have cargo-clippy; then
+# rustup installs a placeholder for each component, so only running one shows that it is there.
+if ! { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1; then
   if have rustup && rustup component add rustfmt clippy >/dev/null 2>&1; then
     say "added rustfmt and clippy to the Rust toolchain"
   else

@@ -12,7 +12,7 @@ IS_CROSS = $(filter-out $(shell uname -m),$(DIST_ARCH))
 DIST_BINARY = $$CARGO_TARGET_DIR/$(if $(IS_CROSS),cross/aarch64-unknown-linux-gnu/)release/torc
 ARTIFACTS = DIST_DIR="$(DIST_DIR)" scripts/packaging/artifacts.sh
 
-.PHONY: cross-build dist dist-image dist-wheel dist-chart tag-check publish workflow-lint
+.PHONY: cross-build dist dist-image dist-wheel dist-chart tag-check advisories publish workflow-lint
 
 cross-build: deps
 	$(if $(filter aarch64,$(DIST_ARCH)),,$(error cannot cross-compile for ARCH=$(ARCH), only for aarch64))
@@ -34,6 +34,9 @@ dist-chart: ## add the Helm chart to dist/ (IMAGE_REPO=... sets its image reposi
 
 tag-check: ## check TAG=vX.Y.Z against the versions and the changelog
 	@$(ARTIFACTS) tag-check
+
+advisories: ## check the dependencies for known vulnerabilities; fails if the database cannot be fetched
+	@NEEDS_ADVISORIES=1 scripts/deny.sh
 
 publish: ## push the images in dist/ to IMAGE_REPO, and upload dist/ as the GitHub release TAG
 	@$(ARTIFACTS) publish

@@ -23,12 +23,15 @@ use torc_storage::{Options, StorageError, Store};
 use common::*;
 
 const INSIDE: &str = "TORC_TEST_INSIDE";
+/// The rerun creates this file. A rerun that matches no test also succeeds.
+const BEGUN: &str = "begun";
 
-/// Reruns the test in a mount namespace with a file system of `mebibytes`. Inside, returns the mount point;
+/// Reruns the current test in a mount namespace with a file system of `mebibytes`. Inside, returns the mount point;
 /// outside, returns `None` once the rerun has finished.
-fn small_disk(test: &str, mebibytes: u32) -> Option<PathBuf> {
+fn small_disk(mebibytes: u32) -> Option<PathBuf> {
     if let Some(place) = std::env::var_os(INSIDE) {
         let place = PathBuf::from(place);
+        fs::write(place.join(BEGUN), "").unwrap();
         let size = format!("size={mebibytes}m");
         let status = Command::new("mount")
             .args(["-t", "tmpfs", "-o", &size, "tmpfs"])
@@ -56,6 +59,8 @@ fn small_disk(test: &str, mebibytes: u32) -> Option<PathBuf> {
         eprintln!("SKIPPED: a full disk needs root or user namespaces to mount a tmpfs");
         return None;
     }
+    let thread = std::thread::current();
+    let test = thread.name().expect("a thread with the test's name");
     let output = inside
         .arg(std::env::current_exe().unwrap())
         .args([test, "--exact", "--nocapture"])
@@ -69,6 +74,10 @@ fn small_disk(test: &str, mebibytes: u32) -> Option<PathBuf> {
     assert!(
         output.status.success(),
         "the test inside a mount namespace failed; it needs root, or user namespaces:\n{out}\n{err}"
+    );
+    assert!(
+        place.path().join(BEGUN).exists(),
+        "{test} did not run:\n{out}"
     );
     print!("{out}");
     None
@@ -151,8 +160,7 @@ fn state(value: &'static [u8]) -> Batch {
 
 #[test]
 fn at_the_reserve_writes_are_refused_and_reads_deletes_and_state_go_on() {
-    let test = "at_the_reserve_writes_are_refused_and_reads_deletes_and_state_go_on";
-    let Some(place) = small_disk(test, 96) else {
+    let Some(place) = small_disk(96) else {
         return;
     };
     let (store, _) = Store::open(options(&place, 32 << 20)).unwrap();
@@ -203,8 +211,7 @@ fn at_the_reserve_writes_are_refused_and_reads_deletes_and_state_go_on() {
 /// Without a reserve, RocksDB itself runs out of space, in the WAL and in its flushes.
 #[test]
 fn a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers() {
-    let test = "a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers";
-    let Some(place) = small_disk(test, 64) else {
+    let Some(place) = small_disk(64) else {
         return;
     };
     let (store, _) = Store::open(options(&place, 0)).unwrap();
@@ -241,8 +248,7 @@ fn a_disk_without_a_free_byte_refuses_writes_serves_reads_and_recovers() {
 
 #[test]
 fn a_flush_that_fails_while_a_write_waits_for_it_does_not_hang() {
-    let test = "a_flush_that_fails_while_a_write_waits_for_it_does_not_hang";
-    let Some(place) = small_disk(test, 128) else {
+    let Some(place) = small_disk(128) else {
         return;
     };
     let (store, _) = Store::open(options(&place, 0)).unwrap();
@@ -263,8 +269,7 @@ fn a_flush_that_fails_while_a_write_waits_for_it_does_not_hang() {
 
 #[test]
 fn deletes_resume_with_less_space_than_a_write_buffer() {
-    let test = "deletes_resume_with_less_space_than_a_write_buffer";
-    let Some(place) = small_disk(test, 640) else {
+    let Some(place) = small_disk(640) else {
         return;
     };
     let mut options = options(&place, 64 << 20);
@@ -319,8 +324,7 @@ fn large_memtable(place: &Path, reserve: u64) -> Options {
 
 #[test]
 fn a_drop_frees_a_full_disk_though_nothing_was_flushed() {
-    let test = "a_drop_frees_a_full_disk_though_nothing_was_flushed";
-    let Some(place) = small_disk(test, 192) else {
+    let Some(place) = small_disk(192) else {
         return;
     };
     let (store, _) = Store::open(large_memtable(&place, 64 << 20)).unwrap();
@@ -340,8 +344,7 @@ fn a_drop_frees_a_full_disk_though_nothing_was_flushed() {
 
 #[test]
 fn a_start_without_room_uses_up_no_space_and_loses_nothing() {
-    let test = "a_start_without_room_uses_up_no_space_and_loses_nothing";
-    let Some(place) = small_disk(test, 192) else {
+    let Some(place) = small_disk(192) else {
         return;
     };
     // The first round leaves live SST and blob files. The second is not closed, and so stays in the WAL.

@@ -152,3 +152,44 @@ fn a_prebuilt_rocksdb_must_be_the_right_release() {
     let error = fail(&mut check("ROCKSDB_STATIC=1"));
     assert!(error.contains("a library other than LZ4"), "{error}");
 }
+
+#[test]
+fn a_release_fails_without_the_advisories() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    fs::create_dir_all(path.join("tools/bin")).expect("create the directory");
+    let offline = r#"#!/bin/sh
+        case $* in
+          --version) sed -n 's/^VERSION=/cargo-deny /p' scripts/deny.sh ;;
+          *fetch*) echo "no network"; exit 1 ;;
+        esac"#;
+    write_executable(&path.join("tools/bin/cargo-deny"), offline);
+    let make = |target| {
+        let script = format!(
+            r#"unset NEEDS_ADVISORIES; TORC_CACHE_DIR="$PWD" make -s -C "$ROOT" -o deps {target}"#
+        );
+        sh(path, &script)
+    };
+    assert!(succeed(&mut make("deny")).contains("SKIPPED: the advisory database"));
+    let error = fail(&mut make("advisories"));
+    assert!(error.contains("cannot fetch the advisory"), "{error}");
+}
+
+#[test]
+fn warnings_of_a_newer_rust_fail_only_in_ci() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    write_executable(
+        &path.join("rustc"),
+        "#!/bin/sh\necho \"rustc $RUST.0 (id)\"\n",
+    );
+    let level = |variables: &str| {
+        let script = format!(r#"PATH="$PWD:$PATH" {variables} "$ROOT/scripts/lint-level.sh""#);
+        succeed(&mut sh(path, &script))
+    };
+    let tested = r#"$(grep -oP '^FROM rust:\K[0-9.]+' "$ROOT/docker/Dockerfile")"#;
+    assert_eq!(level(&format!("CI= RUST={tested}")), "-D warnings\n");
+    assert_eq!(level("CI= RUST=1.90"), "-D warnings\n");
+    assert_eq!(level("CI= RUST=1.999"), "");
+    assert_eq!(level("CI=true RUST=1.999"), "-D warnings\n");
+}

@@ -1,7 +1,8 @@
 //! Every deliberate bug is found, and by the invariant that it breaks.
 //!
-//! Each mutant replays its seed from `mutant_seeds.txt`. Protocol changes shift what a seed does, so a
-//! miss falls back to a search. The long run always searches, and checks how many seeds that takes.
+//! Each mutant replays its seed from `mutant_seeds.txt`. Protocol changes shift what a seed does. A stale
+//! seed fails the test, and `make mutant-seeds` searches for a new one. The long run always searches, and checks how
+//! many seeds that takes.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -99,7 +100,7 @@ fn known_seed(table: &str, mutant: Mutant) -> Option<u64> {
         .find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
 }
 
-fn find(mutant: Mutant, known: Option<u64>) -> Result<Found, String> {
+fn find(mutant: Mutant, known: Option<u64>, may_search: bool) -> Result<Found, String> {
     let plan = |seed| Plan {
         mutant: Some(mutant),
         ..Plan::draw(seed, OPS)
@@ -109,6 +110,9 @@ fn find(mutant: Mutant, known: Option<u64>) -> Result<Found, String> {
         && broken(mutant).contains(&violation.invariant)
     {
         return Ok(Found { seed, searched: 0 });
+    }
+    if !may_search {
+        return Err("its seed is stale or missing; run `make mutant-seeds`".to_owned());
     }
     let plans = (first_seed(mutant)..)
         .map(plan)
@@ -134,7 +138,7 @@ fn simulated() -> Vec<Mutant> {
 
 /// Returns the results in the order of [`simulated`].
 #[allow(clippy::disallowed_methods)] // each thread runs whole worlds of its own
-fn find_all(table: &str) -> Vec<Result<Found, String>> {
+fn find_all(table: &str, may_search: bool) -> Vec<Result<Found, String>> {
     let mutants = simulated();
     let results: Vec<_> = mutants.iter().map(|_| OnceLock::new()).collect();
     let next = AtomicUsize::new(0);
@@ -143,7 +147,7 @@ fn find_all(table: &str) -> Vec<Result<Found, String>> {
         let Some(&mutant) = mutants.get(index) else {
             return;
         };
-        results[index].get_or_init(|| find(mutant, known_seed(table, mutant)));
+        results[index].get_or_init(|| find(mutant, known_seed(table, mutant), may_search));
     };
     std::thread::scope(|scope| {
         for _ in 0..crate::threads() {
@@ -164,7 +168,9 @@ mod aside {
     #[allow(clippy::disallowed_methods)] // the table is the test's file; no world sees it
     fn every_deliberate_bug_is_found() {
         let table = std::fs::read_to_string(TABLE).expect("the seed table");
-        let results = find_all(if crate::is_long() { "" } else { &table });
+        let is_update = crate::setting("UPDATE_MUTANT_SEEDS") == Some(1);
+        let table = if crate::is_long() { "" } else { &table };
+        let results = find_all(table, is_update || crate::is_long());
         let (mut rows, mut searches, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (mutant, result) in simulated().iter().zip(results) {
             match result {
@@ -175,11 +181,8 @@ mod aside {
                 Err(reason) => failures.push(format!("{mutant:?}: {reason}")),
             }
         }
-        let misses = searches.iter().filter(|&&seeds| seeds > 0).count();
-        if crate::setting("UPDATE_MUTANT_SEEDS") == Some(1) {
+        if is_update {
             std::fs::write(TABLE, rows.concat()).expect("a writable seed table");
-        } else if misses > 0 && !crate::is_long() {
-            println!("NOTE: {misses} mutants needed a search; run `make mutant-seeds`");
         }
         assert!(failures.is_empty(), "{failures:#?}");
         if crate::is_long() {
@@ -190,13 +193,14 @@ mod aside {
     }
 
     #[test]
-    fn a_known_seed_is_replayed_and_a_stale_one_starts_a_search() {
+    fn a_known_seed_is_replayed_and_a_stale_one_fails_or_starts_a_search() {
         let mutant = Mutant::SupersededUntold;
-        let first = find(mutant, None).unwrap();
+        let first = find(mutant, None, true).unwrap();
         let table = format!("{mutant:?}Twice 9999\n{mutant:?} {}\n", first.seed);
-        let replayed = find(mutant, known_seed(&table, mutant)).unwrap();
+        let replayed = find(mutant, known_seed(&table, mutant), false).unwrap();
         assert_eq!((replayed.seed, replayed.searched), (first.seed, 0));
-        let mut results = (0..100).map(|seed| find(mutant, Some(seed)).unwrap());
-        assert_eq!(results.find(|found| found.searched > 0), Some(first));
+        let stale = (0..100).find(|&seed| find(mutant, Some(seed), false).is_err());
+        assert!(stale.is_some());
+        assert_eq!(find(mutant, stale, true), Ok(first));
     }
 }

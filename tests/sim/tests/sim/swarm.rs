@@ -8,7 +8,7 @@ use torc_sim::{Plan, run};
 
 /// Together these seeds reach every state in [`goals`]. If they no longer do, the test searches for more.
 const SHORT_SEEDS: &[u64] = &[
-    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 17, 18, 26, 36, 39, 42, 48, 51, 161, 267,
+    0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 17, 18, 26, 36, 39, 42, 48, 51, 80, 161, 267,
 ];
 /// Operations per seed.
 const SHORT_OPS: u64 = 1_000;

@@ -49,7 +49,7 @@ LINT_LEVEL = $$(scripts/lint-level.sh)
 LINK = $(ENV) mkdir -p target/bin && ln -sf "$$(realpath "$$CARGO_TARGET_DIR")/$(1)" target/bin/torc
 PARTS := fmt-check length purity script-lint workflow-lint deny clippy fuzz-check doc-check
 
-.PHONY: help deps services build light install demo image up down check test test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build light install demo-build demo image up down check test test-system test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -97,8 +97,11 @@ down: ## stop the Compose stack (DATA=1 also deletes its data)
 check: deps ## run the quick checks: format, clippy, unit tests, transcripts, a short simulation
 	@$(ENV) scripts/test.sh check $(LOCKED) $(TEST_ARGS)
 
-test: deps services mdbook ## run lint and the short tests, as CI does, then list skipped tests
-	@$(ENV) scripts/test.sh full $(LOCKED) $(TEST_ARGS)
+test: deps services ## run lint, the tests in one process, and one test of each real component
+	@$(ENV) scripts/test.sh quick $(LOCKED) $(TEST_ARGS)
+
+test-system: deps services mdbook ## run the other short tests with processes, the manual's commands and the mutants
+	@$(ENV) scripts/test.sh system $(LOCKED) $(TEST_ARGS)
 
 test-long: deps mdbook ## run all tests in their long form, with new seeds (takes hours; PART=... selects from .config/long-parts.txt)
 	@TORC_LONG=1 scripts/services.sh

@@ -7,7 +7,7 @@
 #
 #   deps   `make deps` twice; the second run must find nothing to do
 #   demo   `make demo`; each curl line that it prints must work; Ctrl-C must leave no process behind; all twice
-#   test   `make test` through .ci/run, reusing the build of `demo`
+#   test   `make test`, reusing the build of `demo`
 #
 # A chroot has no Docker engine: the tests that start containers are left out (TORC_WITHOUT_DOCKER=1); run
 # those with `make test` on a machine that has one. A compiler cache of this machine is used when
@@ -188,7 +188,7 @@ step_demo() {
   demo_once
   say "demo: printed lines work, Ctrl-C leaves nothing behind, twice"
 }
-step_test() { inside env CARGO_INCREMENTAL=1 .ci/run; }
+step_test() { inside make test; }
 
 make_machine
 mount_all

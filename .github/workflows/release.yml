@@ -16,16 +16,21 @@ env:
 jobs:
   tag:
     runs-on: ubuntu-24.04
-    timeout-minutes: 5
+    timeout-minutes: 15
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - run: make tag-check
+      - run: make advisories
 
   ci:
     needs: tag
     uses: ./.github/workflows/ci.yml
+
+  upgrade:
+    needs: tag
+    uses: ./.github/workflows/upgrade.yml
 
   packages:
     needs: tag
@@ -74,7 +79,7 @@ jobs:
           if-no-files-found: error
 
   publish:
-    needs: [ci, images]
+    needs: [ci, upgrade, images]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

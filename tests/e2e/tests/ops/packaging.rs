@@ -161,8 +161,14 @@ fn the_workflows_run_only_make_targets_with_the_compiler_of_the_profile() {
         succeed(&mut sh(&root(), &script))
     };
     let help = succeed(&mut sh(&root(), "make help"));
-    for command in values(r" run: \K.*").lines() {
-        let arguments = command.strip_prefix("make ").expect(command);
+    for command in values(r" (run: \K.*|\Karguments: .*)").lines() {
+        if command == "make ${{ inputs.arguments }}" {
+            continue;
+        }
+        let arguments = command.strip_prefix("make ");
+        let arguments = arguments
+            .or(command.strip_prefix("arguments: "))
+            .expect(command);
         for target in arguments.split(' ').take_while(|it| !it.contains('=')) {
             assert!(help.contains(&format!("make {target} ")), "{command}");
         }
@@ -171,4 +177,24 @@ fn the_workflows_run_only_make_targets_with_the_compiler_of_the_profile() {
         let profile = format!("scripts/profile/{version}.profdata.gz");
         assert!(root().join(&profile).exists(), "{profile} is missing");
     }
+}
+
+#[test]
+fn the_schedule_has_every_part_of_the_long_run_and_every_release() {
+    let words = |script: &str| {
+        let text = succeed(&mut sh(
+            &root(),
+            &format!("{script} | tr -s ', ' '\\n' | sort"),
+        ));
+        assert!(text.lines().count() > 1, "{script}");
+        text
+    };
+    assert_eq!(
+        words(r"grep -oP '^ +(- |part: \[)\K[a-z][a-z0-9, -]*(?=]?$)' .github/workflows/long.yml"),
+        words("grep -o '^[a-z][^ ]*' .config/long-parts.txt")
+    );
+    assert_eq!(
+        words(r"grep -oP 'release: \[\K[^]]*' .github/workflows/upgrade.yml"),
+        words(r"grep -oP 'RELEASES:-\K[^}]*' scripts/upgrade-test.sh")
+    );
 }

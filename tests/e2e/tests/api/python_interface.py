@@ -1,7 +1,7 @@
 """Compares the Python client with the frozen files python_interface_*.json, which list what each release added.
 
-To print a new release's file, run this script at that release's commit, before adding the release to `FROZEN`. A release
-that added nothing, such as 0.5, has no file.
+To print a new release's file, run this script at that release's commit, before adding the release to `FROZEN`. A
+release that added nothing, such as 0.5, has no file.
 """
 
 import dataclasses

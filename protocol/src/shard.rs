@@ -10,7 +10,7 @@ use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use crate::io::client::{ClientOp, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
-use crate::io::shard::{Input, Output, View};
+use crate::io::shard::{Input, Merge, MergeProgress, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
 use crate::io::trace::TraceEvent;
 use crate::mutant::Mutant;
@@ -259,9 +259,7 @@ impl Shard {
                 self.replica.logs.fit_to_config(local!(self));
             }
             Input::Repair => self.repair.on_wish(local!(self)),
-            Input::MergeFromLive(bucket, after) => {
-                self.repair.merge_from_live(local!(self), bucket, after);
-            }
+            Input::MergeFromLive(merge) => self.repair.merge_from_live(local!(self), &merge),
             Input::CheckFloors => {
                 self.gc.lead_new(local!(self));
                 self.gc.make_all_due(now.mono);
@@ -400,11 +398,10 @@ impl Shard {
         self.coordinator.open_requests()
     }
 
-    /// Returns whether this shard has every state that the bucket's registers had at this time: it has since merged
-    /// from all live replicas, and those are a majority.
+    /// Returns how far [`Input::MergeFromLive`] has come.
     #[must_use]
-    pub fn has_merged_from_live(&self, bucket: BucketId, after: Mono) -> bool {
-        self.repair.has_merged_from_live(&self.topo, bucket, after)
+    pub fn merge_progress(&self, merge: &Merge) -> MergeProgress {
+        self.repair.merge_progress(&self.topo, merge)
     }
 
     /// Returns whether a register of the bucket that was last written up to this time may hold an intent or a commit

@@ -17,7 +17,7 @@ use torc_storage::Store;
 use super::backpressure::{Permit, Signals};
 use super::cluster_task::ClusterMail;
 use super::published::Published;
-use super::shard_task::{Condition, Mail};
+use super::shard_task::Mail;
 use super::tenants::{Tenant, Tenants};
 use super::values::Values;
 use crate::config::Settings;
@@ -184,22 +184,19 @@ impl RuntimeHandle {
         }
     }
 
-    /// Returns whether these conditions hold in every shard. The caller sets the deadline.
-    pub(crate) async fn check_shards(
+    /// Sends a question to every shard, and returns the replies; `None` if the node is stopping. The caller sets the
+    /// deadline.
+    pub(crate) async fn ask_shards<T>(
         &self,
-        conditions: impl IntoIterator<Item = Condition>,
-    ) -> bool {
-        let mut replies = Vec::new();
-        for condition in conditions {
-            for inlet in &self.0.mailboxes.shard_control {
-                let (reply, result) = oneshot::channel();
-                // A shard exits only when the node stops, and then the condition does not hold.
-                let _ = inlet.send(Mail::Check(condition, reply));
-                replies.push(result);
-            }
-        }
-        let results = futures_util::future::join_all(replies).await;
-        results.into_iter().all(|result| result == Ok(true))
+        question: impl Fn(oneshot::Sender<T>) -> Mail,
+    ) -> Option<Vec<T>> {
+        let replies = self.0.mailboxes.shard_control.iter().map(|inlet| {
+            let (reply, result) = oneshot::channel();
+            // A shard that has exited drops the sender.
+            let _ = inlet.send(question(reply));
+            result
+        });
+        futures_util::future::try_join_all(replies).await.ok()
     }
 
     /// Makes the shards end this node's snapshots.

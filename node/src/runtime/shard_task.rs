@@ -22,7 +22,7 @@ use torc_protocol::io::refusals::Refusals;
 use torc_protocol::io::trace::TraceEvent;
 use torc_protocol::record::Record;
 use torc_protocol::shard::Shard;
-use torc_protocol::shard_io::{ClockFault, Event, Input, Output};
+use torc_protocol::shard_io::{ClockFault, Event, Input, Merge, MergeProgress, Output};
 use torc_protocol::store::{Batch, CommitId, Found, Query, ReadId, StoreError, Sync, Write};
 use torc_protocol::time::{Mono, Now};
 use torc_ring::{BucketId, ConfigVersion, NodeId, RingVersion};
@@ -71,19 +71,12 @@ pub(crate) enum Mail {
     ),
     /// From the cluster task.
     Control(Input),
-    /// Reply whether this holds for the shard.
-    Check(Condition, oneshot::Sender<bool>),
+    /// Merge a bucket from its live replicas, and reply with the progress.
+    MergeFromLive(Merge, oneshot::Sender<MergeProgress>),
+    /// Reply whether the intents that the bucket held at this time are settled.
+    IsSettled(BucketId, Mono, oneshot::Sender<bool>),
     /// The node is stopping: signal once no client request is in flight.
     Drain(oneshot::Sender<()>),
-}
-
-/// A condition on a shard's replicas of a bucket, with a time.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Condition {
-    /// They have since merged from the other live replicas. The check also starts that.
-    MergedFromLive(BucketId, Mono),
-    /// They have settled the intents that they held then.
-    Settled(BucketId, Mono),
 }
 
 /// Notifications from a shard to the cluster task.
@@ -344,17 +337,12 @@ impl Task {
                 }
                 self.handle(now, input);
             }
-            Mail::Check(condition, reply) => {
-                let holds = match condition {
-                    Condition::MergedFromLive(bucket, time) => {
-                        self.handle(now, Input::MergeFromLive(bucket, time));
-                        self.shard.has_merged_from_live(bucket, time)
-                    }
-                    Condition::Settled(bucket, time) => {
-                        !self.shard.has_unsettled_from(bucket, time)
-                    }
-                };
-                let _ = reply.send(holds);
+            Mail::MergeFromLive(merge, reply) => {
+                self.handle(now, Input::MergeFromLive(merge.clone()));
+                let _ = reply.send(self.shard.merge_progress(&merge));
+            }
+            Mail::IsSettled(bucket, time, reply) => {
+                let _ = reply.send(!self.shard.has_unsettled_from(bucket, time));
             }
             Mail::Drain(done) => {
                 self.handle(now, Input::Stop);

@@ -5,16 +5,26 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use torc_client::api::{self, CompactionState};
+use torc_protocol::shard_io::Merge;
 use torc_ring::{BucketId, Config};
 use torc_storage::{Compaction, Store};
 
 use super::keys::upkeep;
 use super::{Handle, monitor, storage};
-use crate::runtime::shard_task::Condition;
+use crate::runtime::shard_task::Mail;
 
-/// How long this node's replicas may take to receive the new pages, and then to settle their intents.
+/// How long this node's replicas may take to settle their intents, and to receive the new pages onto a full disk.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long they may go without visible progress. While a peer rebuilds its Merkle trees, sessions with it time out.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long they may take to receive the pages in all. `antientropy.rate` limits their speed.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
+/// How long to wait for the pages to arrive by themselves, before comparing the replicas.
+const MERGE_AFTER: Duration = Duration::from_secs(2);
 const SYNC_POLL: Duration = Duration::from_millis(200);
+
+const STALLED: &str = "this node is behind, and is not catching up; look in `torc status` for a ring change or for nodes \
+    that it cannot reach, and compact again";
 
 /// The state of the step before the store's compaction.
 #[derive(Debug, Default)]
@@ -53,14 +63,17 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
     let Some(view) = handle.view() else {
         return Ok(());
     };
-    let (mut result, mut with_pages) = (Ok(()), Vec::new());
+    let (mut result, mut with_collections) = (Ok(()), Vec::new());
     let is_wanted = |it: &&torc_ring::Bucket| only.is_none_or(|id| id == it.id);
     for bucket in upkeep::buckets(&view.config)
         .filter(is_wanted)
         .collect::<Vec<_>>()
     {
         let erased = upkeep::erase(handle.keys(), bucket.id).await;
-        with_pages.extend(matches!(erased, Ok(true)).then_some(bucket.id));
+        // Small collections have no pages, so any bucket may hold some if Redis clients are served.
+        if matches!(erased, Ok(true)) || handle.settings().resp.is_some() {
+            with_collections.push(bucket.id);
+        }
         if let Err(error) = erased {
             result = Err(format!(
                 "bucket `{}`: {}",
@@ -70,42 +83,71 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
         }
     }
     result?;
-    if with_pages.is_empty() {
+    if with_collections.is_empty() {
         return Ok(());
     }
-    timeout(SYNC_TIMEOUT, catch_up(handle, &view.config, &with_pages))
+    let caught_up = catch_up(handle, &view.config, &with_collections);
+    timeout(CATCH_UP_TIMEOUT, caught_up)
         .await
-        .map_err(|_| "this node is behind; wait until `torc status` shows no ring change or lag for it, and compact again")?;
-    timeout(SYNC_TIMEOUT, settle(handle, &with_pages))
+        .map_err(|_| "this node is still catching up; compact again")??;
+    timeout(SYNC_TIMEOUT, settle(handle, &with_collections))
         .await
         .map_err(|_| "a transaction is unfinished; see `torc status`, and compact again".to_owned())
 }
 
-/// Waits until this node has what was written to these buckets before the call.
-async fn catch_up(handle: &Handle, config: &Config, buckets: &[BucketId]) {
+/// Waits until this node has what was written to these buckets before the call, or stops making progress.
+async fn catch_up(
+    handle: &Handle,
+    config: &Config,
+    buckets: &[BucketId],
+) -> Result<(), &'static str> {
     let (runtime, began) = (handle.runtime(), handle.now().mono);
+    let (mut left_before, mut progressed_after) = (0, Duration::ZERO);
     loop {
         sleep(SYNC_POLL).await;
         let waited = Duration::from_micros(handle.now().mono.since(began));
-        if monitor::own_lag(handle, config).await < waited {
-            return;
+        let (lag, silent) = monitor::own_lag(handle, config).await;
+        if silent.is_empty() && lag < waited {
+            return Ok(());
+        } else if silent.is_empty() && waited < MERGE_AFTER {
+            continue;
         }
-        // Some lag ends only after a merge from every replica, and so lasts while one is dead.
-        let merged = buckets
-            .iter()
-            .map(|&it| Condition::MergedFromLive(it, began));
-        if !handle.state().dead.is_empty() && runtime.check_shards(merged).await {
-            return;
+        // A silent member may have acknowledged any write, and some lag lasts as long as a replica is dead.
+        let mut shards = Vec::new();
+        for &bucket in buckets {
+            let merge = Merge {
+                bucket,
+                after: began,
+                silent: silent.clone(),
+            };
+            let replies = runtime.ask_shards(|reply| Mail::MergeFromLive(merge.clone(), reply));
+            shards.extend(replies.await.ok_or("this node is stopping")?);
         }
+        let left: usize = shards.iter().map(|it| it.left).sum();
+        let load = runtime.load(handle.node());
+        if left == 0 {
+            return Ok(());
+        } else if waited > SYNC_TIMEOUT && load.is_some_and(|it| it.disk_full) {
+            return Err(
+                "this node is behind, and its disk is full; compact again when it has space",
+            );
+        } else if left < left_before || shards.iter().any(|it| it.has_long_session) {
+            progressed_after = waited;
+        } else if waited > progressed_after + STALL_TIMEOUT {
+            return Err(STALLED);
+        }
+        left_before = left;
     }
 }
 
 /// Waits until this node has resolved its present intents in these buckets, because they hold the old pages.
 async fn settle(handle: &Handle, buckets: &[BucketId]) {
     let (runtime, began) = (handle.runtime(), handle.now().mono);
-    let settled = || buckets.iter().map(|&it| Condition::Settled(it, began));
-    while !runtime.check_shards(settled()).await {
-        sleep(SYNC_POLL).await;
+    for &bucket in buckets {
+        let ask = || runtime.ask_shards(move |reply| Mail::IsSettled(bucket, began, reply));
+        while ask().await.is_none_or(|shards| shards.contains(&false)) {
+            sleep(SYNC_POLL).await;
+        }
     }
 }
 

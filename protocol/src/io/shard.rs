@@ -26,6 +26,27 @@ pub struct Garbage {
     pub due: u64,
 }
 
+/// What [`Input::MergeFromLive`] merges.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Merge {
+    /// The bucket.
+    pub bucket: BucketId,
+    /// Only sessions that begin after this time count.
+    pub after: crate::types::time::Mono,
+    /// Members that do not respond to this node, and so count as dead.
+    pub silent: Vec<NodeId>,
+}
+
+/// The progress of [`Input::MergeFromLive`] in a shard.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MergeProgress {
+    /// The sessions that have yet to succeed; one for a partition that moves or has no live majority. At 0, the shard
+    /// has every state that the bucket's registers had at the given time.
+    pub left: usize,
+    /// One of those sessions has been exchanging data for a long time.
+    pub has_long_session: bool,
+}
+
 /// A config and its ring, computed once and shared by all shards of a node.
 #[derive(Debug)]
 pub struct View {
@@ -172,9 +193,9 @@ pub enum Input {
     Applied(torc_ring::RingVersion),
     /// Run anti-entropy on all of this shard's partitions with all their replicas, at top priority.
     Repair,
-    /// Merge a bucket from its live replicas, in sessions that begin after this time. Repeat it until
-    /// [`crate::shard::Shard::has_merged_from_live`] holds.
-    MergeFromLive(BucketId, crate::types::time::Mono),
+    /// Merge a bucket from its live replicas. Repeat it until [`crate::shard::Shard::merge_progress`] shows that nothing
+    /// is left.
+    MergeFromLive(Merge),
     /// Disk space is short: check now, instead of at their next interval, whether the floors that this
     /// shard leads can be raised.
     CheckFloors,

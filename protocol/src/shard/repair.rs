@@ -20,7 +20,7 @@ use self::serve::{SyncRequest, Waiter};
 use self::session::Session;
 use self::survey::Survey;
 use self::window::Window;
-use crate::io::shard::{Event, Output, View};
+use crate::io::shard::{Event, Merge, MergeProgress, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::Timer;
@@ -480,18 +480,15 @@ impl Repair {
     }
 
     /// Handles [`crate::io::shard::Input::MergeFromLive`].
-    pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, bucket: BucketId, after: Mono) {
-        self.catch_up.request_from_live(cx, bucket, after);
+    pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, merge: &Merge) {
+        self.catch_up.request_from_live(cx, merge);
         self.go_on(cx);
     }
 
-    pub(crate) fn has_merged_from_live(
-        &self,
-        topo: &Topology,
-        bucket: BucketId,
-        after: Mono,
-    ) -> bool {
-        self.catch_up.has_merged_from_live(topo, bucket, after)
+    pub(crate) fn merge_progress(&self, topo: &Topology, merge: &Merge) -> MergeProgress {
+        let long = self.sessions.values().filter(|it| it.is_long());
+        let long = long.map(|it| (it.partition, it.peer)).collect();
+        self.catch_up.progress_from_live(topo, merge, &long)
     }
 
     /// Sets the bytes that the node may store for partitions that it gains.

@@ -62,6 +62,10 @@ fn compact(cluster: &Cluster, node: usize) -> Value {
             .status,
         202
     );
+    wait_for_compaction(cluster, node)
+}
+
+fn wait_for_compaction(cluster: &Cluster, node: usize) -> Value {
     // RocksDB works in real time, so the world's time is no limit.
     let status = || {
         cluster.pass(Duration::from_millis(100));
@@ -83,11 +87,16 @@ fn stores(cluster: &Cluster, node: usize, secret: &str) -> bool {
     contents.any(|bytes| String::from_utf8_lossy(&bytes).contains(&secret[2..10]))
 }
 
-/// Creates a list with pages, and returns its first element, which compression leaves as it is.
-fn create_list_with_secret(client: &mut Client) -> String {
+/// Returns text that compression leaves as it is.
+fn secret() -> String {
     let mut random = workload::Random(1);
     let letters = (0..12).map(|_| char::from(b'G' + random.below(20) as u8));
-    let secret: String = letters.collect();
+    letters.collect()
+}
+
+/// Creates a list with pages, and returns its first element.
+fn create_list_with_secret(client: &mut Client) -> String {
+    let secret = secret();
     client.expect(&format!("RPUSH list {secret} => :1"));
     push(client, "list");
     secret
@@ -122,6 +131,57 @@ fn compaction_erases_items_that_were_removed_while_the_node_was_down() {
     assert_eq!(compact(&cluster, 1)["state"], "done");
     cluster.kill(2);
     cluster.restart(0);
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(!stores(&cluster, 0, &secret));
+}
+
+/// Returns a cluster whose node 0 is back and has missed 1 MiB, beside a dead node.
+fn behind_beside_a_dead_node() -> (Cluster, String) {
+    let cluster = Cluster::start(3, "[antientropy]\nrate = '32KiB'");
+    let secret = create_list_with_secret(&mut cluster.client(0));
+    cluster.kill(0);
+    let mut client = cluster.client(1);
+    for number in 0..64 {
+        client.expect(&format!("SET key-{number} {number:016384} => +OK"));
+    }
+    client.expect(&format!("LPOP list => {secret}"));
+    cluster.kill(2);
+    cluster.restart(0);
+    (cluster, secret)
+}
+
+#[test]
+fn compaction_waits_for_a_slow_catch_up() {
+    let (cluster, secret) = behind_beside_a_dead_node();
+    let began = cluster.now();
+    let status = compact(&cluster, 0);
+    assert_eq!(status["state"], "done", "{status}");
+    let took = cluster.now().saturating_sub(began);
+    assert!(took > Duration::from_secs(45), "not slow: {took:?}");
+    assert!(!stores(&cluster, 0, &secret));
+}
+
+#[test]
+fn compaction_fails_when_the_catch_up_stops() {
+    let (cluster, _) = behind_beside_a_dead_node();
+    cluster.ask_admin(0, &Request::new("POST", "/compact"));
+    cluster.pass(Duration::from_secs(15));
+    cluster.kill(1);
+    let error = wait_for_compaction(&cluster, 0)["error"].to_string();
+    assert!(error.contains("is not catching up"), "{error}");
+}
+
+#[test]
+fn compaction_erases_an_item_of_a_small_collection_beyond_a_cut_link() {
+    let cluster = Cluster::start(3, "");
+    let mut client = cluster.client(1);
+    let secret = secret();
+    client.expect(&format!("RPUSH list {secret} kept => :2"));
+    assert_eq!(compact(&cluster, 0)["state"], "done");
+    assert!(stores(&cluster, 0, &secret));
+
+    cluster.cut(0, 1);
+    client.expect(&format!("LPOP list => {secret}"));
     assert_eq!(compact(&cluster, 0)["state"], "done");
     assert!(!stores(&cluster, 0, &secret));
 }

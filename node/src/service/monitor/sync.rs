@@ -65,12 +65,17 @@ async fn gather_reports(
     (reports, outdated)
 }
 
-/// Returns the age of the oldest write that a responding member has yet to get to this node.
-pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> Duration {
+/// Returns the age of the oldest write that a responding member has yet to get to this node, and the other members.
+pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> (Duration, Vec<NodeId>) {
     let members: Vec<&Member> = config.all_members().collect();
-    let reports = gather_reports(handle, &members).await.0.into_values();
-    let lag = LagReport::combine(config, reports.map(|report| Some(report.lag)));
-    Duration::from_micros(lag.of([handle.node()]).age_us)
+    let reports = gather_reports(handle, &members).await.0;
+    let ids = members.iter().map(|it| it.id);
+    let silent = ids.filter(|id| !reports.contains_key(id)).collect();
+    let lag = LagReport::combine(config, reports.into_values().map(|report| Some(report.lag)));
+    (
+        Duration::from_micros(lag.of([handle.node()]).age_us),
+        silent,
+    )
 }
 
 /// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.

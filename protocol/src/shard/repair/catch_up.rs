@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use torc_ring::{BucketId, NodeId, PartitionId};
+use torc_ring::{NodeId, PartitionId};
 
 use self::delegation::Delegation;
 use super::antientropy::{PairId, backoff};
 use super::inventory::Inventories;
+use crate::io::shard::{Merge, MergeProgress};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::shard::topology::{Topology, shard_partitions};
@@ -171,23 +172,34 @@ impl CatchUp {
         covered
     }
 
-    /// Begins to fetch what the live replicas of a bucket held at this time. Unlike [`Self::request`], this can end
+    /// Begins to fetch what the live replicas of a bucket held at a time. Unlike [`Self::request`], this can end
     /// while a replica is dead.
-    pub(super) fn request_from_live(&mut self, cx: &LocalCx<'_>, bucket: BucketId, at: Mono) {
-        for (partition, peers) in live_peers(cx.topo, bucket) {
+    pub(super) fn request_from_live(&mut self, cx: &LocalCx<'_>, merge: &Merge) {
+        for (partition, peers) in live_peers(cx.topo, merge) {
             for peer in peers.into_iter().flatten() {
-                self.want(cx, (partition, peer), at);
+                self.want(cx, (partition, peer), merge.after);
             }
         }
     }
 
-    /// Returns whether [`Self::request_from_live`] has ended, with a majority of each partition's replicas.
-    pub(super) fn has_merged_from_live(&self, topo: &Topology, bucket: BucketId, at: Mono) -> bool {
-        let at = at.max(self.valid_after);
-        live_peers(topo, bucket).all(|(partition, peers)| {
-            let has_merged = |&peer: &NodeId| self.merged.get(&(partition, peer)) > Some(&at);
-            peers.is_some_and(|peers| peers.iter().all(has_merged))
-        })
+    /// Returns how far [`Self::request_from_live`] has come. `long` lists the pairs with a long session.
+    pub(super) fn progress_from_live(
+        &self,
+        topo: &Topology,
+        merge: &Merge,
+        long: &BTreeSet<PairId>,
+    ) -> MergeProgress {
+        let at = merge.after.max(self.valid_after);
+        let mut progress = MergeProgress::default();
+        for (partition, peers) in live_peers(topo, merge) {
+            progress.left += usize::from(peers.is_none());
+            let pairs = peers.into_iter().flatten().map(|peer| (partition, peer));
+            for pair in pairs.filter(|pair| self.merged.get(pair) <= Some(&at)) {
+                progress.left += 1;
+                progress.has_long_session |= long.contains(&pair);
+            }
+        }
+        progress
     }
 
     /// Queues a session, unless one has succeeded that began after `after`.
@@ -396,8 +408,9 @@ fn peers(cx: &LocalCx<'_>, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
 /// moves, a replica recovers, or no majority is alive.
 fn live_peers(
     topo: &Topology,
-    bucket: BucketId,
+    merge: &Merge,
 ) -> impl Iterator<Item = (PartitionId, Option<Vec<NodeId>>)> {
+    let bucket = merge.bucket;
     let kept = topo.view.iter().flat_map(move |view| {
         shard_partitions(&topo.settings, view)
             .filter(move |&it| view.keeps(topo.node(), bucket, it))
@@ -405,7 +418,7 @@ fn live_peers(
     kept.map(move |partition| {
         let peers = topo.steady_owners((bucket, partition)).and_then(|owners| {
             let mut live = owners.to_vec();
-            live.retain(|node| !topo.dead.contains(node));
+            live.retain(|node| !topo.dead.contains(node) && !merge.silent.contains(node));
             let is_majority = 2 * live.len() > owners.len();
             live.retain(|&node| node != topo.node());
             is_majority.then_some(live)

@@ -156,6 +156,11 @@ impl Session {
         }
     }
 
+    /// Returns whether the session has kept sending for longer than a silent peer would have allowed.
+    pub(super) fn is_long(&self) -> bool {
+        self.sent.since(self.started) > ASK_DEADLINE
+    }
+
     /// Starts the session, with a request for the peer's inventory if one is given.
     pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>, inventory: Option<SyncAsk>) -> Flow {
         match inventory {

@@ -98,17 +98,24 @@ fn replica_merges_from_a_live_majority_while_its_lag_cannot_end() {
     assert!(stored(Some(run(&mut cluster, B, put(b"k", b"v")))).is_some());
     cluster.heal();
     cluster.isolate(C);
-    let began = cluster.now.mono;
-    let mut merges = |dead: &[NodeId]| {
+    let after = cluster.now.mono;
+    let mut merges = |dead: &[NodeId], silent: &[NodeId]| {
+        let merge = torc_protocol::shard_io::Merge {
+            bucket,
+            after,
+            silent: silent.to_vec(),
+        };
         cluster.believe_dead(A, dead);
-        cluster.input(A, Input::MergeFromLive(bucket, began));
+        cluster.input(A, Input::MergeFromLive(merge.clone()));
         cluster.advance(SECOND);
-        let has_merged = cluster.shard(A).has_merged_from_live(bucket, began);
+        let has_merged = cluster.shard(A).merge_progress(&merge).left == 0;
         (has_merged, has_value(&cluster, &[A], b"k"))
     };
-    assert_eq!(merges(&[B, C]), (false, false));
-    assert_eq!(merges(&[C]), (true, true));
-    assert_eq!(merges(&[]), (false, true));
+    assert_eq!(merges(&[B, C], &[]), (false, false));
+    assert_eq!(merges(&[C], &[]), (true, true));
+    assert_eq!(merges(&[C], &[B]), (false, true));
+    assert_eq!(merges(&[], &[]), (false, true));
+    assert_eq!(merges(&[], &[C]), (true, true));
 }
 
 #[test]

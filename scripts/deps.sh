@@ -22,6 +22,18 @@ have_libclang() { [ -n "${LIBCLANG_PATH:-}" ] && [ -d "$LIBCLANG_PATH" ]; }
 have_clang_headers() { ls /usr/lib/llvm-*/lib/clang/*/include/stdbool.h >/dev/null 2>&1; }
 have() { command -v "$1" >/dev/null 2>&1; }
 
+# .cargo/config.toml also compiles build scripts for x86-64-v2, so on an older CPU cargo would report only a SIGILL.
+cpu_info=${TORC_TEST_CPU_INFO:-/proc/cpuinfo}
+if [ -z "${RUSTFLAGS+set}${CARGO_ENCODED_RUSTFLAGS+set}" ] && grep -qs '^flags.* sse2' "$cpu_info"; then
+  missing=""
+  for feature in cx16 popcnt ssse3 sse4_1 sse4_2; do
+    grep -qw "$feature" "$cpu_info" || missing="$missing $feature"
+  done
+  [ -z "$missing" ] || fail "this CPU lacks features that the default build needs:$missing
+In a virtual machine, choose a CPU type that has them, such as 'host' or, in Proxmox, 'x86-64-v2-AES'.
+Or build torc for this CPU: export RUSTFLAGS=-Ctarget-cpu=x86-64"
+fi
+
 # --- Rust: comes from rustup, never from here --------------------------------------------------------
 rust_min=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
 if ! have cargo || ! rustc_line=$(rustc --version 2>&1); then

@@ -193,3 +193,31 @@ fn warnings_of_a_newer_rust_fail_only_in_ci() {
     assert_eq!(level("CI= RUST=1.999"), "");
     assert_eq!(level("CI=true RUST=1.999"), "-D warnings\n");
 }
+
+#[test]
+fn a_build_names_the_features_that_the_cpu_lacks() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path();
+    // With this Rust, the script ends at its next check, and installs nothing.
+    write_executable(&path.join("rustc"), "#!/bin/sh\necho rustc 1.0.0\n");
+    let error = |flags: &str, variables: &str| {
+        fs::write(path.join("cpu"), format!("flags\t\t: {flags}\n")).expect("write the flags");
+        let script = format!(
+            r#"unset RUSTFLAGS CARGO_ENCODED_RUSTFLAGS; . "$ROOT/scripts/env.sh"
+            PATH="$PWD:$PATH" TORC_TEST_CPU_INFO="$PWD/cpu" {variables} "$ROOT/scripts/deps.sh""#
+        );
+        fail(&mut sh(path, &script))
+    };
+    let kvm64 = "fpu sse sse2 pni cx16";
+    let refusal = error(kvm64, "");
+    assert!(
+        refusal.contains("needs: popcnt ssse3 sse4_1 sse4_2\n"),
+        "{refusal}"
+    );
+    for passed in [
+        error(kvm64, "RUSTFLAGS=-Ctarget-cpu=x86-64"),
+        error("fpu sse sse2 pni ssse3 cx16 sse4_1 sse4_2 popcnt", ""),
+    ] {
+        assert!(passed.contains("Rust 1.0 is too old"), "{passed}");
+    }
+}

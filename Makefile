@@ -6,7 +6,7 @@ SHELL := /bin/sh
 .DEFAULT_GOAL := help
 
 # torc builds only on Linux. Elsewhere, only the targets that use Docker work.
-SYSTEM := $(if $(filter Windows_NT,$(OS)),Windows,$(patsubst Darwin,macOS,$(shell uname -s)))
+SYSTEM := $(if $(filter Windows_NT,$(OS)),Windows,$(shell uname -s | sed -E 's/^Darwin/macOS/; s/.*_NT-.*/Windows/'))
 ifneq ($(SYSTEM),Linux)
 ifneq ($(filter-out help image up down,$(MAKECMDGOALS)),)
 $(error torc builds only on Linux, and this is $(SYSTEM). With Docker, `make up` starts a cluster on port 8080. \

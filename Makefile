@@ -49,7 +49,7 @@ LINT_LEVEL = $$(scripts/lint-level.sh)
 LINK = $(ENV) mkdir -p target/bin && ln -sf "$$(realpath "$$CARGO_TARGET_DIR")/$(1)" target/bin/torc
 PARTS := fmt-check length purity script-lint workflow-lint deny clippy fuzz-check doc-check
 
-.PHONY: help deps services build light install demo-build demo image up down check test test-system test-long mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
+.PHONY: help deps services build light install demo-build demo image up down check test test-system test-long test-long-in-docker mutant-seeds reference lint $(PARTS) fmt doc mdbook book bench fuzz upgrade-test chaos soak clean
 
 help: ## list these targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -106,6 +106,16 @@ test-system: deps services mdbook ## run the other short tests with processes, t
 test-long: deps mdbook ## run all tests in their long form, with new seeds (takes hours; PART=... selects from .config/long-parts.txt)
 	@TORC_LONG=1 scripts/services.sh
 	@$(ENV) scripts/test.sh long $(LOCKED) $(TEST_ARGS)
+
+# The tests of images put their binary into Debian 12, so it must be built there. The container shares its paths and
+# loopback with the Docker engine.
+test-long-in-docker: ## run test-long in a privileged Debian 12 container, for the parts with images on another Linux
+	docker run --rm --init --privileged --network host --cgroupns host \
+	  -v /var/run/docker.sock:/var/run/docker.sock -v /usr/bin/docker:/usr/bin/docker:ro \
+	  -v /usr/libexec/docker:/usr/libexec/docker:ro -v /tmp:/tmp -v "$(CURDIR):$(CURDIR)" -w "$(CURDIR)" \
+	  -e CI -e CARGO_INCREMENTAL=0 -e TORC_CACHE_DIR=/tmp/torc-cache -e PART="$(PART)" \
+	  "$$(grep -oP '^FROM \Krust:[0-9.]+' docker/Dockerfile)-bookworm" \
+	  sh -c 'git config --global safe.directory "$$PWD" && make test-long'
 
 mutant-seeds: deps ## regenerate the table of seeds that expose the simulator's mutants
 	@UPDATE_MUTANT_SEEDS=1 $(NAMED) sim every_deliberate_bug

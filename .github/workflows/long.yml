@@ -57,12 +57,4 @@ jobs:
         with:
           fetch-depth: 0
           persist-credentials: false
-      # The tests put their binary into Debian 12 images, so it is built on Debian 12. This container shares its paths
-      # and loopback with the runner's Docker engine.
-      - run: |
-          sudo chown -R root: .
-          docker run --rm --init --privileged --network host --cgroupns host \
-            -v /var/run/docker.sock:/var/run/docker.sock -v /usr/bin/docker:/usr/bin/docker:ro \
-            -v /usr/libexec/docker:/usr/libexec/docker:ro -v /tmp:/tmp -v "$PWD:$PWD" -w "$PWD" \
-            -e CI -e CARGO_INCREMENTAL=0 -e TORC_CACHE_DIR=/tmp/torc-cache \
-            rust:1.95.0-bookworm make test-long PART="${{ matrix.part }}"
+      - run: make test-long-in-docker PART="${{ matrix.part }}"

@@ -19,6 +19,7 @@ const MAJORITY_TIMEOUT: Duration = Duration::from_secs(4);
 /// A majority that is reachable decides some change within this time.
 const DECISION_TIME_MAX: Duration = Duration::from_secs(1);
 const MAJORITY_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const APPLY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// A member that was heard from within this time counts as reachable, in microseconds.
 const SILENCE_MAX: u64 = 3_000_000;
 /// Maximum changes that wait on one node.
@@ -76,13 +77,19 @@ where
     let majority_by = give_up_at.min(began + MAJORITY_TIMEOUT);
     await_majority(handle, majority_by).await?;
     let turn = timeout_at(give_up_at, queue.turn.lock()).await;
-    let _turn = turn.map_err(|_| cause_of_timeout())?;
+    let turn = turn.map_err(|_| cause_of_timeout())?;
     loop {
         let (request, value) = build().await?;
         // The client chose the version of a ring commit, so a newer one is not a collision.
         let is_pinned = matches!(request, AdminRequest::Commit { .. });
         match submit(handle, client, request).await {
-            Ok(reply) => return Ok((reply, value)),
+            Ok(reply) => {
+                drop(turn);
+                if let AdminReply::Committed { version, .. } = reply {
+                    await_applied(handle, version, give_up_at).await;
+                }
+                return Ok((reply, value));
+            }
             Err(AdminError::Contended | AdminError::Overtaken { .. }) => {}
             Err(AdminError::Moved { .. }) if !is_pinned => {}
             Err(error) => return Err(error.into()),
@@ -99,6 +106,14 @@ where
 fn applied_version(handle: &Handle) -> ConfigVersion {
     let view = handle.view();
     view.map_or(ConfigVersion(0), |view| view.config.version)
+}
+
+/// Waits until this node serves with this version, so that the client's next request sees its change. The version
+/// before it may still be waiting for the disk. The change stands after `deadline` too.
+async fn await_applied(handle: &Handle, version: ConfigVersion, deadline: Instant) {
+    while applied_version(handle) < version && Instant::now() < deadline {
+        sleep(APPLY_POLL_INTERVAL).await;
+    }
 }
 
 /// Makes one attempt. Its outcome is unknown if it is undecided at the client's deadline.

@@ -63,6 +63,14 @@ pub fn slow_disk(bytes_per_second: usize) -> [(String, String); 2] {
     ]
 }
 
+/// Returns the environment in which each read of a node's data files takes 300 ms longer while the file `switch` exists.
+pub fn slow_reads(switch: &Path) -> [(String, String); 2] {
+    [
+        ("LD_PRELOAD".to_owned(), library().display().to_string()),
+        ("SHIM_SLOW_READS".to_owned(), switch.display().to_string()),
+    ]
+}
+
 /// Returns the environment in which each fsync of a node takes 300 ms longer while the file `switch` exists.
 pub fn slow_syncs(switch: &Path) -> [(String, String); 2] {
     [

@@ -1,4 +1,4 @@
-//! Config changes that collide, or find no majority.
+//! Config changes that collide, follow each other closely, or find no majority.
 
 use std::sync::Barrier;
 use std::thread;
@@ -8,7 +8,7 @@ use torc_client::api::BucketUpdate;
 use torc_client::{Admin, Outcome};
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX};
 use torc_e2e::http::{self, Request};
-use torc_e2e::wait;
+use torc_e2e::{shim, wait};
 
 fn three_nodes() -> Cluster {
     let options = Options {
@@ -97,4 +97,23 @@ fn missing_majority_is_reported_within_the_client_deadline() {
         !names.iter().any(|it| it == "blocked" || it == "refused"),
         "{names:?}"
     );
+}
+
+/// The quota is a second change, which a node applies only after it has searched its disk for the first.
+#[test]
+fn node_shows_a_new_buckets_quota_once_it_has_acknowledged_it() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let switch = directory.path().join("slow");
+    let mut options = Options::with_config("partition_bits = 2\n");
+    options.environment.extend(shim::slow_reads(&switch));
+    let cluster = Cluster::start(1, options);
+    let node = &cluster.nodes[0];
+    node.put("/kv/default/key", "value");
+    node.assert_command("compact", 0, "");
+    std::fs::write(&switch, "").expect("the switch");
+
+    let put = Request::put("/buckets/new", r#"{"n": 1, "quota": "1GiB"}"#);
+    send_together(&cluster, vec![put]);
+    let shown = node.ask_admin(&Request::get("/buckets/new"));
+    assert_eq!(shown.expect("a response").json()["quota"], "1GiB");
 }

@@ -35,6 +35,12 @@ impl RuntimeHandle {
         LagReport::combine(config, shards)
     }
 
+    /// Returns whether [`Self::lag`] covers every shard. Each first reports shortly after the start.
+    pub(crate) fn has_all_lags(&self) -> bool {
+        let mut shards = self.published().lags.iter();
+        shards.all(|shard| shard.lag.lock().is_some())
+    }
+
     /// Returns the time since all of this node's replicas were verified; `None` if some have not been yet.
     pub(crate) fn verified_age(&self) -> Option<Duration> {
         let mut shards = self.published().lags.iter();

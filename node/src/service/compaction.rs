@@ -5,15 +5,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use torc_client::api::{self, CompactionState};
-use torc_protocol::shard_io::Merge;
-use torc_ring::{BucketId, Config};
+use torc_protocol::shard_io::{Merge, View};
+use torc_protocol::store::{Found, Query};
+use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Token};
 use torc_storage::{Compaction, Store};
 
 use super::keys::upkeep;
 use super::{Handle, monitor, storage};
 use crate::runtime::shard_task::Mail;
 
-/// How long this node's replicas may take to settle their intents, and to receive the new pages onto a full disk.
+/// How long this node's replicas may take to settle their intents, and how long to wait for a full disk or a ring change.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long they may go without visible progress. While a peer rebuilds its Merkle trees, sessions with it time out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -22,9 +23,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to wait for the pages to arrive by themselves, before comparing the replicas.
 const MERGE_AFTER: Duration = Duration::from_secs(2);
 const SYNC_POLL: Duration = Duration::from_millis(200);
+/// The bytes that the search for collections reads at a time.
+const SEARCH_STEP_BYTES: usize = 1 << 20;
 
-const STALLED: &str = "this node is behind, and is not catching up; look in `torc status` for a ring change or for nodes \
-    that it cannot reach, and compact again";
+const STOPPING: &str = "this node is stopping";
+const STALLED: &str = "this node is behind, and is not catching up; look in `torc status` for nodes that it cannot \
+    reach, and compact again";
 
 /// The state of the step before the store's compaction.
 #[derive(Debug, Default)]
@@ -64,30 +68,28 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
         return Ok(());
     };
     let (mut result, mut with_collections) = (Ok(()), Vec::new());
-    let is_wanted = |it: &&torc_ring::Bucket| only.is_none_or(|id| id == it.id);
+    let is_wanted = |it: &&Bucket| only.is_none_or(|id| id == it.id);
     for bucket in upkeep::buckets(&view.config)
         .filter(is_wanted)
         .collect::<Vec<_>>()
     {
-        let erased = upkeep::erase(handle.keys(), bucket.id).await;
-        // Small collections have no pages, so any bucket may hold some if Redis clients are served.
-        if matches!(erased, Ok(true)) || handle.settings().resp.is_some() {
-            with_collections.push(bucket.id);
-        }
-        if let Err(error) = erased {
-            result = Err(format!(
-                "bucket `{}`: {}",
-                bucket.name,
-                torc_redis::Error::from(error).message()
-            ));
+        let has_collections = match upkeep::erase(handle.keys(), bucket.id).await {
+            Ok(true) => Ok(true),
+            // Small collections have no pages.
+            Ok(false) => stores_collections(handle, bucket.id).await,
+            Err(error) => Err(torc_redis::Error::from(error).message().to_string()),
+        };
+        match has_collections {
+            Ok(true) => with_collections.push(bucket.id),
+            Ok(false) => {}
+            Err(cause) => result = Err(format!("bucket `{}`: {cause}", bucket.name)),
         }
     }
     result?;
     if with_collections.is_empty() {
         return Ok(());
     }
-    let caught_up = catch_up(handle, &view.config, &with_collections);
-    timeout(CATCH_UP_TIMEOUT, caught_up)
+    timeout(CATCH_UP_TIMEOUT, catch_up(handle, &with_collections))
         .await
         .map_err(|_| "this node is still catching up; compact again")??;
     timeout(SYNC_TIMEOUT, settle(handle, &with_collections))
@@ -95,19 +97,44 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
         .map_err(|_| "a transaction is unfinished; see `torc status`, and compact again".to_owned())
 }
 
+/// Returns whether this node stores any part of a collection in the bucket. If not, it has no removed items either,
+/// however far it is behind.
+async fn stores_collections(handle: &Handle, bucket: BucketId) -> Result<bool, String> {
+    let mut after = None;
+    loop {
+        let store = storage::store(handle).ok_or(STOPPING)?;
+        let query = Query::Page {
+            bucket,
+            first: Token(0),
+            last: Token(u64::MAX),
+            after,
+            bytes: SEARCH_STEP_BYTES,
+        };
+        let found = tokio::task::spawn_blocking(move || store.query(&query)).await;
+        let Ok(Ok(Found::Records { entries, reached })) = found else {
+            return Err("this node cannot read its records; see its log".to_owned());
+        };
+        let has_found = entries
+            .iter()
+            .any(|(key, record)| upkeep::is_part_of_collection(&key.key, record));
+        if has_found || reached.is_none() {
+            return Ok(has_found);
+        }
+        after = reached;
+    }
+}
+
 /// Waits until this node has what was written to these buckets before the call, or stops making progress.
-async fn catch_up(
-    handle: &Handle,
-    config: &Config,
-    buckets: &[BucketId],
-) -> Result<(), &'static str> {
+async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static str> {
     let (runtime, began) = (handle.runtime(), handle.now().mono);
     let (mut left_before, mut progressed_after) = (0, Duration::ZERO);
     loop {
         sleep(SYNC_POLL).await;
         let waited = Duration::from_micros(handle.now().mono.since(began));
-        let (lag, silent) = monitor::own_lag(handle, config).await;
-        if silent.is_empty() && lag < waited {
+        let view = handle.view().ok_or(STOPPING)?;
+        let (lag, silent) = monitor::own_lag(handle, &view.config).await;
+        let is_recent = silent.is_empty() && lag.is_some_and(|it| it < waited);
+        if is_recent && !is_being_filled(&view, handle.node(), buckets) {
             return Ok(());
         } else if silent.is_empty() && waited < MERGE_AFTER {
             continue;
@@ -121,7 +148,7 @@ async fn catch_up(
                 silent: silent.clone(),
             };
             let replies = runtime.ask_shards(|reply| Mail::MergeFromLive(merge.clone(), reply));
-            shards.extend(replies.await.ok_or("this node is stopping")?);
+            shards.extend(replies.await.ok_or(STOPPING)?);
         }
         let left: usize = shards.iter().map(|it| it.left).sum();
         let load = runtime.load(handle.node());
@@ -133,11 +160,24 @@ async fn catch_up(
             );
         } else if left < left_before || shards.iter().any(|it| it.has_long_session) {
             progressed_after = waited;
+        } else if waited > progressed_after + SYNC_TIMEOUT && view.config.target.is_some() {
+            return Err("the ring is changing; compact again when the change has ended");
         } else if waited > progressed_after + STALL_TIMEOUT {
             return Err(STALLED);
         }
         left_before = left;
     }
+}
+
+/// Returns whether a node is recovering lost writes or gaining a partition of these buckets. No lag shows what it lacks.
+fn is_being_filled(view: &View, node: NodeId, buckets: &[BucketId]) -> bool {
+    let gains = |bucket: &Bucket| {
+        (0..view.ring.partitions()).any(|number| {
+            let owners = view.ring.owners_of(bucket, PartitionId(number as u16));
+            owners.contains(node) && !owners.current.contains(&node)
+        })
+    };
+    view.config.recovers(node) || buckets.iter().filter_map(|&id| view.bucket(id)).any(gains)
 }
 
 /// Waits until this node has resolved its present intents in these buckets, because they hold the old pages.

@@ -106,6 +106,11 @@ impl Cluster {
         self.wait_for_members();
     }
 
+    pub(super) fn restart_without_redis(&self, node: usize) {
+        self.0.borrow_mut().nodes[node].serves_redis = false;
+        self.restart(node);
+    }
+
     pub(super) fn set_frozen(&self, node: usize, is_frozen: bool) {
         self.0.borrow_mut().nodes[node].is_frozen = is_frozen;
     }

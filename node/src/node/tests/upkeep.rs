@@ -135,24 +135,40 @@ fn compaction_erases_items_that_were_removed_while_the_node_was_down() {
     assert!(!stores(&cluster, 0, &secret));
 }
 
-/// Returns a cluster whose node 0 is back and has missed 1 MiB, beside a dead node.
-fn behind_beside_a_dead_node() -> (Cluster, String) {
-    let cluster = Cluster::start(3, "[antientropy]\nrate = '32KiB'");
-    let secret = create_list_with_secret(&mut cluster.client(0));
-    cluster.kill(0);
-    let mut client = cluster.client(1);
-    for number in 0..64 {
+/// Writes strings of 16 KiB.
+fn set_large_values(client: &mut Client, count: usize) {
+    for number in 0..count {
         client.expect(&format!("SET key-{number} {number:016384} => +OK"));
     }
-    client.expect(&format!("LPOP list => {secret}"));
+}
+
+/// Returns a cluster whose nodes 0 and 2 are down. Node 0 has the writes of `before`, and has missed 1 MiB and the
+/// commands `missed`.
+fn behind_beside_a_dead_node(before: impl FnOnce(&mut Client), missed: &str) -> Cluster {
+    let cluster = Cluster::start(3, "[antientropy]\nrate = '32KiB'");
+    before(&mut cluster.client(0));
+    cluster.kill(0);
+    let mut client = cluster.client(1);
+    set_large_values(&mut client, 64);
+    client.expect(missed);
     cluster.kill(2);
-    cluster.restart(0);
-    (cluster, secret)
+    cluster
+}
+
+/// Compacts node 0, and kills the last node from which it can catch up.
+fn compact_and_lose_the_majority(cluster: &Cluster) -> Value {
+    cluster.ask_admin(0, &Request::new("POST", "/compact"));
+    cluster.pass(Duration::from_secs(15));
+    cluster.kill(1);
+    wait_for_compaction(cluster, 0)
 }
 
 #[test]
 fn compaction_waits_for_a_slow_catch_up() {
-    let (cluster, secret) = behind_beside_a_dead_node();
+    let secret = secret();
+    let before = |client: &mut Client| _ = create_list_with_secret(client);
+    let cluster = behind_beside_a_dead_node(before, &format!("LPOP list => {secret}"));
+    cluster.restart(0);
     let began = cluster.now();
     let status = compact(&cluster, 0);
     assert_eq!(status["state"], "done", "{status}");
@@ -162,13 +178,25 @@ fn compaction_waits_for_a_slow_catch_up() {
 }
 
 #[test]
-fn compaction_fails_when_the_catch_up_stops() {
-    let (cluster, _) = behind_beside_a_dead_node();
-    cluster.ask_admin(0, &Request::new("POST", "/compact"));
-    cluster.pass(Duration::from_secs(15));
-    cluster.kill(1);
-    let error = wait_for_compaction(&cluster, 0)["error"].to_string();
+fn compaction_of_a_small_collection_fails_when_the_catch_up_stops() {
+    let before = |client: &mut Client| {
+        client.expect("RPUSH list removed kept => :2");
+        // The search for collections takes several steps.
+        set_large_values(client, 200);
+    };
+    let cluster = behind_beside_a_dead_node(before, "LPOP list => removed");
+    cluster.restart_without_redis(0);
+    let error = compact_and_lose_the_majority(&cluster)["error"].to_string();
     assert!(error.contains("is not catching up"), "{error}");
+}
+
+#[test]
+fn compaction_without_collections_does_not_wait_to_catch_up() {
+    let before = |client: &mut Client| set_large_values(client, 200);
+    let cluster = behind_beside_a_dead_node(before, "DEL key-0 => :1");
+    cluster.restart(0);
+    let status = compact_and_lose_the_majority(&cluster);
+    assert_eq!(status["state"], "done", "{status}");
 }
 
 #[test]
@@ -184,4 +212,35 @@ fn compaction_erases_an_item_of_a_small_collection_beyond_a_cut_link() {
     client.expect(&format!("LPOP list => {secret}"));
     assert_eq!(compact(&cluster, 0)["state"], "done");
     assert!(!stores(&cluster, 0, &secret));
+}
+
+#[test]
+fn compaction_during_a_leave_fails_only_on_a_node_that_gains_partitions() {
+    let cluster = Cluster::start(4, "transfer_rate = '1KiB'");
+    let mut client = cluster.client(0);
+    let secret = create_list_with_secret(&mut client);
+    set_large_values(&mut client, 200);
+    cluster.until("replicas in sync", || {
+        let status = cluster.ask_admin(0, &Request::get("/cluster")).json();
+        check(status, |it| it["sync"]["lag_unknown"].is_null())
+    });
+    let is_holder = |&node: &usize| stores(&cluster, node, &secret);
+    let leaver = cluster.live().into_iter().find(is_holder).unwrap();
+    let leave = json!({"changes": [{"change": "leave", "node": format!("node-{}", leaver + 1)}]});
+    let commit = Request::new("POST", "/ring/commit")
+        .header("content-type", "application/json")
+        .body(leave.to_string());
+    let response = cluster.ask_admin(0, &commit);
+    assert!(response.status < 300, "{}", response.text());
+    for node in cluster.live() {
+        let is_changing = |ring: &Value| ring["changing"] == true;
+        cluster.until("the leave", || check(cluster.ring(node), is_changing));
+    }
+    client.expect(&format!("LPOP list => {secret}"));
+
+    let error = compact(&cluster, (leaver + 1) % 4)["error"].to_string();
+    assert!(error.contains("the ring is changing"), "{error}");
+    let status = compact(&cluster, leaver);
+    assert_eq!(status["state"], "done", "{status}");
+    assert!(!stores(&cluster, leaver, &secret));
 }

@@ -36,6 +36,8 @@ pub(super) struct Node {
     pub(super) resp: SocketAddr,
     peer: SocketAddr,
     advertised: SocketAddr,
+    /// Whether it listens on `resp` from its next start.
+    pub(super) serves_redis: bool,
     /// A frozen node does not run, but its time passes.
     pub(super) is_frozen: bool,
     /// Dropping it kills the node.
@@ -76,6 +78,7 @@ impl World {
             resp: ports::free(),
             peer,
             advertised: self.network.add(peer),
+            serves_redis: true,
             is_frozen: false,
             process: None,
         });
@@ -98,13 +101,19 @@ impl World {
             resp,
             peer,
             advertised,
+            serves_redis,
             ..
         } = self.nodes[index];
+        let redis = if serves_redis {
+            format!("resp = '{resp}'\nresp_buckets = ['atomic', 'default']")
+        } else {
+            String::new()
+        };
         // With `fsync`, the committer has only one thread.
         let settings = parse_config(&format!(
             "name = 'node-{number}'\ndata = '{data}'\npki = '{pki}'\ndurability = 'fsync'\n{formation}
-            http = '{http}'\nadmin = '{admin}'\nresp = '{resp}'\npeer = '{peer}'\nadvertise_peer = '{advertised}'
-            resp_buckets = ['atomic', 'default']\npartition_bits = 4\nshards = 2\nmemory = '2GiB'\n{config}",
+            http = '{http}'\nadmin = '{admin}'\n{redis}\npeer = '{peer}'\nadvertise_peer = '{advertised}'
+            partition_bits = 4\nshards = 2\nmemory = '2GiB'\n{config}",
             number = index + 1,
             data = self.data(index).display(),
             pki = self.directory.path().join("pki").display(),

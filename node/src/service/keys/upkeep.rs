@@ -10,13 +10,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use torc_protocol::message::RecordKey;
+use torc_protocol::record::Record;
 use torc_protocol::shard_io::Garbage;
+use torc_protocol::types::hidden::generation_of;
 use torc_redis::program::Run;
 use torc_redis::upkeep::{self, Head};
 use torc_redis::{Db, Stop};
 use torc_ring::{BucketId, Config, ConflictMode, Feature};
 
 pub(super) use self::damage::Damage;
+use super::collections::is_head;
 use super::error::DamagedKey;
 use super::walk::Walk;
 use super::{BulkError, KeyError, KeySet, Keys, OpenBucket, Request};
@@ -43,6 +46,13 @@ pub(crate) fn buckets(config: &Config) -> impl Iterator<Item = &torc_ring::Bucke
         .iter()
         .filter(|_| config.supports(Feature::Collections));
     all.filter(|it| it.conflict == ConflictMode::Linearizable)
+}
+
+/// Returns whether a stored record is a page or a head, or has an intent that writes a head.
+pub(crate) fn is_part_of_collection(key: &[u8], record: &Record) -> bool {
+    let values = [record.client_view(), record.staged()];
+    let is_page = generation_of(key).is_some() && !record.is_deletion();
+    is_page || values.iter().flatten().any(is_head)
 }
 
 /// Removes what was deleted from the pages of a bucket's collections. Returns whether the bucket had any pages.

@@ -33,12 +33,16 @@ pub(super) struct MemberReport {
     /// Empty before 0.4.0.
     #[serde(default)]
     settings: settings::SharedSettings,
+    /// Whether `lag` covers all of its shards. False before 0.6.0.
+    #[serde(default)]
+    has_all_lags: bool,
 }
 
 impl MemberReport {
     /// Returns this node's report; `None` while it has no config.
     pub(super) fn of(handle: &RuntimeHandle) -> Option<Self> {
         Some(Self {
+            has_all_lags: handle.has_all_lags(),
             lag: handle.lag(&handle.view()?.config),
             hints: handle.state().hints,
             verified: handle.verified_age(),
@@ -65,17 +69,19 @@ async fn gather_reports(
     (reports, outdated)
 }
 
-/// Returns the age of the oldest write that a responding member has yet to get to this node, and the other members.
-pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> (Duration, Vec<NodeId>) {
+/// Returns the age of the oldest write that a responding member has yet to get to this node, if that is known, and the
+/// other members. The age says nothing about the replicas that a ring change or a recovery is filling.
+pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> (Option<Duration>, Vec<NodeId>) {
     let members: Vec<&Member> = config.all_members().collect();
     let reports = gather_reports(handle, &members).await.0;
     let ids = members.iter().map(|it| it.id);
     let silent = ids.filter(|id| !reports.contains_key(id)).collect();
-    let lag = LagReport::combine(config, reports.into_values().map(|report| Some(report.lag)));
-    (
-        Duration::from_micros(lag.of([handle.node()]).age_us),
-        silent,
-    )
+    let is_complete = reports.values().all(|it| it.has_all_lags);
+    let mut lag = LagReport::combine(config, reports.into_values().map(|report| Some(report.lag)));
+    // Filling any replica makes the common lag unknown, but leaves the other replicas as they are.
+    lag.all.known |= is_complete;
+    let own = lag.of([handle.node()]);
+    (own.known.then(|| Duration::from_micros(own.age_us)), silent)
 }
 
 /// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.

@@ -163,7 +163,7 @@ fn hint(error: &ClientError) -> Option<&'static str> {
             Some("pass the cluster's CA with --ca, and use an address that the certificate names")
         }
         ClientError::Unreachable { .. } => Some(
-            "is the node running? Select another node with --node or --admin; \
+            "is the node running? Select another node with --node for keys, or with --admin for the cluster; \
              if you have no cluster yet, `torc demo` starts one",
         ),
         ClientError::Unknown { .. } => {

@@ -77,6 +77,7 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
             Ok(true) => Ok(true),
             // Small collections have no pages.
             Ok(false) => stores_collections(handle, bucket.id).await,
+            Err(_) if stores_collections(handle, bucket.id).await == Ok(false) => Ok(false),
             Err(error) => Err(torc_redis::Error::from(error).message().to_string()),
         };
         match has_collections {

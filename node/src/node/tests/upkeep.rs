@@ -200,6 +200,25 @@ fn compaction_without_collections_does_not_wait_to_catch_up() {
 }
 
 #[test]
+fn compaction_needs_a_majority_only_for_a_bucket_with_collections() {
+    let cluster = Cluster::start(3, "");
+    cluster.set_bucket("strings", &json!({"conflict": "linearizable"}));
+    let put = Request::put("/kv/strings/key", "value");
+    assert!(cluster.ask(0, &put).status < 300);
+    cluster.client(0).expect("RPUSH list item => :1");
+    cluster.kill(1);
+    cluster.kill(2);
+    cluster.wait_metric(0, "torc_nodes_live", &[], |it| it as usize == 1);
+
+    let error = compact(&cluster, 0)["error"].to_string();
+    assert!(error.contains("bucket `atomic`"), "{error}");
+    let post = Request::new("POST", "/compact?bucket=strings");
+    assert_eq!(cluster.ask_admin(0, &post).status, 202);
+    let status = wait_for_compaction(&cluster, 0);
+    assert_eq!(status["state"], "done", "{status}");
+}
+
+#[test]
 fn compaction_erases_an_item_of_a_small_collection_beyond_a_cut_link() {
     let cluster = Cluster::start(3, "");
     let mut client = cluster.client(1);

@@ -1,5 +1,6 @@
 //! A requested compaction: erases removed items from the pages of collections, and then compacts this node's store.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -14,7 +15,7 @@ use super::keys::upkeep;
 use super::{Handle, monitor, storage};
 use crate::runtime::shard_task::Mail;
 
-/// How long this node's replicas may take to settle their intents, and how long to wait for a full disk or a ring change.
+/// How long this node's replicas may take to settle their intents, and how long to wait for a full disk.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long they may go without visible progress. While a peer rebuilds its Merkle trees, sessions with it time out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
@@ -28,7 +29,7 @@ const SEARCH_STEP_BYTES: usize = 1 << 20;
 
 const STOPPING: &str = "this node is stopping";
 const STALLED: &str = "this node is behind, and is not catching up; look in `torc status` for nodes that it cannot \
-    reach, and compact again";
+    reach or a ring change that is blocked, and compact again";
 
 /// The state of the step before the store's compaction.
 #[derive(Debug, Default)]
@@ -128,14 +129,15 @@ async fn stores_collections(handle: &Handle, bucket: BucketId) -> Result<bool, S
 /// Waits until this node has what was written to these buckets before the call, or stops making progress.
 async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static str> {
     let (runtime, began) = (handle.runtime(), handle.now().mono);
-    let (mut left_before, mut progressed_after) = (0, Duration::ZERO);
+    let (mut before, mut progressed_after) = ((0, 0), Duration::ZERO);
     loop {
         sleep(SYNC_POLL).await;
         let waited = Duration::from_micros(handle.now().mono.since(began));
         let view = handle.view().ok_or(STOPPING)?;
-        let (lag, silent) = monitor::own_lag(handle, &view.config).await;
+        let nodes = sources(&view, handle.node(), buckets);
+        let (lag, silent) = monitor::lag_of(handle, &view.config, nodes).await;
         let is_recent = silent.is_empty() && lag.is_some_and(|it| it < waited);
-        if is_recent && !is_being_filled(&view, handle.node(), buckets) {
+        if is_recent && !view.config.recovers(handle.node()) {
             return Ok(());
         } else if silent.is_empty() && waited < MERGE_AFTER {
             continue;
@@ -152,33 +154,44 @@ async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static 
             shards.extend(replies.await.ok_or(STOPPING)?);
         }
         let left: usize = shards.iter().map(|it| it.left).sum();
+        let transfers: usize = shards.iter().map(|it| it.transfers).sum();
         let load = runtime.load(handle.node());
-        if left == 0 {
+        let is_paused = shards.iter().any(|it| it.lacks_space);
+        if left + transfers == 0 {
             return Ok(());
         } else if waited > SYNC_TIMEOUT && load.is_some_and(|it| it.disk_full) {
             return Err(
                 "this node is behind, and its disk is full; compact again when it has space",
             );
-        } else if left < left_before || shards.iter().any(|it| it.has_long_session) {
+        } else if left < before.0
+            || transfers < before.1
+            || shards.iter().any(|it| it.has_long_session)
+        {
             progressed_after = waited;
-        } else if waited > progressed_after + SYNC_TIMEOUT && view.config.target.is_some() {
-            return Err("the ring is changing; compact again when the change has ended");
+        } else if waited > progressed_after + SYNC_TIMEOUT && is_paused {
+            return Err(
+                "this node lacks the disk space for its new partitions; compact again when it has space",
+            );
         } else if waited > progressed_after + STALL_TIMEOUT {
             return Err(STALLED);
         }
-        left_before = left;
+        before = (left, transfers);
     }
 }
 
-/// Returns whether a node is recovering lost writes or gaining a partition of these buckets. No lag shows what it lacks.
-fn is_being_filled(view: &View, node: NodeId, buckets: &[BucketId]) -> bool {
-    let gains = |bucket: &Bucket| {
-        (0..view.ring.partitions()).any(|number| {
+/// Returns the nodes whose lag can leave old states of these buckets on `node`: itself, and those from which it gains
+/// partitions. A register's lag does not end while its partition moves, so a source without lag has never been stale.
+fn sources(view: &View, node: NodeId, buckets: &[BucketId]) -> Vec<NodeId> {
+    let mut sources = BTreeSet::from([node]);
+    for bucket in buckets.iter().filter_map(|&id| view.bucket(id)) {
+        for number in 0..view.ring.partitions() {
             let owners = view.ring.owners_of(bucket, PartitionId(number as u16));
-            owners.contains(node) && !owners.current.contains(&node)
-        })
-    };
-    view.config.recovers(node) || buckets.iter().filter_map(|&id| view.bucket(id)).any(gains)
+            if owners.contains(node) && !owners.current.contains(&node) {
+                sources.extend(owners.current);
+            }
+        }
+    }
+    sources.into_iter().collect()
 }
 
 /// Waits until this node has resolved its present intents in these buckets, because they hold the old pages.

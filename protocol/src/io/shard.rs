@@ -33,18 +33,22 @@ pub struct Merge {
     pub bucket: BucketId,
     /// Only sessions that begin after this time count.
     pub after: crate::types::time::Mono,
-    /// Members that do not respond to this node, and so count as dead.
+    /// Members that have not responded with this node's ring version since then, and so count as dead.
     pub silent: Vec<NodeId>,
 }
 
-/// The progress of [`Input::MergeFromLive`] in a shard.
+/// The progress of [`Input::MergeFromLive`] in a shard. Once nothing is left, the shard has every state that the
+/// bucket's registers had at the given time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MergeProgress {
-    /// The sessions that have yet to succeed; one for a partition that moves or has no live majority. At 0, the shard
-    /// has every state that the bucket's registers had at the given time.
+    /// The sessions that have yet to succeed; one for a partition that has no live majority.
     pub left: usize,
-    /// One of those sessions has been exchanging data for a long time.
+    /// The gained partitions whose transfer must end first.
+    pub transfers: usize,
+    /// One of those sessions or transfers has been exchanging data for a long time.
     pub has_long_session: bool,
+    /// Those transfers are paused for lack of disk space.
+    pub lacks_space: bool,
 }
 
 /// A config and its ring, computed once and shared by all shards of a node.

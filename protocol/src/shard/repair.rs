@@ -15,12 +15,13 @@ use self::allowance::Allowance;
 use self::budgets::Budgets;
 use self::catch_up::CatchUp;
 use self::inventory::Inventories;
+use self::live_merge::MovingBuckets;
 use self::receive::is_key;
 use self::serve::{SyncRequest, Waiter};
 use self::session::Session;
 use self::survey::Survey;
 use self::window::Window;
-use crate::io::shard::{Event, Merge, MergeProgress, Output, View};
+use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::Timer;
@@ -31,7 +32,6 @@ use crate::shard::repair::antientropy::Schedule;
 use crate::shard::repair::transfer::{Coverage, EmptyGains};
 use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
-use crate::shard::topology::Topology;
 use crate::types::hlc::Hlc;
 use crate::types::merkle::TreeKey;
 use crate::types::partition_set::Stripe;
@@ -47,6 +47,7 @@ mod bulk;
 mod catch_up;
 mod diff;
 mod inventory;
+mod live_merge;
 mod mutants;
 mod purpose;
 mod ranges;
@@ -73,6 +74,7 @@ pub(crate) struct Repair {
     waiters: Vec<Waiter>,
     schedule: Schedule,
     catch_up: CatchUp,
+    moving: MovingBuckets,
     coverage: Option<Coverage>,
     young: EmptyGains,
     survey: Survey,
@@ -189,6 +191,7 @@ impl Repair {
             waiters: Vec::new(),
             schedule: Schedule::new(settings, now),
             catch_up: CatchUp::default(),
+            moving: MovingBuckets::default(),
             coverage: None,
             young: EmptyGains::default(),
             survey: Survey::default(),
@@ -453,6 +456,7 @@ impl Repair {
         self.young.on_config(cx, &view, before);
         self.schedule.rebuild(cx);
         self.catch_up.on_config(cx);
+        self.moving.on_config(cx.topo);
         if before.is_none() {
             self.schedule.doubt_at_start(cx);
         }
@@ -477,18 +481,6 @@ impl Repair {
     pub(crate) fn on_wish(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.doubt_all(cx.now);
         self.go_on(cx);
-    }
-
-    /// Handles [`crate::io::shard::Input::MergeFromLive`].
-    pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, merge: &Merge) {
-        self.catch_up.request_from_live(cx, merge);
-        self.go_on(cx);
-    }
-
-    pub(crate) fn merge_progress(&self, topo: &Topology, merge: &Merge) -> MergeProgress {
-        let long = self.sessions.values().filter(|it| it.is_long());
-        let long = long.map(|it| (it.partition, it.peer)).collect();
-        self.catch_up.progress_from_live(topo, merge, &long)
     }
 
     /// Sets the bytes that the node may store for partitions that it gains.
@@ -576,8 +568,11 @@ impl Repair {
         }
         match session.purpose {
             Purpose::Compare | Purpose::CatchUp => {
-                for (pair, time) in self.catch_up.ended(cx, pair, session.started, ok) {
-                    self.schedule.merged(pair, time);
+                let is_included = |bucket| session.buckets.contains(&bucket);
+                if self.moving.of(pair).all(is_included) {
+                    for (pair, time) in self.catch_up.ended(cx, pair, session.started, ok) {
+                        self.schedule.merged(pair, time);
+                    }
                 }
                 if session.purpose == Purpose::Compare {
                     self.schedule.ended(cx, pair, ok.then_some(session.started));

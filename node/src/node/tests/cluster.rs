@@ -102,8 +102,13 @@ impl Cluster {
     }
 
     pub(super) fn restart(&self, node: usize) {
-        self.0.borrow_mut().launch(node, "");
+        self.launch(node);
         self.wait_for_members();
+    }
+
+    /// Starts a killed node, without waiting for it.
+    pub(super) fn launch(&self, node: usize) {
+        self.0.borrow_mut().launch(node, "");
     }
 
     pub(super) fn restart_without_redis(&self, node: usize) {

@@ -233,8 +233,8 @@ fn compaction_erases_an_item_of_a_small_collection_beyond_a_cut_link() {
     assert!(!stores(&cluster, 0, &secret));
 }
 
-#[test]
-fn compaction_during_a_leave_fails_only_on_a_node_that_gains_partitions() {
+/// Returns four synced nodes that need minutes for a ring change, and an element of their list.
+fn slow_to_move() -> (Cluster, String) {
     let cluster = Cluster::start(4, "transfer_rate = '1KiB'");
     let mut client = cluster.client(0);
     let secret = create_list_with_secret(&mut client);
@@ -243,23 +243,48 @@ fn compaction_during_a_leave_fails_only_on_a_node_that_gains_partitions() {
         let status = cluster.ask_admin(0, &Request::get("/cluster")).json();
         check(status, |it| it["sync"]["lag_unknown"].is_null())
     });
-    let is_holder = |&node: &usize| stores(&cluster, node, &secret);
-    let leaver = cluster.live().into_iter().find(is_holder).unwrap();
-    let leave = json!({"changes": [{"change": "leave", "node": format!("node-{}", leaver + 1)}]});
+    (cluster, secret)
+}
+
+fn is_changing(ring: &Value) -> bool {
+    ring["changing"] == true
+}
+
+fn wait_for_ring_change(cluster: &Cluster) {
+    for node in cluster.live() {
+        cluster.until("the change", || check(cluster.ring(node), is_changing));
+    }
+}
+
+fn begin_leave(cluster: &Cluster, node: usize) {
+    let leave = json!({"changes": [{"change": "leave", "node": format!("node-{}", node + 1)}]});
     let commit = Request::new("POST", "/ring/commit")
         .header("content-type", "application/json")
         .body(leave.to_string());
     let response = cluster.ask_admin(0, &commit);
     assert!(response.status < 300, "{}", response.text());
-    for node in cluster.live() {
-        let is_changing = |ring: &Value| ring["changing"] == true;
-        cluster.until("the leave", || check(cluster.ring(node), is_changing));
-    }
-    client.expect(&format!("LPOP list => {secret}"));
+    wait_for_ring_change(cluster);
+}
 
-    let error = compact(&cluster, (leaver + 1) % 4)["error"].to_string();
-    assert!(error.contains("the ring is changing"), "{error}");
-    let status = compact(&cluster, leaver);
-    assert_eq!(status["state"], "done", "{status}");
-    assert!(!stores(&cluster, leaver, &secret));
+fn assert_erases(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>, secret: &str) {
+    for node in nodes {
+        let status = compact(cluster, node);
+        assert_eq!(status["state"], "done", "{status}");
+        assert!(!stores(cluster, node, secret), "node {node}");
+    }
+}
+
+#[test]
+fn compaction_during_a_leave_erases_items_that_were_removed_while_the_node_was_down() {
+    let (cluster, secret) = slow_to_move();
+    let is_holder = |&node: &usize| stores(&cluster, node, &secret);
+    let leaver = cluster.live().into_iter().find(is_holder).unwrap();
+    begin_leave(&cluster, leaver);
+    cluster.kill(leaver);
+    let mut client = cluster.client((leaver + 1) % 4);
+    client.expect(&format!("LPOP list => {secret}"));
+    cluster.launch(leaver);
+    cluster.wait_metric(leaver, "torc_nodes_live", &[], |it| it as usize == 4);
+    assert_erases(&cluster, [leaver], &secret);
+    assert!(is_changing(&cluster.ring(leaver)));
 }

@@ -69,19 +69,25 @@ async fn gather_reports(
     (reports, outdated)
 }
 
-/// Returns the age of the oldest write that a responding member has yet to get to this node, if that is known, and the
-/// other members. The age says nothing about the replicas that a ring change or a recovery is filling.
-pub(crate) async fn own_lag(handle: &Handle, config: &Config) -> (Option<Duration>, Vec<NodeId>) {
+/// Returns the age of the oldest write that a responding member has yet to get to one of these nodes, if that is known.
+/// Also returns the members that have not responded with this ring version. The age says nothing about the older writes
+/// that a transfer or a recovery brings.
+pub(crate) async fn lag_of(
+    handle: &Handle,
+    config: &Config,
+    nodes: Vec<NodeId>,
+) -> (Option<Duration>, Vec<NodeId>) {
     let members: Vec<&Member> = config.all_members().collect();
-    let reports = gather_reports(handle, &members).await.0;
+    let mut reports = gather_reports(handle, &members).await.0;
+    reports.retain(|_, report| report.lag.ring == config.ring_version);
     let ids = members.iter().map(|it| it.id);
     let silent = ids.filter(|id| !reports.contains_key(id)).collect();
     let is_complete = reports.values().all(|it| it.has_all_lags);
     let mut lag = LagReport::combine(config, reports.into_values().map(|report| Some(report.lag)));
     // Filling any replica makes the common lag unknown, but leaves the other replicas as they are.
     lag.all.known |= is_complete;
-    let own = lag.of([handle.node()]);
-    (own.known.then(|| Duration::from_micros(own.age_us)), silent)
+    let lag = lag.of(nodes);
+    (lag.known.then(|| Duration::from_micros(lag.age_us)), silent)
 }
 
 /// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.

@@ -12,10 +12,9 @@ use torc_ring::{NodeId, PartitionId};
 use self::delegation::Delegation;
 use super::antientropy::{PairId, backoff};
 use super::inventory::Inventories;
-use crate::io::shard::{Merge, MergeProgress};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
-use crate::shard::topology::{Topology, shard_partitions};
+use crate::shard::topology::shard_partitions;
 use crate::types::partition_set::Stripe;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, SECOND};
@@ -172,40 +171,20 @@ impl CatchUp {
         covered
     }
 
-    /// Begins to fetch what the live replicas of a bucket held at a time. Unlike [`Self::request`], this can end
-    /// while a replica is dead.
-    pub(super) fn request_from_live(&mut self, cx: &LocalCx<'_>, merge: &Merge) {
-        for (partition, peers) in live_peers(cx.topo, merge) {
-            for peer in peers.into_iter().flatten() {
-                self.want(cx, (partition, peer), merge.after);
-            }
-        }
+    /// Returns whether a session has succeeded that began after `after`.
+    pub(super) fn has_merged(&self, id: PairId, after: Mono) -> bool {
+        self.merged.get(&id) > Some(&after.max(self.valid_after))
     }
 
-    /// Returns how far [`Self::request_from_live`] has come. `long` lists the pairs with a long session.
-    pub(super) fn progress_from_live(
-        &self,
-        topo: &Topology,
-        merge: &Merge,
-        long: &BTreeSet<PairId>,
-    ) -> MergeProgress {
-        let at = merge.after.max(self.valid_after);
-        let mut progress = MergeProgress::default();
-        for (partition, peers) in live_peers(topo, merge) {
-            progress.left += usize::from(peers.is_none());
-            let pairs = peers.into_iter().flatten().map(|peer| (partition, peer));
-            for pair in pairs.filter(|pair| self.merged.get(pair) <= Some(&at)) {
-                progress.left += 1;
-                progress.has_long_session |= long.contains(&pair);
-            }
-        }
-        progress
+    /// Forgets the pair's earlier sessions, because they have left out a bucket.
+    pub(super) fn forget(&mut self, id: PairId) {
+        self.merged.remove(&id);
     }
 
     /// Queues a session, unless one has succeeded that began after `after`.
-    fn want(&mut self, cx: &LocalCx<'_>, id: PairId, after: Mono) {
+    pub(super) fn want(&mut self, cx: &LocalCx<'_>, id: PairId, after: Mono) {
         let after = after.max(self.valid_after);
-        if self.merged.get(&id).is_some_and(|&began| began > after) {
+        if self.has_merged(id, after) {
             return;
         }
         let wanted = self.wanted.entry(id).or_insert_with(|| {
@@ -402,29 +381,6 @@ fn peers(cx: &LocalCx<'_>, partition: PartitionId) -> Option<BTreeSet<NodeId>> {
         peers.extend(owners.current.iter().filter(|&&peer| peer != node));
     }
     Some(peers)
-}
-
-/// Returns this shard's partitions of a bucket, each with its other live replicas. Those are `None` while the partition
-/// moves, a replica recovers, or no majority is alive.
-fn live_peers(
-    topo: &Topology,
-    merge: &Merge,
-) -> impl Iterator<Item = (PartitionId, Option<Vec<NodeId>>)> {
-    let bucket = merge.bucket;
-    let kept = topo.view.iter().flat_map(move |view| {
-        shard_partitions(&topo.settings, view)
-            .filter(move |&it| view.keeps(topo.node(), bucket, it))
-    });
-    kept.map(move |partition| {
-        let peers = topo.steady_owners((bucket, partition)).and_then(|owners| {
-            let mut live = owners.to_vec();
-            live.retain(|node| !topo.dead.contains(node) && !merge.silent.contains(node));
-            let is_majority = 2 * live.len() > owners.len();
-            live.retain(|&node| node != topo.node());
-            is_majority.then_some(live)
-        });
-        (partition, peers)
-    })
 }
 
 #[cfg(test)]

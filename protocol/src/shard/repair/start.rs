@@ -56,7 +56,11 @@ impl Repair {
             let Some((purpose, pair)) = self.next_comparison(cx) else {
                 return;
             };
-            self.begin(cx, purpose, pair, antientropy::shared_buckets(cx, pair));
+            let mut buckets = antientropy::shared_buckets(cx, pair);
+            if purpose == Purpose::CatchUp {
+                buckets.extend(self.moving.of(pair));
+            }
+            self.begin(cx, purpose, pair, buckets);
         }
     }
 

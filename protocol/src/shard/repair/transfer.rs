@@ -179,6 +179,13 @@ impl Coverage {
             .any(|(buckets, _)| buckets.contains(&bucket))
     }
 
+    /// Returns the sources that this partition of the bucket still needs.
+    pub(super) fn sources(&self, (bucket, partition): TreeId) -> impl Iterator<Item = NodeId> {
+        self.items_of(partition)
+            .filter(move |(buckets, _)| buckets.contains(&bucket))
+            .flat_map(|(_, item)| item.wanted())
+    }
+
     fn items_of(
         &self,
         partition: PartitionId,

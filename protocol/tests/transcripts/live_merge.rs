@@ -1,0 +1,132 @@
+//! Merges from the live replicas during a ring change.
+
+use torc_protocol::shard_io::{Input, Merge, MergeProgress, View};
+use torc_protocol::time::SECOND;
+use torc_ring::{BucketId, ClusterVersion, ConflictMode, NodeId};
+
+use crate::nodes::{A, B, C, Cluster, D, put, stored};
+use crate::registers;
+
+const DONE: MergeProgress = MergeProgress {
+    left: 0,
+    transfers: 0,
+    has_long_session: false,
+    lacks_space: false,
+};
+
+/// Returns a synced ring of three nodes, beside a fourth.
+fn ring() -> Cluster {
+    let mut cluster = Cluster::new(4);
+    let view = View::new(cluster.view(A).config.finalized(ClusterVersion::LATEST));
+    for node in cluster.ids() {
+        cluster.apply_view(node, &view);
+    }
+    cluster.rings(&[A, B, C], None);
+    cluster.repair();
+    cluster.advance(20 * SECOND);
+    cluster
+}
+
+fn replace_a_with_d(cluster: &mut Cluster) {
+    cluster.rings(&[A, B, C], Some(&[B, C, D]));
+    cluster.advance(SECOND);
+}
+
+fn plant(cluster: &mut Cluster, nodes: &[NodeId], value: &[u8]) {
+    let record = cluster.record(B.0, value);
+    for &node in nodes {
+        cluster.plant_behind_the_back(node, b"k", record.clone());
+    }
+}
+
+fn from_now(cluster: &Cluster, silent: &[NodeId]) -> Merge {
+    Merge {
+        bucket: BucketId(1),
+        after: cluster.now.mono,
+        silent: silent.to_vec(),
+    }
+}
+
+fn run(cluster: &mut Cluster, node: NodeId, merge: &Merge) -> MergeProgress {
+    cluster.input(node, Input::MergeFromLive(merge.clone()));
+    cluster.advance(SECOND);
+    cluster.shard(node).merge_progress(merge)
+}
+
+#[test]
+fn replicas_of_a_moving_partition_merge_from_the_current_ones() {
+    for node in [A, C, D] {
+        let mut cluster = ring();
+        replace_a_with_d(&mut cluster);
+        for value in [b"1", b"2"] {
+            plant(&mut cluster, &[B], value);
+            cluster.advance(20 * SECOND);
+            assert_ne!(cluster.value(node, b"k").as_deref(), Some(&value[..]));
+            let merge = from_now(&cluster, &[]);
+            assert_eq!(run(&mut cluster, node, &merge), DONE, "{node}");
+            assert_eq!(cluster.value(node, b"k").as_deref(), Some(&value[..]));
+        }
+    }
+}
+
+#[test]
+fn merge_needs_a_majority_in_both_rings() {
+    for (silent, ends) in [([B, C], false), ([B, D], false), ([B, B], true)] {
+        let mut cluster = ring();
+        replace_a_with_d(&mut cluster);
+        let merge = from_now(&cluster, &silent);
+        assert_eq!(run(&mut cluster, A, &merge) == DONE, ends, "{silent:?}");
+    }
+}
+
+#[test]
+fn gaining_node_leaves_the_copying_to_the_transfer() {
+    let mut cluster = ring();
+    plant(&mut cluster, &[A, B, C], b"v");
+    cluster.input(D, Input::TransferAllowance(0));
+    replace_a_with_d(&mut cluster);
+    let merge = from_now(&cluster, &[]);
+    let progress = run(&mut cluster, D, &merge);
+    assert!(
+        progress.transfers > 0 && progress.lacks_space,
+        "{progress:?}"
+    );
+
+    cluster.input(D, Input::TransferAllowance(1 << 20));
+    cluster.advance(20 * SECOND);
+    assert_eq!(run(&mut cluster, D, &merge), DONE);
+    assert!(cluster.stored(D, b"k").is_some());
+}
+
+#[test]
+fn lag_of_a_source_lasts_while_its_partition_moves() {
+    let mut cluster = ring();
+    let mut config = cluster.view(A).config.reissued();
+    config.buckets[0].conflict = ConflictMode::Linearizable;
+    let view = View::new(config);
+    for node in cluster.ids() {
+        cluster.apply_view(node, &view);
+    }
+    cluster.advance(20 * SECOND);
+    let is_behind = |cluster: &Cluster| cluster.lag(B).unwrap().behind.iter().any(|it| it.0 == C);
+    assert!(!is_behind(&cluster));
+    cluster.isolate(C);
+    assert!(stored(registers::run(&mut cluster, B, put(b"k", b"v"))).is_some());
+    replace_a_with_d(&mut cluster);
+    cluster.heal();
+    cluster.advance(60 * SECOND);
+    assert!(cluster.stored(C, b"k").is_some() && is_behind(&cluster));
+}
+
+#[test]
+fn gaining_node_merges_while_its_transfer_waits_for_a_dead_source() {
+    let mut cluster = ring();
+    cluster.isolate(A);
+    cluster.believe_dead(D, &[A]);
+    replace_a_with_d(&mut cluster);
+    plant(&mut cluster, &[B, C], b"v");
+    let merge = from_now(&cluster, &[A]);
+    assert_eq!(run(&mut cluster, D, &merge), DONE);
+    assert!(cluster.stored(D, b"k").is_some());
+    assert!(!cluster.covered.contains(&(D, cluster.ring(D))));
+}

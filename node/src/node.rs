@@ -183,6 +183,7 @@ async fn run_with(
     for (index, outlets) in outlets.into_iter().enumerate() {
         let of_shard = ShardSettings {
             store_empty,
+            is_first_run: opened.created,
             change_feed: handle.side().outbox.is_some(),
             change_logs: store.change_logs().iter().map(|log| log.bucket).collect(),
             lost: opened.dirty_boot,

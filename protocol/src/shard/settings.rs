@@ -25,6 +25,8 @@ pub struct ShardSettings {
     pub newest_bound: Option<Hlc>,
     /// The store is empty at startup, so writes need not check for newer versions from a previous run.
     pub store_empty: bool,
+    /// This node has never run before, so it has acknowledged no write.
+    pub is_first_run: bool,
     /// This node may have lost stored records, so missing records below its floors do not count as deletions.
     pub lost: bool,
     /// A random number, new at each start, that separates this run's operation ids and dots from earlier ones.
@@ -100,6 +102,7 @@ impl ShardSettings {
             durable_bound: Hlc(0),
             newest_bound: None,
             store_empty: false,
+            is_first_run: false,
             lost: false,
             seed: 0,
             drift_max: 60 * SECOND,

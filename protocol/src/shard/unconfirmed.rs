@@ -229,6 +229,8 @@ impl Unconfirmed {
         self.ask_again_now(cx.now.mono);
         let since = Since::unknown(cx.now.mono);
         match before {
+            // Its entries could not end before the join does.
+            None if is_new_joiner(cx) => return,
             // The previous process may have acknowledged writes of any partition.
             None if !cx.topo.has(Mutant::RestartForgetsLag) => self.open_all(cx, since, |_| true),
             // Each member checks its own replicas. That covers the writes of members that have left.
@@ -367,6 +369,12 @@ impl Unconfirmed {
             report.all = report.all.max(group.since.lag(now));
         }
     }
+}
+
+/// Returns whether this node runs for the first time, and is not in the current ring.
+fn is_new_joiner(cx: &Cx<'_>) -> bool {
+    let mut current = cx.topo.view.iter().flat_map(|view| &view.config.current);
+    cx.topo.settings.is_first_run && current.all(|it| it.id != cx.topo.node())
 }
 
 /// Returns whether a ring change, a recovery or the upgrade that brings this accounting has just ended.

@@ -16,7 +16,7 @@ const DONE: MergeProgress = MergeProgress {
 
 /// Returns a synced ring of three nodes, beside a fourth.
 fn ring() -> Cluster {
-    let mut cluster = Cluster::new(4);
+    let mut cluster = Cluster::with(4, |id, settings| settings.is_first_run = id == D);
     let view = View::new(cluster.view(A).config.finalized(ClusterVersion::LATEST));
     for node in cluster.ids() {
         cluster.apply_view(node, &view);
@@ -129,4 +129,15 @@ fn gaining_node_merges_while_its_transfer_waits_for_a_dead_source() {
     assert_eq!(run(&mut cluster, D, &merge), DONE);
     assert!(cluster.stored(D, b"k").is_some());
     assert!(!cluster.covered.contains(&(D, cluster.ring(D))));
+}
+
+#[test]
+fn only_a_node_that_has_run_before_doubts_the_replicas_at_its_start() {
+    let mut cluster = ring();
+    replace_a_with_d(&mut cluster);
+    for (node, doubted) in [(D, 0), (B, 3)] {
+        cluster.restart(node);
+        cluster.advance(SECOND);
+        assert_eq!(cluster.lag(node).unwrap().behind.len(), doubted, "{node}");
+    }
 }

@@ -275,6 +275,22 @@ fn assert_erases(cluster: &Cluster, nodes: impl IntoIterator<Item = usize>, secr
 }
 
 #[test]
+fn compaction_does_not_wait_for_the_end_of_a_join_or_a_leave() {
+    for joins in [true, false] {
+        let (cluster, secret) = slow_to_move();
+        if joins {
+            cluster.add();
+            wait_for_ring_change(&cluster);
+        } else {
+            begin_leave(&cluster, 3);
+        }
+        cluster.client(0).expect(&format!("LPOP list => {secret}"));
+        assert_erases(&cluster, cluster.live(), &secret);
+        assert!(is_changing(&cluster.ring(0)), "joins: {joins}");
+    }
+}
+
+#[test]
 fn compaction_during_a_leave_erases_items_that_were_removed_while_the_node_was_down() {
     let (cluster, secret) = slow_to_move();
     let is_holder = |&node: &usize| stores(&cluster, node, &secret);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use torc_client::api::{self, CompactionState};
+use torc_protocol::io::lag::Lag;
 use torc_protocol::shard_io::{Merge, View};
 use torc_protocol::store::{Found, Query};
 use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Token};
@@ -130,15 +131,19 @@ async fn stores_collections(handle: &Handle, bucket: BucketId) -> Result<bool, S
 async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static str> {
     let (runtime, began) = (handle.runtime(), handle.now().mono);
     let (mut before, mut progressed_after) = ((0, 0), Duration::ZERO);
+    let mut only = None;
     loop {
         sleep(SYNC_POLL).await;
         let waited = Duration::from_micros(handle.now().mono.since(began));
         let view = handle.view().ok_or(STOPPING)?;
-        let nodes = sources(&view, handle.node(), buckets);
-        let (lag, silent) = monitor::lag_of(handle, &view.config, nodes).await;
-        let is_recent = silent.is_empty() && lag.is_some_and(|it| it < waited);
-        if is_recent && !view.config.recovers(handle.node()) {
+        let (lag, silent) = monitor::reported_lag(handle, &view.config).await;
+        let is_complete = silent.is_empty() && !view.config.recovers(handle.node());
+        let is_recent =
+            |it: Lag| is_complete && it.known && Duration::from_micros(it.age_us) < waited;
+        if is_recent(lag.of(sources(&view, handle.node(), buckets))) {
             return Ok(());
+        } else if let Some(places) = lag.places.filter(|it| is_recent(it.elsewhere.max(lag.all))) {
+            only.get_or_insert(places.partitions);
         } else if silent.is_empty() && waited < MERGE_AFTER {
             continue;
         }
@@ -149,6 +154,7 @@ async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static 
                 bucket,
                 after: began,
                 silent: silent.clone(),
+                only: only.clone(),
             };
             let replies = runtime.ask_shards(|reply| Mail::MergeFromLive(merge.clone(), reply));
             shards.extend(replies.await.ok_or(STOPPING)?);
@@ -181,7 +187,7 @@ async fn catch_up(handle: &Handle, buckets: &[BucketId]) -> Result<(), &'static 
 
 /// Returns the nodes whose lag can leave old states of these buckets on `node`: itself, and those from which it gains
 /// partitions. A register's lag does not end while its partition moves, so a source without lag has never been stale.
-fn sources(view: &View, node: NodeId, buckets: &[BucketId]) -> Vec<NodeId> {
+fn sources(view: &View, node: NodeId, buckets: &[BucketId]) -> BTreeSet<NodeId> {
     let mut sources = BTreeSet::from([node]);
     for bucket in buckets.iter().filter_map(|&id| view.bucket(id)) {
         for number in 0..view.ring.partitions() {
@@ -191,7 +197,7 @@ fn sources(view: &View, node: NodeId, buckets: &[BucketId]) -> Vec<NodeId> {
             }
         }
     }
-    sources.into_iter().collect()
+    sources
 }
 
 /// Waits until this node has resolved its present intents in these buckets, because they hold the old pages.

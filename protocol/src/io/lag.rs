@@ -3,8 +3,10 @@
 //! Invariant: a lag is an upper bound. If it is known, the replica has every write that was acknowledged longer ago.
 //! Lags are durations, so they need no synchronized clocks.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
-use torc_ring::{Config, Feature, NodeId, RingVersion};
+use torc_ring::{Config, Feature, NodeId, PartitionId, RingVersion};
 
 /// How far a replica may be behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +48,19 @@ pub struct LagReport {
     pub all: Lag,
     /// The nodes that may be further behind.
     pub behind: Vec<(NodeId, Lag)>,
+    /// Where they are behind. `None` outside a ring change, and before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub places: Option<LagPlaces>,
+}
+
+/// Where nodes are behind during a ring change. The writes in flight at its start leave lag in a few partitions, and
+/// that lasts until its end.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LagPlaces {
+    /// The partitions in which a node may have any lag.
+    pub partitions: BTreeSet<PartitionId>,
+    /// The highest lag in the other partitions.
+    pub elsewhere: Lag,
 }
 
 impl LagReport {
@@ -58,6 +73,10 @@ impl LagReport {
             ring: config.ring_version,
             all: if known { Lag::NONE } else { Lag::UNKNOWN },
             behind: Vec::new(),
+            places: config.target.as_ref().map(|_| LagPlaces {
+                partitions: BTreeSet::new(),
+                elsewhere: Lag::NONE,
+            }),
         }
     }
 
@@ -68,18 +87,40 @@ impl LagReport {
         let mut sum = Self::new(config);
         for report in reports {
             sum.all.known &= report.as_ref().is_some_and(|it| it.ring == sum.ring);
+            let mut places = None;
             if let Some(report) = report {
                 sum.all = sum.all.max(report.all);
                 for (node, lag) in report.behind {
-                    sum.add(node, lag);
+                    sum.raise(node, lag);
                 }
+                places = report.places.filter(|_| report.ring == sum.ring);
             }
+            sum.places = sum.places.zip(places).map(|(mut sum, places)| {
+                sum.partitions.extend(places.partitions);
+                sum.elsewhere = sum.elsewhere.max(places.elsewhere);
+                sum
+            });
         }
         sum
     }
 
     /// Raises a node's lag to at least `lag`.
     pub fn add(&mut self, node: NodeId, lag: Lag) {
+        if let Some(places) = &mut self.places {
+            places.elsewhere = places.elsewhere.max(lag);
+        }
+        self.raise(node, lag);
+    }
+
+    /// Like [`Self::add`], for writes of one partition.
+    pub(crate) fn add_in(&mut self, partition: PartitionId, node: NodeId, lag: Lag) {
+        if let Some(places) = &mut self.places {
+            places.partitions.insert(partition);
+        }
+        self.raise(node, lag);
+    }
+
+    fn raise(&mut self, node: NodeId, lag: Lag) {
         match self.behind.iter_mut().find(|(id, _)| *id == node) {
             Some((_, known)) => *known = known.max(lag),
             None => self.behind.push((node, lag)),
@@ -90,7 +131,8 @@ impl LagReport {
     #[must_use]
     pub fn aged(mut self, micros: u64) -> Self {
         let lags = self.behind.iter_mut().map(|(_, lag)| lag);
-        for lag in lags.chain([&mut self.all]) {
+        let elsewhere = self.places.as_mut().map(|it| &mut it.elsewhere);
+        for lag in lags.chain([&mut self.all]).chain(elsewhere) {
             lag.age_us = lag.age_us.saturating_add(micros);
         }
         self

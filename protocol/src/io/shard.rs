@@ -35,6 +35,8 @@ pub struct Merge {
     pub after: crate::types::time::Mono,
     /// Members that have not responded with this node's ring version since then, and so count as dead.
     pub silent: Vec<NodeId>,
+    /// The only partitions in which any node was behind, if they are known. Their transfers go first.
+    pub only: Option<BTreeSet<PartitionId>>,
 }
 
 /// The progress of [`Input::MergeFromLive`] in a shard. Once nothing is left, the shard has every state that the

@@ -359,11 +359,15 @@ impl Unconfirmed {
 
     /// Adds these writes to a report.
     pub(crate) fn report(&self, report: &mut LagReport, now: Mono) {
-        let entries = self.entries.iter();
-        let entries = entries.map(|(&(_, node), entry)| (node, entry.since.min(entry.later)));
-        let hinted = self.hinted.iter().map(|(&node, it)| (node, it.all().since));
-        for (node, since) in entries.chain(hinted) {
-            report.add(node, since.lag(now));
+        for (&(scope, node), entry) in &self.entries {
+            let lag = entry.since.min(entry.later).lag(now);
+            match scope {
+                Scope::Partition(partition) => report.add_in(partition, node, lag),
+                Scope::Stripe(_) => report.add(node, lag),
+            }
+        }
+        for (&node, hinted) in &self.hinted {
+            report.add(node, hinted.all().since.lag(now));
         }
         if let Some(group) = self.sole_copies {
             report.all = report.all.max(group.since.lag(now));

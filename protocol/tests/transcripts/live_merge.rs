@@ -1,8 +1,12 @@
 //! Merges from the live replicas during a ring change.
 
+use std::collections::BTreeSet;
+
+use torc_protocol::io::lag::Lag;
 use torc_protocol::shard_io::{Input, Merge, MergeProgress, View};
+use torc_protocol::store::Write;
 use torc_protocol::time::SECOND;
-use torc_ring::{BucketId, ClusterVersion, ConflictMode, NodeId};
+use torc_ring::{BucketId, ClusterVersion, ConflictMode, NodeId, PartitionId, Token};
 
 use crate::nodes::{A, B, C, Cluster, D, put, stored};
 use crate::registers;
@@ -44,6 +48,7 @@ fn from_now(cluster: &Cluster, silent: &[NodeId]) -> Merge {
         bucket: BucketId(1),
         after: cluster.now.mono,
         silent: silent.to_vec(),
+        only: None,
     }
 }
 
@@ -116,6 +121,45 @@ fn lag_of_a_source_lasts_while_its_partition_moves() {
     cluster.heal();
     cluster.advance(60 * SECOND);
     assert!(cluster.stored(C, b"k").is_some() && is_behind(&cluster));
+    let places = cluster.lag(B).unwrap().places.unwrap();
+    assert_eq!(places.elsewhere, Lag::NONE);
+    assert_eq!(places.partitions, [partition_of(b"k")].into());
+}
+
+fn partition_of(key: &[u8]) -> PartitionId {
+    Token::of(7, BucketId(1), key).partition(4)
+}
+
+#[test]
+fn partitions_with_lag_are_transferred_first() {
+    let mut cluster = ring();
+    let keys: Vec<[u8; 1]> = (0..=u8::MAX).map(|it| [it]).collect();
+    for key in &keys {
+        cluster.write(B, key, b"v");
+    }
+    let last = keys.iter().max_by_key(|it| partition_of(&it[..])).unwrap();
+    cluster.input(D, Input::TransferAllowance(0));
+    replace_a_with_d(&mut cluster);
+    let mut merge = from_now(&cluster, &[]);
+    merge.only = Some([partition_of(last)].into());
+    assert_eq!(run(&mut cluster, D, &merge).transfers, 1);
+
+    // Each session of the transfer now stops at its first page.
+    cluster.hold_commits(&[D]);
+    cluster.input(D, Input::TransferAllowance(1 << 20));
+    cluster.advance(SECOND);
+    let partitions = cluster
+        .waiting_writes(D)
+        .into_iter()
+        .filter_map(|it| match it {
+            Write::Merge { key, .. } => Some(key.token.partition(4)),
+            _ => None,
+        });
+    let partitions: BTreeSet<_> = partitions.collect();
+    assert!(
+        partitions.len() < 16 && partitions.contains(&partition_of(last)),
+        "{partitions:?}"
+    );
 }
 
 #[test]

@@ -69,14 +69,9 @@ async fn gather_reports(
     (reports, outdated)
 }
 
-/// Returns the age of the oldest write that a responding member has yet to get to one of these nodes, if that is known.
-/// Also returns the members that have not responded with this ring version. The age says nothing about the older writes
-/// that a transfer or a recovery brings.
-pub(crate) async fn lag_of(
-    handle: &Handle,
-    config: &Config,
-    nodes: Vec<NodeId>,
-) -> (Option<Duration>, Vec<NodeId>) {
+/// Returns the lag for which the responding members account, and the members that have not responded with this ring
+/// version. The lag says nothing about the older writes that a transfer or a recovery brings.
+pub(crate) async fn reported_lag(handle: &Handle, config: &Config) -> (LagReport, Vec<NodeId>) {
     let members: Vec<&Member> = config.all_members().collect();
     let mut reports = gather_reports(handle, &members).await.0;
     reports.retain(|_, report| report.lag.ring == config.ring_version);
@@ -86,8 +81,7 @@ pub(crate) async fn lag_of(
     let mut lag = LagReport::combine(config, reports.into_values().map(|report| Some(report.lag)));
     // Filling any replica makes the common lag unknown, but leaves the other replicas as they are.
     lag.all.known |= is_complete;
-    let lag = lag.of(nodes);
-    (lag.known.then(|| Duration::from_micros(lag.age_us)), silent)
+    (lag, silent)
 }
 
 /// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.

@@ -45,6 +45,11 @@ impl Repair {
     /// Handles [`crate::io::shard::Input::MergeFromLive`].
     pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, merge: &Merge) {
         for (partition, need) in self.needs(cx.topo, merge) {
+            if let (Need::Transfer, Some(_), Some(coverage)) =
+                (&need, &merge.only, &mut self.coverage)
+            {
+                coverage.hurry(partition);
+            }
             let Need::Sessions { peers, is_moving } = need else {
                 continue;
             };
@@ -93,6 +98,7 @@ impl Repair {
             return Vec::new();
         };
         shard_partitions(&topo.settings, view)
+            .filter(|it| merge.only.as_ref().is_none_or(|only| only.contains(it)))
             .filter_map(|partition| Some((partition, self.need(topo, view, merge, partition)?)))
             .collect()
     }

@@ -186,6 +186,17 @@ impl Coverage {
             .flat_map(|(_, item)| item.wanted())
     }
 
+    /// Puts a partition ahead of those that are not urgent.
+    pub(super) fn hurry(&mut self, partition: PartitionId) {
+        let items = self
+            .items
+            .range_mut((partition, 0)..=(partition, usize::MAX));
+        for (&at, item) in items {
+            item.urgent = true;
+            self.urgent.insert(at);
+        }
+    }
+
     fn items_of(
         &self,
         partition: PartitionId,

@@ -104,6 +104,7 @@ fn replica_merges_from_a_live_majority_while_its_lag_cannot_end() {
             bucket,
             after,
             silent: silent.to_vec(),
+            only: None,
         };
         cluster.believe_dead(A, dead);
         cluster.input(A, Input::MergeFromLive(merge.clone()));

@@ -97,6 +97,7 @@ features! {
     CollectionUpkeep => "copying collections in parts, and removing from them on a full disk",
     ConsumerGroups => "consumer groups",
     LargeClusters => "the messages that keep large clusters and busy keys cheap",
+    SiblingCopies => "copying a key that has more siblings than a write may create",
 }
 
 impl Feature {

@@ -54,8 +54,28 @@ fn if_gone(config: &Config, node: NodeId) -> String {
     )
 }
 
-/// Describes one reason why the running change cannot finish.
-pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
+/// Returns the sentence that says how the change goes on by itself without a node.
+fn continuation(config: &Config, node: NodeId) -> String {
+    let action = if config.is_joining(node) {
+        "will drop this joining node by itself"
+    } else {
+        "will continue without this node by itself"
+    };
+    format!(
+        "Otherwise the change {action}, after 10 s, or up to 10 minutes if it had been running for that long."
+    )
+}
+
+/// Describes one reason why the running change cannot finish yet. `is_dispensable` says that it will go on without the
+/// node.
+pub(crate) fn describe(config: &Config, wait: ChangeWait, is_dispensable: bool) -> api::ChangeWait {
+    let advice = |node| {
+        if is_dispensable {
+            continuation(config, node)
+        } else {
+            if_gone(config, node)
+        }
+    };
     let (reason, node, message) = match wait {
         ChangeWait::Down(node) => (
             "down",
@@ -63,7 +83,7 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
             format!(
                 "The ring change waits for {}, which is down: start it. {}",
                 name(config, node),
-                if_gone(config, node)
+                advice(node)
             ),
         ),
         ChangeWait::Stalled(node) => (
@@ -72,7 +92,7 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
             format!(
                 "The ring change waits for {}, which responds but applies no config: check its disk, or stop it. {}",
                 name(config, node),
-                if_gone(config, node)
+                advice(node)
             ),
         ),
         ChangeWait::Unreachable { node, by } => (
@@ -83,7 +103,7 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait) -> api::ChangeWait {
              or stop it. {}",
                 name(config, node),
                 name(config, by),
-                if_gone(config, node)
+                advice(node)
             ),
         ),
         ChangeWait::DiskSpace(node) => {

@@ -284,6 +284,13 @@ impl Cluster {
         latest.map_or_else(Vec::new, |latest| self.drive.waits(&self.cx, latest))
     }
 
+    /// Returns whether the running ring change waits for this member only for a while, and then goes on without it.
+    #[must_use]
+    pub fn is_dispensable(&self, node: NodeId) -> bool {
+        self.latest()
+            .is_some_and(|latest| self.drive.dispensable(&self.cx, latest).contains(&node))
+    }
+
     fn admin(&mut self) -> admin::Handler<'_> {
         admin::Handler {
             admin: &mut self.admin,

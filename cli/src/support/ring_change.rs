@@ -153,7 +153,8 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
                 // A change that waits has no estimate.
                 view.running_seconds.take_if(|_| !report.waits.is_empty());
                 for wait in report.waits {
-                    if explained.insert((wait.reason, wait.node)) {
+                    // The advice for a node changes if the change turns out to need it.
+                    if explained.insert(wait.message.clone()) {
                         progress.explain(&wait.message);
                     }
                 }

@@ -39,8 +39,10 @@ impl RingFindings {
             self.uneven = uneven(view, &dead.iter().copied().collect());
         }
         let waits = cluster.change_waits().into_iter().take(WAITS_MAX);
-        let waits =
-            waits.filter_map(|wait| Some(absence::describe(cluster.latest()?, wait).message));
+        let waits = waits.filter_map(|wait| {
+            let is_dispensable = cluster.is_dispensable(wait.node());
+            Some(absence::describe(cluster.latest()?, wait, is_dispensable).message)
+        });
         let uneven = self
             .uneven
             .clone()

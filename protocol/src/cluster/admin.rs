@@ -441,6 +441,7 @@ impl Handler<'_> {
                 .map(|(member, _)| member.clone())
                 .collect(),
             waits: self.drive.waits(self.cx, latest),
+            dispensable: self.drive.dispensable(self.cx, latest),
             absent: self.cx.absent_members(latest),
             config: Arc::clone(latest),
         }

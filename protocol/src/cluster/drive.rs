@@ -124,6 +124,10 @@ impl Drive {
         self.reports.waits(cx, config)
     }
 
+    pub(super) fn dispensable(&self, cx: &Context, config: &Config) -> BTreeSet<NodeId> {
+        self.amender.dispensable(cx, &self.reports, config)
+    }
+
     pub(super) fn deadline(&self) -> Option<Mono> {
         if self.ring == RingVersion(0) {
             return None;

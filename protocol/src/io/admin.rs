@@ -221,6 +221,8 @@ pub struct Status {
     pub waiting: Vec<Member>,
     /// What the running change waits for.
     pub waits: Vec<ChangeWait>,
+    /// The members that the change waits for only for a while. It then goes on without them.
+    pub dispensable: BTreeSet<NodeId>,
     /// The members that are down or stalled. A new plan leaves their partitions alone.
     pub absent: BTreeSet<NodeId>,
 }

@@ -3,10 +3,11 @@
 //! Invariant: an amendment removes no member. It only lets absent members keep their partitions, and drops absent
 //! joiners, which join again when they return. It is proposed only if the change then waits for fewer members.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::change::{Participants, stage_around};
-use torc_ring::{Config, NodeId, RingChange};
+use torc_ring::{Config, ConfigVersion, NodeId, RingChange};
 
 use super::reports::Reports;
 use crate::cluster::context::Context;
@@ -20,8 +21,26 @@ const PATIENCE: (u64, u64) = (10 * SECOND, 600 * SECOND);
 /// Computes amendments, and remembers the last attempt, because each takes several computations of the ring.
 #[derive(Debug, Default)]
 pub(super) struct Amender {
-    /// The absent members and the dropped joiners for which no better plan exists.
-    in_vain: Option<(BTreeSet<NodeId>, Vec<RingChange>)>,
+    /// An attempt for which no better plan exists.
+    in_vain: Option<Attempt>,
+    forecast: RefCell<Option<Forecast>>,
+}
+
+/// The members that an amendment plans around.
+#[derive(Debug, PartialEq, Eq)]
+struct Attempt {
+    absent: BTreeSet<NodeId>,
+    /// The removals of absent joiners.
+    dropped: Vec<RingChange>,
+}
+
+/// The result that an attempt will have once it is due.
+#[derive(Debug)]
+struct Forecast {
+    version: ConfigVersion,
+    attempt: Attempt,
+    /// The members that the amended change waits for; `None` if no better plan exists.
+    awaited: Option<BTreeSet<NodeId>>,
 }
 
 impl Amender {
@@ -45,6 +64,54 @@ impl Amender {
         if !blockers.values().any(|&since| is_overdue(since)) {
             return None;
         }
+        let attempt = Attempt::new(cx, latest, &blockers, is_overdue);
+        if self.in_vain.as_ref() == Some(&attempt) {
+            return None;
+        }
+        let next = attempt.plan(reports, latest).map(|(next, _)| next);
+        if next.is_none() {
+            self.in_vain = Some(attempt);
+        }
+        next
+    }
+
+    /// Returns the members that the change waits for now, but that an amendment will do without if they stay away.
+    pub(super) fn dispensable(
+        &self,
+        cx: &Context,
+        reports: &Reports,
+        latest: &Config,
+    ) -> BTreeSet<NodeId> {
+        if !latest.is_amendable() || !cx.reaches_majority(latest) {
+            return BTreeSet::new();
+        }
+        let blockers = reports.blockers(cx, latest);
+        if blockers.is_empty() {
+            return BTreeSet::new();
+        }
+        let attempt = Attempt::new(cx, latest, &blockers, |_| true);
+        let mut cached = self.forecast.borrow_mut();
+        cached.take_if(|it| it.version != latest.version || it.attempt != attempt);
+        let forecast = cached.get_or_insert_with(|| Forecast {
+            version: latest.version,
+            awaited: attempt.plan(reports, latest).map(|(_, awaited)| awaited),
+            attempt,
+        });
+        let Some(awaited) = &forecast.awaited else {
+            return BTreeSet::new();
+        };
+        let blockers = blockers.into_keys();
+        blockers.filter(|node| !awaited.contains(node)).collect()
+    }
+}
+
+impl Attempt {
+    fn new(
+        cx: &Context,
+        latest: &Config,
+        blockers: &BTreeMap<NodeId, Mono>,
+        is_overdue: impl Fn(Mono) -> bool,
+    ) -> Self {
         // Other parts of the change may depend on a joiner's capacity.
         let only_joins = latest.departing().next().is_none()
             && latest.target_n.is_empty()
@@ -52,24 +119,18 @@ impl Amender {
         let dropped = blockers
             .iter()
             .filter(|&(&node, &since)| only_joins && latest.is_joining(node) && is_overdue(since))
-            .map(|(&node, _)| RingChange::Remove { node });
+            .map(|(&node, _)| RingChange::Remove { node })
+            .collect();
         let mut absent = cx.absent_members(latest);
         absent.extend(blockers.keys());
-        let attempt = (absent, dropped.collect());
-        if self.in_vain.as_ref() == Some(&attempt) {
-            return None;
-        }
-        let (absent, changes) = &attempt;
-        let before = reports.participants(latest).awaited(absent);
-        let is_better = |next: &Config| {
-            let after = Participants::of(next).awaited(absent);
-            after.len() < before.len() && after.is_subset(&before)
-        };
-        let next = stage_around(latest, changes, &BTreeMap::new(), absent).ok();
-        let next = next.filter(is_better);
-        if next.is_none() {
-            self.in_vain = Some(attempt);
-        }
-        next
+        Self { absent, dropped }
+    }
+
+    /// Returns the amended config and the members that it still waits for, if those are fewer than before.
+    fn plan(&self, reports: &Reports, latest: &Config) -> Option<(Config, BTreeSet<NodeId>)> {
+        let before = reports.participants(latest).awaited(&self.absent);
+        let next = stage_around(latest, &self.dropped, &BTreeMap::new(), &self.absent).ok()?;
+        let after = Participants::of(&next).awaited(&self.absent);
+        (after.len() < before.len() && after.is_subset(&before)).then_some((next, after))
     }
 }

@@ -57,6 +57,7 @@ fn join_skips_a_dead_member_once_finalized() {
         assert_eq!(switches(&mut world), finishes, "{}", world.account());
         let named = (!finishes).then(|| ChangeWait::Down(id(&world, 6)));
         assert_eq!(waits(&mut world), Vec::from_iter(named));
+        assert_eq!(world.status(0).dispensable, [].into());
         world.start(6);
         assert!(world.run_till(20 * SECOND, World::is_formed));
     }
@@ -73,6 +74,7 @@ fn joiner_is_not_called_down_before_it_could_respond() {
     }
     world.run(7 * SECOND);
     assert_eq!(waits(&mut world), [ChangeWait::Down(id(&world, late))]);
+    assert_eq!(world.status(0).dispensable, [id(&world, late)].into());
 }
 
 #[test]
@@ -84,6 +86,21 @@ fn change_is_amended_when_a_donor_dies() {
     world.crash(6);
     assert!(switches(&mut world), "{}", world.account());
     assert_eq!(ring(&world).0, first.0 + 2, "one amendment, and the switch");
+}
+
+#[test]
+fn every_member_foresees_that_the_change_goes_on_without_a_dead_donor() {
+    let mut world = formed(2, 7);
+    world.nodes[6].covers = false;
+    begin_join(&mut world);
+    world.crash(6);
+    world.run(7 * SECOND);
+    let dead = id(&world, 6);
+    assert_eq!(waits(&mut world), [ChangeWait::Down(dead)]);
+    for index in 0..6 {
+        assert_eq!(world.status(index).dispensable, [dead].into());
+    }
+    assert!(switches(&mut world), "{}", world.account());
 }
 
 #[test]
@@ -120,6 +137,7 @@ fn change_is_amended_when_a_live_donor_cannot_be_reached() {
     );
     world.run(SECOND);
     assert_eq!(waits(&mut world), [ChangeWait::Unreachable { node, by }]);
+    assert_eq!(world.status(0).dispensable, [node].into());
     world.nodes[late].covers = true;
     assert!(switches(&mut world), "{}", world.account());
 }
@@ -133,6 +151,7 @@ fn dead_leaver_is_named_and_a_forced_removal_amends_the_change() {
     world.crash(5);
     assert!(!switches(&mut world), "silence is not removal");
     assert_eq!(waits(&mut world), [ChangeWait::Down(node)]);
+    assert_eq!(world.status(0).dispensable, [].into());
     world.cover_delay = 3 * SECOND;
     assert!(
         world

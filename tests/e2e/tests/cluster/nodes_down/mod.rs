@@ -242,3 +242,17 @@ fn two_dead_nodes_are_replaced_while_a_sloppy_bucket_stays_writable() {
         assert_eq!(value.as_deref(), Some(&b"during"[..]), "{key}");
     }
 }
+
+#[test]
+fn change_just_after_a_death_says_that_it_continues_and_advises_no_removal() {
+    let mut cluster = start(5, 1, CONFIG);
+    cluster.nodes[4].kill();
+    let text = cluster.nodes[0].assert_command("ring leave node-4 --yes", 0, "done");
+    // A plan that is made more than five seconds after the death does not wait at all.
+    assert!(
+        text.contains("will continue without this node by itself")
+            || text.contains("node-5 is down and keeps its partitions"),
+        "{text}"
+    );
+    assert!(!text.contains("--force"), "{text}");
+}

@@ -61,6 +61,8 @@ pub struct ShardSettings {
     /// Only versions older than this, in microseconds by each replica's own clock, are collected. It should
     /// exceed the time that a client write can be in flight ([`crate::shard::gc::margin`]).
     pub floor_margin: u64,
+    /// Maximum number of keys that one rebuild of a partition drops.
+    pub rebuild_drops_max: usize,
     /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
     pub tree_bytes_max: usize,
     /// Memory for the requests that wait for the proposer, and likewise for the acceptor and for sibling writes, in bytes.
@@ -119,6 +121,7 @@ impl ShardSettings {
             antientropy_age_target: 600 * SECOND,
             floor_interval: 0,
             floor_margin: 180 * SECOND,
+            rebuild_drops_max: 262_144,
             tree_bytes_max: 64 << 20,
             queued_bytes_max: 128 << 20,
             ballot_cache_bytes: (64 << 20) / usize::from(count.max(1)),

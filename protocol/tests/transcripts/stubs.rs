@@ -13,7 +13,7 @@ use torc_protocol::time::{MS, SECOND, Wall};
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::{BucketId, ClusterVersion, ConflictMode, Feature, NodeId, PartitionId};
 
-use crate::nodes::{A, B, C, Cluster, D, Tune, get, put, stored};
+use crate::nodes::{A, B, C, Cluster, D, Tune, delete, get, put, stored};
 
 const STUBBED: [ConflictMode; 2] = [ConflictMode::Lww, ConflictMode::Siblings];
 const MODES: [ConflictMode; 3] = [STUBBED[0], STUBBED[1], ConflictMode::Linearizable];
@@ -529,4 +529,67 @@ fn only_a_long_outage_makes_replicas_scan_for_expired_values() {
     assert_eq!(cluster.floor_status(node).uncounted, 1);
     pass(&mut cluster, 10);
     assert_eq!(cluster.floor_status(node).uncounted, 0);
+}
+
+/// Deletes keys with a TTL while the clocks are ahead, and gives `C` the old values back without its floor. The clocks
+/// are corrected after the rebuild of `C`, but before its collection scan.
+fn rebuild_and_correct_clocks(mode: ConflictMode, tune: Tune) -> (Cluster, Vec<[u8; 2]>) {
+    const LEAD: u64 = 7_200 * SECOND;
+    let mut cluster = cluster_with(mode, ClusterVersion::LATEST, tune);
+    let keys: Vec<_> = (0..5).map(|number| [b'k', number]).collect();
+    let mut values = Vec::new();
+    for key in &keys {
+        write(&mut cluster, A, key, Some(3_600));
+        values.push(cluster.stored(C, key).expect("stored"));
+        let mut op = delete(key);
+        if mode == ConflictMode::Siblings {
+            op = op.replacing(values[values.len() - 1].sibling_context());
+        }
+        stored(Some(run(&mut cluster, A, op))).expect("deleted");
+    }
+    cluster.now.wall.0 += LEAD;
+    pass(&mut cluster, OVERDUE);
+    for (key, value) in keys.iter().zip(values) {
+        assert_eq!(cluster.stored(A, key), None, "{mode:?}: collected");
+        cluster.plant(C, key, value);
+    }
+    cluster.lose_floor(C);
+    cluster.restart_unconfigured(C);
+    cluster.configure(C);
+    cluster.hold_reads(C);
+    cluster.repair();
+    let end = cluster.now.mono.plus(120 * SECOND);
+    while cluster.mark(C).floor == Hlc(0) {
+        assert!(cluster.now.mono < end, "{mode:?}: no rebuild");
+        if !cluster.answer_read(C) {
+            cluster.advance(100 * MS);
+        }
+    }
+    let Wall(ahead) = cluster.now.wall;
+    cluster.now.wall.0 -= LEAD;
+    let config = cluster.view(A).config.clone();
+    let corrected = config.with_ordering_time(ahead + SECOND, ahead - LEAD);
+    apply(&mut cluster, &View::new(corrected));
+    cluster.release_reads(C);
+    pass(&mut cluster, 60);
+    (cluster, keys)
+}
+
+#[test]
+fn deleted_value_with_a_ttl_stays_deleted_when_clocks_are_corrected() {
+    fn with_several_attempts(node: NodeId, settings: &mut ShardSettings) {
+        tune(node, settings);
+        settings.rebuild_drops_max = 2;
+    }
+    for mode in MODES {
+        for tune in [tune, with_several_attempts] {
+            let (mut cluster, keys) = rebuild_and_correct_clocks(mode, tune);
+            for key in &keys {
+                for node in [A, B, C] {
+                    assert!(read(&mut cluster, node, get(key)).is_none(), "{mode:?}");
+                    assert_eq!(values(&cluster, node), 0, "{mode:?}");
+                }
+            }
+        }
+    }
 }

@@ -163,7 +163,10 @@ impl World {
     /// Checks that a node's record of a key was not deleted at or below its floor.
     fn check_alive(&mut self, node: usize, key: &RecordKey, floor: Hlc) {
         let disk = &self.nodes[node].disk;
-        let Some(record) = disk.visible.records.get(key).filter(|_| !disk.lost) else {
+        let stored = disk.visible.records.get(key);
+        let is_hidden =
+            |it: &Record| it.is_deletion() && it.dead_at().is_some_and(|at| at <= floor);
+        let Some(record) = stored.filter(|it| !disk.lost && !is_hidden(it)) else {
             return;
         };
         let alive = self.deleted.holds(

@@ -4,14 +4,16 @@
 //!
 //! Until that commit it reports its old floor, and accepts versions up to the new one only from replicas
 //! that have the new floor. Keys that are written meanwhile with later versions are kept.
-//! Bound: [`DOOMED_MAX`] keys to drop. With more, the rebuild drops nothing and reports a failure.
+//! Bound: `rebuild_drops_max` keys to drop. With more, the rebuild keeps its floor and reports a failure. It still drops
+//! the expired values among them, which no reader sees, so that a later attempt has fewer keys.
 
 use torc_ring::NodeId;
 
 use super::state::{Pending, REBUILDS_MAX, TombstoneGc};
 use crate::io::shard::Event;
-use crate::io::store::Write;
+use crate::io::store::{Sync, Write};
 use crate::mutant::Mutant;
+use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{DropSet, GcSessionPurpose, GcSessionRequest};
 use crate::shard::local::trees::{self};
@@ -100,7 +102,7 @@ impl TombstoneGc {
         if cx.topo.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
             return;
         }
-        let Some(doom) = found else {
+        let Some(mut doom) = found else {
             // The peer may have lost that floor since. Any replica that has it will report it again.
             cx.floors.unhear(tree);
             self.fail_rebuild(cx, tree, "session");
@@ -110,8 +112,11 @@ impl TombstoneGc {
             self.fail_rebuild(cx, tree, "busy");
             return;
         };
+        if doom.overflowed {
+            doom.records.retain(|_, record| record.is_expired);
+        }
         let (mut writes, mut keys) = (Vec::new(), Vec::new());
-        for (at, doomed) in doom {
+        for (at, doomed) in doom.records {
             match touched.get(&at) {
                 // A newer version has replaced it.
                 Some(&version) if version > floor => continue,
@@ -131,6 +136,14 @@ impl TombstoneGc {
             if let Some(record) = doomed.instead {
                 writes.push(Write::merge(key, record));
             }
+        }
+        if doom.overflowed {
+            if !writes.is_empty() {
+                let id = cx.commit(Owner::Gc, writes, Sync::Policy);
+                self.pending.insert(id, Pending::Remove(tree, keys));
+            }
+            self.fail_rebuild(cx, tree, "session");
+            return;
         }
         for write in &writes {
             if let Write::Merge { key, record, .. } = write {

@@ -35,9 +35,6 @@ use self::roles::FallbackRoles;
 /// Stands for all buckets, in messages and in the keys of marks. No bucket has this id.
 pub(crate) const ALL_BUCKETS: BucketId = BucketId(0);
 
-/// Maximum number of keys that one rebuild may drop.
-pub(crate) const DOOMED_MAX: usize = 262_144;
-
 /// Maximum number of written keys tracked during a collection or rebuild. More invalidate the tracking.
 const TOUCHED_MAX: usize = 65_536;
 /// Length of an encoded [`Mark`].
@@ -105,10 +102,17 @@ pub(crate) struct RecordToDrop {
     pub(crate) digest: Digest,
     /// The record that the other replica holds instead.
     pub(crate) instead: Option<Record>,
+    /// It has expired by the new floor, and the other replica holds nothing instead.
+    pub(crate) is_expired: bool,
 }
 
-/// The records that a rebuild will drop, by key.
-pub(crate) type DropSet = BTreeMap<Cursor, RecordToDrop>;
+/// The records that a rebuild will drop.
+#[derive(Debug, Default)]
+pub(crate) struct DropSet {
+    pub(crate) records: BTreeMap<Cursor, RecordToDrop>,
+    /// There are more than these.
+    pub(crate) overflowed: bool,
+}
 
 /// A finished GC session; `found` is `None` if it failed.
 #[derive(Debug)]

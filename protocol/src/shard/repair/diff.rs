@@ -8,7 +8,7 @@ use torc_ring::{BucketId, Token};
 use super::{Reader, SessionCx};
 use crate::io::store::{DigestEntry, Query};
 use crate::shard::effects::Owner;
-use crate::shard::local::floors::{DOOMED_MAX, DropSet, RecordToDrop};
+use crate::shard::local::floors::{DropSet, RecordToDrop};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Digest;
@@ -50,8 +50,7 @@ pub(super) struct Diff {
     floors: Floors,
     /// In a rebuild: the local records that the peer does not hold.
     pub(super) doom: DropSet,
-    /// Whether `doom` has exceeded its limit.
-    pub(super) overflowed: bool,
+    doomed_max: usize,
 }
 
 /// The floors of the two sides.
@@ -122,8 +121,7 @@ enum Moving {
 /// One side's keys in the current range that were read but not yet compared.
 #[derive(Debug, Default)]
 struct Side {
-    /// Local entries include the floor at which each is dead.
-    entries: VecDeque<(Cursor, Digest, Option<Hlc>)>,
+    entries: VecDeque<(Cursor, Digest, Lifetime)>,
     after: Option<Cursor>,
     /// The range was read to its end.
     ended: bool,
@@ -131,10 +129,18 @@ struct Side {
     reading: bool,
 }
 
+/// When a local record is dead. The peer does not report that of its own records.
+#[derive(Clone, Copy, Debug, Default)]
+struct Lifetime {
+    dead_at: Option<Hlc>,
+    /// Whether `dead_at` depends on an expiry, so that a higher clock offset delays it.
+    expires: bool,
+}
+
 impl Side {
     fn take(
         &mut self,
-        entries: impl Iterator<Item = (Cursor, Digest, Option<Hlc>)>,
+        entries: impl Iterator<Item = (Cursor, Digest, Lifetime)>,
         reached: Option<Cursor>,
     ) {
         self.entries.extend(entries);
@@ -151,6 +157,7 @@ impl Diff {
         both: bool,
         push_too: bool,
         floors: Floors,
+        doomed_max: usize,
     ) -> Self {
         Self {
             bucket,
@@ -164,8 +171,8 @@ impl Diff {
             full: Vec::new(),
             moving: Moving::Nothing,
             floors,
-            doom: DropSet::new(),
-            overflowed: false,
+            doom: DropSet::default(),
+            doomed_max,
         }
     }
 
@@ -182,14 +189,20 @@ impl Diff {
     pub(super) fn on_theirs(&mut self, entries: Vec<(Cursor, Digest)>, reached: Option<Cursor>) {
         // A page that makes no progress ends the range; a later session will retry.
         let reached = reached.filter(|at| Some(at) > self.theirs.after.as_ref());
-        let entries = entries.into_iter().map(|(at, digest)| (at, digest, None));
+        let entries = entries
+            .into_iter()
+            .map(|(at, digest)| (at, digest, Lifetime::default()));
         self.theirs.take(entries, reached);
     }
 
     pub(super) fn on_ours(&mut self, entries: Vec<DigestEntry>, reached: Option<(Token, Bytes)>) {
-        let entries = entries
-            .into_iter()
-            .map(|entry| (cursor(entry.token, entry.key), entry.digest, entry.dead_at));
+        let entries = entries.into_iter().map(|entry| {
+            let lifetime = Lifetime {
+                dead_at: entry.dead_at,
+                expires: entry.last_expiry.is_some(),
+            };
+            (cursor(entry.token, entry.key), entry.digest, lifetime)
+        });
         let reached = reached.map(|(token, key)| cursor(token, key));
         self.ours.take(entries, reached);
     }
@@ -227,10 +240,12 @@ impl Diff {
                 self.want(Direction::Pull, digest.version.hlc, at.clone());
                 continue;
             }
-            // A state that will be dead at the new floor need not be dropped by name.
-            let doomed = ours.as_ref().is_some_and(|(_, digest, dead_at)| {
-                let dies = dead_at.is_some_and(|at| floors.dooms(at)) && theirs.is_none();
-                left > right && floors.dooms(digest.version.hlc) && !dies
+            let dead_at = ours.as_ref().and_then(|(.., lifetime)| lifetime.dead_at);
+            let dies = dead_at.is_some_and(|at| floors.dooms(at)) && theirs.is_none();
+            // A deletion that the new floor hides can wait for collection. An expired value cannot: it may have been
+            // deleted, and a higher clock offset would reveal it again.
+            let doomed = ours.as_ref().is_some_and(|(_, digest, lifetime)| {
+                left > right && floors.dooms(digest.version.hlc) && (!dies || lifetime.expires)
             });
             if let Some((at, digest, _)) = &theirs
                 && (right > left || merge || doomed)
@@ -242,12 +257,16 @@ impl Diff {
                 continue;
             };
             if doomed {
-                self.overflowed |= self.doom.len() >= DOOMED_MAX;
-                let instead = None;
-                if !self.overflowed {
+                self.doom.overflowed |= self.doom.records.len() >= self.doomed_max;
+                if !self.doom.overflowed {
                     // Copy the key, so that a long-lived entry does not keep its whole page in memory.
                     let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
-                    self.doom.insert(at, RecordToDrop { digest, instead });
+                    let record = RecordToDrop {
+                        digest,
+                        instead: None,
+                        is_expired: dies,
+                    };
+                    self.doom.records.insert(at, record);
                 }
             } else if (left > right || merge)
                 && self.push_too
@@ -410,7 +429,7 @@ impl Diff {
     /// Holds back the records that will replace a higher, doomed state until that is dropped: merging them now would
     /// change nothing, and would look like a concurrent write to the key. Returns the other entries.
     pub(super) fn keep_replacements(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
-        entries.retain(|entry| match self.doom.get_mut(&entry.at) {
+        entries.retain(|entry| match self.doom.records.get_mut(&entry.at) {
             Some(doomed) if entry.record.digest() <= doomed.digest => {
                 doomed.instead = Some(entry.record.clone());
                 false

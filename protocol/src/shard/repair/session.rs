@@ -149,7 +149,7 @@ impl Session {
             patience: 0,
             reckoned: 0,
             timer: None,
-            doom: DropSet::new(),
+            doom: DropSet::default(),
             uneven: false,
             heard: BTreeMap::new(),
             stripe_inventory: None,
@@ -451,7 +451,9 @@ impl Session {
                     self.purpose.upto()
                 },
             };
-            self.stage = Stage::Diff(Box::new(Diff::new(bucket, ranges, both, push_too, floors)));
+            let doomed_max = cx.local.topo.settings.rebuild_drops_max;
+            let diff = Diff::new(bucket, ranges, both, push_too, floors, doomed_max);
+            self.stage = Stage::Diff(Box::new(diff));
             return self.go_on(cx);
         }
         let next = (level + LEVELS).min(deepest);
@@ -509,10 +511,8 @@ impl Session {
             diff::Next::Wait => Flow::Going,
             diff::Next::Ask(ask) => self.ask(cx, ask),
             diff::Next::Done => {
-                if diff.overflowed {
-                    return Flow::Failed("floor");
-                }
-                self.doom.append(&mut diff.doom);
+                self.doom.overflowed |= diff.doom.overflowed;
+                self.doom.records.append(&mut diff.doom.records);
                 debug_assert!(
                     self.open.is_none(),
                     "bucket {} has a request in flight",

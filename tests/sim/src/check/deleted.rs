@@ -73,11 +73,11 @@ impl Deleted {
         self.is_dead(version, floor) || later.is_some_and(|later| self.is_dead(*later, floor))
     }
 
-    /// Checks a replica with that floor that holds this version of a key as live.
+    /// Checks a replica with that floor that holds a value of this version, expired or not.
     ///
     /// # Errors
     /// When a floor has passed a newer version that is dead at this floor. The replica's value was then deleted, but
-    /// looks live.
+    /// looks live, or would after a rise of the clock offset.
     pub fn holds(
         &self,
         key: u64,
@@ -85,9 +85,8 @@ impl Deleted {
         version: Version,
         floor: Hlc,
     ) -> Result<(), Violation> {
-        let dead = self.collected.get(&key).filter(|later| {
-            **later > version && self.is_dead(**later, floor) && !self.is_dead(version, floor)
-        });
+        let later = self.collected.get(&key);
+        let dead = later.filter(|later| **later > version && self.is_dead(**later, floor));
         let Some(dead) = dead else { return Ok(()) };
         let what = format!(
             "{node} holds {version} of key {key} at the floor {floor:?}, which {dead} has deleted"

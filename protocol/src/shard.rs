@@ -148,7 +148,7 @@ impl Shard {
             fx,
             known: Known::new(&topo, Newest::restore(settings, now)),
             trees: Trees::default(),
-            floors: Floors::default(),
+            floors: Floors::new(settings),
             unsettled: Unsettled::default(),
             latency: Latencies::default(),
             clock: ClockGuard::new(now, settings.drift_max),

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(200);
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Values that were deleted or overwritten before the command are then in no file of these nodes, \
-    unless a hint for a node that is down or a transaction's kept results still hold them. \
+    unless a hint for a node that is down or the results of a recent transaction still hold them. \
     Compaction does not free expired values until they have been collected. Each partition is \
     checked about every floor.interval (30m by default), or every 10 s while a member's disk is full."
 )]

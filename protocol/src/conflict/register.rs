@@ -21,6 +21,7 @@ mod transaction;
 mod update;
 
 pub use self::results::{KEPT_RESULTS_MAX, KEPT_VALUE_BYTES_MAX, KeptResults};
+pub(crate) use self::state::first_kept;
 pub use self::state::{
     ArchiveRequest, IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, KeyedReceipt, RoundContext, State,
 };

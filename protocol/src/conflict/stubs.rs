@@ -6,9 +6,10 @@
 //! That is correct only once the value has expired. If clocks were ahead, a stub can be *early*: one replica has lost a
 //! value that another still serves. Such a stub is replaced by a deletion with a new digest, which replicates as usual.
 
+use super::register::first_kept;
 use super::sibling_set::set_of;
 use crate::types::record::stub::{CHECKSUM_LEN, is_raised};
-use crate::types::record::{HEADER_LEN, Kind, Record, client_bytes, expiry, kind_of};
+use crate::types::record::{HEADER_LEN, Kind, Record, client_bytes, expiry, kind_of, ledger_bytes};
 use crate::types::siblings::{self, Siblings};
 
 /// Content of at most this many bytes is kept, because a stub would be no smaller.
@@ -23,6 +24,8 @@ pub struct ExpiryTimes {
     pub first_value: Option<u64>,
     /// The latest expiry of a stub. Before that time the stub is early.
     pub last_stub: Option<u64>,
+    /// The earliest end of an idempotency window whose receipt keeps a value for replays. It is in ordering time.
+    pub first_kept: Option<u64>,
 }
 
 impl ExpiryTimes {
@@ -31,16 +34,19 @@ impl ExpiryTimes {
     pub fn of(bytes: &[u8]) -> Self {
         let value = |record: &[u8], kept_max| Self {
             first_value: expiry(record).filter(|_| record.len() - HEADER_LEN > kept_max),
-            last_stub: None,
+            ..Self::default()
         };
         match kind_of(bytes) {
             Kind::Value => value(bytes, KEPT_BYTES_MAX),
-            Kind::Register => client_bytes(bytes)
-                .map(|current| value(current, KEPT_REGISTER_BYTES_MAX))
-                .unwrap_or_default(),
+            Kind::Register => Self {
+                first_kept: ledger_bytes(bytes).and_then(first_kept),
+                ..client_bytes(bytes)
+                    .map(|current| value(current, KEPT_REGISTER_BYTES_MAX))
+                    .unwrap_or_default()
+            },
             Kind::Tombstone => Self {
-                first_value: None,
                 last_stub: expiry(bytes).filter(|_| !is_raised(bytes)),
+                ..Self::default()
             },
             Kind::Siblings => {
                 let mut times = Self::default();
@@ -49,6 +55,7 @@ impl ExpiryTimes {
                     times.add(Self {
                         first_value: sibling.expiry.filter(|_| is_large),
                         last_stub: sibling.expiry.filter(|_| sibling.is_stub()),
+                        first_kept: None,
                     });
                 });
                 times
@@ -60,6 +67,7 @@ impl ExpiryTimes {
     pub(crate) fn add(&mut self, other: Self) {
         self.first_value = self.first_value.into_iter().chain(other.first_value).min();
         self.last_stub = self.last_stub.max(other.last_stub);
+        self.first_kept = self.first_kept.into_iter().chain(other.first_kept).min();
     }
 
     /// Returns whether a value whose space can be freed has expired by `micros`.

@@ -11,6 +11,7 @@
 mod collect;
 mod expire;
 mod inherit;
+mod kept;
 mod owner;
 mod raise;
 mod rebuild;

@@ -63,6 +63,8 @@ pub struct ShardSettings {
     pub floor_margin: u64,
     /// Maximum number of keys that one rebuild of a partition drops.
     pub rebuild_drops_max: usize,
+    /// Memory for remembering the registers whose receipts keep values, in bytes. Further ones are found by a scan.
+    pub kept_queue_bytes: usize,
     /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
     pub tree_bytes_max: usize,
     /// Memory for the requests that wait for the proposer, and likewise for the acceptor and for sibling writes, in bytes.
@@ -122,6 +124,7 @@ impl ShardSettings {
             floor_interval: 0,
             floor_margin: 180 * SECOND,
             rebuild_drops_max: 262_144,
+            kept_queue_bytes: (8 << 20) / usize::from(count.max(1)),
             tree_bytes_max: 64 << 20,
             queued_bytes_max: 128 << 20,
             ballot_cache_bytes: (64 << 20) / usize::from(count.max(1)),

@@ -151,6 +151,19 @@ impl Topology {
         }
     }
 
+    /// Returns how long a receipt is kept after its window, in microseconds, because clocks differ.
+    pub(crate) fn receipt_margin(&self, ordering: Wall) -> u64 {
+        let skew = self.settings.drift_max.saturating_mul(2);
+        skew.saturating_add(self.recent_leap(ordering))
+    }
+
+    /// Returns the ordering time before which a window must have ended for a round to drop its receipt. Returns `None`
+    /// if no round should run only for that: it needs a trusted clock, and must be able to end on full disks.
+    pub(crate) fn receipt_cutoff(&self, ordering: Wall) -> Option<u64> {
+        (self.clock_fit && self.supports(torc_ring::Feature::CollectionUpkeep))
+            .then(|| ordering.0.saturating_sub(self.receipt_margin(ordering)))
+    }
+
     /// Returns whether a stored timestamp is further ahead of the ordering time than drift can explain.
     pub(crate) fn is_from_future(&self, stored: Hlc, ordering: Wall) -> bool {
         let drift = self.settings.drift_max.saturating_mul(2);

@@ -26,7 +26,7 @@ use crate::types::version::{Digest, Version};
 mod register;
 pub(crate) mod stub;
 
-pub(crate) use self::register::{TransactionSection, client_bytes};
+pub(crate) use self::register::{TransactionSection, client_bytes, ledger_bytes};
 
 /// Bytes before content type and value.
 pub const HEADER_LEN: usize = 36;

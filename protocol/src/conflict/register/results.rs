@@ -67,6 +67,23 @@ impl KeptResults {
         results.into_iter().collect()
     }
 
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Returns whether encoded results contain a key's value: one that was read, or a counter's.
+    pub(super) fn have_value(mut bytes: &[u8]) -> bool {
+        while let Ok((entry, used)) =
+            bincode::borrow_decode_from_slice::<Entry<'_>, _>(bytes, format())
+        {
+            if entry.record.is_some() || entry.number.is_some() {
+                return true;
+            }
+            bytes = &bytes[used..];
+        }
+        false
+    }
+
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }

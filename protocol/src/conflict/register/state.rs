@@ -24,6 +24,7 @@ mod keyed;
 
 pub use self::archive::ArchiveRequest;
 pub use self::keyed::KeyedReceipt;
+pub(crate) use self::keyed::first_kept;
 
 /// Minimum time for which an idempotency key is remembered, in microseconds.
 pub const IDEMPOTENCY_WINDOW: u64 = 60 * SECOND;

@@ -1,5 +1,5 @@
-//! Deletes expired registers that no client reads. Every Paxos round deletes an expired value, so a read by consensus
-//! is all that it takes.
+//! Deletes what has expired in registers that no client uses. Every Paxos round deletes an expired value and expired
+//! receipts, so a read by consensus is all that it takes.
 
 use bytes::Bytes;
 
@@ -16,7 +16,7 @@ use crate::wire::message::{OpId, RecordKey};
 const TIMEOUT: u64 = 2 * SECOND;
 
 impl Coordinator {
-    /// Has a register's value deleted if it has expired. Ends with [`crate::shard::effects::Notice::RegisterExpired`].
+    /// Has a register's expired value and receipts deleted. Ends with [`crate::shard::effects::Notice::RegisterExpired`].
     pub(crate) fn delete_expired(&mut self, cx: &mut OpCx<'_>, op: OpId, key: RecordKey) {
         let request = RequestHeader {
             op,

@@ -192,12 +192,19 @@ impl TombstoneGc {
         };
         self.budget.take(bytes, cx.now.mono);
         let clock = clock.filter(|_| collect.frees_expired);
-        let (mut keys, mut kept) = (Vec::new(), ExpiryTimes::default());
+        let (mut keys, mut kept) = (Vec::new(), Vec::new());
         collect.expiring = Expiring::default();
         for entry in entries {
-            if !cx.floors.is_dead(tree, entry.dead_at) && !collect.expiring.add(tree, clock, &entry)
+            if entry.expiry_times != ExpiryTimes::default()
+                && !cx.floors.is_dead(tree, entry.dead_at)
+                && !collect.expiring.add(tree, clock, &entry)
             {
-                kept.add(entry.expiry_times);
+                let key = RecordKey {
+                    bucket: tree.0,
+                    token: entry.token,
+                    key: entry.key.clone(),
+                };
+                kept.push((key, entry.expiry_times));
             }
             let Some(dead_at) = entry.dead_at else {
                 continue;
@@ -220,7 +227,9 @@ impl TombstoneGc {
         }
         collect.ended = reached.is_none();
         collect.after = reached;
-        cx.floors.add_expiry_times(tree, kept);
+        for (key, times) in kept {
+            cx.floors.track_expiry(tree, &key, times);
+        }
         self.charge_deletions(cx);
         if keys.is_empty() {
             self.next_page(cx);

@@ -35,25 +35,38 @@ pub(super) struct ExpiryClock {
     horizon: u64,
     /// Stubs that expire later are early.
     now: u64,
+    /// Ordering time minus physical time.
+    offset: u64,
 }
 
 impl ExpiryClock {
     /// Returns `None` while nothing may be freed.
     pub(super) fn read(cx: &LocalCx<'_>) -> Option<Self> {
         let (horizon, now) = (cx.topo.expiry_horizon(), cx.topo.physical.0);
+        let offset = cx.topo.clock_offset();
         if cx.topo.has(Mutant::StubByOwnClock) {
             let horizon = cx.now.wall.0;
-            return Some(Self { horizon, now });
+            return Some(Self {
+                horizon,
+                now,
+                offset,
+            });
         }
         let keeps_early = cx.topo.has(Mutant::EarlyStubKept);
         Some(Self {
             horizon: horizon?,
             now: if keeps_early { u64::MAX } else { now },
+            offset,
         })
     }
 
     fn is_due(self, times: ExpiryTimes) -> bool {
-        times.has_expired_value(self.horizon) || times.has_early_stub(self.now)
+        let ordering_horizon = self.horizon.saturating_add(self.offset);
+        times.has_expired_value(self.horizon)
+            || times.has_early_stub(self.now)
+            || times
+                .first_kept
+                .is_some_and(|until| until < ordering_horizon)
     }
 }
 
@@ -118,15 +131,19 @@ fn may_block_floors(topo: &Topology) -> bool {
     !topo.dead.is_empty() || topo.is_moving()
 }
 
-/// Returns how long an expired value is left to its floor, in floor intervals. The first live replica deletes registers
-/// before the others, which then find nothing left to do.
-fn grace(topo: &Topology, (bucket, partition): TreeId) -> u64 {
+pub(super) fn is_first_live_replica(topo: &Topology, (bucket, partition): TreeId) -> bool {
     let first = topo.view.as_ref().and_then(|view| {
         let owners = view.ring.owners_of(view.bucket(bucket)?, partition);
         let mut replicas = owners.current.iter().copied();
         replicas.find(|node| !topo.dead.contains(node))
     });
-    let waits_for_first = topo.has_registers(bucket) && first != Some(topo.node());
+    first == Some(topo.node())
+}
+
+/// Returns how long an expired value is left to its floor, in floor intervals. The first live replica deletes registers
+/// before the others, which then find nothing left to do.
+fn grace(topo: &Topology, tree: TreeId) -> u64 {
+    let waits_for_first = topo.has_registers(tree.0) && !is_first_live_replica(topo, tree);
     GRACE_INTERVALS + u64::from(waits_for_first)
 }
 
@@ -214,6 +231,7 @@ impl TombstoneGc {
 
     /// Handles the end of a register's deletion. `is_freed` is false if it failed, or if the register has a value.
     pub(crate) fn on_register_expired(&mut self, cx: &mut LocalCx<'_>, op: OpId, is_freed: bool) {
+        self.kept.on_round_ended(cx, op);
         let Some(collect) = &mut self.collect else {
             return;
         };

@@ -11,6 +11,7 @@ use torc_ring::NodeId;
 use super::collect::{Collect, CollectQueue};
 use super::expire::StubCommit;
 use super::inherit::{Inherit, InheritWindow};
+use super::kept::KeptValues;
 use super::owner::{Compare, Requester, Scan};
 use super::raise::Raise;
 use super::rebuild::Rebuild;
@@ -63,6 +64,7 @@ pub(crate) struct TombstoneGc {
     pub(super) early: Vec<Requester>,
     pub(super) collect: Option<Collect>,
     pub(super) uncollected: CollectQueue,
+    pub(super) kept: KeptValues,
     /// A disk is full, so expired values are not left to floors that may be blocked.
     pub(super) is_expiry_urgent: bool,
     /// The total time for which floors may have been blocked since the start, in microseconds.
@@ -134,6 +136,7 @@ impl TombstoneGc {
             early: Vec::new(),
             collect: None,
             uncollected: CollectQueue::default(),
+            kept: KeptValues::default(),
             is_expiry_urgent: false,
             blocked_for: 0,
             pending: BTreeMap::new(),
@@ -305,7 +308,7 @@ impl TombstoneGc {
         match &self.collect {
             Some(collect) if collect.reads(id) => self.on_collected(cx, result),
             Some(collect) if collect.expiring.reads(id) => self.on_expired_read(cx, result),
-            _ => {}
+            _ => self.kept.on_read(cx, id, result),
         }
     }
 
@@ -471,6 +474,7 @@ impl TombstoneGc {
         self.begin_raises(cx);
         self.begin_rebuilds(cx);
         self.begin_collection(cx);
+        self.kept.begin_checks(cx);
         self.report(cx);
     }
 

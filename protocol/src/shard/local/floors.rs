@@ -23,12 +23,14 @@ use crate::wire::message::{Cursor, OpId, RecordKey, Refusal, WritePurpose};
 mod ages;
 mod expiry;
 mod filling;
+mod kept;
 mod occupancy;
 mod roles;
 
 pub(crate) use self::ages::Ages;
 use self::expiry::Expiry;
 use self::filling::Filling;
+use self::kept::KeptQueue;
 use self::occupancy::Occupancy;
 use self::roles::FallbackRoles;
 
@@ -145,6 +147,7 @@ pub(crate) struct Floors {
     /// Finished sessions, for GC to process.
     pub(crate) over: VecDeque<GcSessionResult>,
     pub(crate) roles: FallbackRoles,
+    pub(crate) kept: KeptQueue,
     /// How far floors are ahead of physical time, in microseconds.
     clock_offset: u64,
 }
@@ -485,6 +488,7 @@ impl Floors {
     /// Tracks a record that is about to be written. Every write path must call this.
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
         let dead_at = self.dead_at(record);
+        self.track_expiry(tree, key, record.expiry_times());
         let place = self.occupy(tree);
         if let Some(filling) = &mut place.filling {
             filling.on_write(key.token);
@@ -500,6 +504,7 @@ impl Floors {
         record: &Record,
     ) -> bool {
         let dead_at = self.dead_at(record);
+        self.track_expiry(tree, key, record.expiry_times());
         let place = self.occupy(tree);
         place.track(key, record, dead_at);
         place
@@ -512,7 +517,6 @@ impl Floors {
 impl Place {
     fn track(&mut self, key: &RecordKey, record: &Record, dead_at: Option<Hlc>) {
         self.newest = self.newest.max(record.version().hlc);
-        self.expiry.times.add(record.expiry_times());
         if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
             let earliest = self.dying.earliest.unwrap_or(dead_at);
             self.dying.earliest = Some(earliest.min(dead_at));

@@ -124,10 +124,13 @@ impl Record {
     }
 
     pub(crate) fn register_ledger(&self) -> Option<&[u8]> {
-        split(&self.0)
-            .filter(|_| self.kind() == Kind::Register)
-            .map(|fields| fields.ledger)
+        ledger_bytes(&self.0).filter(|_| self.kind() == Kind::Register)
     }
+}
+
+/// Returns the ledger of a valid encoded register.
+pub(crate) fn ledger_bytes(bytes: &[u8]) -> Option<&[u8]> {
+    split(bytes).map(|fields| fields.ledger)
 }
 
 /// [`Record::client_view`] of a valid encoded record.

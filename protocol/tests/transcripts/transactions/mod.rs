@@ -16,6 +16,7 @@ mod conditions;
 mod delegation;
 mod expiry;
 mod groups;
+mod kept;
 mod late;
 mod operations;
 mod overtime;

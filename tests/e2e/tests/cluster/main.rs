@@ -4,6 +4,7 @@ mod antientropy;
 mod certificates;
 mod config_changes;
 mod disasters;
+mod erasure;
 mod expired;
 mod floor;
 mod lifecycle;

@@ -3,12 +3,14 @@
 //! Invariant: a key has at most one receipt in the ledger. An outcome is final for its window; only a fence is
 //! replaced, by a receipt with a later window, so that the archive can tell which is newer.
 
-use bincode::de::{Decode, Decoder};
+use bincode::de::read::SliceReader;
+use bincode::de::{BorrowDecode, Decode, Decoder, DecoderImpl};
 use bincode::enc::{Encode, Encoder};
 use bincode::error::{DecodeError, EncodeError};
 
-use super::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, RoundContext, State};
+use super::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, Receipt, RoundContext, State, format};
 use crate::conflict::register::{Decision, KeptResults, Outcome, TxnReply};
+use crate::types::hlc::Hlc;
 
 const WITH_RESULTS: Outcome = Outcome::Transaction(Decision::CommittedWithResults);
 
@@ -64,7 +66,38 @@ impl KeyedReceipt {
     }
 }
 
+/// Returns the earliest end of a window whose receipt keeps a value, in an encoded ledger. It allocates nothing, because
+/// it runs for each register that is stored or scanned.
+pub(crate) fn first_kept(ledger: &[u8]) -> Option<u64> {
+    let decoder = &mut DecoderImpl::new(SliceReader::new(ledger), format(), ());
+    let (horizon, receipts) = <(Hlc, u64)>::decode(decoder).ok()?;
+    // Only an archived receipt has never seen an update. It is no register, and its floor collects it.
+    if horizon == Hlc(0) && receipts == 0 {
+        return None;
+    }
+    for _ in 0..receipts {
+        Receipt::decode(decoder).ok()?;
+    }
+    let mut first = None;
+    for _ in 0..u64::decode(decoder).ok()? {
+        let (_, _, until, outcome) = <(u64, u32, u64, Outcome)>::decode(decoder).ok()?;
+        if outcome == WITH_RESULTS {
+            let results = <&[u8]>::borrow_decode(decoder).ok()?;
+            if first.is_none_or(|first| until < first) && KeptResults::have_value(results) {
+                first = Some(until);
+            }
+        }
+    }
+    first
+}
+
 impl State {
+    /// Returns whether a receipt whose window has ended before `cutoff` still keeps a value.
+    pub(crate) fn keeps_value_before(&self, cutoff: u64) -> bool {
+        let mut receipts = self.ledger.keyed.iter();
+        receipts.any(|it| it.until < cutoff && KeptResults::have_value(it.results.as_bytes()))
+    }
+
     /// Returns the receipt of an idempotency key that has an outcome.
     pub(super) fn final_receipt(&self, key: u64) -> Option<&KeyedReceipt> {
         self.receipt_of(key).filter(|it| it.fence().is_none())

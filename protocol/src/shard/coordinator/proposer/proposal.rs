@@ -328,7 +328,8 @@ impl Proposal {
                 waiter.reply = replies::peek(cx.topo, &state, &waiter.request).filter(|_| !waits);
                 waits || waiter.reply.is_some()
             });
-            if changes_nothing {
+            let cutoff = cx.topo.receipt_cutoff(cx.now.wall);
+            if changes_nothing && !cutoff.is_some_and(|it| state.keeps_value_before(it)) {
                 self.chosen = Some(chosen);
                 return self.broadcast(cx, "confirm", AcceptorRequest::Confirm(ballot));
             }
@@ -392,11 +393,10 @@ impl Proposal {
             return self.abort(cx, &ReplyKind::Refused(Refusal::ClockDrift));
         };
         let clock = cx.fx.clock.peek(cx.now.wall);
-        let skew = cx.topo.settings.drift_max.saturating_mul(2);
         let context = RoundContext {
             wall: cx.topo.physical.0,
             hlc: clock,
-            skew_max: skew.saturating_add(cx.topo.recent_leap(cx.now.wall)),
+            skew_max: cx.topo.receipt_margin(cx.now.wall),
             revision_floor: view
                 .config
                 .extensions

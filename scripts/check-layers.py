@@ -25,7 +25,7 @@ LAYERS = {
         "path syntax range query headers resource conditions body json legacy secrets operation self"
     ),
     "node/src/http/routes": "route document self",
-    "node/src/http/server": "tls socket request_id cors access trace router listeners self",
+    "node/src/http/server": "tls socket watchdog request_id cors access trace router listeners self",
     "protocol/src": "mutant types conflict paxos wire io scan shard cluster self fixture",
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (

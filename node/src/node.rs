@@ -267,8 +267,7 @@ async fn run_with(
                 info!(version = left.version.0, "left the ring");
                 // The members soon stop serving this node's requests, and the flush can take minutes.
                 let _ = stop_clients.send(true);
-                stop::end_watches(&inlets);
-                flush_change_feed(&handle, stop).await
+                stop::ending_watches(&inlets, flush_change_feed(&handle, stop)).await
             }
             Ok(Err(error)) => Err(error),
             Err(_) => Err(NodeError::Stopped),

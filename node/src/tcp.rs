@@ -22,6 +22,23 @@ pub(crate) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     socket.listen(BACKLOG)
 }
 
+/// Closes a listener. Returns up to `count_max` of the connections that were waiting to be accepted: their clients may
+/// have sent a request, and the kernel would reset them.
+pub(crate) fn close(listener: TcpListener, count_max: usize) -> Vec<(TcpStream, SocketAddr)> {
+    // Unlike tokio's listener, this one asks the kernel each time.
+    let Ok(listener) = listener.into_std() else {
+        return Vec::new();
+    };
+    let accepted = std::iter::from_fn(|| listener.accept().ok());
+    let waiting: Vec<_> = accepted.take(count_max).collect();
+    drop(listener);
+    let register = |(stream, peer): (std::net::TcpStream, _)| {
+        stream.set_nonblocking(true).ok()?;
+        Some((TcpStream::from_std(stream).ok()?, peer))
+    };
+    waiting.into_iter().filter_map(register).collect()
+}
+
 /// Sets the options of an accepted connection. It also works without them, so errors are ignored.
 pub(crate) fn configure(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);

@@ -20,6 +20,8 @@ const DRAIN_TIME_MIN: Duration = Duration::from_millis(500);
 /// Minimum time for the shards to save their Merkle trees. Without those, the next start has to scan all partitions to
 /// rebuild them.
 const SAVE_TIME_MIN: Duration = Duration::from_secs(1);
+/// The longest that a watch waits on a node that is stopping.
+const END_WATCHES_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a node that has left the ring waits for the queue to accept its remaining change events.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -46,10 +48,17 @@ pub(super) async fn flush_change_feed(
     Err(NodeError::Untold { count })
 }
 
-/// Responds to all watches, so that a closing listener does not wait for them to time out.
-pub(super) fn end_watches(inlets: &[ShardSenders]) {
-    for inlet in inlets {
-        let _ = inlet.mail.send(Mail::Control(Input::Stop));
+/// Runs `work` and meanwhile responds to all watches, so that a closing listener does not wait for them to time out.
+/// It does so repeatedly, because a connection's last request may be a new watch.
+pub(super) async fn ending_watches<T>(inlets: &[ShardSenders], work: impl Future<Output = T>) -> T {
+    tokio::pin!(work);
+    loop {
+        for inlet in inlets {
+            let _ = inlet.mail.send(Mail::Control(Input::Stop));
+        }
+        if let Ok(done) = tokio::time::timeout(END_WATCHES_INTERVAL, &mut work).await {
+            return done;
+        }
     }
 }
 
@@ -70,9 +79,9 @@ impl Stopping {
         info!("stopping");
         self.handle.update_state(|state| state.stopping = true);
         let until = tokio::time::Instant::now() + limit;
-        end_watches(&self.inlets);
         let listeners =
             futures_util::future::join_all(self.resp.into_iter().chain([self.servers.done]));
+        let listeners = ending_watches(&self.inlets, listeners);
         if tokio::time::timeout_at(until, listeners).await.is_err() {
             warn!("timed out stopping the listeners");
         }

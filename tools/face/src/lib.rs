@@ -1,7 +1,8 @@
 //! Health and metrics endpoints for processes other than nodes: `/health`, `/health/live`, `/health/ready` and
 //! `/metrics` on a small HTTP/1.1 listener, for probes, Prometheus and operators.
 //!
-//! The listener is read-only, and limits the number and lifetime of connections. Nodes have their own HTTP server.
+//! The listener is read-only, and limits the number and lifetime of connections. Each serves one request and says so,
+//! which keeps a timeout or a stop from closing it under the next one. Nodes have their own HTTP server.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -83,6 +84,7 @@ pub async fn serve(
                     async move { Ok::<_, Infallible>(response) }
                 });
                 let connection = http1::Builder::new()
+                    .keep_alive(false)
                     .timer(TokioTimer::new())
                     .header_read_timeout(HEADER_TIMEOUT)
                     .serve_connection(TokioIo::new(stream), service);
@@ -169,6 +171,27 @@ mod tests {
         fn more(&self) -> Option<(&'static str, String)> {
             Some(("/draining", "node-4\n".to_owned()))
         }
+    }
+
+    #[tokio::test]
+    async fn a_response_announces_the_end_of_its_connection() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+        let (_stop, stopping) = watch::channel(false);
+        let serving = serve(
+            ([127, 0, 0, 1], 0).into(),
+            Arc::new(Worker(Ok(()))),
+            stopping,
+        );
+        let address = serving.await.expect("a port");
+        let mut stream = tokio::net::TcpStream::connect(address)
+            .await
+            .expect("connect");
+        let request = b"GET /metrics HTTP/1.1\r\nhost: torc.test\r\n\r\n";
+        stream.write_all(request).await.expect("send");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.expect("read");
+        assert!(response.contains("connection: close\r\n"), "{response}");
     }
 
     #[test]

@@ -33,6 +33,10 @@ pub(crate) struct Conn {
     head_since: AtomicU64,
     /// When the peer (almost) stopped reading, in milliseconds after `opened` plus one; 0 if it is reading.
     stalled_since: AtomicU64,
+    /// When the latest response was written, in milliseconds after `opened`.
+    idle_since: AtomicU64,
+    /// The client is to be told to leave.
+    closing: AtomicBool,
     /// HTTP/1 only: the latest request's target contains a `#`, at which hyper truncates it.
     fragment: AtomicBool,
     /// HTTP/2 only: requests whose response is waiting for the peer to read, and since when.
@@ -59,8 +63,8 @@ pub(crate) enum Health {
     Stalled,
     /// The peer has stopped reading one HTTP/2 response.
     Unread,
-    /// No request is in flight.
-    Idle,
+    /// No request has been in flight for this long.
+    Idle(Duration),
 }
 
 impl Conn {
@@ -73,6 +77,8 @@ impl Conn {
             served: AtomicU32::new(0),
             head_since: AtomicU64::new(0),
             stalled_since: AtomicU64::new(0),
+            idle_since: AtomicU64::new(0),
+            closing: AtomicBool::new(false),
             fragment: AtomicBool::new(false),
             offered: OnceLock::new(),
         }
@@ -132,7 +138,21 @@ impl Conn {
     /// Records that a response was fully handed to hyper, or abandoned.
     pub(crate) fn request_ends(&self) {
         self.phase.store(DRAINING, Ordering::Release);
-        self.active.fetch_sub(1, Ordering::Relaxed);
+        self.restart_idle_time();
+        self.active.fetch_sub(1, Ordering::Release);
+    }
+
+    fn restart_idle_time(&self) {
+        let now = self.opened.elapsed().as_millis() as u64;
+        self.idle_since.store(now, Ordering::Relaxed);
+    }
+
+    pub(crate) fn begin_closing(&self) {
+        self.closing.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.closing.load(Ordering::Relaxed)
     }
 
     /// Records that hyper has written all of its buffered bytes.
@@ -148,7 +168,10 @@ impl Conn {
     }
 
     pub(crate) fn stall_ends(&self) {
-        self.stalled_since.store(0, Ordering::Relaxed);
+        if self.is_stalled() {
+            self.stalled_since.store(0, Ordering::Relaxed);
+            self.restart_idle_time();
+        }
     }
 
     pub(crate) fn is_stalled(&self) -> bool {
@@ -202,7 +225,10 @@ impl Conn {
         match self.waiting(&self.head_since) {
             Some(waited) if waited >= head => Health::HeadTooSlow,
             Some(waited) => Health::Fine(head.saturating_sub(waited)),
-            None if self.active.load(Ordering::Relaxed) == 0 => Health::Idle,
+            None if self.active.load(Ordering::Acquire) == 0 => {
+                let since = Duration::from_millis(self.idle_since.load(Ordering::Relaxed));
+                Health::Idle(self.opened.elapsed().saturating_sub(since))
+            }
             None => Health::Fine(head),
         }
     }
@@ -249,6 +275,7 @@ impl SendProgress {
 
 impl Drop for SendProgress {
     fn drop(&mut self) {
+        self.conn.restart_idle_time();
         self.conn.set_offered(self.request, false);
     }
 }

@@ -3,10 +3,12 @@
 //! Each port serves HTTP/1.1 and HTTP/2 (by ALPN or prior knowledge). Some errors come from hyper, without a problem
 //! document: HTTP/2 protocol violations get error frames (an oversized header list gets a bare 431), and malformed
 //! headers pipelined after a request whose response the client has not read get hyper's bare status line.
+//!
+//! Invariant: the listener closes before any connection learns of a stop. So a client that is told to reconnect is
+//! refused, and knows that it has sent nothing.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -18,16 +20,17 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use super::access;
 use super::router::{self, Router};
 use super::socket::Guarded;
 use super::tls::Tls;
+use super::watchdog::{End, Watchdog, grace_over, stopped};
 use crate::config::{Limits, Settings};
 use crate::error::HttpError;
-use crate::http::context::conn::{Conn, Health};
+use crate::http::context::conn::Conn;
 use crate::http::context::{Guard, Side};
 use crate::http::render::problem;
 use crate::metrics::Shed;
@@ -36,8 +39,6 @@ use crate::service::Handle;
 /// The released name in log lines and `TORC_LOG` filters.
 const LOG_TARGET: &str = "torc_node::http::server";
 
-/// Idle connection timeout; longer than that of typical proxies.
-const IDLE_MAX: Duration = Duration::from_secs(120);
 /// How long a closing socket waits for its peer to read the last response.
 const LINGER: Duration = Duration::from_secs(1);
 /// Maximum rejected connections lingering at a time; further ones are dropped without a response.
@@ -102,7 +103,7 @@ impl Listeners {
     }
 
     /// Serves until `stop` is true or its sender is dropped. Then stops accepting connections, finishes the requests in
-    /// flight, and closes whatever remains after `limits.shutdown`.
+    /// flight, tells each client to leave, and closes whatever remains after `limits.shutdown`.
     #[must_use]
     pub fn serve(self, handle: Handle, stop: watch::Receiver<bool>) -> Servers {
         self.serve_separately(handle, stop.clone(), stop)
@@ -190,21 +191,8 @@ async fn listen(
     let refusals = Arc::new(AtomicUsize::new(0));
     // Every connection holds a sender, so the channel closes when the last connection does.
     let (alive, mut all_gone) = mpsc::channel::<Infallible>(1);
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = stopped(&mut stop) => break,
-            accepted = socket.accept() => accepted,
-        };
-        let (stream, peer) = match accepted {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                // For example, out of file descriptors. Without a pause this loop would spin.
-                tracing::warn!(target: LOG_TARGET, %error, "failed to accept a connection; pausing for 50 ms");
-                sleep(Duration::from_millis(50)).await;
-                continue;
-            }
-        };
+    let (close, closing) = watch::channel(false);
+    let admit = |stream: TcpStream, peer| {
         crate::tcp::configure(&stream);
         let accepted = Accepted {
             stream,
@@ -218,9 +206,9 @@ async fn listen(
                 Counted::below(&refusals, REFUSALS_MAX),
                 limits.connections,
             );
-            continue;
+            return;
         };
-        let (router, stop, alive) = (Arc::clone(&router), stop.clone(), alive.clone());
+        let (router, stop, alive) = (Arc::clone(&router), closing.clone(), alive.clone());
         router
             .handle
             .metrics()
@@ -233,8 +221,28 @@ async fn listen(
                 .on_connections(side == Side::Admin, -1);
             drop((counted, alive));
         });
+    };
+    loop {
+        let accepted = tokio::select! {
+            biased;
+            () = stopped(&mut stop) => break,
+            accepted = socket.accept() => accepted,
+        };
+        match accepted {
+            Ok((stream, peer)) => admit(stream, peer),
+            Err(error) => {
+                // For example, out of file descriptors. Without a pause this loop would spin.
+                tracing::warn!(target: LOG_TARGET, %error, "failed to accept a connection; pausing for 50 ms");
+                sleep(Duration::from_millis(50)).await;
+            }
+        }
     }
-    drop((socket, alive));
+    let backlog = crate::tcp::close(socket, limits.connections);
+    close.send_replace(true);
+    for (stream, peer) in backlog {
+        admit(stream, peer);
+    }
+    drop(alive);
     // Connections close themselves at the deadline; the margin is for an overloaded machine.
     let _ = timeout(
         limits.shutdown + LINGER + Duration::from_secs(1),
@@ -285,22 +293,6 @@ impl Accepted {
     }
 }
 
-/// Waits for the stop signal, or until its sender is dropped.
-async fn stopped(stop: &mut watch::Receiver<bool>) {
-    let _ = stop.wait_for(|stop| *stop).await;
-}
-
-/// How a connection ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
-    /// hyper has finished with it, successfully or not.
-    Done,
-    /// The request headers timed out.
-    HeadTooSlow,
-    /// The peer stopped reading, or the shutdown timeout expired.
-    Cut,
-}
-
 async fn connection(
     accepted: Accepted,
     side: Side,
@@ -310,19 +302,19 @@ async fn connection(
     let limits = &router.handle.settings().limits;
     let conn = Arc::clone(&accepted.conn);
     let opened = tokio::select! {
-        () = stopped(&mut stop) => return,
+        () = grace_over(&mut stop, limits) => return,
         opened = timeout(limits.header_timeout, accepted.open(limits.header_bytes)) => opened,
     };
     let Ok(Some(mut io)) = opened else { return };
     let http2 = tokio::select! {
         biased;
-        () = stopped(&mut stop) => return,
         sniffed = timeout(limits.header_timeout, io.speaks_http2()) => match sniffed {
             Ok(Ok(http2)) => http2,
             Ok(Err(_)) => return,
             Err(_) if io.is_silent() => return,
             Err(_) => return io.close(Some(problem::for_slow_head(limits.header_timeout)), LINGER).await,
         },
+        () = grace_over(&mut stop, limits) => return,
     };
     let requests = service_fn(|request: http::Request<_>| {
         let authorization = request.headers().get(http::header::AUTHORIZATION);
@@ -339,21 +331,20 @@ async fn connection(
         conn.set_http2();
         let served = http2_builder(limits).serve_connection(TokioIo::new(&mut io), requests);
         tokio::pin!(served);
+        // Sends GOAWAY without a last stream, and again with one after a round trip.
         watched
             .drive(served, http2::Connection::graceful_shutdown)
             .await
     } else {
         let served = http1_builder(limits).serve_connection(TokioIo::new(&mut io), requests);
         tokio::pin!(served);
-        watched
-            .drive(served, http1::Connection::graceful_shutdown)
-            .await
+        // hyper's graceful shutdown would close a connection between two requests. The next response says `close`.
+        watched.drive(served, |_| {}).await
     };
     match end {
-        End::HeadTooSlow => {
-            io.close(Some(problem::for_slow_head(limits.header_timeout)), LINGER)
-                .await;
-        }
+        End::HeadTooSlow(waited) => io.close(Some(problem::for_slow_head(waited)), LINGER).await,
+        // Nothing is unread, so there is no need to wait for the peer.
+        End::Idle => io.close(None, Duration::ZERO).await,
         // A refused upload gets as long to finish as an accepted one, unless the node stops.
         End::Done if !io.at_eof() => tokio::select! {
             () = io.close(None, limits.body_timeout.max(LINGER)) => {}
@@ -387,82 +378,4 @@ fn http2_builder(limits: &Limits) -> http2::Builder<TokioExecutor> {
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
     builder
-}
-
-/// Drives a connection and enforces its timeouts.
-struct Watchdog<'a> {
-    conn: &'a Conn,
-    limits: &'a Limits,
-    stop: watch::Receiver<bool>,
-}
-
-impl Watchdog<'_> {
-    async fn drive<C>(&mut self, mut served: Pin<&mut C>, graceful: fn(Pin<&mut C>)) -> End
-    where
-        C: Future<Output = hyper::Result<()>>,
-    {
-        let watchdog = sleep_until(Instant::now() + self.limits.header_timeout);
-        tokio::pin!(watchdog);
-        let mut cut_at = None;
-        let mut idle = Idle {
-            since: Instant::now(),
-            served: 0,
-        };
-        loop {
-            tokio::select! {
-                biased;
-                // Errors here are between hyper and the client; the request log covers the rest.
-                _ = served.as_mut() => return End::Done,
-                () = stopped(&mut self.stop), if cut_at.is_none() => {
-                    graceful(served.as_mut());
-                    let at = Instant::now() + self.limits.shutdown;
-                    cut_at = Some(at);
-                    let next = at.min(watchdog.deadline());
-                    watchdog.as_mut().reset(next);
-                }
-                () = watchdog.as_mut() => {
-                    let now = Instant::now();
-                    if cut_at.is_some_and(|at| now >= at) {
-                        return End::Cut;
-                    }
-                    let next = match self.conn.health(self.limits.header_timeout, self.limits.body_timeout) {
-                        Health::Fine(time) => time,
-                        Health::HeadTooSlow => return End::HeadTooSlow,
-                        // Other responses on the connection may still be making progress, so give them time to finish,
-                        // as in a graceful shutdown.
-                        Health::Unread => {
-                            let cut = *cut_at.get_or_insert_with(|| {
-                                graceful(served.as_mut());
-                                now + self.limits.shutdown
-                            });
-                            cut.saturating_duration_since(now)
-                        }
-                        Health::Stalled => return End::Cut,
-                        Health::Idle if idle.is_over(self.conn, now) => return End::Done,
-                        Health::Idle => self.limits.header_timeout,
-                    };
-                    let at = now + next.max(Duration::from_millis(1));
-                    watchdog.as_mut().reset(cut_at.map_or(at, |cut| cut.min(at)));
-                }
-            }
-        }
-    }
-}
-
-/// The time since a connection's last request, at the resolution of the watchdog's checks.
-struct Idle {
-    since: Instant,
-    served: u32,
-}
-
-impl Idle {
-    fn is_over(&mut self, conn: &Conn, now: Instant) -> bool {
-        if conn.served() != self.served {
-            *self = Self {
-                since: now,
-                served: conn.served(),
-            };
-        }
-        now.duration_since(self.since) >= IDLE_MAX
-    }
 }

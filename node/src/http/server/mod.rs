@@ -8,3 +8,4 @@ mod router;
 mod socket;
 mod tls;
 mod trace;
+mod watchdog;

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use torc_ring::config::DEFAULT_BUCKET;
 
 use super::request_id::RequestIds;
-use super::{access, cors, trace};
+use super::{access, cors, trace, watchdog};
 use crate::config::parse_duration;
 use crate::http::audit;
 use crate::http::context::{Call, Guard, KnownHeaders, Side};
@@ -174,6 +174,7 @@ pub(super) async fn serve(
     {
         response.headers_mut().insert(TRACE, value);
     }
+    watchdog::announce(&guard.conn, parts.version, &mut response);
     response.map(|body| body.guarded(guard))
 }
 

@@ -24,6 +24,7 @@ mod regions;
 mod scans;
 mod security;
 mod siblings;
+mod stop;
 mod tenants;
 mod transactions;
 mod value_conditions;

@@ -15,7 +15,7 @@ use crate::commands::{
 };
 use crate::support::connect::{self, AccessArgs};
 use crate::support::runtime::block_on;
-use crate::support::{VERSION, contexts, errors, help, transfer};
+use crate::support::{VERSION, contexts, errors, help, target, transfer};
 
 /// Also used by RocksDB. Requests make many small, short-lived allocations on several threads, for which the system
 /// allocator takes locks and is slower.
@@ -112,7 +112,7 @@ enum Command {
     /// Create a certificate authority and issue node certificates
     #[command(subcommand)]
     Pki(pki::PkiCommand),
-    /// Create, list and revoke API tokens
+    /// Create, list, rotate and revoke API tokens
     #[command(subcommand)]
     Token(token::TokenCommand),
     /// Enable or disable authentication
@@ -135,12 +135,21 @@ fn main() -> ExitCode {
     torc_node::transport::Build::set_binary(VERSION);
     let command = || contexts::with_defaults(Cli::command());
     // Parsing also fails for `--help`. Only then is the grouped list of commands worth rendering.
-    let matches = command()
-        .try_get_matches()
+    let mut definition = command();
+    let matches = definition
+        .try_get_matches_from_mut(std::env::args_os())
         .unwrap_or_else(|_| help::with_groups(command()).get_matches());
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     connect::set_flags(cli.access);
-    let code = run(cli.command).unwrap_or_else(report);
+    let checked = if target::set(&definition, &matches) {
+        block_on(async { target::check().await.map(|()| ExitCode::SUCCESS) })
+    } else {
+        Ok(ExitCode::SUCCESS)
+    };
+    drop(definition);
+    let code = checked
+        .and_then(|_| run(cli.command))
+        .unwrap_or_else(report);
     torc_node::logs::flush();
     code
 }

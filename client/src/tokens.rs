@@ -3,7 +3,7 @@
 use http::Method;
 use torc_ring::auth::ApiToken;
 
-use crate::api::{AuthStatus, CreatedToken, TokenInfo, TokenRequest, Tokens};
+use crate::api::{AuthStatus, CreatedToken, TokenInfo, TokenRequest, TokenUpdate, Tokens};
 use crate::text::encode;
 use crate::{Admin, Error};
 
@@ -34,6 +34,18 @@ impl Admin {
     /// Like [`Admin::ring`].
     pub async fn tokens(&self) -> Result<Tokens, Error> {
         self.get("/tokens".to_owned()).await?.json("the tokens")
+    }
+
+    /// Replaces a token's secret, and returns the new one. The token keeps its permissions and its expiry.
+    ///
+    /// # Errors
+    /// Like [`Admin::create_token`].
+    pub async fn rotate_token(&self, name: &str) -> Result<CreatedToken, Error> {
+        // Nodes of 0.5.0 lack `POST /tokens/{name}/rotate`.
+        let target = format!("/tokens/{}", encode(name.as_bytes()));
+        let body = serde_json::json!(TokenUpdate::rotation()).to_string();
+        let response = self.send(Method::PUT, target, body.into()).await?;
+        response.json("a token")
     }
 
     /// Revokes a token.

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use serde_json::json;
 
 use crate::support::args::AdminArgs;
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::connect;
 use crate::support::tokens::warn_of_lockout;
 
@@ -50,11 +50,12 @@ pub(crate) async fn run(command: AuthCommand) -> anyhow::Result<ExitCode> {
     let (admin, enabled) = match command {
         AuthCommand::Enable(admin) => (admin, true),
         AuthCommand::Disable { yes, admin } => {
-            confirm(
+            confirm_on_cluster(
                 yes,
                 "this opens the cluster to anyone who can reach it",
                 "Disable authentication?",
-            )?;
+            )
+            .await?;
             (admin, false)
         }
         AuthCommand::RotateSecret(admin) => {
@@ -64,11 +65,11 @@ pub(crate) async fn run(command: AuthCommand) -> anyhow::Result<ExitCode> {
             return Ok(ExitCode::SUCCESS);
         }
         AuthCommand::RevokeOldSecrets { force, yes, admin } => {
-            confirm(
+            confirm_on_cluster(
                 yes,
                 "this invalidates the contexts, cursors and queued writes from before the last rotation",
                 "Revoke the old secrets?",
-            )?;
+            ).await?;
             connect::cluster(&admin)?.revoke_old_secrets(force).await?;
             let text = "only the current cluster secret is accepted";
             admin.output.print(&json!({"revoked": true}), text)?;

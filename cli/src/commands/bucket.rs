@@ -16,12 +16,12 @@ use torc_client::{Admin, Change, Quorum, Replicas};
 use torc_node::config::parse_size;
 
 use crate::support::args::{AdminArgs, ChangeArgs};
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::errors::Unreachable;
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
 use crate::support::ring_change::{self, Planned, confirm_plan};
-use crate::support::{connect, tokens};
+use crate::support::{connect, target, tokens};
 
 /// The wait for an index ends after this long without progress.
 const INDEX_STALL_TIMEOUT: Duration = Duration::from_secs(600);
@@ -149,12 +149,13 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
             let Some(bucket) = buckets.iter().find(|b| b.bucket.settings.name == name) else {
                 bail!("bucket `{name}` does not exist; create it with `torc bucket create`");
             };
+            target::announce().await?;
             let moves = ring_change_for(bucket, &settings);
             let (mut quorums, mut shown) = (Vec::new(), Vec::new());
             if let Some(change) = moves.clone() {
                 let mut plan = connection.plan_edits(&[change]).await?;
                 plan_quorum_flags(&mut plan, bucket, &settings)?;
-                confirm_plan(&plan, how.yes, output)?;
+                confirm_plan(&plan, how.yes, output).await?;
                 (quorums, shown) = (plan.quorums, plan.warnings);
             }
             let builds_index = settings.ordered;
@@ -181,7 +182,7 @@ pub(crate) async fn run(command: BucketCommand) -> anyhow::Result<ExitCode> {
         }
         BucketCommand::Delete { name, yes, admin } => {
             let what = format!("this deletes bucket `{name}` and all of its keys");
-            confirm(yes, &what, "Delete the bucket?")?;
+            confirm_on_cluster(yes, &what, "Delete the bucket?").await?;
             let connection = connect::cluster(&admin)?;
             let tokens = tokens::limited_to(&connection, &name).await?;
             connection.delete_bucket(&name).await?;

@@ -9,11 +9,11 @@ use clap::Args;
 use torc_client::{Client, WriteOptions, plural};
 
 use crate::support::args::DataArgs;
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::errors::Usage;
 use crate::support::progress::Progress;
 use crate::support::writes::{AtomicArgs, WriteArgs, warn_superseded, write_options};
-use crate::support::{connect, output};
+use crate::support::{connect, output, target};
 
 #[derive(Debug, Args)]
 pub(crate) struct DeleteArgs {
@@ -46,6 +46,9 @@ pub(crate) async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
         bail!(Usage(
             "of the write options, --prefix supports only -w".into()
         ));
+    }
+    if !args.prefix {
+        target::announce().await?;
     }
     for key in &args.keys {
         if args.prefix {
@@ -96,11 +99,12 @@ async fn delete_prefix(
         ));
     }
     let what = format!("every key in bucket `{bucket}` that begins with `{shown}`");
-    confirm(
+    confirm_on_cluster(
         yes,
         &format!("this deletes {what}"),
         &format!("Delete {what}?"),
-    )?;
+    )
+    .await?;
     let (mut deleted, mut cursor, mut progress) = (0, None, Progress::new());
     loop {
         let step = client

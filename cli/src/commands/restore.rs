@@ -10,7 +10,7 @@ use clap::Args;
 use torc_backup::{PointInTime, Repository, Restore, RestoreOptions};
 use torc_client::{Replicas, plural};
 
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::output;
 use crate::support::transfer::{self, S3_HELP, TransferArgs, bucket_names, identities, reporter};
 
@@ -89,11 +89,12 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
         checkpoint_dir: args.checkpoint_dir.unwrap_or_else(state_directory),
     };
     if args.abandon {
-        confirm(
+        confirm_on_cluster(
             args.yes,
             "this leaves the restore incomplete",
             "Leave the restore incomplete?",
-        )?;
+        )
+        .await?;
         let buckets = torc_backup::abandon_restore(&cluster, &options).await?;
         let json = serde_json::json!({ "abandoned": buckets });
         let into = if buckets.is_empty() {
@@ -119,11 +120,12 @@ pub(crate) async fn run(args: RestoreArgs) -> anyhow::Result<()> {
         plural(backup.buckets.len(), "bucket"),
         bucket_names(&backup)
     );
-    confirm(
+    confirm_on_cluster(
         args.yes,
         &format!("this restores {what}"),
         &format!("Restore {what}?"),
-    )?;
+    )
+    .await?;
     let restored = restore
         .run(&mut reporter())
         .await

@@ -9,7 +9,7 @@ use torc_client::Admin;
 use torc_client::api::{NewSnapshot, Snapshot};
 
 use crate::support::args::{AdminArgs, time};
-use crate::support::{connect, output};
+use crate::support::{connect, output, target};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -60,6 +60,7 @@ pub(crate) async fn run(command: SnapshotCommand) -> anyhow::Result<ExitCode> {
                 .print(&json!({ "snapshots": snapshots }), table)?;
         }
         SnapshotCommand::Delete { id, admin } => {
+            target::announce().await?;
             connect(&admin).await?.delete_snapshot(&id).await?;
             let text = format!("deleted snapshot {id}");
             admin.output.print(&json!({ "deleted": id }), text)?;

@@ -11,7 +11,7 @@ use torc_client::read_token;
 use torc_node::config::format_duration;
 
 use crate::support::args::{AdminArgs, time};
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::tokens::{expiry, warn_of_lockout};
 use crate::support::{connect, output};
 
@@ -21,6 +21,16 @@ pub(crate) enum TokenCommand {
     Create(CreateArgs),
     /// List the tokens
     List(AdminArgs),
+    /// Replace a token's secret and print the new one; its permissions and expiry stay
+    Rotate {
+        /// Token name
+        name: String,
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
     /// Revoke a token on all nodes
     Revoke {
         /// Token name
@@ -83,12 +93,19 @@ pub(crate) async fn run(command: TokenCommand) -> anyhow::Result<ExitCode> {
             warn_of_lockout(&list.tokens);
             admin.output.print(&list, table(&list.tokens))?;
         }
+        TokenCommand::Rotate { name, yes, admin } => {
+            let what = "this locks out every client that uses the old secret";
+            confirm_on_cluster(yes, what, "Replace the secret?").await?;
+            let rotated = connect::cluster(&admin)?.rotate_token(&name).await?;
+            admin.output.print(&rotated, &rotated.token.0)?;
+        }
         TokenCommand::Revoke { name, yes, admin } => {
-            confirm(
+            confirm_on_cluster(
                 yes,
                 "this locks out every client that uses the token",
                 "Revoke it?",
-            )?;
+            )
+            .await?;
             let connection = connect::cluster(&admin)?;
             // Listed first, because the caller may revoke its own token. A failure must not prevent the revocation.
             let list = connection.tokens().await;

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use torc_client::api::UpgradeStatus;
 
 use crate::support::args::AdminArgs;
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::errors::explain_old_node;
 use crate::support::{connect, output};
 
@@ -28,11 +28,12 @@ pub(crate) async fn run(command: UpgradeCommand) -> anyhow::Result<ExitCode> {
     let (UpgradeCommand::Status(args) | UpgradeCommand::Finalize { admin: args, .. }) = &command;
     let admin = connect::cluster(args)?;
     if let UpgradeCommand::Finalize { yes, .. } = command {
-        confirm(
+        confirm_on_cluster(
             yes,
             "finalizing cannot be undone",
             "No node can go back to an older binary afterwards. Finalize?",
-        )?;
+        )
+        .await?;
         admin.finalize_upgrade().await.map_err(explain_old_node)?;
     }
     let status = admin.upgrade_status().await.map_err(explain_old_node)?;

@@ -8,7 +8,7 @@ use clap::Args;
 use torc_client::{Admin, Client, ClientConfig, Credentials, Routing, read_token};
 
 use crate::support::args::{AdminArgs, DataArgs};
-use crate::support::contexts::{self, variable};
+use crate::support::contexts::{self, Context, variable};
 use crate::support::errors::Usage;
 use crate::support::output;
 
@@ -64,14 +64,20 @@ pub(crate) fn credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
     if let Some(known) = CREDENTIALS.get() {
         return Ok(known.clone().for_addresses(addresses));
     }
+    if let Some((name, _)) = context_for(addresses)? {
+        let _ = CONTEXT.set(name);
+    }
+    look_up_credentials(addresses)
+}
+
+fn context_for(addresses: &[String]) -> anyhow::Result<Option<(String, Context)>> {
     let context = contexts::current().map_err(|error| Usage(format!("{error:#}")))?;
-    let context = context
-        .filter(|(_, context)| context.applies_to(addresses))
-        .map(|(name, context)| {
-            let _ = CONTEXT.set(name);
-            context
-        })
-        .unwrap_or_default();
+    Ok(context.filter(|(_, context)| context.applies_to(addresses)))
+}
+
+/// Returns the credentials for these addresses, which need not be of the cluster that this command talks to.
+pub(crate) fn look_up_credentials(addresses: &[String]) -> anyhow::Result<Credentials> {
+    let (_, context) = context_for(addresses)?.unwrap_or_default();
     let mut credentials = Credentials::default();
     if let Some(token) = given_token()?.or(context.token) {
         credentials = credentials.with_token(&token)?;

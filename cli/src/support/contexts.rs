@@ -9,6 +9,9 @@ use anyhow::{Context as _, anyhow};
 use clap::Command;
 use serde::{Deserialize, Serialize};
 
+pub(crate) const NODE_VARIABLE: &str = "TORC_NODE_URL";
+pub(crate) const ADMIN_VARIABLE: &str = "TORC_ADMIN_URL";
+
 /// Returns an environment variable; an empty one counts as unset.
 pub(crate) fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
@@ -103,8 +106,8 @@ pub(crate) fn with_defaults(command: Command) -> Command {
         command
             .mut_args(|arg| {
                 let addresses = match arg.get_env().and_then(|name| name.to_str()) {
-                    Some("TORC_NODE_URL") if !context.node.is_empty() => &context.node,
-                    Some("TORC_ADMIN_URL") if !context.admin.is_empty() => &context.admin,
+                    Some(NODE_VARIABLE) if !context.node.is_empty() => &context.node,
+                    Some(ADMIN_VARIABLE) if !context.admin.is_empty() => &context.admin,
                     _ => return arg,
                 };
                 let count = arg.get_value_delimiter().map_or(1, |_| addresses.len());

@@ -18,6 +18,7 @@ pub(crate) mod retry;
 pub(crate) mod ring_change;
 pub(crate) mod runtime;
 pub(crate) mod signals;
+pub(crate) mod target;
 pub(crate) mod text_reader;
 pub(crate) mod tokens;
 pub(crate) mod trace;

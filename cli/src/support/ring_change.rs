@@ -10,7 +10,7 @@ use serde::Serialize;
 use torc_client::api::{PlanReport, PlannedQuorums, RingEdit, RingEdits};
 use torc_client::{Admin, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
 
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::connect;
 use crate::support::errors::{Unreachable, success_if};
 use crate::support::output::{self, Output};
@@ -40,12 +40,16 @@ impl<'a, T> Planned<'a, T> {
 }
 
 /// Shows a plan, and asks for confirmation. With JSON output it shows only the warnings, on standard error.
-pub(crate) fn confirm_plan(report: &PlanReport, yes: bool, output: Output) -> anyhow::Result<()> {
+pub(crate) async fn confirm_plan(
+    report: &PlanReport,
+    yes: bool,
+    output: Output,
+) -> anyhow::Result<()> {
     match output {
         Output::Text => output::line(show_report(report))?,
         Output::Json => output::warnings(&report.warnings),
     }
-    confirm(yes, CHANGES_RING, "Apply this change?")
+    confirm_on_cluster(yes, CHANGES_RING, "Apply this change?").await
 }
 
 /// Plans the changes, and returns the request that commits them. Older nodes refuse the field `force`, so it is set

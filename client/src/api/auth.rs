@@ -65,6 +65,17 @@ pub struct TokenUpdate {
     pub rotate: bool,
 }
 
+impl TokenUpdate {
+    /// Returns the change that replaces the secret, and nothing else.
+    #[must_use]
+    pub fn rotation() -> Self {
+        Self {
+            rotate: true,
+            ..Self::default()
+        }
+    }
+}
+
 /// A changed token.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]

@@ -13,7 +13,7 @@ use torc_client::api::RingEdit;
 use torc_client::{Admin, Change, ChangeView};
 
 use crate::support::args::{AdminArgs, ChangeArgs};
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::connect;
 use crate::support::errors::Usage;
 use crate::support::output::{self, Output};
@@ -234,7 +234,7 @@ async fn apply(
     }
     let mut shown = plan.clone();
     shown.warnings.extend(loss_warning(&request.changes));
-    confirm_plan(&shown, how.yes, how.admin.output)?;
+    confirm_plan(&shown, how.yes, how.admin.output).await?;
     let joiners = joiners(&admin, &request.changes).await?;
     let decided = commit_plan(&admin, request, &plan).await?;
     if !how.no_wait {
@@ -295,7 +295,7 @@ async fn abort(how: &ChangeArgs) -> anyhow::Result<ExitCode> {
     if how.admin.output == Output::Text {
         output::line(show_change(&change))?;
     }
-    confirm(how.yes, CHANGES_RING, "Abort this change?")?;
+    confirm_on_cluster(how.yes, CHANGES_RING, "Abort this change?").await?;
     let decided = admin.abort().await?;
     // The removal of a region makes its buckets read-only, and the abort does not undo that.
     let buckets = admin.list_buckets().await.unwrap_or_default();

@@ -8,7 +8,7 @@ use clap::Args;
 use torc_client::api::{RecoveryOptions, RecoveryPreview};
 
 use crate::support::args::ChangeArgs;
-use crate::support::confirm::confirm;
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::connect;
 use crate::support::errors::{Usage, explain_old_node};
 use crate::support::output::{self, Output};
@@ -47,11 +47,12 @@ pub(crate) async fn run(args: RecoverArgs) -> anyhow::Result<ExitCode> {
             "nothing was changed: add --unsafe to accept this loss".to_owned()
         ));
     }
-    confirm(
+    confirm_on_cluster(
         args.how.yes,
         "a forced recovery cannot be undone",
         "Force the recovery?",
-    )?;
+    )
+    .await?;
     let decided = admin.force_recovery_with(&options, &preview.plan).await?;
     if !args.how.no_wait {
         return follow_planned(&admin, decided.ring_version, &preview.quorums, &[], format).await;

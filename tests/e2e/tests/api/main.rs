@@ -6,6 +6,7 @@ mod batch_memory;
 mod cas;
 mod changes;
 mod console;
+mod contexts;
 mod examples;
 mod expiry;
 mod fetch;

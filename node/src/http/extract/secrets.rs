@@ -14,6 +14,8 @@ use crate::service::tokens::{SECRET_PREFIX, TokenError};
 
 /// The path that a token's name follows.
 pub(crate) const TOKENS: &str = "/tokens/";
+/// Follows the name in the path that rotates a token.
+pub(crate) const ROTATE: &str = "/rotate";
 const REDACTED: &str = "[redacted]";
 /// The shortest and the longest secret in bytes.
 const SECRET_MIN: usize = 16;
@@ -122,6 +124,7 @@ fn is_secret(call: &Call<'_>, text: &str) -> bool {
 /// Returns the token's name in a path, if it is long enough to be a secret instead.
 pub(crate) fn token_name(path: &str) -> Option<&str> {
     path.strip_prefix(TOKENS)
+        .map(|rest| rest.strip_suffix(ROTATE).unwrap_or(rest))
         .filter(|name| name.len() >= SECRET_MIN)
 }
 

@@ -144,6 +144,23 @@ pub(crate) async fn change(call: &Call<'_>, body: Incoming) -> Reply {
     Ok(not_stored(json_response(&changed)))
 }
 
+/// Replace a token's secret
+///
+/// The old secret stops working. The token keeps its role, bucket, prefix and expiry.
+#[utoipa::path(post, path = "/tokens/{name}/rotate", tag = "auth",
+    responses(
+        (status = 200, description = "The token with its new secret", body = api::UpdatedToken),
+        (status = 404, description = "No such token"),
+    ),
+)]
+pub(crate) async fn rotate(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let name = name(call).strip_suffix(secrets::ROTATE).unwrap_or_default();
+    let request = api::TokenUpdate::rotation();
+    let rotated = tokens::change(call.handle(), call.requester(), name, request).await?;
+    Ok(not_stored(json_response(&rotated)))
+}
+
 /// Keeps a response with a secret out of caches.
 fn not_stored(mut response: Response<Body>) -> Response<Body> {
     let never = HeaderValue::from_static("no-store");
@@ -151,7 +168,7 @@ fn not_stored(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// The token's name in `/tokens/{name}`.
+/// The path after `/tokens/`, which begins with the token's name.
 fn name<'a>(call: &Call<'a>) -> &'a str {
     let path = call.parts.uri.path();
     path.strip_prefix("/tokens/").unwrap_or_default()

@@ -55,7 +55,7 @@ pub(crate) fn build(routes: &[Route], side: Side) -> Value {
         Side::Data => "data",
         Side::Admin => "admin",
     };
-    json!({
+    let mut document = json!({
         "openapi": "3.1.0",
         "info": {
             "title": format!("torc: {listener}"),
@@ -70,7 +70,48 @@ pub(crate) fn build(routes: &[Route], side: Side) -> Value {
             "schemas": schemas,
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
-    })
+    });
+    omit_unset_fields(&mut document);
+    document
+}
+
+/// Marks each optional field that may be `null`. Otherwise a Go client from oapi-codegen sends `null` for a field that
+/// was not set, which in an update removes the setting.
+fn omit_unset_fields(value: &mut Value) {
+    let required = value["required"].as_array().cloned().unwrap_or_default();
+    let fields = value.get_mut("properties").and_then(Value::as_object_mut);
+    for (name, field) in fields.into_iter().flatten() {
+        if is_nullable(field) && !required.iter().any(|it| it == name) {
+            field["x-omitempty"] = true.into();
+        }
+    }
+    match value {
+        Value::Object(members) => members.values_mut().for_each(omit_unset_fields),
+        Value::Array(items) => items.iter_mut().for_each(omit_unset_fields),
+        _ => {}
+    }
+}
+
+fn is_nullable(schema: &Value) -> bool {
+    let list = |name: &str| schema[name].as_array().into_iter().flatten();
+    schema["type"] == "null"
+        || list("type").any(|it| it == "null")
+        || list("oneOf").chain(list("anyOf")).any(is_nullable)
+}
+
+/// Returns whether a client could take a success for the `default` response. oapi-codegen does so with any undeclared
+/// body that has `json` in its media type, and tries the legacy API's `application/json` error before a success.
+fn default_hides_success(route: &Route) -> bool {
+    let responses = route.operation["responses"]
+        .as_object()
+        .into_iter()
+        .flatten();
+    let mut bodies = responses.filter_map(|(_, response)| response["content"].as_object());
+    route.is_legacy()
+        || bodies.any(|types| {
+            !types.contains_key("application/json")
+                && types.keys().any(|it| it == "*/*" || it.contains("json"))
+        })
 }
 
 /// Adds what all operations share: an id, the path parameters and the error bodies.
@@ -101,7 +142,15 @@ fn operation(route: &Route) -> Value {
         operation["responses"]["403"] = json!({"description": "The token lacks `permission`"});
     }
     let responses = &mut operation["responses"];
-    responses["default"] = json!({"description": "Any other error"});
+    // Generated clients name a field after `default`, so it stays wherever it works.
+    let others: &[&str] = if default_hides_success(route) {
+        &["4XX", "5XX"]
+    } else {
+        &["default"]
+    };
+    for &status in others {
+        responses[status] = json!({"description": "Any other error"});
+    }
     for (status, response) in responses.as_object_mut().into_iter().flatten() {
         if !status.starts_with(['2', '3']) && response.get("content").is_none() {
             response["content"] = error.clone();

@@ -103,6 +103,7 @@ def call_admin_routes(api):
     api("DELETE /snapshots/{id}", first)
     api("POST /tokens", body={"name": "app", "role": "read"})
     api("PUT /tokens/{name}", "app", body={"role": "write"})
+    assert api("POST /tokens/{name}/rotate", "app").role == "write"
     api("DELETE /tokens/{name}", "app")
     api("POST /upgrade/finalize", body={})
     for path in "compact", "repair", "auth/rotate-secret", "auth/revoke-old-secrets", "auth/disable", "auth/enable":

@@ -11,6 +11,7 @@ mod examples;
 mod expiry;
 mod fetch;
 mod get_many;
+mod go_client;
 mod hot_counter;
 mod locks;
 mod logs;

@@ -352,7 +352,7 @@ fn operation(route: &str, listeners: &[&str], operation: &Value) -> String {
     });
     let responses = members(&operation["responses"]).into_iter();
     let responses = responses
-        .filter(|(status, _)| !["401", "403", "default"].contains(&status.as_str()))
+        .filter(|(status, _)| !["401", "403", "4XX", "5XX", "default"].contains(&status.as_str()))
         .map(|(status, response)| {
             [
                 status.clone(),

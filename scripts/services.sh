@@ -45,6 +45,7 @@ look() {
   need javac default-jdk-headless
   need node nodejs
   [ -e /usr/share/nodejs/redis ] || packages="$packages node-redis"
+  php --ri redis >/dev/null 2>&1 || packages="$packages php-cli php-redis"
   ruby -rredis -e '' 2>/dev/null || packages="$packages ruby ruby-redis"
   if [ -n "${TORC_LONG:-}" ]; then
     while read -r package; do

@@ -6,6 +6,7 @@ use torc_redis::args::{integer, is};
 use torc_redis::{Error, Protocol, Reply, quoted};
 
 use super::commands::{Command, Kind};
+use super::error::WRONGDB_STATUS;
 use super::info::REDIS_VERSION;
 use super::session::Session;
 use crate::service::keys::Access;
@@ -51,7 +52,7 @@ pub(super) fn check_database(session: &Session, command: &Command) -> Result<(),
                 "SELECT {missed} has failed, so this would write to database {}: send SELECT again",
                 session.database
             );
-            Err(Error::new(409, "WRONGDB", message))
+            Err(Error::new(WRONGDB_STATUS, "WRONGDB", message))
         }
         _ => Ok(()),
     }

@@ -1,6 +1,7 @@
 //! The loop of one connection: parse commands, run them in order, send the replies.
 
 mod blocking;
+mod replies;
 mod reply_size;
 
 use std::pin::{Pin, pin};
@@ -13,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
 
+use self::replies::EXEC_FAILURE_WAIT;
 use super::commands::{Command, Kind};
 use super::error::abandoned;
 use super::execute::Reads;
@@ -79,6 +81,8 @@ struct Connection {
     authenticated_at: Instant,
     /// Whether the last command was refused with `TRYAGAIN`.
     is_refused: bool,
+    /// A `QUEUED` that follows the output.
+    delayed: Option<Reply>,
     /// Bytes received since the end of the last pipeline.
     pipeline_bytes: usize,
     /// Bytes received and sent since it last yielded its thread.
@@ -100,6 +104,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         active_at: now,
         authenticated_at: now,
         is_refused: false,
+        delayed: None,
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
@@ -137,10 +142,6 @@ fn long_running(session: &Session, command: &Command, args: &[Bytes]) -> Option<
 
 fn changes_subscriptions(name: &[u8]) -> bool {
     Command::find(name).is_some_and(|it| matches!(it.kind, Kind::Subscribe { .. }))
-}
-
-fn invites_retry(reply: &Reply) -> bool {
-    matches!(reply, Reply::Error(error) if error.invites_retry())
 }
 
 impl Connection {
@@ -198,11 +199,21 @@ impl Connection {
             };
             self.run_reads().await?;
             self.run_batch().await?;
-            match command.map_err(|error| self.refuse_input(error))? {
+            let command = command.map_err(|error| self.refuse_input(error))?;
+            if command.is_none() {
+                self.settle_replies();
+            }
+            match command {
                 Some(args) => {
                     self.begin_command()?;
                     let command = Command::find(&args[0]);
+                    let is_php_multi = args[0] == b"MULTI"[..] && !self.socket.was_inline();
                     let mut reply = self.execute(command, args).await?;
+                    if let Some(command) = command {
+                        reply = self
+                            .session
+                            .adapt_to_phpredis(command.kind, is_php_multi, reply);
+                    }
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
                         self.session.listed.lock().is_blocked = true;
                         reply = Box::pin(self.block(command, *blocked)).await?;
@@ -235,6 +246,7 @@ impl Connection {
                 }
             }
             if self.session.is_done {
+                self.settle_replies();
                 self.flush().await?;
                 return Err(End::Orderly);
             }
@@ -312,17 +324,6 @@ impl Connection {
         Ok(())
     }
 
-    async fn send(&mut self, command: Option<&Command>, reply: Reply) -> Result<(), End> {
-        self.is_refused = invites_retry(&reply);
-        if reply.items().is_some() {
-            Box::pin(self.send_array(reply, command.and_then(Command::access))).await?;
-        } else {
-            self.socket.output.push(reply, self.session.protocol);
-        }
-        self.take_turns(COMMAND_TURN_BYTES).await;
-        Ok(())
-    }
-
     /// Runs the collected reads. In a crowd that takes several rounds, and no reply waits for a later one.
     async fn run_reads(&mut self) -> Result<(), End> {
         while self.reads.len() > 0 {
@@ -330,8 +331,7 @@ impl Connection {
             while let Err(error) = self.try_reads().await {
                 if let Err(error) = Box::pin(self.await_retry(error)).await? {
                     let reply = self.session.finish_read(&mut self.reads, error.into());
-                    self.is_refused = invites_retry(&reply);
-                    self.socket.output.push(reply, self.session.protocol);
+                    self.send(None, reply).await?;
                     break;
                 }
             }
@@ -396,7 +396,8 @@ impl Connection {
 
     fn is_flush_due(&self) -> bool {
         let is_late = self.active_at > self.flushed_at + REPLY_DELAY_MAX;
-        self.socket.output.len() >= SMALL || (is_late && !self.socket.is_held())
+        let output = &self.socket.output;
+        output.len() >= SMALL || (is_late && !self.socket.is_held())
     }
 
     /// Runs a command that may take long, unless its client leaves.
@@ -415,49 +416,6 @@ impl Connection {
             reply = self.session.execute(args) => Ok(reply),
             end = left => end,
         }
-    }
-
-    /// Counts an array as pending. Returns false if it is the reply of a read, and does not fit into the memory budget:
-    /// a slow client would be cut off in it.
-    fn reserve_for(&mut self, reply: &Reply, access: Option<Access>) -> bool {
-        let items = reply.items().unwrap_or_default();
-        let is_charged = |it: &Bytes| it.len() > SMALL && self.session.keys().is_budgeted(it);
-        let (bytes, longest) = reply_size::measure(items, is_charged);
-        self.socket.pending_bytes = bytes;
-        if self.socket.pending_bytes <= SMALL || access != Some(Access::Read) {
-            return true;
-        }
-        self.charge_buffers();
-        // The buffer for encoding doubles as it grows. A string counts again while it is in the output.
-        let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
-        self.socket.reserve_ahead(buffer_bytes + longest)
-    }
-
-    /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
-    async fn send_array(&mut self, reply: Reply, access: Option<Access>) -> Result<(), End> {
-        if !self.reserve_for(&reply, access) {
-            let error = Error::from(KeyError::OutOfMemory);
-            self.socket.output.push(error.into(), self.session.protocol);
-            (self.socket.pending_bytes, self.is_refused) = (0, true);
-            return Ok(());
-        }
-        let mut arrays = vec![vec![reply].into_iter()];
-        while let Some(array) = arrays.last_mut() {
-            match array.next() {
-                None => drop(arrays.pop()),
-                Some(item) => arrays.push(
-                    self.socket
-                        .output
-                        .begin(item, self.session.protocol)
-                        .into_iter(),
-                ),
-            }
-            if self.socket.output.len() >= TURN_BYTES {
-                self.flush().await?;
-            }
-        }
-        self.socket.pending_bytes = 0;
-        Ok(())
     }
 
     /// Counts bytes received or sent. A connection whose socket is always ready would otherwise keep its thread.
@@ -483,15 +441,16 @@ impl Connection {
     async fn flush(&mut self) -> Result<(), SocketError> {
         self.charge_buffers();
         let bytes = self.socket.output.len();
-        self.socket.flush(self.command_bytes_max()).await?;
-        self.flushed_at = Instant::now();
-        self.active_at = self.flushed_at;
         let memory = self.session.keys().memory();
-        if self.flushed_at > self.woken_at + DRAIN_AFTER
+        // After the replies, this could take the client's next pipeline for a part of the current one.
+        if self.active_at > self.woken_at + DRAIN_AFTER
             && memory.used_by_all() < memory.capacity() / 2
         {
             self.socket.read_ahead(self.command_bytes_max());
         }
+        self.socket.flush(self.command_bytes_max()).await?;
+        self.flushed_at = Instant::now();
+        self.active_at = self.flushed_at;
         self.take_turns(bytes).await;
         Ok(())
     }
@@ -526,6 +485,9 @@ impl Connection {
             self.session.refresh().map_err(End::Refused)?;
             self.charge_buffers();
         }
+        if self.session.exec_failure.is_some() {
+            check.as_mut().reset(began + EXEC_FAILURE_WAIT);
+        }
         let mut hold = self.socket.hold.clone().map(|it| Box::pin(it.completion()));
         let bytes = loop {
             tokio::select! {
@@ -534,6 +496,7 @@ impl Connection {
                 () = &mut check => {
                     check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
                     self.check()?;
+                    self.repeat_exec_failure()?;
                 }
                 received = self.socket.receive() => match received {
                     Err(SocketError::Closed) if hold.is_some() => return Err(End::Orderly),
@@ -578,9 +541,13 @@ impl Connection {
         let Self {
             session,
             mut socket,
+            delayed,
             ..
         } = self;
         let metrics = &session.shared.metrics;
+        if let Some(queued) = delayed {
+            socket.output.push(queued, session.protocol);
+        }
         match end {
             End::Orderly => {}
             End::Refused(error) => socket.output.push(error.into(), session.protocol),

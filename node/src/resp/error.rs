@@ -1,7 +1,7 @@
 //! Turns the errors of the node into error replies.
 //!
-//! Invariant: clients repeat a command after `TRYAGAIN` and `LOADING`, so both mean that nothing was written. A write
-//! that may have taken effect is always `UNKNOWN`. Only a command that Redis would refuse too gets `ERR`.
+//! Invariant: clients repeat a command after `TRYAGAIN`, `LOADING` and `READONLY`, so these mean that nothing was written.
+//! A write that may have taken effect is always `UNKNOWN`. Only a command that Redis would refuse too gets `ERR`.
 
 use torc_protocol::client::ClientError;
 use torc_protocol::record::KEY_LEN_MAX;
@@ -14,6 +14,9 @@ use crate::service::auth::Denial;
 use crate::service::keys::{Access, BulkError, KeyError};
 use crate::status::NotReady;
 
+pub(super) const WRONGDB_STATUS: u16 = 409;
+const READONLY_STATUS: u16 = 423;
+
 /// Ends a command whose client has closed its side of the connection.
 pub(super) fn abandoned(access: Access) -> Error {
     let reason = "the command was stopped, because the client has closed the connection";
@@ -21,6 +24,18 @@ pub(super) fn abandoned(access: Access) -> Error {
         Access::Read => Error::invalid(reason),
         Access::Write => Error::unknown(reason),
     }
+}
+
+/// Returns whether Redis would not have failed like this, and waiting does not help.
+pub(super) fn is_limit(error: &Error) -> bool {
+    error.is_over_limit
+        || error.is_out_of_space()
+        || matches!(error.status, WRONGDB_STATUS | READONLY_STATUS)
+}
+
+/// Returns whether the cause is in torc, and not in the command.
+pub(super) fn is_torc_failure(error: &Error) -> bool {
+    is_limit(error) || error.is_transient() || error.is_unknown()
 }
 
 /// Returns a [limit](Error::limit) that counts under another status than 413.
@@ -46,7 +61,6 @@ impl From<Denial> for Error {
 impl From<NotReady> for Error {
     fn from(reason: NotReady) -> Self {
         match reason {
-            // Some clients repeat a whole pipeline after `LOADING`, so it is only for a node that has not served yet.
             NotReady::NoConfig | NotReady::StartCheck => Self::new(503, "LOADING", reason),
             _ => Self::try_again(503, reason),
         }
@@ -118,10 +132,10 @@ impl From<KeyError> for Error {
     }
 }
 
-fn not_written(error: ClientError) -> Error {
+pub(super) fn not_written(error: ClientError) -> Error {
     match error {
         ClientError::DiskFull { .. } => Error::new(507, "OOM", error),
-        ClientError::ReadOnly => Error::new(423, "READONLY", error),
+        ClientError::ReadOnly => Error::new(READONLY_STATUS, "READONLY", error),
         ClientError::NotFinalized(_) => limit(409, error),
         ClientError::NoBucket => limit(404, error),
         ClientError::InvalidTransaction(_) | ClientError::Mode | ClientError::NotOrdered => {

@@ -1,85 +1,123 @@
-//! Reports a transaction's failure in the only way that phpredis handles.
+//! Makes phpredis raise an exception when torc refuses a transaction.
 //!
-//! After a refused command it stays in `MULTI`, and its later calls seem to succeed. After an error in reply to `EXEC`
-//! it waits for the commands' replies or, in a pipeline, reports success. So a client that looks like it gets `QUEUED`
-//! for a command that only torc would refuse, and then the error inside the reply of `EXEC`.
+//! phpredis raises no error that is the reply of `EXEC`, but it does raise one that takes the place of `QUEUED`. It cannot
+//! be told from node-redis, redigo and others. Invariant: a client that looks like it gets further errors, and never
+//! fewer than any other client. In particular, a failed `EXEC` always gets an error.
 
-use torc_redis::{Error, Protocol, Reply};
+use torc_protocol::client::ClientError;
+use torc_redis::{Error, Guard, Op, Protocol, Reply};
 
 use super::commands::Kind;
+use super::error::{is_limit, is_torc_failure, not_written};
+use super::execute::put;
 use super::session::Session;
-use super::transaction::DISCARDED;
+use crate::service::keys::OpenBucket;
 
-/// Bounds the reply of `EXEC`. Each further command of a failed transaction gets the error at once.
-const COMMANDS_MAX: usize = 200_000;
+/// Bounds the copies of an error that a connection queues.
+const COPIES_MAX: usize = 10_000;
 
-/// A transaction of such a client.
+/// A transaction of a client that may be phpredis.
 #[derive(Debug, Default)]
 pub(super) struct PhpTransaction {
-    /// The number of `QUEUED` replies.
+    /// Whether the client has sent a command without waiting for the last reply.
+    pub(super) is_pipelined: bool,
     queued: usize,
     refusal: Option<Error>,
 }
 
-/// Returns whether Redis would not have failed like this, and waiting does not help.
-fn is_limit(error: &Error) -> bool {
-    // The statuses are those of `WRONGDB` and `READONLY`.
-    error.is_over_limit || error.is_out_of_space() || matches!(error.status, 409 | 423)
+/// The error of an `EXEC`, after which phpredis 5 still waits for the reply of each command.
+#[derive(Debug)]
+pub(super) struct ExecFailure {
+    pub(super) error: Error,
+    pub(super) copies: usize,
+}
+
+/// After an exception, phpredis can stay in `MULTI`, or leave replies unread. Laravel replaces a connection whose
+/// error has the words "went away".
+fn mark(mut error: Error) -> Error {
+    if !error.is_unknown() {
+        error.text += "; the transaction went away";
+    }
+    error
 }
 
 impl PhpTransaction {
+    /// Once a command is refused, so are all that follow. With `QUEUED`, the later calls of a program that has caught
+    /// the exception would seem to succeed.
     fn on_queued(&mut self, reply: Reply) -> Reply {
-        match reply {
-            Reply::Error(error) if is_limit(&error) || error.is_transient() => {
-                self.refusal.get_or_insert(error);
+        match (&self.refusal, reply) {
+            (Some(refusal), _) => refusal.clone().into(),
+            (None, Reply::Error(error)) if is_torc_failure(&error) => {
+                self.refusal.insert(mark(error)).clone().into()
             }
-            Reply::Error(_) => return reply,
-            _ => {}
+            (None, reply) => {
+                self.queued += usize::from(!matches!(reply, Reply::Error(_)));
+                reply
+            }
         }
-        if let Some(error) = self
-            .refusal
-            .as_ref()
-            .filter(|_| self.queued >= COMMANDS_MAX)
-        {
-            return error.clone().into();
-        }
-        self.queued += 1;
-        Reply::Status("QUEUED")
     }
 
-    fn on_exec(self, reply: Reply) -> Reply {
+    fn on_exec(self, reply: Reply) -> (Reply, Option<Box<ExecFailure>>) {
         match (self.refusal, reply) {
-            // Programs repeat a transaction if this is the reply of `EXEC`.
-            (None, Reply::Error(error)) if !is_limit(&error) || self.queued == 0 => error.into(),
-            (Some(error), _) | (None, Reply::Error(error)) => {
-                // phpredis raises the last error, and other clients the first.
-                let mut replies = vec![error.clone().into()];
-                replies.resize(self.queued - 1, DISCARDED.into());
-                replies.push(error.into());
-                Reply::Array(replies)
+            (Some(refusal), _) => (refusal.into(), None),
+            (None, Reply::Error(error)) if self.is_pipelined && is_torc_failure(&error) => {
+                (mark(error).into(), None)
             }
-            (None, reply) => reply,
+            // After other errors, programs pause and then repeat the transaction, which needs the connection.
+            (None, Reply::Error(error)) if is_limit(&error) && self.queued > 0 => {
+                let copies = self.queued.min(COPIES_MAX);
+                let failure = ExecFailure { error, copies };
+                (failure.error.clone().into(), Some(Box::new(failure)))
+            }
+            (None, reply) => (reply, None),
         }
     }
 }
 
 impl Session {
-    /// Adapts the reply of the command that has just run. `name` is spelled as the client did.
-    pub(super) fn adapt_to_phpredis(&mut self, name: &[u8], kind: Kind, reply: Reply) -> Reply {
+    /// Adapts the reply of the command that has just run. `is_php_multi` tells that it was `MULTI`, spelled and encoded
+    /// as by phpredis.
+    pub(super) fn adapt_to_phpredis(
+        &mut self,
+        kind: Kind,
+        is_php_multi: bool,
+        reply: Reply,
+    ) -> Reply {
         if !self.transaction.is_open() {
-            return match (self.php_transaction.take(), kind) {
+            let (reply, failure) = match (self.php_transaction.take(), kind) {
                 (Some(transaction), Kind::Exec) => transaction.on_exec(reply),
-                _ => reply,
+                _ => (reply, None),
             };
+            self.exec_failure = failure;
+            return reply;
         }
         match (&mut self.php_transaction, kind, &reply) {
             (_, Kind::Multi, Reply::Status(_)) => {
                 let is_unnamed = self.protocol == Protocol::Resp2 && self.client.library.is_empty();
-                self.php_transaction = (is_unnamed && name == b"MULTI").then(Default::default);
+                let is_alike = is_unnamed && is_php_multi;
+                self.php_transaction = is_alike.then(Default::default);
                 reply
             }
             (None, ..) | (_, Kind::Quit, _) => reply,
             (Some(transaction), ..) => transaction.on_queued(reply),
         }
+    }
+
+    /// Refuses a `SET` that would make `EXEC` fail, if the client waits for its `QUEUED`. For a failure at `EXEC`,
+    /// phpredis 6 only returns false, which Laravel's cache ignores. Other commands may turn out to add nothing.
+    pub(super) async fn refuse_early(&self, bucket: &OpenBucket, op: &Op) -> Result<(), Error> {
+        let set = match (&self.php_transaction, op) {
+            (Some(it), Op::Set(set)) if !it.is_pipelined && set.guard == Guard::Always => set,
+            _ => return Ok(()),
+        };
+        if bucket.is_read_only() {
+            return Err(not_written(ClientError::ReadOnly));
+        }
+        let (key, change, options) = put(set.clone());
+        let write = bucket.prepare(key, change, options)?;
+        self.keys()
+            .check_quota(self.request(), bucket, [&write])
+            .await?;
+        Ok(())
     }
 }

@@ -39,6 +39,8 @@ pub(crate) struct Parser {
     bytes: usize,
     /// The length of the start of an inline command that is known to have no line break.
     searched: usize,
+    /// Whether the last command was a plain line of text.
+    pub(crate) was_inline: bool,
 }
 
 impl Parser {
@@ -50,6 +52,7 @@ impl Parser {
         bytes_max: usize,
     ) -> Result<Option<Vec<Bytes>>, ParseError> {
         while self.missing == 0 {
+            self.was_inline = input.first() != Some(&b'*');
             match input.first() {
                 None => return Ok(None),
                 Some(&TLS_HANDSHAKE) => return Err(ParseError::Foreign),

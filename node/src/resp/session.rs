@@ -15,7 +15,7 @@ use super::Shared;
 use super::client::{self, ClientInfo};
 use super::client_list::Listed;
 use super::commands::{Command, Kind};
-use super::phpredis::PhpTransaction;
+use super::phpredis::{ExecFailure, PhpTransaction};
 use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
@@ -52,6 +52,8 @@ pub(super) struct Session {
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
     pub(super) php_transaction: Option<PhpTransaction>,
+    /// Set if the last command was such an `EXEC`.
+    pub(super) exec_failure: Option<Box<ExecFailure>>,
     pub(super) subscriber: Option<Subscriber>,
     /// The replies that precede that of the last command.
     pub(super) pushes: Vec<Reply>,
@@ -91,6 +93,7 @@ impl Session {
             client: ClientInfo::default(),
             transaction: Transaction::default(),
             php_transaction: None,
+            exec_failure: None,
             subscriber: None,
             pushes: Vec::new(),
             blocked: None,
@@ -130,6 +133,7 @@ impl Session {
     /// Starts the deadline of a command, and calls [`Self::refresh`].
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
         (self.began, self.patience) = (Instant::now(), Patience::Read);
+        self.exec_failure = None;
         *self.deadline.get_mut() = self.began + self.keys.settings().deadline;
         self.refresh()
     }
@@ -229,10 +233,7 @@ impl Session {
         let reply = result.unwrap_or_else(Reply::Error);
         let is_queued = was_queuing && self.transaction.is_open();
         self.record(command, &reply, (!is_queued).then_some(began));
-        match command {
-            Some(command) => self.adapt_to_phpredis(&args[0], command.kind, reply),
-            None => reply,
-        }
+        reply
     }
 
     fn check(

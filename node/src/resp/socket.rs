@@ -146,6 +146,16 @@ impl Socket {
         self.parser.is_in_command() || self.consumed < self.input.len()
     }
 
+    /// Returns whether there is input after the last command.
+    pub(super) fn has_input(&self) -> bool {
+        self.is_in_command() || self.has_backlog()
+    }
+
+    /// Returns whether the last command was a plain line of text.
+    pub(super) fn was_inline(&self) -> bool {
+        self.parser.was_inline
+    }
+
     /// Waits for more input, and returns its length. Call it after [`Self::flush`], when no command is complete. It is
     /// cancel safe.
     pub(super) async fn receive(&mut self) -> Result<usize, SocketError> {

@@ -27,7 +27,7 @@ const COMMAND_BYTES: usize = 256;
 const COMMANDS_PER_TIME_SLICE: usize = 10_000;
 /// A transaction with up to this many commands needs no time limit, and may run on another node.
 const SHORT_COMMANDS_MAX: usize = 64;
-pub(super) const DISCARDED: Error =
+const DISCARDED: Error =
     Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Debug, Default)]
@@ -231,7 +231,9 @@ impl Session {
         let fits = node.compute(work, timeout, add).await?;
         bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
-        fits.map(|()| Queued::Op(op.into()))
+        fits?;
+        self.refuse_early(&bucket, &op).await?;
+        Ok(Queued::Op(op.into()))
     }
 
     pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, Error> {

@@ -95,6 +95,10 @@ impl OpenBucket {
         self.view.config.is_ordered(self.id)
     }
 
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.view.config.is_read_only(self.id())
+    }
+
     /// Returns whether a write can depend on the key's current state.
     pub(crate) fn supports_conditions(&self) -> bool {
         self.mode == ConflictMode::Linearizable

@@ -13,7 +13,7 @@ const UNAVAILABLE: i32 = 69;
 const REQUIREMENTS: &str = "../../scripts/requirements.txt";
 pub(super) const APP_REQUIREMENTS: &str = "tests/services/resp/apps/requirements.txt";
 /// Where Debian installs Node's packages.
-const NODE_PATH: &str = "/usr/share/nodejs";
+pub(super) const NODE_PATH: &str = "/usr/share/nodejs";
 
 const NODE: &str = r"
 const assert = require('assert');
@@ -45,7 +45,7 @@ p redis.set("ruby:a", 0, nx: true), redis.scan_each(match: "ruby:*", count: 1).t
 "#;
 
 #[track_caller]
-fn output(command: &mut Command) -> String {
+pub(super) fn output(command: &mut Command) -> String {
     let output = command.output().expect("run a client");
     assert!(
         output.status.success() && output.stderr.is_empty(),
@@ -54,7 +54,7 @@ fn output(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-fn client(program: &str) -> Command {
+pub(super) fn client(program: &str) -> Command {
     process::bound(Path::new(program))
 }
 

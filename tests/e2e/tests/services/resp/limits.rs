@@ -204,26 +204,3 @@ fn transaction_refuses_a_command_over_a_limit_when_it_is_queued() {
     assert_eq!(client.call(&["RPUSH", "k", &half, &half]).text(), "+QUEUED");
     client.expect("EXEC => [:2]");
 }
-
-#[test]
-fn client_like_phpredis_gets_a_limit_inside_the_reply_of_exec() {
-    let discarded = "-EXECABORT Transaction discarded because of previous errors.";
-    let empty_key = "-LIMIT torc does not store the empty key";
-    Nodes::start(1, "").client().expect(&format!(
-        r#"MULTI => +OK
-        SET a 1 => +QUEUED
-        SET "" 1 => +QUEUED
-        GET a => +QUEUED
-        EXEC => [{empty_key} {discarded} {empty_key}]
-        MULTI => +OK
-        EVAL "redis.call('rpush', 'a', string.rep('x', 2e6))" 0 => +QUEUED
-        EXEC => [-LIMIT...
-        MULTI => +OK
-        INCR a => +QUEUED
-        EXEC => [:1]
-        CLIENT SETINFO LIB-NAME other => +OK
-        MULTI => +OK
-        SET "" 1 => {empty_key}
-        EXEC => {discarded}"#
-    ));
-}

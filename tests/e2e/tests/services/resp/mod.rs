@@ -19,6 +19,7 @@ mod overload;
 mod paged;
 mod queues;
 mod quotas;
+mod refusals;
 mod released;
 mod scripts;
 mod server;

@@ -1,0 +1,133 @@
+//! Puts replies into a connection's output.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use torc_redis::{Error, Reply};
+
+use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
+use crate::memory_budget::SMALL;
+use crate::resp::commands::{Command, Kind};
+use crate::resp::error::is_torc_failure;
+use crate::service::keys::{Access, KeyError};
+
+/// A client that is silent for this long after a failed `EXEC` may be waiting for further replies.
+pub(super) const EXEC_FAILURE_WAIT: Duration = Duration::from_secs(1);
+
+impl Connection {
+    pub(super) async fn send(
+        &mut self,
+        command: Option<&Command>,
+        reply: Reply,
+    ) -> Result<(), End> {
+        self.is_refused = false;
+        match self.delay_queued(command, reply) {
+            None => {}
+            Some(Reply::Error(error)) => self.push_error(error),
+            Some(reply) if reply.items().is_some() => {
+                Box::pin(self.send_array(reply, command.and_then(Command::access))).await?;
+            }
+            Some(reply) => self.socket.output.push(reply, self.session.protocol),
+        }
+        self.take_turns(COMMAND_TURN_BYTES).await;
+        Ok(())
+    }
+
+    pub(super) fn push_error(&mut self, error: Error) {
+        self.is_refused = error.invites_retry();
+        self.socket.output.push(error.into(), self.session.protocol);
+    }
+
+    /// Holds back the last `QUEUED` of a pipeline that may come from phpredis. If `EXEC` fails, its error takes that place
+    /// too.
+    fn delay_queued(&mut self, command: Option<&Command>, reply: Reply) -> Option<Reply> {
+        let is_exec = command.is_some_and(|it| matches!(it.kind, Kind::Exec));
+        match (self.delayed.take(), &reply) {
+            (None, _) => {}
+            (Some(_), Reply::Error(error)) if is_exec && is_torc_failure(error) => {
+                self.push_error(error.clone());
+            }
+            (Some(queued), _) => self.socket.output.push(queued, self.session.protocol),
+        }
+        if let Some(transaction) = &mut self.session.php_transaction {
+            transaction.is_pipelined |= self.socket.has_input();
+            if transaction.is_pipelined && matches!(reply, Reply::Status("QUEUED")) {
+                self.delayed = Some(reply);
+                return None;
+            }
+        }
+        Some(reply)
+    }
+
+    /// Settles the replies that have waited for the rest of their pipeline, if no further command is arriving.
+    pub(super) fn settle_replies(&mut self) {
+        if self.delayed.is_none() {
+            return;
+        }
+        self.socket.read_ahead(1);
+        if self.socket.has_input() {
+            return;
+        }
+        if let Some(queued) = self.delayed.take() {
+            self.socket.output.push(queued, self.session.protocol);
+        }
+    }
+
+    /// Sends phpredis 5 the replies that it waits for after a failed `EXEC`. Any other client would take them for those of
+    /// its next commands, so the connection ends.
+    pub(super) fn repeat_exec_failure(&mut self) -> Result<(), End> {
+        let Some(failure) = self.session.exec_failure.take() else {
+            return Ok(());
+        };
+        for _ in 0..failure.copies {
+            let error = failure.error.clone();
+            self.socket.output.push(error.into(), self.session.protocol);
+        }
+        // So phpredis reads on until the connection has closed, and opens a new one for its next command. If that command
+        // failed instead, phpredis would connect again without selecting its database.
+        self.socket.output.blank_last_line_break();
+        Err(End::Orderly)
+    }
+
+    /// Counts an array as pending. Returns false if it is the reply of a read, and does not fit into the memory budget:
+    /// a slow client would be cut off in it.
+    pub(super) fn reserve_for(&mut self, reply: &Reply, access: Option<Access>) -> bool {
+        let items = reply.items().unwrap_or_default();
+        let is_charged = |it: &Bytes| it.len() > SMALL && self.session.keys().is_budgeted(it);
+        let (bytes, longest) = reply_size::measure(items, is_charged);
+        self.socket.pending_bytes = bytes;
+        if self.socket.pending_bytes <= SMALL || access != Some(Access::Read) {
+            return true;
+        }
+        self.charge_buffers();
+        // The buffer for encoding doubles as it grows. A string counts again while it is in the output.
+        let buffer_bytes = 2 * self.socket.pending_bytes.min(2 * TURN_BYTES);
+        self.socket.reserve_ahead(buffer_bytes + longest)
+    }
+
+    /// Encodes an array only as fast as the client reads it, because it may be far larger than its command.
+    async fn send_array(&mut self, reply: Reply, access: Option<Access>) -> Result<(), End> {
+        if !self.reserve_for(&reply, access) {
+            self.push_error(KeyError::OutOfMemory.into());
+            self.socket.pending_bytes = 0;
+            return Ok(());
+        }
+        let mut arrays = vec![vec![reply].into_iter()];
+        while let Some(array) = arrays.last_mut() {
+            match array.next() {
+                None => drop(arrays.pop()),
+                Some(item) => arrays.push(
+                    self.socket
+                        .output
+                        .begin(item, self.session.protocol)
+                        .into_iter(),
+                ),
+            }
+            if self.socket.output.len() >= TURN_BYTES {
+                self.flush().await?;
+            }
+        }
+        self.socket.pending_bytes = 0;
+        Ok(())
+    }
+}

@@ -128,6 +128,8 @@ pub struct Output {
     chunk_bytes: usize,
     /// Follows the chunks.
     tail: BytesMut,
+    /// The chunks that may still be replaced, by their index.
+    alternatives: Vec<(usize, Bytes)>,
 }
 
 impl Output {
@@ -150,6 +152,31 @@ impl Output {
     pub fn push(&mut self, reply: Reply, protocol: Protocol) {
         for item in self.begin(reply, protocol) {
             self.push(item, protocol);
+        }
+    }
+
+    /// Encodes an error that [`Self::use_alternatives`] can replace, as long as nothing is sent.
+    pub fn push_with_alternative(&mut self, error: Error, alternative: Error) {
+        let [error, alternative] = [error, alternative].map(|it| {
+            let mut output = Self::default();
+            output.push(it.into(), Protocol::Resp2);
+            output.tail.freeze()
+        });
+        self.chunk_bytes += self.tail.len() + error.len();
+        self.chunks.extend([self.tail.split().freeze(), error]);
+        self.alternatives.push((self.chunks.len() - 1, alternative));
+    }
+
+    /// Returns whether an error can still be replaced.
+    pub fn has_alternatives(&self) -> bool {
+        !self.alternatives.is_empty()
+    }
+
+    /// Replaces the errors that have alternatives.
+    pub fn use_alternatives(&mut self) {
+        for (index, alternative) in std::mem::take(&mut self.alternatives) {
+            self.chunk_bytes = self.chunk_bytes - self.chunks[index].len() + alternative.len();
+            self.chunks[index] = alternative;
         }
     }
 
@@ -231,6 +258,7 @@ impl Output {
 
     /// Drops the first `sent` bytes.
     pub fn advance(&mut self, mut sent: usize) {
+        self.alternatives.clear();
         while let Some(chunk) = self.chunks.front_mut() {
             let len = chunk.len().min(sent);
             chunk.advance(len);

@@ -16,7 +16,7 @@ use torc_redis::{Error, Reply};
 
 use self::replies::EXEC_FAILURE_WAIT;
 use super::commands::{Command, Kind};
-use super::error::abandoned;
+use super::error::{abandoned, without_resend};
 use super::execute::Reads;
 use super::pipeline::{self, Batch};
 use super::request::ParseError;
@@ -31,6 +31,8 @@ use crate::service::keys::{Access, KeyError, Subscriber};
 const READS_MAX: usize = 16;
 /// Replies to a pipeline are sent together, unless they reach [`SMALL`] or the first has waited this long.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
+/// A client that sends nothing for this long has sent its whole pipeline.
+const PIPELINE_GAP: Duration = Duration::from_millis(50);
 /// How often a waiting connection checks its token and its deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a connection that was opened during a pause of the node waits before its first command.
@@ -83,6 +85,8 @@ struct Connection {
     is_refused: bool,
     /// A `QUEUED` that follows the output.
     delayed: Option<Reply>,
+    /// Whether the last input was so large that it may have been cut off anywhere.
+    was_input_large: bool,
     /// Bytes received since the end of the last pipeline.
     pipeline_bytes: usize,
     /// Bytes received and sent since it last yielded its thread.
@@ -105,6 +109,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         authenticated_at: now,
         is_refused: false,
         delayed: None,
+        was_input_large: false,
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
@@ -235,6 +240,8 @@ impl Connection {
                 None if self.socket.output.is_empty() && !self.socket.has_backlog() => {
                     return Ok(());
                 }
+                None if self.socket.has_backlog()
+                    && self.stall.is_undecided(&self.socket.output) => {}
                 // More input may arrive during the flush.
                 None => {
                     let bytes = std::mem::take(&mut self.pipeline_bytes);
@@ -397,7 +404,8 @@ impl Connection {
     fn is_flush_due(&self) -> bool {
         let is_late = self.active_at > self.flushed_at + REPLY_DELAY_MAX;
         let output = &self.socket.output;
-        output.len() >= SMALL || (is_late && !self.socket.is_held())
+        output.len() >= SMALL
+            || (is_late && !self.socket.is_held() && !self.stall.is_undecided(output))
     }
 
     /// Runs a command that may take long, unless its client leaves.
@@ -513,9 +521,11 @@ impl Connection {
             self.woken_at = self.flushed_at;
         }
         if !was_in_command {
-            self.stall.begin_pipeline();
+            let may_continue = self.was_input_large && self.flushed_at < began + PIPELINE_GAP;
+            self.stall.begin_pipeline(may_continue);
             self.active_at = self.flushed_at;
         }
+        self.was_input_large = bytes >= SMALL / 2;
         Ok(())
     }
 
@@ -548,9 +558,17 @@ impl Connection {
         if let Some(queued) = delayed {
             socket.output.push(queued, session.protocol);
         }
+        let last_reply = |error: Error| {
+            let has_written = session.stall.has_written();
+            Reply::Error(if has_written {
+                without_resend(&error)
+            } else {
+                error
+            })
+        };
         match end {
             End::Orderly => {}
-            End::Refused(error) => socket.output.push(error.into(), session.protocol),
+            End::Refused(error) => socket.output.push(last_reply(error), session.protocol),
             End::Lost(SocketError::Closed) => return,
             End::Lost(SocketError::Unread) => {
                 metrics.on_shed_count("resp_unread", 1);
@@ -565,7 +583,7 @@ impl Connection {
                     return;
                 }
                 let error = Error::from(KeyError::OutOfMemory);
-                socket.output.push(error.into(), session.protocol);
+                socket.output.push(last_reply(error), session.protocol);
             }
         }
         drop(session);

@@ -26,6 +26,19 @@ pub(super) fn abandoned(access: Access) -> Error {
     }
 }
 
+/// Returns whether some client resends a whole pipeline after this error.
+pub(super) fn causes_resend(error: &Error) -> bool {
+    error.is_transient() || error.status == READONLY_STATUS
+}
+
+/// Returns the same failure with a code after which no client resends anything.
+pub(super) fn without_resend(error: &Error) -> Error {
+    if !causes_resend(error) {
+        return error.clone();
+    }
+    Error::new(error.status, "REFUSED", error.message())
+}
+
 /// Returns whether Redis would not have failed like this, and waiting does not help.
 pub(super) fn is_limit(error: &Error) -> bool {
     error.is_over_limit

@@ -15,6 +15,7 @@ use super::Shared;
 use super::client::{self, ClientInfo};
 use super::client_list::Listed;
 use super::commands::{Command, Kind};
+use super::error::causes_resend;
 use super::phpredis::{ExecFailure, PhpTransaction};
 use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
@@ -360,7 +361,9 @@ impl Session {
             Reply::Error(error) => Some(error),
             _ => None,
         };
-        let may_have_run = began.is_some() && !error.is_some_and(Error::is_transient);
+        let is_exec = command.is_some_and(|it| matches!(it.kind, Kind::Exec));
+        let is_refused = error.is_some_and(|it| causes_resend(it) || (is_exec && !it.is_unknown()));
+        let may_have_run = began.is_some() && !is_refused;
         if may_have_run && self.blocked.is_none() && command.is_some_and(Command::has_effects) {
             self.stall.on_write();
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::sleep;
-use torc_redis::Error;
+use torc_redis::{Error, Output};
 
 use super::session::Session;
 use super::socket::Socket;
@@ -63,14 +63,24 @@ impl Stall {
         }
     }
 
-    pub(super) fn begin_pipeline(&self) {
-        for flag in [&self.has_waited, &self.has_written, &self.has_given_up] {
-            flag.store(false, Relaxed);
-        }
+    /// If the input `may_continue` the last pipeline, its writes still count.
+    pub(super) fn begin_pipeline(&self, may_continue: bool) {
+        self.has_waited.store(false, Relaxed);
+        self.has_given_up.store(false, Relaxed);
+        self.has_written.fetch_and(may_continue, Relaxed);
     }
 
     pub(super) fn on_write(&self) {
         self.has_written.store(true, Relaxed);
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.has_written.load(Relaxed)
+    }
+
+    /// Returns whether the code of an error in `output` depends on the rest of the pipeline.
+    pub(super) fn is_undecided(&self, output: &Output) -> bool {
+        output.has_alternatives() && !self.has_written()
     }
 
     pub(super) fn is_stopping(&self) -> bool {
@@ -118,7 +128,7 @@ impl Stall {
             return output;
         }
         let left = Box::pin(async {
-            if socket.flush(input_bytes_max).await.is_ok() {
+            if self.is_undecided(&socket.output) || socket.flush(input_bytes_max).await.is_ok() {
                 socket.ended(input_bytes_max).await;
             }
         });

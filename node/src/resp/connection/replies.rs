@@ -1,4 +1,7 @@
 //! Puts replies into a connection's output.
+//!
+//! Invariant: an error after which clients resend a whole pipeline is sent only once the pipeline has ended without any
+//! write. Until then the output holds that error as `REFUSED`, so it may be sent at any time.
 
 use std::time::Duration;
 
@@ -8,7 +11,7 @@ use torc_redis::{Error, Reply};
 use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
 use crate::memory_budget::SMALL;
 use crate::resp::commands::{Command, Kind};
-use crate::resp::error::is_torc_failure;
+use crate::resp::error::{causes_resend, is_torc_failure, without_resend};
 use crate::service::keys::{Access, KeyError};
 
 /// A client that is silent for this long after a failed `EXEC` may be waiting for further replies.
@@ -35,7 +38,12 @@ impl Connection {
 
     pub(super) fn push_error(&mut self, error: Error) {
         self.is_refused = error.invites_retry();
-        self.socket.output.push(error.into(), self.session.protocol);
+        let output = &mut self.socket.output;
+        if causes_resend(&error) {
+            output.push_with_alternative(without_resend(&error), error);
+        } else {
+            output.push(error.into(), self.session.protocol);
+        }
     }
 
     /// Holds back the last `QUEUED` of a pipeline that may come from phpredis. If `EXEC` fails, its error takes that place
@@ -61,12 +69,16 @@ impl Connection {
 
     /// Settles the replies that have waited for the rest of their pipeline, if no further command is arriving.
     pub(super) fn settle_replies(&mut self) {
-        if self.delayed.is_none() {
+        let is_undecided = self.stall.is_undecided(&self.socket.output);
+        if !is_undecided && self.delayed.is_none() {
             return;
         }
         self.socket.read_ahead(1);
         if self.socket.has_input() {
             return;
+        }
+        if is_undecided {
+            self.socket.output.use_alternatives();
         }
         if let Some(queued) = self.delayed.take() {
             self.socket.output.push(queued, self.session.protocol);

@@ -21,6 +21,7 @@ mod queues;
 mod quotas;
 mod refusals;
 mod released;
+mod resends;
 mod scripts;
 mod server;
 mod stalls;

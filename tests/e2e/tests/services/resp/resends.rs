@@ -1,0 +1,69 @@
+//! Pipelines in which one command fails. Clients resend a whole pipeline after `TRYAGAIN` or `READONLY`.
+
+use torc_e2e::cluster::Node;
+
+use torc_e2e::redis::{Client, Reply};
+
+use super::{DEFAULT_DEADLINE, Nodes};
+
+/// Returns the first word of each reply.
+fn codes(client: &mut Client, lines: &[impl AsRef<str>]) -> String {
+    let replies = client.try_pipeline(lines).expect("all replies");
+    let code = |reply: &Reply| reply.text().split(' ').next().map(str::to_owned);
+    let codes: Vec<_> = replies.iter().filter_map(code).collect();
+    codes.join(" ")
+}
+
+/// Starts five nodes and kills two. Returns a key of `bucket` without a quorum, and one with.
+fn without_two_nodes(config: &str, bucket: &str) -> (Nodes, String, String) {
+    let mut nodes = Nodes::with_buckets(5, config, "atomic,default");
+    let find = |has_quorum: bool| {
+        let mut keys = (0..200).map(|number| format!("k{number}"));
+        let replicas = |key: &String| nodes.cluster.replicas_of(bucket, key);
+        let is_served = |key: &String| replicas(key).iter().filter(|&&it| it >= 3).count() < 2;
+        keys.find(|key| is_served(key) == has_quorum)
+            .expect("such a key")
+    };
+    let (lost, served) = (find(false), find(true));
+    nodes.cluster.nodes[3..].iter_mut().for_each(Node::kill);
+    nodes.cluster.nodes[0].wait_metric("torc_nodes_live", &[], |it| it < 3.5);
+    (nodes, lost, served)
+}
+
+#[test]
+fn failure_invites_a_resend_only_if_its_pipeline_has_written_nothing() {
+    let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"2s\"");
+    let (nodes, a, b) = without_two_nodes(&config, "atomic");
+    let mut client = nodes.client();
+    for (pipeline, expected) in [
+        (format!("INCR {a};INCR {b}"), "-REFUSED :1"),
+        (format!("GET {a};INCR {b}"), "-REFUSED :2"),
+        (format!("INCR {b};INCR {a}"), ":3 -REFUSED"),
+        (format!("INCR {a};GET {b}"), "-TRYAGAIN 3"),
+        (format!("INCR {a}"), "-TRYAGAIN"),
+    ] {
+        let lines: Vec<_> = pipeline.split(';').collect();
+        assert_eq!(codes(&mut client, &lines), expected, "{pipeline}");
+    }
+}
+
+#[test]
+fn read_only_bucket_invites_no_resend_of_other_writes() {
+    let nodes = Nodes::start(1, "");
+    nodes.cluster.nodes[0].assert_command("bucket update default --read-only true", 0, "");
+    let mut client = nodes.client();
+    for (pipeline, expected) in [
+        ("SELECT 1;SET a 1;SET b 1", "+OK -READONLY -READONLY"),
+        ("SET a 1;SELECT 0;INCR n", "-REFUSED +OK :1"),
+        ("INCR n;SELECT 1;SET a 1", ":2 +OK -REFUSED"),
+        ("SET a 1", "-READONLY"),
+    ] {
+        let lines: Vec<_> = pipeline.split(';').collect();
+        assert_eq!(codes(&mut client, &lines), expected, "{pipeline}");
+    }
+    // The first error is sent before the node knows the end of this pipeline.
+    let mut lines = vec!["SET a 1"; 3_000];
+    lines.extend(["SELECT 0", "INCR n"]);
+    let codes = codes(&mut client, &lines);
+    assert!(codes.ends_with(":3") && !codes.contains("READONLY"));
+}

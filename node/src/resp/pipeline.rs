@@ -196,7 +196,7 @@ impl Session {
     }
 
     /// Runs the first writes of single keys. Those of one key run in order.
-    async fn run_concurrently(&self, bucket: &OpenBucket, batch: &Batch) -> Vec<Reply> {
+    async fn run_concurrently(&mut self, bucket: &OpenBucket, batch: &Batch) -> Vec<Reply> {
         let keys_max = self.keys().concurrency(CONCURRENT_MAX.0);
         let mut by_key = BTreeMap::<Bytes, Vec<(usize, Op)>>::new();
         for (index, op) in batch.ops(self).enumerate() {
@@ -213,10 +213,14 @@ impl Session {
             }
             by_key.entry(key.clone()).or_default().push((index, op));
         }
+        if by_key.len() > 1 {
+            self.patience = Patience::Concurrent;
+        }
+        let session = &*self;
         let run_in_order = |ops: Vec<(usize, Op)>| async move {
             let mut replies = Vec::new();
             for (index, op) in ops {
-                let result = self.run_admitted(bucket, op).await;
+                let result = session.run_admitted(bucket, op).await;
                 replies.push((index, result.unwrap_or_else(Reply::Error)));
             }
             replies

@@ -183,6 +183,7 @@ impl Session {
     }
 
     pub(super) fn admit(&self, access: Access) -> Result<Slot, Error> {
+        self.stall.check_start()?;
         let slot = Slot::new(self.keys().clone());
         slot.admit(&self.caller, access)?;
         Ok(slot)

@@ -1,8 +1,9 @@
 //! Lets a command wait through a stall or an overload. Redis clients handle a slow reply and a closed connection, but
 //! most of them take `TRYAGAIN` for a fatal error.
 //!
-//! Invariants: a command is repeated only while its client is connected. Clients resend a whole pipeline after a closed
-//! connection, so a waiting command closes it only if its pipeline has written nothing that must not be repeated.
+//! Invariants: a client's leaving drops only the end of its pipeline. So a command is repeated only while its client is
+//! connected or a later command has started, and none starts after a dropped one. Clients resend a whole pipeline after
+//! a closed connection, so a waiting command closes it only if its pipeline has written nothing.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -28,6 +29,8 @@ pub(super) struct Stall {
     /// True, or closed, once the node stops serving.
     stop: watch::Receiver<bool>,
     has_client_left: AtomicBool,
+    /// A command has failed after the client left.
+    has_dropped: AtomicBool,
     must_close: AtomicBool,
     /// The following flags describe the current pipeline.
     has_waited: AtomicBool,
@@ -47,6 +50,8 @@ pub(super) enum Patience {
     Write,
     /// Likewise, but only for one `deadline` while memory is short: such commands could otherwise wait for each other's.
     Large,
+    /// Until `deadline_max`, even if the client leaves, because later commands of its pipeline have started.
+    Concurrent,
     /// As long as its client does, or until the node stops serving.
     Blocking,
 }
@@ -56,6 +61,7 @@ impl Stall {
         Self {
             stop,
             has_client_left: false.into(),
+            has_dropped: false.into(),
             must_close: false.into(),
             has_waited: false.into(),
             has_written: false.into(),
@@ -87,14 +93,32 @@ impl Stall {
         *self.stop.borrow() || self.is_shutting_down()
     }
 
+    pub(super) fn has_client_left(&self) -> bool {
+        self.has_client_left.load(Relaxed)
+    }
+
+    /// Refuses all further commands of a client that has left.
+    pub(super) fn drop_rest(&self) {
+        self.has_client_left.store(true, Relaxed);
+        self.has_dropped.store(true, Relaxed);
+    }
+
+    /// Fails if no further command may start.
+    pub(super) fn check_start(&self) -> Result<(), Error> {
+        if self.has_dropped.load(Relaxed) {
+            let reason = "the client has closed the connection, and an earlier command has failed";
+            return Err(Error::try_again(503, reason));
+        }
+        Ok(())
+    }
+
     fn is_shutting_down(&self) -> bool {
         self.stop.has_changed().is_err()
     }
 
     /// Has the connection closed in place of the current command's reply, if the client can safely resend its pipeline.
     pub(super) fn close_if_safe(&self) {
-        self.must_close
-            .store(!self.has_written.load(Relaxed), Relaxed);
+        self.must_close.store(!self.has_written(), Relaxed);
     }
 
     pub(super) fn must_close(&self) -> bool {
@@ -103,7 +127,7 @@ impl Stall {
 
     /// Returns whether either side is closing the connection.
     pub(super) fn is_closing(&self) -> bool {
-        self.must_close() || self.has_client_left.load(Relaxed)
+        self.must_close() || self.has_client_left()
     }
 
     /// Like [`Self::is_closing`], but has the socket checked even if no command has waited yet.
@@ -180,6 +204,7 @@ impl Session {
     /// Returns whether another attempt follows, which gets a new deadline. Fails if the token has ended.
     async fn pause(&self, cause: &Error) -> Result<bool, Error> {
         let (stall, settings, waited) = (&self.stall, self.keys().settings(), self.began.elapsed());
+        let is_concurrent = self.patience == Patience::Concurrent;
         let has_time = match self.patience {
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
@@ -188,10 +213,10 @@ impl Session {
         };
         stall.has_given_up.fetch_or(!has_time, Relaxed);
         let stays = has_time && matches!(self.patience, Patience::Write | Patience::Large);
-        if stall.is_shutting_down() || (stall.is_stopping() && !stays) {
+        if !is_concurrent && (stall.is_shutting_down() || (stall.is_stopping() && !stays)) {
             stall.close_if_safe();
         }
-        if !has_time || stall.is_closing() {
+        if !has_time || (stall.is_closing() && !is_concurrent) {
             return Ok(false);
         }
         stall.has_waited.store(true, Relaxed);
@@ -205,7 +230,7 @@ impl Session {
             self.caller.reauthenticate(self.keys())?;
         }
         self.restart_deadline();
-        Ok(!stall.has_client_left.load(Relaxed))
+        Ok(is_concurrent || !stall.has_client_left())
     }
 
     /// Returns whether the tenant uses over half of its share of `limits.bodies`.

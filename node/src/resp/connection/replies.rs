@@ -23,6 +23,9 @@ impl Connection {
         command: Option<&Command>,
         reply: Reply,
     ) -> Result<(), End> {
+        if let Reply::Error(error) = &reply {
+            self.drop_rest_if_left(error)?;
+        }
         self.is_refused = false;
         match self.delay_queued(command, reply) {
             None => {}
@@ -33,6 +36,16 @@ impl Connection {
             Some(reply) => self.socket.output.push(reply, self.session.protocol),
         }
         self.take_turns(COMMAND_TURN_BYTES).await;
+        Ok(())
+    }
+
+    /// Nobody would learn that the commands after a failed one have run without it.
+    fn drop_rest_if_left(&mut self, error: &Error) -> Result<(), End> {
+        let has_left = self.stall.has_client_left()
+            || (error.is_unknown() && self.socket.has_ended(self.command_bytes_max())?);
+        if has_left && (error.is_transient() || error.is_unknown()) {
+            self.stall.drop_rest();
+        }
         Ok(())
     }
 

@@ -1,8 +1,11 @@
 //! Pipelines in which one command fails. Clients resend a whole pipeline after `TRYAGAIN` or `READONLY`.
 
-use torc_e2e::cluster::Node;
+use std::net::Shutdown;
+
+use torc_e2e::cluster::{Formation, Node, READY_MAX};
 
 use torc_e2e::redis::{Client, Reply};
+use torc_e2e::wait;
 
 use super::{DEFAULT_DEADLINE, Nodes};
 
@@ -66,4 +69,40 @@ fn read_only_bucket_invites_no_resend_of_other_writes() {
     lines.extend(["SELECT 0", "INCR n"]);
     let codes = codes(&mut client, &lines);
     assert!(codes.ends_with(":3") && !codes.contains("READONLY"));
+}
+
+#[test]
+fn leaving_client_drops_only_the_end_of_its_pipeline() {
+    let (nodes, a, b) = without_two_nodes(DEFAULT_DEADLINE, "atomic");
+    let mut client = nodes.client();
+    let pipeline = format!("INCR {a}\r\nINCR {b}\r\n");
+    client.send(pipeline.as_bytes()).expect("send");
+    nodes.cluster.nodes[0].wait_metric("torc_resp_retries_total", &[], |it| it >= 3.0);
+    let stream = client.drained_stream().expect("no reply");
+    stream.shutdown(Shutdown::Write).expect("close");
+    let replies = client.rest();
+    assert_eq!(replies.matches("-TRYAGAIN").count(), 2, "{replies}");
+    nodes.client().expect(&format!("GET {b} => $-1"));
+}
+
+#[test]
+fn write_outlasts_its_client_once_a_later_one_has_run() {
+    let (mut nodes, a, b) = without_two_nodes(DEFAULT_DEADLINE, "default");
+    let (mut client, mut reader) = (nodes.client(), nodes.client());
+    let pipeline = format!("SELECT 1\r\nSET {a} first\r\nSET {b} second\r\n");
+    client.send(pipeline.as_bytes()).expect("send");
+    reader.expect("SELECT 1 => +OK");
+    let mut await_value = |key: &str, value: &str| {
+        wait::until(value, READY_MAX, || {
+            let reply = reader.call(&["GET", key]).text();
+            (reply == value).then_some(()).ok_or(reply)
+        });
+    };
+    await_value(&b, "second");
+    drop(client);
+    let node = &nodes.cluster.nodes[0];
+    let retries = node.count("torc_resp_retries_total", &[]);
+    node.wait_metric("torc_resp_retries_total", &[], |it| it >= retries + 3.0);
+    nodes.cluster.nodes[3].start(&Formation::Known);
+    await_value(&a, "first");
 }

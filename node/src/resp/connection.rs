@@ -1,6 +1,7 @@
 //! The loop of one connection: parse commands, run them in order, send the replies.
 
 mod blocking;
+mod ending;
 mod replies;
 mod reply_size;
 
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
 
+use self::ending::PIPELINE_GAP;
 use self::replies::EXEC_FAILURE_WAIT;
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
@@ -31,8 +33,6 @@ use crate::service::keys::{Access, KeyError, Subscriber};
 const READS_MAX: usize = 16;
 /// Replies to a pipeline are sent together, unless they reach [`SMALL`] or the first has waited this long.
 const REPLY_DELAY_MAX: Duration = Duration::from_millis(10);
-/// A client that sends nothing for this long has sent its whole pipeline.
-const PIPELINE_GAP: Duration = Duration::from_millis(50);
 /// How often a waiting connection checks its token and its deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a connection that was opened during a pause of the node waits before its first command.
@@ -87,13 +87,15 @@ struct Connection {
     delayed: Option<Reply>,
     /// Whether the last input was so large that it may have been cut off anywhere.
     was_input_large: bool,
+    /// Whether the client went on sending when its node stopped.
+    never_pauses: bool,
     /// Bytes received since the end of the last pipeline.
     pipeline_bytes: usize,
     /// Bytes received and sent since it last yielded its thread.
     turn_bytes: usize,
 }
 
-/// Serves a connection until it ends, or until it is idle or blocked after `stop`.
+/// Serves a connection until its client or `stop` ends it.
 pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receiver<bool>) {
     let now = Instant::now();
     let mut connection = Connection {
@@ -110,6 +112,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         is_refused: false,
         delayed: None,
         was_input_large: false,
+        never_pauses: false,
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
@@ -129,7 +132,12 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         if let Err(end) = connection.run_received().await {
             break end;
         }
-        if let Err(end) = connection.wait(stop.as_mut(), check.as_mut()).await {
+        let waited = if connection.socket.is_sealed() {
+            Box::pin(connection.await_rest()).await
+        } else {
+            connection.wait(stop.as_mut(), check.as_mut()).await
+        };
+        if let Err(end) = waited {
             break end;
         }
     };
@@ -177,6 +185,9 @@ impl Connection {
     /// Runs all complete commands, and sends their replies.
     async fn run_received(&mut self) -> Result<(), End> {
         loop {
+            if self.socket.is_sealed() || (self.stall.is_stopping() && self.socket.has_input()) {
+                Box::pin(self.stop_running()).await?;
+            }
             if self.session.subscriber.is_some() {
                 Box::pin(self.send_messages()).await?;
             }
@@ -500,7 +511,7 @@ impl Connection {
         let bytes = loop {
             tokio::select! {
                 biased;
-                () = &mut stop => return Err(End::Orderly),
+                () = &mut stop => return Box::pin(self.stop_waiting()).await,
                 () = &mut check => {
                     check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
                     self.check()?;

@@ -70,8 +70,8 @@ impl Listener {
         }))
     }
 
-    /// Serves until `stop` is true or its sender is dropped. Then the commands already received get `limits.shutdown`
-    /// to finish. While the node is not ready, it closes its connections and does not listen: Redis clients have no
+    /// Serves until `stop` is true or its sender is dropped. Then the connections get `limits.shutdown` to end in
+    /// order. While the node is not ready, it closes its connections and does not listen: Redis clients have no
     /// readiness probe, and a TCP load balancer tries another node only if a connection is refused.
     pub(crate) async fn serve(self, handle: Handle, stop: watch::Receiver<bool>) {
         let limits = &handle.settings().limits;

@@ -101,7 +101,7 @@ impl Session {
             is_done: false,
             trace: format!("resp-{id}").into(),
             listed: shared.clients.add(id, peer),
-            stall: Arc::new(Stall::new(stop)),
+            stall: Arc::new(Stall::new(stop, shared.keys.settings().limits.shutdown)),
             began: Instant::now(),
             patience: Patience::default(),
             deadline: Instant::now().into(),

@@ -88,6 +88,8 @@ pub(super) struct Socket {
     /// Follows `input`.
     backlog: Backlog,
     is_at_end: bool,
+    /// Set by [`Self::read_last_input`], which alone reads from then on.
+    is_sealed: bool,
     /// The input that was dropped for lack of memory. No command after it may run.
     dropped_bytes: u64,
     parser: Parser,
@@ -112,6 +114,7 @@ impl Socket {
             consumed: 0,
             backlog: Backlog::default(),
             is_at_end: false,
+            is_sealed: false,
             dropped_bytes: 0,
             parser: Parser::default(),
             output: Output::default(),
@@ -154,6 +157,32 @@ impl Socket {
     /// Returns whether the last command was a plain line of text.
     pub(super) fn was_inline(&self) -> bool {
         self.parser.was_inline
+    }
+
+    /// Buffers input until the client has sent nothing for `pause`, and then stops reading. Returns false if the client
+    /// is still sending after `time_max` or `input_bytes_max`.
+    pub(super) async fn read_last_input(
+        &mut self,
+        pause: Duration,
+        time_max: Duration,
+        input_bytes_max: usize,
+    ) -> bool {
+        let end = Instant::now() + time_max;
+        self.is_sealed = false;
+        while !self.is_at_end && self.has_room(input_bytes_max) && Instant::now() < end {
+            let Ok(read) = timeout(pause, poll_fn(|cx| self.poll_backlog(cx))).await else {
+                self.is_sealed = true;
+                return true;
+            };
+            self.is_at_end |= read.is_err();
+        }
+        self.is_sealed = true;
+        // Without memory for more input, the commands that have arrived still get their replies.
+        self.is_at_end || (Instant::now() < end && self.backlog.len() < input_bytes_max)
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.is_sealed
     }
 
     /// Waits for more input, and returns its length. Call it after [`Self::flush`], when no command is complete. It is
@@ -224,7 +253,7 @@ impl Socket {
         let (grace, mut progressed) = (settings.deadline.min(stall_max / 2), Instant::now());
         loop {
             let fits = self.reserve().is_ok();
-            let wants_input = fits && !self.is_at_end && self.backlog.len() < input_bytes_max;
+            let wants_input = fits && !self.is_at_end && self.wants_input(input_bytes_max);
             let has_room = wants_input && !self.has_lost_input() && self.reserve_block();
             let is_short = wants_input && !has_room;
             let drops = is_short && (self.has_lost_input() || progressed.elapsed() >= grace);
@@ -304,8 +333,12 @@ impl Socket {
         let _ = ended.await;
     }
 
+    fn wants_input(&self, input_bytes_max: usize) -> bool {
+        !self.is_sealed && self.backlog.len() < input_bytes_max
+    }
+
     fn has_room(&mut self, input_bytes_max: usize) -> bool {
-        self.backlog.len() < input_bytes_max && !self.has_lost_input() && self.reserve_block()
+        self.wants_input(input_bytes_max) && !self.has_lost_input() && self.reserve_block()
     }
 
     /// Buffers the input that has arrived, up to `input_bytes_max`, as far as there is memory for it.

@@ -7,13 +7,14 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use torc_redis::{Error, Output};
 
 use super::session::Session;
@@ -28,6 +29,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(250);
 pub(super) struct Stall {
     /// True, or closed, once the node stops serving.
     stop: watch::Receiver<bool>,
+    /// When the connection began to end because of `stop`, and how long commands may start from then.
+    ending_since: OnceLock<Instant>,
+    ending_time: Duration,
     has_client_left: AtomicBool,
     /// A command has failed after the client left.
     has_dropped: AtomicBool,
@@ -57,9 +61,12 @@ pub(super) enum Patience {
 }
 
 impl Stall {
-    pub(super) fn new(stop: watch::Receiver<bool>) -> Self {
+    /// `shutdown` is the time that a stopping node gives its connections.
+    pub(super) fn new(stop: watch::Receiver<bool>, shutdown: Duration) -> Self {
         Self {
             stop,
+            ending_since: OnceLock::new(),
+            ending_time: shutdown / 4,
             has_client_left: false.into(),
             has_dropped: false.into(),
             must_close: false.into(),
@@ -90,7 +97,20 @@ impl Stall {
     }
 
     pub(super) fn is_stopping(&self) -> bool {
-        *self.stop.borrow() || self.is_shutting_down()
+        // Every command calls this, and `borrow` takes a lock that all connections share.
+        let changed = self.stop.has_changed();
+        changed.map_or(true, |has_changed| has_changed && *self.stop.borrow())
+    }
+
+    /// Returns how long the connection has been ending. It begins to at the first call.
+    pub(super) fn ending_for(&self) -> Duration {
+        self.ending_since.get_or_init(Instant::now).elapsed()
+    }
+
+    /// Returns whether the connection is ending, and no time is left to start a command.
+    pub(super) fn is_overdue(&self) -> bool {
+        let is_ending = self.is_shutting_down() || self.ending_since.get().is_some();
+        is_ending && self.ending_for() > self.ending_time
     }
 
     pub(super) fn has_client_left(&self) -> bool {
@@ -108,6 +128,9 @@ impl Stall {
         if self.has_dropped.load(Relaxed) {
             let reason = "the client has closed the connection, and an earlier command has failed";
             return Err(Error::try_again(503, reason));
+        }
+        if self.is_overdue() {
+            return Err(Error::try_again(503, "the node is closing the connection"));
         }
         Ok(())
     }
@@ -206,6 +229,7 @@ impl Session {
         let (stall, settings, waited) = (&self.stall, self.keys().settings(), self.began.elapsed());
         let is_concurrent = self.patience == Patience::Concurrent;
         let has_time = match self.patience {
+            _ if stall.is_overdue() => false,
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
             Patience::Large if self.is_memory_short() => waited < settings.deadline,

@@ -360,7 +360,7 @@ impl RuntimeHandle {
             permit,
             timeout: left + SHARD_MARGIN,
         };
-        running.reply(overtime).await
+        running.reply(overtime, || self.state().stopping).await
     }
 
     /// Registers a range watch with every shard now. The future resolves with the first shard's reply,
@@ -452,7 +452,9 @@ struct Running {
 }
 
 impl Running {
-    async fn reply(&mut self, overtime: Duration) -> ClientReply {
+    /// A stopping node cuts `overtime` short, so that it can still tell the client that the outcome is unknown.
+    async fn reply(&mut self, overtime: Duration, is_stopping: impl Fn() -> bool) -> ClientReply {
+        const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
         const UNKNOWN: ClientReply = ClientReply::Failed(ClientError::Quorum {
             required: 0,
             received: 0,
@@ -464,7 +466,16 @@ impl Running {
             if let Some(permit) = self.permit.take() {
                 permit.finish(&UNKNOWN);
             }
-            reply = self.receive(overtime + SHARD_MARGIN).await;
+            let mut left = overtime + SHARD_MARGIN;
+            while self.answer.is_some() && !left.is_zero() {
+                let time = left.min(STOP_CHECK_INTERVAL);
+                reply = self.receive(time).await;
+                left = if is_stopping() {
+                    Duration::ZERO
+                } else {
+                    left.saturating_sub(time)
+                };
+            }
         }
         reply.unwrap_or(UNKNOWN)
     }

@@ -49,6 +49,9 @@ impl Connection {
             + blocked
                 .timeout
                 .map_or(TIMEOUT_MAX, |it| it.min(TIMEOUT_MAX));
+        if self.socket.is_sealed() {
+            return self.stop_blocking();
+        }
         self.flush().await?;
         let (keys, shared) = (
             self.session.keys().clone(),
@@ -81,7 +84,7 @@ impl Connection {
         loop {
             tokio::select! {
                 biased;
-                () = stopped(self.stop.clone()) => return Err(End::Orderly),
+                () = stopped(self.stop.clone()) => return self.stop_blocking(),
                 () = self.socket.ended(bytes_max) => return Err(SocketError::Closed.into()),
                 () = &mut timeout => return Ok(Reply::NullArray),
                 _ = wakes.next() => {}
@@ -120,6 +123,12 @@ impl Connection {
                 }
             };
         }
+    }
+
+    /// Ends the wait because the node stops. After a closed connection, a client would resend the pipeline's writes.
+    fn stop_blocking(&self) -> Result<Reply, End> {
+        self.stall.close_if_safe();
+        self.check_stall().map(|()| Reply::NullArray)
     }
 
     /// Charges large arguments to the memory budget. Half of it must stay free for the commands that end the wait.

@@ -22,6 +22,7 @@ mod quotas;
 mod refusals;
 mod released;
 mod resends;
+mod restarts;
 mod scripts;
 mod server;
 mod stalls;

@@ -2,6 +2,7 @@
 
 use std::net::Shutdown;
 
+use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Formation, Node, READY_MAX};
 
 use torc_e2e::redis::{Client, Reply};
@@ -105,4 +106,38 @@ fn write_outlasts_its_client_once_a_later_one_has_run() {
     node.wait_metric("torc_resp_retries_total", &[], |it| it >= retries + 3.0);
     nodes.cluster.nodes[3].start(&Formation::Known);
     await_value(&a, "first");
+}
+
+#[test]
+fn stopping_node_replies_to_a_stalled_pipeline_that_has_written() {
+    let (mut nodes, a, b) = without_two_nodes(DEFAULT_DEADLINE, "atomic");
+    let mut client = nodes.client();
+    let pipeline = format!("INCR {b}\r\nINCR {a}\r\nPING\r\n");
+    client.send(pipeline.as_bytes()).expect("send");
+    assert_eq!(client.receive().expect("a reply").text(), ":1");
+    nodes.cluster.nodes[0].stop();
+    let replies = client.rest();
+    let is_complete = replies.starts_with("-REFUSED") && replies.ends_with("\r\n+PONG\r\n");
+    assert!(is_complete, "{replies}");
+}
+
+#[test]
+fn stopping_node_finishes_what_a_client_has_begun() {
+    let mut nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
+    let [mut blocked, mut transaction, mut partial, idle] = [(); 4].map(|()| nodes.client());
+    blocked
+        .send(b"INCR a\r\nBRPOP none 0\r\nPING\r\n")
+        .expect("send");
+    transaction.expect("MULTI => +OK\nINCR b => +QUEUED");
+    partial.send(b"INCR c\r\nINC").expect("send");
+    for client in [&mut blocked, &mut partial] {
+        assert_eq!(client.receive().expect("a reply").text(), ":1");
+    }
+    nodes.cluster.nodes[0].signal(Signal::SIGTERM);
+    assert_eq!(blocked.rest(), "*-1\r\n+PONG\r\n");
+    assert_eq!(idle.rest(), "");
+    transaction.expect("INCR b => +QUEUED\nEXEC => [:1 :2]");
+    partial.expect("R c => :2");
+    assert_eq!([transaction.rest(), partial.rest()], ["", ""]);
+    assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }

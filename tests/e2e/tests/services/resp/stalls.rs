@@ -40,16 +40,16 @@ fn cut_off(nodes: &Nodes, network: &Network, node: usize) {
     }
 }
 
+pub(super) struct SetOnDrop<'a>(pub(super) &'a AtomicBool);
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, SeqCst);
+    }
+}
+
 mod heavy {
     use super::*;
-
-    struct SetOnDrop<'a>(&'a AtomicBool);
-
-    impl Drop for SetOnDrop<'_> {
-        fn drop(&mut self) {
-            self.0.store(true, SeqCst);
-        }
-    }
 
     #[test]
     fn stalls_lose_and_repeat_no_command() {

@@ -173,7 +173,7 @@ pub(super) fn client(session: &mut Session, args: &[Bytes]) -> Result<Reply, Err
             return Err(Error::arity(&format!("client|{}", quoted(&subcommand))));
         }
         _ => {
-            let known = "CLIENT ID, INFO, LIST, GETNAME, SETNAME and SETINFO";
+            let known = "CLIENT ID, INFO, LIST, GETNAME, SETNAME, SETINFO and REPLY";
             return Err(Error::subcommand(&args[0], known));
         }
     }

@@ -305,7 +305,7 @@ impl Connection {
 
     /// Keeps a command to run with the following ones. Returns it if it must run alone.
     async fn collect(&mut self, args: Vec<Bytes>) -> Result<Option<Vec<Bytes>>, End> {
-        if self.batch.len() == 0 && self.reads.push(&args) {
+        if self.batch.len() == 0 && self.collect_read(&args) {
             if self.reads.len() >= READS_MAX {
                 self.run_reads().await?;
             }
@@ -319,7 +319,12 @@ impl Connection {
             return Ok(None);
         };
         self.run_batch().await?;
-        Ok((!self.reads.push(&args)).then_some(args))
+        Ok((!self.collect_read(&args)).then_some(args))
+    }
+
+    /// The replies of collected reads go straight to the output.
+    fn collect_read(&mut self, args: &[Bytes]) -> bool {
+        !self.session.muting.is_active() && self.reads.push(args)
     }
 
     async fn run_batch(&mut self) -> Result<(), End> {

@@ -13,6 +13,7 @@ mod execute;
 mod info;
 mod key_counts;
 mod keyspace;
+mod muting;
 mod pauses;
 mod phpredis;
 mod pipeline;

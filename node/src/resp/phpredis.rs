@@ -94,7 +94,7 @@ impl Session {
         match (&mut self.php_transaction, kind, &reply) {
             (_, Kind::Multi, Reply::Status(_)) => {
                 let is_unnamed = self.protocol == Protocol::Resp2 && self.client.library.is_empty();
-                let is_alike = is_unnamed && is_php_multi;
+                let is_alike = is_unnamed && is_php_multi && !self.muting.is_active();
                 self.php_transaction = is_alike.then(Default::default);
                 reply
             }

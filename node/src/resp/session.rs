@@ -16,6 +16,7 @@ use super::client::{self, ClientInfo};
 use super::client_list::Listed;
 use super::commands::{Command, Kind};
 use super::error::causes_resend;
+use super::muting::Muting;
 use super::phpredis::{ExecFailure, PhpTransaction};
 use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
@@ -55,6 +56,7 @@ pub(super) struct Session {
     pub(super) php_transaction: Option<PhpTransaction>,
     /// Set if the last command was such an `EXEC`.
     pub(super) exec_failure: Option<Box<ExecFailure>>,
+    pub(super) muting: Muting,
     pub(super) subscriber: Option<Subscriber>,
     /// The replies that precede that of the last command.
     pub(super) pushes: Vec<Reply>,
@@ -95,6 +97,7 @@ impl Session {
             transaction: Transaction::default(),
             php_transaction: None,
             exec_failure: None,
+            muting: Muting::None,
             subscriber: None,
             pushes: Vec::new(),
             blocked: None,
@@ -115,6 +118,9 @@ impl Session {
         (self.database, self.missed_database) = (0, None);
         (self.protocol, self.transaction, self.subscriber) = Default::default();
         self.client.name.clear();
+        if self.muting.mutes_all() {
+            self.muting = Muting::None;
+        }
         self.update_listing();
     }
 
@@ -295,6 +301,9 @@ impl Session {
             Kind::Quit => {
                 self.is_done = true;
                 Ok(Reply::OK)
+            }
+            Kind::Local(_) if command.name == "client" && is(&args[0], "reply") => {
+                self.muting.change(&args[1..])
             }
             _ if self.transaction.is_open() => Box::pin(self.queue(command, args)).await,
             Kind::Unwatch => {

@@ -47,7 +47,9 @@ impl Connection {
     }
 
     fn is_unfinished(&self) -> bool {
-        self.socket.is_in_command() || self.session.transaction.is_open()
+        self.socket.is_in_command()
+            || self.session.transaction.is_open()
+            || self.session.muting.mutes_all()
     }
 
     async fn read_last_input(&mut self) {

@@ -27,7 +27,8 @@ impl Connection {
             self.drop_rest_if_left(error)?;
         }
         self.is_refused = false;
-        match self.delay_queued(command, reply) {
+        let reply = self.session.muting.filter(reply);
+        match reply.and_then(|it| self.delay_queued(command, it)) {
             None => {}
             Some(Reply::Error(error)) => self.push_error(error),
             Some(reply) if reply.items().is_some() => {

@@ -14,6 +14,7 @@ mod generate;
 mod grammar;
 mod import;
 mod limits;
+mod muting;
 mod nginx;
 mod overload;
 mod paged;

@@ -52,6 +52,8 @@ pub struct Settings {
     pub resp: Option<SocketAddr>,
     /// The bucket of each Redis database number; never empty.
     pub resp_buckets: Vec<String>,
+    /// How long a Redis command is retried.
+    pub resp_wait: Duration,
     /// The size at which a page of a collection splits, in bytes.
     pub collection_page_bytes: usize,
     /// Peer listener: QUIC over UDP.

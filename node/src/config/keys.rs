@@ -83,6 +83,9 @@ keys! {
     /// them as `linearizable`. Further databases up to 15 get a bucket at their first use.
     /// Default: the `lww` bucket `default`, which has only plain strings.
     RESP_BUCKETS: OptionalKey<Vec<String>> = ("resp_buckets", kind::BUCKETS, "[\"sessions\", \"cache\"]");
+    /// How long a Redis command is retried through a rate limit, an overload or a stall, before it gets `TRYAGAIN`.
+    /// 0s allows one attempt. Default: `deadline_max`.
+    RESP_WAIT: OptionalKey<Duration> = ("resp_wait", Time(0..=600 * SECOND), "\"1s\"");
     /// Size at which a page of a collection splits. A collection below a quarter of this has no pages.
     COLLECTION_PAGE_BYTES: Key<usize> = ("collection_page_bytes", Size(64..=64 << 10), "\"16KiB\"");
     /// Address of `http` to advertise to clients. Default: `http`.
@@ -132,7 +135,7 @@ keys! {
     MEMORY: OptionalKey<u64> = ("memory", Size(memory::MIN..=memory::MAX), "\"4GiB\"");
     /// Default request deadline.
     DEADLINE: Key<Duration> = ("deadline", Time(1..=600 * SECOND), "\"2s\"");
-    /// Maximum deadline that a request may specify. A Redis command waits this long through a stall.
+    /// Maximum deadline that a request may specify. A Redis write waits this long for its outcome.
     DEADLINE_MAX: Key<Duration> = ("deadline_max", Time(1..=600 * SECOND), "\"60s\"");
     /// Maximum rate per second at which this node receives, and at which it sends, partitions during a ring change. It
     /// is throttled, to no less than 1/16, while over 1% of requests take more than twice the p99 latency from before

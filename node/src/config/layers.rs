@@ -202,6 +202,7 @@ impl Layers {
         let peer = self.get(&keys::PEER)?;
         let memory = self.optional(&keys::MEMORY)?.unwrap_or(default_memory(1));
         let data = self.get(&keys::DATA)?;
+        let deadline_max = self.get(&keys::DEADLINE_MAX)?;
         let shares = MemoryShares::of(memory).on_disk(torc_storage::write_buffer_max(&data));
         let settings = Settings {
             name: self.get(&keys::NAME)?,
@@ -212,6 +213,7 @@ impl Layers {
             resp_buckets: self
                 .optional(&keys::RESP_BUCKETS)?
                 .unwrap_or_else(|| vec!["default".to_owned()]),
+            resp_wait: self.optional(&keys::RESP_WAIT)?.unwrap_or(deadline_max),
             collection_page_bytes: self.get(&keys::COLLECTION_PAGE_BYTES)?,
             peer,
             advertise_peer: self
@@ -245,7 +247,7 @@ impl Layers {
                 shutdown: self.get(&keys::LIMITS_SHUTDOWN)?,
             },
             deadline: self.get(&keys::DEADLINE)?,
-            deadline_max: self.get(&keys::DEADLINE_MAX)?,
+            deadline_max,
             clock_drift_max: self.get(&keys::CLOCK_DRIFT_MAX)?,
             clock_drift_warn: self.get(&keys::CLOCK_DRIFT_WARN)?,
             hints: Hints {

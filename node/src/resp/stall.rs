@@ -46,10 +46,10 @@ pub(super) struct Stall {
 /// How long a command may wait.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// Until `deadline_max`, or until the node stops serving.
+    /// Until `resp_wait`, or until the node stops serving.
     #[default]
     Read,
-    /// Until `deadline_max`, also on a node that is not ready. A worker may be recording a job that it has just popped,
+    /// Until `resp_wait`, also on a node that is not ready. A worker may be recording a job that it has just popped,
     /// and drops the job if that connection closes.
     Write,
     /// Likewise, but only for one `deadline` while memory is short: such commands could otherwise wait for each other's.
@@ -194,7 +194,7 @@ impl Session {
         // On a full disk, pops pause until a compaction has made room.
         let awaits_space = error.is_out_of_space()
             && self.patience == Patience::Blocking
-            && self.began.elapsed() < self.keys().settings().deadline_max;
+            && self.began.elapsed() < self.keys().settings().resp_wait;
         if (error.is_transient() || awaits_space) && Box::pin(self.pause(&error)).await? {
             return Ok(());
         }
@@ -232,8 +232,10 @@ impl Session {
             _ if stall.is_overdue() => false,
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
-            Patience::Large if self.is_memory_short() => waited < settings.deadline,
-            _ => waited < settings.deadline_max,
+            Patience::Large if self.is_memory_short() => {
+                waited < settings.deadline.min(settings.resp_wait)
+            }
+            _ => waited < settings.resp_wait,
         };
         stall.has_given_up.fetch_or(!has_time, Relaxed);
         let stays = has_time && matches!(self.patience, Patience::Write | Patience::Large);

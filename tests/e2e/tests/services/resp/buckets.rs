@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::thread;
 
+use torc_e2e::cluster::READY_MAX;
 use torc_e2e::http::Request;
 use torc_e2e::redis::Client;
+use torc_e2e::wait;
 
 use super::Nodes;
 
@@ -179,6 +181,18 @@ fn bucket_settings_and_rate_limits_apply() {
 }
 
 #[test]
+fn resp_wait_ends_the_wait_at_a_rate_limit() {
+    let nodes = Nodes::start(1, "resp_wait = \"0s\"\n[limits]\nrate = 1");
+    let mut client = nodes.client();
+    for command in ["GET n", "INCR n"] {
+        wait::until("a refusal", READY_MAX, || {
+            let reply = client.inline(command).text();
+            reply.starts_with("-TRYAGAIN").then_some(()).ok_or(reply)
+        });
+    }
+}
+
+#[test]
 fn contended_transactions_all_commit() {
     let nodes = Nodes::start(1, "deadline = \"30s\"");
     thread::scope(|scope| {
@@ -212,7 +226,7 @@ fn scan_cursors_survive_deletes_and_work_on_any_node() {
     for database in 0..3 {
         for client in &mut clients {
             client.expect(&format!("SELECT {database} => +OK"));
-            torc_e2e::wait::until("the bucket", torc_e2e::cluster::READY_MAX, || {
+            wait::until("the bucket", READY_MAX, || {
                 let reply = client.inline("SET other 1").text();
                 (reply == "+OK").then_some(()).ok_or(reply)
             });

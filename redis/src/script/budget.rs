@@ -1,20 +1,20 @@
 //! The time and memory that the running script has left.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use mlua::Lua;
 
 use super::stopwatch::Stopwatch;
-use crate::{Error, Stop};
+use crate::{Error, Reply, Stop};
+
+const NOT_WRITTEN: &str = "nothing was written: ";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Running,
     OutOfTime,
     OutOfMemory,
-    /// It has exceeded another limit, for this reason.
-    Refused(&'static str),
     /// Its [`crate::Db`] has stopped.
     Stopped,
 }
@@ -30,6 +30,8 @@ pub(super) struct Budget {
     memory_limit: Cell<usize>,
     collect_at: Cell<usize>,
     state: Cell<State>,
+    /// The last limit that a single call has exceeded. Unlike the others, a script may catch it and go on.
+    refusal: RefCell<Option<Error>>,
 }
 
 impl Budget {
@@ -41,6 +43,7 @@ impl Budget {
             memory_limit: Cell::new(0),
             collect_at: Cell::new(0),
             state: State::Running.into(),
+            refusal: RefCell::default(),
         }
     }
 
@@ -55,6 +58,7 @@ impl Budget {
         self.time.set(time);
         self.bytes.set(bytes);
         self.state.set(State::Running);
+        self.refusal.take();
         self.memory_limit.set(lua.used_memory() + bytes);
         self.plan_collection(lua);
         lua.set_memory_limit(self.memory_limit.get()).map(drop)
@@ -106,10 +110,27 @@ impl Budget {
         self.end(State::OutOfMemory);
     }
 
-    /// Ends the script at a limit that Redis does not have, and returns the error to raise.
+    /// Fails a library function at a limit that Redis does not have, and returns the error to raise.
     pub(super) fn refuse(&self, reason: &'static str) -> mlua::Error {
-        self.end(State::Refused(reason));
+        let limit = Error::limit(format!("{NOT_WRITTEN}{reason}"));
+        self.refusal.replace(Some(limit));
         mlua::Error::runtime(reason)
+    }
+
+    /// Fails a command at such a limit, and returns the error that the script gets. Scripts know only the code `ERR`.
+    pub(super) fn refuse_command(&self, limit: Error) -> Error {
+        let error = Error::invalid(limit.message());
+        self.refusal.replace(Some(limit));
+        error
+    }
+
+    /// Returns the limit of a single call, if the script has ended with that call's error.
+    pub(super) fn unhandled_refusal(&self, reply: &Reply) -> Option<Error> {
+        let (limit, Reply::Error(error)) = (self.refusal.take()?, reply) else {
+            return None;
+        };
+        let reason = limit.message().trim_start_matches(NOT_WRITTEN);
+        error.text.contains(reason).then_some(limit)
     }
 
     pub(super) fn stop(&self) {
@@ -127,9 +148,6 @@ impl Budget {
         match self.state.get() {
             State::OutOfTime => Some(Stop::ScriptTime),
             State::OutOfMemory => Some(Stop::ScriptMemory),
-            State::Refused(reason) => Some(Stop::Refused(Error::limit(format!(
-                "nothing was written: {reason}"
-            )))),
             State::Running | State::Stopped => None,
         }
     }

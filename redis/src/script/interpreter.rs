@@ -42,7 +42,8 @@ thread_local! {
     static IDLE: RefCell<Option<Interpreter>> = const { RefCell::new(None) };
 }
 
-/// Runs a script for at most `time`. A script that fails keeps its earlier writes, as in Redis.
+/// Runs a script for at most `time`. A script that fails keeps its earlier writes, as in Redis, unless it fails at a
+/// limit of torc: one that was written for Redis does not expect that.
 pub(super) fn run(eval: &Eval, db: &mut Db<'_>, watch: Stopwatch, time: Duration) -> Reply {
     let result = IDLE
         .take()
@@ -56,6 +57,10 @@ pub(super) fn run(eval: &Eval, db: &mut Db<'_>, watch: Stopwatch, time: Duration
                 } else {
                     stop
                 });
+            } else if let Ok(reply) = &result
+                && let Some(limit) = it.budget.unhandled_refusal(reply)
+            {
+                db.stop(Stop::Refused(limit));
             }
             if it.lua.used_memory() <= IDLE_BYTES_MAX && it.functions.len() < FUNCTIONS_MAX {
                 IDLE.set(Some(it));
@@ -211,12 +216,10 @@ impl Interpreter {
                     )
                     .into(),
                 };
-                // A script that was written for Redis does not expect this command to fail.
-                if let Reply::Error(error) = &reply
-                    && error.is_over_limit
-                {
-                    db.stop(Stop::Refused(error.clone()));
-                }
+                let reply = match reply {
+                    Reply::Error(it) if it.is_over_limit => budget.refuse_command(it).into(),
+                    other => other,
+                };
                 if db.has_stopped() {
                     budget.stop();
                 } else if db.draft().is_incomplete()

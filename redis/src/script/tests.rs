@@ -246,11 +246,15 @@ fn json_numbers_are_rounded_correctly() {
 }
 
 #[test]
-fn a_script_cannot_catch_a_limit() {
+fn the_limit_of_one_call_stops_a_script_unless_it_is_caught() {
     for call in [
-        "redis.pcall('set', 'k', 1, 'ex', 1e10)",
-        "pcall(string.find, ('x'):rep(999), ('x?'):rep(999))",
+        "redis.call('set', 'k', 1, 'ex', 1e10)",
+        "string.find(('x'):rep(999), ('x?'):rep(999))",
     ] {
+        let caught = format!("local _, e = pcall(function() {call} end)");
+        check(&format!("{caught} return 1"), ":1");
+        check(&format!("{caught} error('other')"), "-ERR");
+        check(&format!("{caught} error(e)"), "LIMIT");
         check(&format!("{call} return 1"), "LIMIT");
     }
 }

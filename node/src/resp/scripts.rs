@@ -5,7 +5,7 @@ use torc_redis::args::is;
 use torc_redis::{Error, Eval, Op, Reply};
 
 use super::session::Session;
-use crate::service::keys::{Access, ScriptOwner};
+use crate::service::keys::{Access, OpenBucket, ScriptOwner};
 
 /// Maximum number of names in `SCRIPT EXISTS`.
 const NAMES_MAX: usize = 256;
@@ -26,13 +26,30 @@ impl Session {
         ScriptOwner { database, buckets }
     }
 
+    /// Returns a bucket in which a script without keys can run, if the selected database has none yet, and the token
+    /// is for another. Such a token must not create one.
+    fn substitute_bucket(&self) -> Option<OpenBucket> {
+        let (databases, name) = (&self.shared.databases, self.bucket_name());
+        let is_foreign = self.caller.is_scoped() && self.caller.charged_bucket(name) != name;
+        if !is_foreign || !databases.is_implicit(self.database) || self.keys().bucket(name).is_ok()
+        {
+            return None;
+        }
+        let mut buckets = databases
+            .names()
+            .iter()
+            .flat_map(|it| self.keys().bucket(it));
+        buckets.find(OpenBucket::supports_conditions)
+    }
+
     /// Finds or compiles the script of a call.
     pub(super) async fn parse_call(&self, call: Call, args: &[Bytes]) -> Result<Op, Error> {
         let (rest, keys) = (Eval::split(&args[1..])?, self.keys());
-        // Even a script without keys takes a thread of the bucket.
-        self.caller
-            .require_on(call.access.role(), self.bucket_name(), None)?;
-        self.bucket().await?.require_transactions()?;
+        // Each key that the script uses is authorized by itself.
+        self.caller.require(Access::Read.role())?;
+        if self.substitute_bucket().is_none() {
+            self.bucket().await?.require_transactions()?;
+        }
         let script = if call.has_source {
             keys.scripts()
                 .load(keys, self.request(), self.script_owner(), &args[0], false)
@@ -55,9 +72,7 @@ impl Session {
 
     /// Like [`Self::parse_call`] for `EVALSHA`, if the call is valid, and this node knows the script to be fast.
     pub(super) fn parse_known_call(&self, call: Call, args: &[Bytes]) -> Option<Op> {
-        self.caller
-            .require_on(call.access.role(), self.bucket_name(), None)
-            .ok()?;
+        self.caller.require(Access::Read.role()).ok()?;
         let script = self
             .keys()
             .scripts()
@@ -74,14 +89,25 @@ impl Session {
     pub(super) async fn eval(&self, call: Call, args: &[Bytes]) -> Result<Reply, Error> {
         let _slot = self.admit(call.access)?;
         let op = self.parse_call(call, args).await?;
-        self.run_admitted(&self.bucket().await?, op).await
+        let Some(bucket) = self.substitute_bucket() else {
+            return self.run_admitted(&self.bucket().await?, op).await;
+        };
+        let caller = self.caller.outside_scope();
+        let (set, mut request) = self.key_set(op.key_count(), |set| set.add_op(&op)).await?;
+        request.caller = &caller;
+        let run = self
+            .keys()
+            .execute_commands(request, &bucket, set, [op.into()].into());
+        Ok(Box::pin(run).await?.0.remove(0))
     }
 
     pub(super) async fn script(&self, args: &[Bytes]) -> Result<Reply, Error> {
         let (_slot, keys) = (self.admit(Access::Read)?, self.keys());
         match (&args[0].to_ascii_lowercase()[..], &args[1..]) {
             (b"load", [source]) => {
-                if self.shared.databases.is_implicit(self.database) {
+                if self.shared.databases.is_implicit(self.database)
+                    && self.substitute_bucket().is_none()
+                {
                     self.bucket().await?;
                 }
                 let script = keys

@@ -90,6 +90,8 @@ pub(crate) struct Caller {
     pub(crate) is_throttled: bool,
     /// The node itself, which may use hidden keys.
     pub(super) is_internal: bool,
+    /// Its token counts as covering nothing.
+    is_outside_scope: bool,
 }
 
 impl Keys {
@@ -153,6 +155,7 @@ impl Caller {
             expired,
             is_throttled: false,
             is_internal: false,
+            is_outside_scope: false,
         }
     }
 
@@ -168,6 +171,7 @@ impl Caller {
             expired: false,
             is_throttled: false,
             is_internal: true,
+            is_outside_scope: false,
         }
     }
 
@@ -284,10 +288,25 @@ impl Caller {
     ) -> Result<(), Denial> {
         self.require(role)?;
         match self.authenticate()? {
-            Some(grant) if !grant.token.covers(bucket, key) => {
+            Some(grant) if self.is_outside_scope || !grant.token.covers(bucket, key) => {
                 Err(Denial::Scope(role, Arc::clone(grant)))
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns this caller, whose token is scoped, without the right to any key or channel.
+    pub(crate) fn outside_scope(&self) -> Self {
+        Self {
+            is_outside_scope: true,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the bucket that pays for work in `bucket`: the token's own, if it is limited to one. Such a token can run
+    /// a script without keys in any bucket.
+    pub(crate) fn charged_bucket<'a>(&'a self, bucket: &'a str) -> &'a str {
+        let own = self.token().and_then(|token| token.bucket.as_deref());
+        own.unwrap_or(bucket)
     }
 }

@@ -270,7 +270,10 @@ impl Keys {
         }
         let (output, effects) = result
             .and_then(|run| run.map_err(|stop| self.allowance(&keys).refusal(stop)))
-            .inspect_err(|error| self.record_stopped_script(bucket, &keys, error))?;
+            .inspect_err(|error| {
+                let charged = request.caller.charged_bucket(bucket.name());
+                self.record_stopped_script(charged, &keys, error);
+            })?;
         if !effects.published.is_empty() {
             Box::pin(self.channels().publish(bucket.name(), effects.published)).await;
         }
@@ -281,7 +284,7 @@ impl Keys {
         Allowance::of(keys, self.settings(), self.memory().capacity())
     }
 
-    fn record_stopped_script(&self, bucket: &OpenBucket, keys: &KeySet, error: &KeyError) {
+    fn record_stopped_script(&self, bucket: &str, keys: &KeySet, error: &KeyError) {
         let reason = match error {
             KeyError::Command(error) if error.is_over_limit => {
                 error.message().trim_start_matches("nothing was written: ")
@@ -291,7 +294,7 @@ impl Keys {
         };
         if let Some(sha) = &keys.script {
             let scripts = &self.runtime().tenants().stopped_scripts;
-            scripts.record(bucket.name(), sha, reason, Instant::now());
+            scripts.record(bucket, sha, reason, Instant::now());
         }
     }
 
@@ -399,7 +402,12 @@ impl<'a, T: Send + 'static, F> Execution<'a, T, F> {
     }
 
     async fn admit(&mut self, keys: &KeySet) {
-        let (programs, bucket) = (&self.keys.0.long_programs, self.bucket.id());
+        let charged = self.request.caller.charged_bucket(self.bucket.name());
+        let bucket = self
+            .keys
+            .bucket(charged)
+            .map_or(self.bucket.id(), |it| it.id());
+        let programs = &self.keys.0.long_programs;
         if self.long_permit.is_none() {
             self.long_permit = Some(programs.admit(bucket, keys).await);
         }

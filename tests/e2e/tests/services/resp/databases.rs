@@ -100,3 +100,25 @@ fn other_databases_have_all_commands_beside_an_lww_database_0() {
     let sha = client.call(&["SCRIPT", "LOAD", "return redis.call('incr', 'n')"]);
     client.expect(&format!("EVALSHA {} 0 => :1", sha.text()));
 }
+
+#[test]
+fn token_for_another_database_runs_a_script_without_creating_a_bucket() {
+    let nodes = Nodes::with_buckets(1, "", "redis");
+    let node = &nodes.cluster.nodes[0];
+    let root = require_tokens(node);
+    let scope = json!({"name": "app", "role": "write", "bucket": "redis"});
+    let app = create_token(node, &root, &scope);
+    nodes.client().expect(&format!(
+        r#"AUTH {app} => +OK
+        SET k own => +OK
+        SELECT 2 => +OK
+        EVAL "return 1" 0 => :1
+        SCRIPT LOAD "return ARGV[1]" => 098e0f0d1448c0a81dafe820f66d460eb09263da
+        EVALSHA 098e0f0d1448c0a81dafe820f66d460eb09263da 0 a => a
+        EVAL "return redis.pcall('del', KEYS[1])" 1 k => -NOPERM...
+        EVAL "return redis.pcall('get', 'k')" 0 => -NOPERM...
+        EVAL "return redis.pcall('keys', '*')" 0 => -NOPERM...
+        EVAL "return redis.pcall('publish', 'news', 1)" 0 => -NOPERM..."#
+    ));
+    assert!(implicit_buckets(&nodes, &root).is_empty());
+}

@@ -3,12 +3,14 @@
 mod backlogs;
 mod numbers;
 
-use serde_json::json;
+use serde_json::{Value, json};
+use torc_e2e::cluster::READY_MAX;
 
 use torc_e2e::redis::Client;
+use torc_e2e::wait;
 
 use super::Nodes;
-use super::access::{create_token, require_tokens};
+use super::access::{admin, create_token, require_tokens};
 
 #[track_caller]
 fn assert_eval(client: &mut Client, script: &str, expected: &str) {
@@ -230,7 +232,6 @@ fn scripts_are_stored_in_their_own_bucket_and_found_from_any() {
     let kept = load(&mut connect(&nodes, &root), 999);
     let mut reader = connect(&nodes, &token);
     let flood: Vec<_> = (0..=512).map(|number| load(&mut reader, number)).collect();
-    reader.expect("EVAL_RO \"return 1\" 0 => -NOPERM...");
     // A restart empties the caches.
     nodes.cluster.nodes[0].kill();
     nodes.cluster.nodes[0].start(&torc_e2e::cluster::Formation::Known);
@@ -242,4 +243,51 @@ fn scripts_are_stored_in_their_own_bucket_and_found_from_any() {
         SCRIPT FLUSH => +OK
         SCRIPT EXISTS {kept} {last} => [:0 :0]"
     ));
+}
+
+#[test]
+fn a_script_catches_the_limit_of_a_command_or_writes_nothing() {
+    Nodes::start(1, "").client().expect(
+        r#"EVAL "redis.call('incr', 'n') redis.call('set', 'k', 1, 'ex', 1e10)" 0 => -LIMIT invalid expire time...
+        EVAL "redis.call('incr', 'n') return redis.pcall('set', 'k', 1, 'ex', 1e10)" 0 => -LIMIT invalid expire time...
+        EXISTS n k => :0
+        EVAL "redis.call('incr', 'n') if redis.pcall('set', 'k', 1, 'ex', 1e10).err then redis.call('set', 'k', 2) end" 0 => $-1
+        MGET n k => [1 2]"#,
+    );
+}
+
+#[test]
+fn a_script_without_keys_runs_in_any_database_at_the_cost_of_its_token() {
+    let nodes = Nodes::with_buckets(1, "memory = \"128MiB\"\n", "atomic,second");
+    let node = &nodes.cluster.nodes[0];
+    nodes
+        .client()
+        .expect("SET k other => +OK\nSELECT 1 => +OK\nSET k own => +OK");
+    let root = require_tokens(node);
+    for role in ["read", "write"] {
+        let scope = json!({"name": role, "role": role, "bucket": "second"});
+        let token = create_token(node, &root, &scope);
+        let mut client = nodes.client();
+        client.expect(&format!(
+            r#"AUTH {token} => +OK
+            EVAL "return ARGV[1]" 0 a => a
+            EVAL_RO "return ARGV[1]" 0 b => b
+            MULTI => +OK
+            EVAL "return 1" 0 => +QUEUED
+            EXEC => [:1]
+            EVAL "return redis.pcall('get', KEYS[1])" 1 k => -NOPERM...
+            EVAL "return redis.pcall('get', 'k')" 0 => -NOPERM...
+            EVAL "return redis.pcall('del', 'k')" 0 => -NOPERM...
+            EVAL "return redis.pcall('keys', '*')" 0 => -NOPERM...
+            EVAL "return redis.pcall('publish', 'news', 1)" 0 => -NOPERM..."#
+        ));
+        let source = format!("return #('{role}'):rep(1e7)");
+        let sha = client.call(&["SCRIPT", "LOAD", &source]).text();
+        client.expect(&format!("EVALSHA {sha} 0 => -LIMIT...\n").repeat(3));
+        wait::until("a note that names the token's bucket", READY_MAX, || {
+            let status = admin(node, "GET", "/cluster", &root, &Value::Null).to_string();
+            let is_named = status.contains(&format!("Script {sha} in bucket `second`"));
+            is_named.then_some(()).ok_or(status)
+        });
+    }
 }

@@ -23,24 +23,42 @@ pub(super) struct ClientInfo {
     pub(super) version: String,
 }
 
-fn database(session: &Session, number: &[u8]) -> Result<usize, Error> {
-    let count = session.shared.databases.names().len();
+fn database(number: &[u8], count: usize) -> Result<usize, Error> {
     let index = usize::try_from(integer(number)?).ok();
     let out_of_range = Error::fixed("ERR DB index is out of range");
     index.filter(|index| *index < count).ok_or(out_of_range)
 }
 
 pub(super) fn select(session: &mut Session, args: &[Bytes]) -> Result<Reply, Error> {
-    (session.database, session.missed_database) = (database(session, &args[0])?, None);
+    session.database = database(&args[0], session.shared.databases.count())?;
+    (session.missed_database, session.future_database) = (None, None);
     Ok(Reply::OK)
 }
 
 /// Some clients ignore a failed `SELECT`, as one before `AUTH` or inside `MULTI`.
 pub(super) fn on_failed_select(session: &mut Session, args: &[Bytes]) {
+    let databases = &session.shared.databases;
     if let [number] = args
-        && let Ok(number) = database(session, number)
+        && let Ok(number) = database(number, databases.names().len())
     {
-        session.missed_database = Some(number).filter(|&it| it != session.database);
+        let missed = Some(number).filter(|&it| it != session.database);
+        if number < databases.count() {
+            session.missed_database = missed;
+        } else {
+            session.future_database = missed;
+        }
+    }
+}
+
+/// Fails once the database exists that the connection could not select. Its client then reconnects and selects it, as
+/// the application's new connections do.
+pub(super) fn check_switch(session: &Session) -> Result<(), Error> {
+    match session.future_database {
+        Some(number) if number < session.shared.databases.count() => {
+            let message = format!("SELECT {number} has failed, but would succeed now: reconnect");
+            Err(Error::new(409, "WRONGDB", message))
+        }
+        _ => Ok(()),
     }
 }
 

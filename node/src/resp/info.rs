@@ -139,7 +139,7 @@ pub(super) fn config(session: &Session, args: &[Bytes]) -> Result<Reply, Error> 
     let parameters = [
         ("appendfsync", Reply::bulk(fsync)),
         ("appendonly", Reply::bulk("yes")),
-        ("databases", number(session.shared.databases.names().len())),
+        ("databases", number(session.shared.databases.count())),
         ("maxclients", number(settings.limits.connections)),
         ("maxmemory", number(0)),
         ("maxmemory-policy", Reply::bulk("noeviction")),

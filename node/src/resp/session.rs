@@ -40,7 +40,7 @@ pub(super) fn args_bytes(args: &[Bytes]) -> usize {
 
 pub(super) struct Session {
     pub(super) shared: Arc<Shared>,
-    /// Charged to the caller's use of the selected database.
+    /// Charged to the caller's use of its token's bucket, or else of the selected database.
     keys: Keys,
     pub(super) id: u64,
     pub(super) peer: SocketAddr,
@@ -50,6 +50,8 @@ pub(super) struct Session {
     pub(super) database: usize,
     /// The database that the last `SELECT` has failed to select. The client may believe that it is using it.
     pub(super) missed_database: Option<usize>,
+    /// Likewise, if the cluster does not offer that database yet. Writes go on, as they did in release 0.4.0.
+    pub(super) future_database: Option<usize>,
     pub(super) protocol: Protocol,
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
@@ -92,6 +94,7 @@ impl Session {
             has_token: false,
             database: 0,
             missed_database: None,
+            future_database: None,
             protocol: Protocol::default(),
             client: ClientInfo::default(),
             transaction: Transaction::default(),
@@ -115,7 +118,7 @@ impl Session {
     fn reset(&mut self) {
         self.keys = self.shared.keys.clone();
         (self.caller, self.has_token) = (self.keys.identify(None, self.shared.address), false);
-        (self.database, self.missed_database) = (0, None);
+        (self.database, self.missed_database, self.future_database) = (0, None, None);
         (self.protocol, self.transaction, self.subscriber) = Default::default();
         self.client.name.clear();
         if self.muting.mutes_all() {
@@ -156,17 +159,19 @@ impl Session {
         end.min(Instant::now() + settings.deadline)
     }
 
-    /// Looks the token up again. Fails if it was revoked or has expired, which ends the connection.
+    /// Looks the token up again. Fails if it was revoked or has expired, or as [`client::check_switch`] does, which
+    /// ends the connection.
     pub(super) fn refresh(&mut self) -> Result<(), Error> {
         self.caller = self.caller.refreshed(self.keys());
-        self.keys = self.keys.charged_to(&self.caller, self.bucket_name());
+        let bucket = self.caller.charged_bucket(self.bucket_name());
+        self.keys = self.keys.charged_to(&self.caller, bucket);
         match self.caller.authenticate() {
             Err(denial) if self.has_token => {
                 let error = Error::from(denial);
                 self.audit_denial("connection", &error);
                 Err(error)
             }
-            _ => Ok(()),
+            _ => client::check_switch(self),
         }
     }
 
@@ -386,6 +391,9 @@ impl Session {
                 .record_request(&self.shared.route, access, status, Some(took));
             if let Some(class) = command.and_then(Command::class) {
                 metrics.on_resp_duration(class, took);
+            }
+            if let (Some(number), None) = (self.future_database, error) {
+                self.shared.databases.on_ignored_select(number);
             }
         }
         match error {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU16;
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
@@ -105,6 +106,8 @@ pub(crate) struct Tenants {
     pub(crate) stopped_scripts: StoppedScripts,
     /// The subscriptions of all tenants to keyspace notifications, which torc does not send.
     pub(crate) keyspace_subscriptions: Tally,
+    /// A bit for each Redis database that is not offered yet, and that a client believes to be using.
+    pub(crate) ignored_selects: AtomicU16,
     shards: usize,
     /// The smallest and the largest size of the memory budget.
     memory_range: (usize, usize),
@@ -157,6 +160,7 @@ impl Tenants {
             metrics: Arc::default(),
             stopped_scripts: StoppedScripts::default(),
             keyspace_subscriptions: Tally::default(),
+            ignored_selects: AtomicU16::new(0),
             shards,
             memory_range: (budget_min(settings), budget_max(settings)),
             known: RwLock::new(Known {

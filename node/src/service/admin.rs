@@ -43,6 +43,8 @@ pub(crate) enum Failure {
     Unconfirmed(Vec<String>),
     /// These members lack the disk space for a ring change.
     DiskSpace(Vec<Shortage>),
+    /// Finalizing would hide the keys of a Redis client. It has the advice.
+    IgnoredSelect(String),
     Invalid(String),
     UnknownNode(String),
     BucketExists(String),

@@ -1,19 +1,24 @@
 //! The buckets behind Redis's database numbers.
 //!
 //! `resp_buckets` names the first ones. The others are named after database 0, and are created when they are first used.
+//!
+//! Release 0.4.0 had only the named ones, so a client that ignored its failed `SELECT` has its keys in another database.
+//! Invariant: such a cluster offers the others only once its config shows that it has switched, so all nodes agree.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
 use torc_client::api::BucketUpdate;
 use torc_protocol::cluster_admin::AdminError;
 use torc_redis::Error;
-use torc_ring::ConflictMode;
+use torc_ring::{Config, ConflictMode, Feature};
 
 use super::admin::{self, Failure};
 use super::{Handle, Requester};
 use crate::config::format_size;
+use crate::runtime::RuntimeHandle;
 
 /// The number of databases of a Redis with its default settings.
 const DATABASES_MIN: usize = 16;
@@ -44,6 +49,33 @@ fn names(configured: &[String]) -> Vec<String> {
     configured.iter().cloned().chain(derived).collect()
 }
 
+/// Returns whether the upgrade from 0.4.0 is still to be finalized.
+pub(super) fn predates_implicit(config: &Config) -> bool {
+    !config.supports(Feature::AbsentMembers)
+}
+
+/// Returns whether the cluster offers the databases with these `implicit` buckets. Release 0.5.0 offered them at once,
+/// and has created the bucket of any that was used.
+fn has_switched(config: &Config, implicit: &[String]) -> bool {
+    !predates_implicit(config) || implicit.iter().any(|name| config.bucket(name).is_some())
+}
+
+/// Returns advice if a client of this node would lose sight of its keys at the switch.
+pub(super) fn ignored_select(handle: &RuntimeHandle) -> Option<String> {
+    let (settings, view) = (handle.settings(), handle.view()?);
+    let ignored = handle.tenants().ignored_selects.load(Relaxed);
+    let number = (0..DATABASES_MIN).find(|number| ignored & (1 << number) != 0)?;
+    let (names, listed) = (names(&settings.resp_buckets), settings.resp_buckets.len());
+    (!has_switched(&view.config, &names[listed..])).then(|| {
+        format!(
+            "A Redis client of {} ignores that `SELECT {number}` fails, and would find database {number} empty after the upgrade. \
+             To keep its keys, make it select the database that has them, or name their bucket for database {number} in `resp_buckets`. \
+             To switch to 16 databases, run `torc bucket create {} --conflict linearizable` once every node runs the new binary.",
+            settings.name, names[number]
+        )
+    })
+}
+
 impl Databases {
     pub(crate) fn new(handle: Handle) -> Self {
         Self {
@@ -56,6 +88,22 @@ impl Databases {
     /// Returns the bucket of each database.
     pub(crate) fn names(&self) -> &[String] {
         &self.names
+    }
+
+    /// Returns how many databases a client can select.
+    pub(crate) fn count(&self) -> usize {
+        let listed = self.handle.settings().resp_buckets.len();
+        match self.handle.view() {
+            Some(view) if !has_switched(&view.config, &self.names[listed..]) => listed,
+            _ => self.names.len(),
+        }
+    }
+
+    /// Records that a client has used keys although it could not select this implicit database.
+    pub(crate) fn on_ignored_select(&self, number: usize) {
+        let runtime = self.handle.runtime();
+        let ignored = &runtime.tenants().ignored_selects;
+        ignored.fetch_or(1 << number, Relaxed);
     }
 
     /// Returns whether torc creates this database's bucket, because `resp_buckets` does not name it.

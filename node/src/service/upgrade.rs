@@ -7,7 +7,7 @@ use torc_protocol::cluster_admin::AdminRequest;
 use torc_ring::{ClusterVersion, NodeId};
 
 use super::admin::{self, Failure};
-use super::{Handle, Requester};
+use super::{Handle, Requester, databases, monitor};
 use crate::transport::Build;
 
 /// Returns this node's release, commit and kind of build.
@@ -57,6 +57,12 @@ pub(crate) async fn status(handle: &Handle) -> Result<api::UpgradeStatus, Failur
 
 /// Finalizes the upgrade. Each attempt asks the members again, because one may have been rolled back meanwhile.
 pub(crate) async fn finalize(handle: &Handle, client: Requester) -> Result<Decided, Failure> {
+    if let Some(view) = handle.view()
+        && databases::predates_implicit(&view.config)
+        && let Some(advice) = monitor::ignored_select(handle, &view.config).await
+    {
+        return Err(Failure::IgnoredSelect(advice));
+    }
     let build = || async {
         let supported = supported(handle).await;
         Ok((AdminRequest::Finalize { supported }, ()))

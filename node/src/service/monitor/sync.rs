@@ -16,7 +16,7 @@ use torc_ring::{Config, Feature, Member, NodeId};
 
 use super::{MonitorQuery, gather};
 use crate::runtime::RuntimeHandle;
-use crate::service::Handle;
+use crate::service::{Handle, databases};
 use crate::status::State;
 
 /// The wait for the members, beyond a round trip. It leaves time to respond within a client's default timeout.
@@ -36,6 +36,9 @@ pub(super) struct MemberReport {
     /// Whether `lag` covers all of its shards. False before 0.6.0.
     #[serde(default)]
     has_all_lags: bool,
+    /// See [`databases::ignored_select`]. Absent before 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    ignored_select: Option<String>,
 }
 
 impl MemberReport {
@@ -43,6 +46,7 @@ impl MemberReport {
     pub(super) fn of(handle: &RuntimeHandle) -> Option<Self> {
         Some(Self {
             has_all_lags: handle.has_all_lags(),
+            ignored_select: databases::ignored_select(handle),
             lag: handle.lag(&handle.view()?.config),
             hints: handle.state().hints,
             verified: handle.verified_age(),
@@ -84,7 +88,19 @@ pub(crate) async fn reported_lag(handle: &Handle, config: &Config) -> (LagReport
     (lag, silent)
 }
 
-/// Adds the lag, the hints and the differing settings of the whole cluster to one node's view of it.
+/// Returns the advice of any member that has a Redis client which ignores a failed `SELECT`.
+pub(crate) async fn ignored_select(handle: &Handle, config: &Config) -> Option<String> {
+    let (members, mut advice): (Vec<&Member>, _) = (config.all_members().collect(), None);
+    let take = |_: &Member, response: Result<Option<MemberReport>, &'static str>| {
+        if let Ok(Some(report)) = response {
+            advice = advice.take().or(report.ignored_select);
+        }
+    };
+    gather(handle, &members, MonitorQuery::Sync, take).await;
+    advice
+}
+
+/// Adds the lag, the hints and the notes of the members' reports to one node's view of the cluster.
 pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::ClusterDetails) {
     let members: Vec<&Member> = config.all_members().collect();
     let (reports, outdated) = gather_reports(handle, &members).await;
@@ -146,9 +162,12 @@ pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::C
     let shared = members
         .iter()
         .filter_map(|it| Some((it.name.as_str(), &reports.get(&it.id)?.settings)));
-    for message in settings::differences(shared) {
+    let differences = settings::differences(shared).into_iter();
+    let ignored = reports.values().find_map(|it| it.ignored_select.clone());
+    let notes = differences.map(|it| (settings::FINDING_KIND, it));
+    for (kind, message) in notes.chain(ignored.map(|it| ("select-ignored", it))) {
         seen.cluster.findings.push(api::Finding {
-            kind: settings::FINDING_KIND.to_owned(),
+            kind: kind.to_owned(),
             node: handle.settings().name.clone(),
             message,
             unhealthy: false,

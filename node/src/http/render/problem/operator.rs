@@ -41,6 +41,10 @@ impl From<Failure> for Refused {
                     .with("nodes", nodes)
                     .boxed()
             }
+            Failure::IgnoredSelect(advice) => {
+                let title = "Cannot finalize the upgrade";
+                Problem::new(StatusCode::CONFLICT, "upgrade-blocked", title, advice).boxed()
+            }
             Failure::Invalid(detail) => Problem::bad_json(detail),
             Failure::UnknownNode(name) => Problem::no_node(&name),
             Failure::BucketExists(name) => {

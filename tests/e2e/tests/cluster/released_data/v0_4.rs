@@ -268,7 +268,10 @@ fn format_30_opens_intact_before_and_after_finalizing() {
     assert_eq!(fixture.formats(), ["torc data, format 30\n"; 2]);
 
     assert_groups_are_refused(&fixture);
+    // A client that takes the error seriously does not hold up the upgrade.
+    fixture.redis(0).expect("SELECT 15 => -ERR...");
     fixture.finalize_and_restart();
+    fixture.redis(15).expect("DBSIZE => :0");
     fixture.redis(2).expect(
         "XGROUP CREATE large-stream g 99-1 => +OK
          XREADGROUP GROUP g c COUNT 1 STREAMS large-stream > => [[large-stream [[100-1 [f v100]]]]]
@@ -312,4 +315,38 @@ fn backups_and_points_verify_and_restore() {
 
     torc("restore backups -b lost --yes");
     assert_eq!(get(node, "lost/key").text(), "lost");
+}
+
+#[test]
+fn a_client_that_ignores_a_failed_select_keeps_its_keys_until_the_operator_switches() {
+    let mut fixture = fixture();
+    fixture.cluster.restart_all();
+    let mut worker = fixture.redis(0);
+    worker.expect(
+        "CONFIG GET databases => [databases 3]
+         SELECT 5 => -ERR DB index is out of range
+         SET session ada => +OK",
+    );
+    fixture.redis(0).expect("GET session => ada");
+
+    // This node does not serve the Redis protocol.
+    let node = &fixture.cluster.nodes[0];
+    let switch = "bucket create default-db5 --conflict linearizable";
+    wait::until("a note in the status", READY_MAX, || {
+        let status = fixture.command(node, "status").output().expect("torc runs");
+        let status = String::from_utf8_lossy(&status.stdout).into_owned();
+        status.contains("SELECT 5").then_some(()).ok_or(status)
+    });
+    let refusal = fixture.torc(node, "upgrade finalize --yes", 1);
+    assert!(refusal.contains(switch), "{refusal}");
+    worker.expect("GET session => ada");
+
+    // Release 0.5.0 leaves such a bucket too, if a client has used its databases.
+    fixture.torc(node, switch, 0);
+    let end = worker.receive().expect_err("a closed connection");
+    assert_eq!(end.kind(), std::io::ErrorKind::UnexpectedEof);
+    fixture.redis(5).expect("GET session => $-1\nINCR n => :1");
+    fixture.redis(6).expect("INCR n => :1");
+    fixture.redis(0).expect("GET session => ada");
+    fixture.torc(node, "upgrade finalize --yes", 0);
 }

@@ -12,7 +12,7 @@ pub enum Reply {
     Line(String),
     /// A string with its type byte. Bytes that are not printable ASCII are escaped.
     Blob(char, String),
-    /// An array, a set or a map, with its type byte.
+    /// An array, a set, a map or a push, with its type byte.
     List(char, Vec<Reply>),
 }
 
@@ -128,7 +128,7 @@ impl<S: Read + Write> Client<S> {
                 assert_eq!(bytes.split_off(len), b"\r\n");
                 Reply::Blob(kind, text(&bytes))
             }
-            ('*' | '~' | '%', Ok(len)) => {
+            ('*' | '~' | '%' | '>', Ok(len)) => {
                 let len = if kind == '%' { 2 * len } else { len };
                 let items = (0..len).map(|_| self.receive_with(text));
                 Reply::List(kind, items.collect::<io::Result<_>>()?)

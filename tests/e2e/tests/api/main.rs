@@ -23,6 +23,7 @@ mod peers;
 mod read_only;
 mod reconnect;
 mod regions;
+mod released_python;
 mod scans;
 mod security;
 mod siblings;

@@ -13,7 +13,8 @@ fn run(scenario: &str, broker: Option<&Rabbit>) {
     pytest("security.py", scenario, broker);
 }
 
-fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
+/// `file` is absolute, or relative to this directory.
+pub(super) fn pytest(file: impl AsRef<Path>, scenario: &str, broker: Option<&Rabbit>) {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let ports: Vec<_> = (0..16).map(|_| ports::free().port().to_string()).collect();
     let guide = Page::read("docs/guides/security.md").section("A secured cluster");
@@ -29,6 +30,7 @@ fn pytest(file: &str, scenario: &str, broker: Option<&Rabbit>) {
             scenario,
         ])
         .arg(root.join("tests/api").join(file))
+        .env("PYTHONPATH", root.join("tests/api"))
         .env("TORC_BIN", binary::torc())
         .env("TORC_TEST_GUIDE", guide.blocks("sh")[0])
         .env("TORC_TEST_PORTS", ports.join(","))

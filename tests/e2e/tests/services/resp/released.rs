@@ -4,13 +4,25 @@ use torc_e2e::redis::Reply;
 
 use super::Nodes;
 
-/// The replies that have been corrected since, as the changelog lists them.
-const CORRECTIONS: [(&str, &str); 4] = [
-    ("-ERR torc does not store", "-LIMIT torc does not store"),
-    ("-ERR this command must be", "-LIMIT this command must be"),
-    ("-ERR bucket `second`", "-LIMIT bucket `second`"),
-    ("SELECT 4 =>", "SELECT 16 =>"),
+const RECORDINGS: [&str; 3] = [
+    include_str!("released-0.3.0"),
+    include_str!("released-0.4.0"),
+    include_str!("released-0.5.0"),
 ];
+
+/// Returns the recorded and the present lines of each entry in `released.differences`.
+fn differences() -> Vec<(String, String)> {
+    let parse = |entry: &str| {
+        assert!(entry.starts_with("Reason: "), "no reason: {entry}");
+        let lines = |sign: &str| {
+            let lines = entry.lines().filter_map(|line| line.strip_prefix(sign));
+            format!("\n{}\n", lines.collect::<Vec<_>>().join("\n"))
+        };
+        (lines("- "), lines("+ "))
+    };
+    let entries = include_str!("released.differences").split("\n\n");
+    entries.skip(1).map(parse).collect()
+}
 
 /// Formats a reply with the type bytes of all its parts.
 fn typed(reply: &Reply) -> String {
@@ -36,32 +48,45 @@ fn is_match(pattern: &str, reply: &str) -> bool {
 
 #[test]
 fn the_replies_of_0_3_are_unchanged() {
-    // `LPUSH` has been added since, so another command stands for the unknown ones.
-    assert_unchanged(&include_str!("released-0.3.0").replace("LPUSH", "PFADD"));
+    assert_unchanged(RECORDINGS[0]);
 }
 
 #[test]
 fn the_replies_of_0_4_are_unchanged() {
-    assert_unchanged(include_str!("released-0.4.0"));
+    assert_unchanged(RECORDINGS[1]);
 }
 
 #[test]
 fn the_replies_of_0_5_are_unchanged() {
-    assert_unchanged(include_str!("released-0.5.0"));
+    assert_unchanged(RECORDINGS[2]);
 }
 
-fn assert_unchanged(transcript: &str) {
+#[test]
+fn each_difference_is_from_a_recording() {
+    for (recorded, _) in differences() {
+        let is_recorded = RECORDINGS.iter().any(|it| it.contains(&recorded));
+        assert!(is_recorded, "{recorded}");
+    }
+}
+
+fn assert_unchanged(recording: &str) {
     let nodes = Nodes::start(1, "");
     let node = &nodes.cluster.nodes[0];
     nodes.cluster.create_bucket_in_mode("second", "siblings");
     node.assert_command("bucket create third --read-only true", 0, "third");
     let mut client = nodes.client();
-    let correct = |text: String, (old, new)| text.replace(old, new);
-    let transcript = CORRECTIONS.into_iter().fold(transcript.to_owned(), correct);
-    let lines = transcript.lines();
+    let apply = |text: String, (old, new): (String, String)| text.replace(&old, &new);
+    let expected = differences().into_iter().fold(recording.to_owned(), apply);
+    let (lines, mut failures) = (expected.lines(), Vec::new());
     for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let (command, expected) = line.split_once(" => ").expect("an arrow");
-        let reply = typed(&client.inline(command));
-        assert!(is_match(expected, &reply), "{line}\ngot {reply}");
+        let reply = typed(&match command {
+            "(next)" => client.receive().expect("a further reply"),
+            _ => client.inline(command),
+        });
+        if !is_match(expected, &reply) {
+            failures.push(format!("- {line}\n+ {command} => {reply}"));
+        }
     }
+    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
 }

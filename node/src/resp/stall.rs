@@ -54,7 +54,7 @@ pub(super) enum Patience {
     Write,
     /// Likewise, but only for one `deadline` while memory is short: such commands could otherwise wait for each other's.
     Large,
-    /// Until `deadline_max`, even if the client leaves, because later commands of its pipeline have started.
+    /// Until `resp_wait`, even if the client leaves, because later commands of its pipeline have started.
     Concurrent,
     /// As long as its client does, or until the node stops serving.
     Blocking,

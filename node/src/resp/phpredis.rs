@@ -5,13 +5,13 @@
 //! fewer than any other client. In particular, a failed `EXEC` always gets an error.
 
 use torc_protocol::client::ClientError;
-use torc_redis::{Error, Guard, Op, Protocol, Reply};
+use torc_redis::{Error, Guard, Op, Protocol, Reply, Set};
 
 use super::commands::Kind;
 use super::error::{is_limit, is_torc_failure, not_written};
 use super::execute::put;
 use super::session::Session;
-use crate::service::keys::OpenBucket;
+use crate::service::keys::{Access, OpenBucket};
 
 /// Bounds the copies of an error that a connection queues.
 const COPIES_MAX: usize = 10_000;
@@ -103,21 +103,38 @@ impl Session {
         }
     }
 
-    /// Refuses a `SET` that would make `EXEC` fail, if the client waits for its `QUEUED`. For a failure at `EXEC`,
-    /// phpredis 6 only returns false, which Laravel's cache ignores. Other commands may turn out to add nothing.
-    pub(super) async fn refuse_early(&self, bucket: &OpenBucket, op: &Op) -> Result<(), Error> {
-        let set = match (&self.php_transaction, op) {
-            (Some(it), Op::Set(set)) if !it.is_pipelined && set.guard == Guard::Always => set,
-            _ => return Ok(()),
-        };
+    /// Refuses a write that would make `EXEC` fail, if the client waits for its `QUEUED`. For a failure at `EXEC`,
+    /// phpredis 6 only returns false, which Laravel's cache ignores. Only `SET` is checked against the quota, because a
+    /// later command may shrink a collection again.
+    pub(super) async fn refuse_early(
+        &self,
+        kind: Kind,
+        bucket: &OpenBucket,
+        op: &Op,
+    ) -> Result<(), Error> {
+        let waits = self
+            .php_transaction
+            .as_ref()
+            .is_some_and(|it| !it.is_pipelined);
+        if !waits || !matches!(kind, Kind::Key(Access::Write, _)) {
+            return Ok(());
+        }
         if bucket.is_read_only() {
             return Err(not_written(ClientError::ReadOnly));
         }
-        let (key, change, options) = put(set.clone());
-        let write = bucket.prepare(key, change, options)?;
-        self.keys()
-            .check_quota(self.request(), bucket, [&write])
-            .await?;
+        if let Op::Set(
+            set @ Set {
+                guard: Guard::Always,
+                ..
+            },
+        ) = op
+        {
+            let (key, change, options) = put(set.clone());
+            let write = bucket.prepare(key, change, options)?;
+            self.keys()
+                .check_quota(self.request(), bucket, [&write])
+                .await?;
+        }
         Ok(())
     }
 }

@@ -232,7 +232,7 @@ impl Session {
         bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
         fits?;
-        self.refuse_early(&bucket, &op).await?;
+        self.refuse_early(command.kind, &bucket, &op).await?;
         Ok(Queued::Op(op.into()))
     }
 

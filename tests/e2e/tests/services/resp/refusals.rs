@@ -119,7 +119,8 @@ fn phpredis_and_node_redis_raise() {
         let mut php = client("php");
         php.env("TORC_TEST_URL", &url).arg(&script);
         // After an exception for a queued command, phpredis is still in `MULTI`.
-        let later = if command == "set" { code } else { "usable" };
+        let fails_at_exec = (command, code) == ("rpush", "OOM");
+        let later = if fails_at_exec { "usable" } else { code };
         let expected = format!("{code} {later}\n{code} usable\n");
         assert_eq!(output(php.args(arguments)), expected, "{command}");
     }

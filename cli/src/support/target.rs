@@ -118,7 +118,8 @@ impl Addresses {
     async fn cluster_id(&self, deadline: Duration) -> anyhow::Result<String> {
         let credentials = connect::look_up_credentials(&self.list)?;
         let client = Admin::with_credentials(self.list.clone(), deadline, credentials)?;
-        Ok(client.ring().await?.cluster.escape_debug().to_string())
+        let ring = Box::pin(client.ring()).await?;
+        Ok(ring.cluster.escape_debug().to_string())
     }
 }
 

@@ -13,10 +13,13 @@ use torc_node::config::Durability;
 /// batch of requests before it reads the next. Tokio's default of 61 splits batches.
 const EVENT_INTERVAL: u32 = 255;
 const WAKE_INTERVAL: Duration = Duration::from_millis(200);
+/// Scripts run on these threads. Without optimization, their deepest JSON document needs more than the default of 2 MiB.
+const STACK_BYTES: usize = 8 << 20;
 
 pub(crate) fn start(durability: Durability) -> io::Result<Runtime> {
     let mut builder = Builder::new_multi_thread();
     builder.enable_all().event_interval(EVENT_INTERVAL);
+    builder.thread_stack_size(STACK_BYTES);
     if durability != Durability::Fsync
         && env::var_os("TOKIO_WORKER_THREADS").is_none()
         && thread::available_parallelism().map_or(1, NonZero::get) == 1

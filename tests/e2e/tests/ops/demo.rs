@@ -161,6 +161,12 @@ fn the_demo_prints_commands_that_work_and_leaves_nothing_behind() {
     let redis_cli = redis_cli.expect("a redis-cli command");
     if !torc_e2e::lacks(&["redis-cli"]) {
         assert_eq!(shell(redis_cli, home.path()).as_deref(), Ok("1\n"));
+        // This build has the largest stack frames.
+        let (program, _) = redis_cli.split_once(" INCR").expect("a command");
+        let deep = "pcall(cjson.decode, ('['):rep(1e5)) pcall(cjson.decode, ('{\\\"a\\\":'):rep(1e5)) \
+            local t = {} t[1] = t pcall(cjson.encode, t) pcall(cmsgpack.unpack, ('\\145'):rep(1e5)) return 2";
+        let reply = shell(&format!("{program} EVAL \"{deep}\" 0"), home.path());
+        assert_eq!(reply.as_deref(), Ok("2\n"));
     }
     // The commands were printed once the cluster was ready, so each must work immediately, in the printed order.
     for line in &lines {

@@ -1,6 +1,6 @@
 //! RabbitMQ: connects to the first broker that responds, and declares the queues and the exchange.
 //!
-//! All are durable: three quorum queues and the topic exchange `torc.changes`. A queue's arguments cannot change, and
+//! All are durable: four quorum queues and the topic exchange `torc.changes`. A queue's arguments cannot change, and
 //! must stay as they are for the sake of older nodes and workers.
 
 use std::io;
@@ -24,6 +24,7 @@ use lapin::{
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::{sleep, timeout};
+use tracing::warn;
 
 use super::SideError;
 use crate::config;
@@ -33,14 +34,18 @@ pub(super) const WRITES: &str = "torc.writes";
 /// The queue of writes that could not be stored at once. It has no maximum length: nodes count it against
 /// `queue.length`.
 pub(super) const WAITING: &str = "torc.writes.waiting";
-/// The dead-letter queue.
+/// The dead-letter queue. It has the broker's default delivery limit, which is 20 since RabbitMQ 4.
 pub(super) const DEAD: &str = "torc.writes.dead";
+/// The queue to which workers move the dead letters, because it has no delivery limit.
+pub(super) const FAILED: &str = "torc.writes.failed";
 /// The exchange of the change feed.
 pub(super) const CHANGES: &str = "torc.changes";
 /// The delivery mode of a message that the broker keeps on disk.
 pub(super) const PERSISTENT: u8 = 2;
 /// Deliveries after which the broker dead-letters a message.
 const DELIVERIES_MAX: i64 = 50;
+/// A delivery limit that is never reached. With RabbitMQ 4's -1, version 3 would discard a message at its first return.
+const DELIVERIES_UNLIMITED: i64 = i64::MAX;
 /// Timeout for connecting to one broker, including the declarations.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Grace period for a connection's closing handshake.
@@ -56,6 +61,7 @@ pub(super) struct Brokers {
     name: String,
     /// Index of the next broker to try.
     next: usize,
+    has_warned: bool,
 }
 
 /// An error connecting to a broker.
@@ -77,6 +83,8 @@ pub(super) struct Line {
     socket: Socket,
     /// [`WRITES`] was declared with a maximum length other than `queue.length`. AMQP does not tell which.
     pub(super) has_other_length: bool,
+    /// Whether the user is permitted to declare [`FAILED`]. Otherwise dead letters stay in [`DEAD`].
+    pub(super) has_failed_queue: bool,
 }
 
 impl Deref for Line {
@@ -143,6 +151,7 @@ impl Brokers {
             password,
             name: name.to_owned(),
             next: 0,
+            has_warned: false,
         })
     }
 
@@ -156,6 +165,12 @@ impl Brokers {
             Ok(Ok(open)) => {
                 // After a brief outage, try the working broker first.
                 self.next = at;
+                if !open.0.has_failed_queue && !std::mem::replace(&mut self.has_warned, true) {
+                    warn!(
+                        queue = FAILED,
+                        "the RabbitMQ user lacks permissions for the queue of failed writes; without it, RabbitMQ 4 discards a failed write that is read and put back 21 times"
+                    );
+                }
                 Ok(open)
             }
             Ok(Err(source)) => Err(BrokerError::Lapin { broker, source }),
@@ -224,6 +239,7 @@ impl Brokers {
             connection,
             socket,
             has_other_length: false,
+            has_failed_queue: true,
         };
         let channel = self.declare(&mut line).await?;
         channel
@@ -234,17 +250,19 @@ impl Brokers {
 
     /// Declares the queues and the exchange, and returns a usable channel.
     async fn declare(&self, line: &mut Line) -> Result<Channel, lapin::Error> {
-        let channel = line.create_channel().await?;
-        let text = |text: &str| AMQPValue::LongString(LongString::from(text));
-        let queue = |name: &'static str, arguments: &[(&str, AMQPValue)]| {
-            let mut table = FieldTable::default();
-            table.insert("x-queue-type".into(), text("quorum"));
-            for (name, value) in arguments {
-                table.insert(ShortString::from(*name), value.clone());
+        let mut channel = line.create_channel().await?;
+        let unlimited = (
+            "x-delivery-limit",
+            AMQPValue::LongLongInt(DELIVERIES_UNLIMITED),
+        );
+        match declare_queue(&channel, FAILED, &[unlimited]).await {
+            Err(error) if is_refusal(&error, AMQPSoftError::ACCESSREFUSED) => {
+                line.has_failed_queue = false;
+                channel = line.create_channel().await?;
             }
-            channel.queue_declare(name.into(), QueueDeclareOptions::durable(), table)
-        };
-        queue(DEAD, &[]).await?;
+            declared => declared?,
+        }
+        declare_queue(&channel, DEAD, &[]).await?;
         let options = ExchangeDeclareOptions {
             durable: true,
             ..ExchangeDeclareOptions::default()
@@ -267,10 +285,10 @@ impl Brokers {
             ("x-dead-letter-strategy", text("at-least-once")),
             ("x-overflow", text("reject-publish")),
         ];
-        queue(WAITING, &arguments).await?;
+        declare_queue(&channel, WAITING, &arguments).await?;
         arguments.push(("x-max-length", AMQPValue::LongLongInt(length)));
-        match queue(WRITES, &arguments).await {
-            Ok(_) => Ok(channel),
+        match declare_queue(&channel, WRITES, &arguments).await {
+            Ok(()) => Ok(channel),
             Err(error) if is_refusal(&error, AMQPSoftError::PRECONDITIONFAILED) => {
                 line.has_other_length = true;
                 // The error has closed the first channel.
@@ -283,26 +301,51 @@ impl Brokers {
     }
 }
 
+fn text(text: &str) -> AMQPValue {
+    AMQPValue::LongString(LongString::from(text))
+}
+
+async fn declare_queue(
+    channel: &Channel,
+    name: &'static str,
+    arguments: &[(&str, AMQPValue)],
+) -> Result<(), lapin::Error> {
+    let mut table = FieldTable::default();
+    table.insert("x-queue-type".into(), text("quorum"));
+    for (name, value) in arguments {
+        table.insert(ShortString::from(*name), value.clone());
+    }
+    let options = QueueDeclareOptions::durable();
+    channel.queue_declare(name.into(), options, table).await?;
+    Ok(())
+}
+
 /// Whether the broker closed the channel for this reason.
 pub(super) fn is_refusal(error: &lapin::Error, reason: AMQPSoftError) -> bool {
     let refusal = AMQPErrorKind::Soft(reason);
     matches!(error.kind(), ErrorKind::ProtocolError(error) if *error.kind() == refusal)
 }
 
-/// The messages in [`WRITES`], [`WAITING`] and [`DEAD`], and the consumers of the first.
+/// The messages in [`WRITES`], [`WAITING`], [`DEAD`] and [`FAILED`], and the consumers of the first.
 pub(super) struct Counts {
     pub(super) new: u64,
     pub(super) waiting: u64,
     pub(super) dead: u64,
+    pub(super) failed: u64,
     pub(super) workers: u64,
 }
 
-pub(super) async fn counts(channel: &Channel) -> Result<Counts, lapin::Error> {
+pub(super) async fn counts(line: &Line, channel: &Channel) -> Result<Counts, lapin::Error> {
     let writes = inspect(channel, WRITES).await?;
     Ok(Counts {
         new: writes.message_count().into(),
         waiting: depth(channel, WAITING).await?,
         dead: depth(channel, DEAD).await?,
+        failed: if line.has_failed_queue {
+            depth(channel, FAILED).await?
+        } else {
+            0
+        },
         workers: writes.consumer_count().into(),
     })
 }
@@ -312,7 +355,10 @@ pub(super) async fn depth(channel: &Channel, queue: &'static str) -> Result<u64,
     Ok(inspect(channel, queue).await?.message_count().into())
 }
 
-async fn inspect(channel: &Channel, queue: &'static str) -> Result<lapin::Queue, lapin::Error> {
+pub(super) async fn inspect(
+    channel: &Channel,
+    queue: &'static str,
+) -> Result<lapin::Queue, lapin::Error> {
     let options = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::durable()

@@ -408,10 +408,11 @@ impl Queue {
         let mut probe = Some(broker::AlarmProbe::default());
         loop {
             let poll = async {
-                let counts = broker::counts(&link.channel).await?;
+                let counts = broker::counts(&link.connection, &link.channel).await?;
                 self.depth.store(counts.new, Ordering::Relaxed);
                 self.waiting.store(counts.waiting, Ordering::Relaxed);
-                self.dead.store(counts.dead, Ordering::Relaxed);
+                self.dead
+                    .store(counts.dead + counts.failed, Ordering::Relaxed);
                 *self.workers.lock() = Some(counts.workers);
                 // A user who only publishes changes may lack the permission. The next poll finds a lost connection.
                 if let Some(it) = &mut probe

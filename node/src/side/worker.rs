@@ -18,9 +18,9 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use http::{StatusCode, header};
+use lapin::Channel;
 use lapin::options::{BasicCancelOptions, BasicConsumeOptions, BasicQosOptions};
 use lapin::types::FieldTable;
-use lapin::{Channel, Connection};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -31,7 +31,7 @@ pub use self::dead_letters::redrive;
 use self::delivery::{SlowBuckets, Source};
 use self::link::{Answer, Nodes};
 use super::SideError;
-use super::broker::{self, Brokers, WAITING, WRITES};
+use super::broker::{self, Brokers, Line, WAITING, WRITES};
 use super::queue::Queue;
 use crate::config;
 use crate::metrics::Counter;
@@ -87,6 +87,8 @@ pub(super) struct WorkerStats {
     in_work: AtomicUsize,
     depth: AtomicU64,
     dead: AtomicU64,
+    /// The dead letters that are still in the dead-letter queue itself.
+    unswept: AtomicU64,
     applied: Counter,
     superseded: Counter,
     failed: Counter,
@@ -218,7 +220,7 @@ impl Worker {
     /// Consumes messages until the connection is lost (an error), no node is reachable, or the worker stops.
     async fn consume(
         self: &Arc<Self>,
-        connection: &Connection,
+        connection: &Line,
         channel: &Channel,
         prefetch: u16,
     ) -> Result<(), lapin::Error> {
@@ -252,7 +254,7 @@ impl Worker {
                 delivery = new.next() => Some((delivery, Source::New)),
                 delivery = waiting.next() => Some((delivery, Source::Waiting)),
                 Some(_) = work.join_next(), if !work.is_empty() => None,
-                _ = poll.tick() => self.poll(&stats_channel).await.map(|()| None)?,
+                _ = poll.tick() => self.poll(connection, &stats_channel).await.map(|()| None)?,
             };
             if let Some((delivery, source)) = delivered {
                 let delivery = delivery.ok_or(lapin::ErrorKind::MissingHeartbeatError)??;
@@ -275,14 +277,17 @@ impl Worker {
         Ok(())
     }
 
-    async fn poll(&self, channel: &Channel) -> Result<(), lapin::Error> {
+    async fn poll(&self, connection: &Line, channel: &Channel) -> Result<(), lapin::Error> {
         let silent = lapin::ErrorKind::MissingHeartbeatError;
-        let counts = timeout(TIMEOUT, broker::counts(channel)).await;
+        let counts = timeout(TIMEOUT, broker::counts(connection, channel)).await;
         let counts = counts.unwrap_or(Err(silent.into()))?;
         self.stats
             .depth
             .store(counts.new + counts.waiting, Ordering::Relaxed);
-        self.stats.dead.store(counts.dead, Ordering::Relaxed);
+        self.stats
+            .dead
+            .store(counts.dead + counts.failed, Ordering::Relaxed);
+        self.stats.unswept.store(counts.dead, Ordering::Relaxed);
         Ok(())
     }
 }

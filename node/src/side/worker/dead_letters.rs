@@ -1,8 +1,10 @@
-//! Moves messages out of the dead-letter queue: all of them on request, and those that no worker put there by itself.
+//! Moves messages out of the dead-letter queue, and failed writes back into the queue on request.
 //!
 //! The broker dead-letters a message after too many deliveries, or under an operator's policy. No failure is recorded
-//! for such a write, so it is still pending, and workers sweep it back into the waiting queue. AMQP cannot look into a
-//! queue, so a sweep moves every other letter to the tail. A lock keeps a redrive from missing a letter in transit.
+//! for such a write, so it is still pending, and workers sweep it back into the waiting queue. They sweep every other
+//! letter into [`FAILED`], where it can be read any number of times; the limit of [`DEAD`] cannot be lifted over AMQP.
+//! If they may not, they move it to the tail, since AMQP cannot look into a queue. A lock keeps a redrive from missing a
+//! letter in transit.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -16,7 +18,7 @@ use tracing::{debug, warn};
 
 use super::{POLL_INTERVAL, TIMEOUT, Worker, WorkerError};
 use crate::config;
-use crate::side::broker::{self, Brokers, DEAD, Line, WAITING, WRITES};
+use crate::side::broker::{self, Brokers, DEAD, FAILED, Line, WAITING, WRITES};
 use crate::side::envelope::{Envelope, header};
 
 /// An exclusive queue. It belongs to the connection that declared it, and ends with that connection.
@@ -53,17 +55,19 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
         sleep(Duration::from_millis(50)).await;
     }
     // Messages that workers dead-letter again meanwhile are not moved a second time.
-    let there = answered(broker::depth(&channel, DEAD)).await?;
+    let counts = answered(broker::counts(&connection, &channel)).await?;
     let mut moved = 0;
-    while moved < there {
-        match move_next(&channel, |_| WRITES).await {
-            Ok(true) => moved += 1,
-            Ok(false) => break,
-            Err(WorkerError::Broker(why)) => {
-                let text = format!("{why}; moved back so far: {moved}");
-                return Err(WorkerError::Broker(text));
+    for (queue, count) in [(FAILED, counts.failed), (DEAD, counts.dead)] {
+        for _ in 0..count {
+            match move_next(&channel, queue, |_| WRITES).await {
+                Ok(true) => moved += 1,
+                Ok(false) => break,
+                Err(WorkerError::Broker(why)) => {
+                    let text = format!("{why}; moved back so far: {moved}");
+                    return Err(WorkerError::Broker(text));
+                }
+                Err(error) => return Err(error),
             }
-            Err(error) => return Err(error),
         }
     }
     let _ = timeout(TIMEOUT, connection.close(200, "done".into())).await;
@@ -76,7 +80,7 @@ pub(super) async fn sweep(mut brokers: Brokers, worker: &Worker) {
     let mut pause = POLL_INTERVAL;
     while !worker.stops_within(pause).await {
         pause = POLL_INTERVAL;
-        let depth = worker.stats.dead.load(Ordering::Relaxed);
+        let depth = worker.stats.unswept.load(Ordering::Relaxed);
         // Another sweep hides one letter at a time.
         if depth == 0 || depth + 1 < swept {
             swept = depth;
@@ -91,7 +95,7 @@ pub(super) async fn sweep(mut brokers: Brokers, worker: &Worker) {
             continue;
         };
         let result = match try_lock(&connection, &channel).await {
-            Ok(true) => Some(sweep_slice(&channel, worker, &mut left).await),
+            Ok(true) => Some(sweep_slice(&connection, &channel, worker, &mut left).await),
             Ok(false) => None,
             Err(error) => {
                 debug!(%error, "cannot lock the dead-letter queue");
@@ -100,7 +104,12 @@ pub(super) async fn sweep(mut brokers: Brokers, worker: &Worker) {
         };
         let _ = timeout(TIMEOUT, connection.close(200, "done".into())).await;
         match result {
-            Some(Ok(())) => failures = 0,
+            Some(Ok(FAILED)) if left == 0 => {
+                // The next poll counts only letters that this sweep has not seen.
+                worker.stats.unswept.store(0, Ordering::Relaxed);
+                (swept, failures) = (0, 0);
+            }
+            Some(Ok(_)) => failures = 0,
             // The letter has used up a delivery, and RabbitMQ 4 discards it after 20. Hence the steep backoff.
             Some(Err(error)) => {
                 failures = (failures + 1).min(6);
@@ -113,23 +122,34 @@ pub(super) async fn sweep(mut brokers: Brokers, worker: &Worker) {
     }
 }
 
+/// Returns the queue that got the failed writes.
 async fn sweep_slice(
+    connection: &Line,
     channel: &Channel,
     worker: &Worker,
     left: &mut u64,
-) -> Result<(), WorkerError> {
+) -> Result<&'static str, WorkerError> {
+    // An application that consumes the dead letters must get all of them.
+    let consumers = answered(broker::inspect(channel, DEAD))
+        .await?
+        .consumer_count();
+    let failed = if connection.has_failed_queue && consumers == 0 {
+        FAILED
+    } else {
+        DEAD
+    };
     let until = Instant::now() + SLICE;
     while *left > 0 && Instant::now() < until && !*worker.stopping.borrow() {
-        let was_there = move_next(channel, swept_to).await?;
+        let was_there = move_next(channel, DEAD, |letter| swept_to(letter, failed)).await?;
         *left = if was_there { *left - 1 } else { 0 };
     }
-    Ok(())
+    Ok(failed)
 }
 
 /// Returns the queue to which a sweep moves a letter. One that was swept before has lost the broker's headers.
-fn swept_to(properties: &BasicProperties) -> &'static str {
+fn swept_to(properties: &BasicProperties, failed: &'static str) -> &'static str {
     match header(properties, "x-first-death-reason").as_deref() {
-        None | Some("rejected") => DEAD,
+        None | Some("rejected") => failed,
         Some(reason) => {
             warn!(reason, "the broker dead-lettered a write; retrying it");
             WAITING
@@ -163,12 +183,13 @@ async fn try_lock(connection: &Line, channel: &Channel) -> Result<bool, WorkerEr
     Ok(is_locked)
 }
 
-/// Moves the first dead letter to the queue that `target` names. Returns whether there was one.
+/// Moves the first letter of `source` to the queue that `target` names. Returns whether there was one.
 async fn move_next(
     channel: &Channel,
+    source: &'static str,
     target: impl Fn(&BasicProperties) -> &'static str,
 ) -> Result<bool, WorkerError> {
-    let next = channel.basic_get(DEAD.into(), BasicGetOptions::default());
+    let next = channel.basic_get(source.into(), BasicGetOptions::default());
     let Some(letter) = answered(next).await? else {
         return Ok(false);
     };

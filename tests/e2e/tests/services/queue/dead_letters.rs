@@ -6,10 +6,14 @@ use torc_e2e::services::beside::Worker;
 use torc_e2e::services::rabbit::Rabbit;
 use torc_e2e::wait;
 
-use super::support::{WAIT_MAX, enqueue, exhaust_deliveries, state, wait_connected, wait_state};
+use super::support::{
+    WAIT_MAX, depth, enqueue, exhaust_deliveries, publish, state, wait_connected, wait_state,
+};
 
 /// The dead letters that the queue holds at the start.
 const EARLIER: usize = super::isolation::BACKLOG;
+/// The queues that hold dead letters.
+const QUEUES: [&str; 2] = ["torc.writes.dead", "torc.writes.failed"];
 
 /// Waits until no write is queued or in flight, and `dead` ones are dead letters. Then stops the worker
 /// gracefully, because killing it during a sweep could duplicate a letter.
@@ -34,13 +38,57 @@ pub(super) fn every_dead_letter_has_a_true_state(rabbit: &Rabbit, cluster: &Clus
     write_over_the_delivery_limit_is_applied(rabbit, cluster, config);
     write_of_another_cluster_is_passed_on(cluster, config);
     write_survives_a_rotation_and_fails_after_a_revocation(cluster, config);
+    letters_survive_being_read(rabbit, cluster, config, EARLIER + 2);
     redrive_moves_every_letter(cluster, config, EARLIER + 2);
+}
+
+fn wait_depths(rabbit: &Rabbit, expected: [usize; 2]) {
+    wait::slowly_until("the letters to be in place", WAIT_MAX, || {
+        let found = QUEUES.map(|queue| depth(rabbit.addresses()[0], queue));
+        (found == expected)
+            .then_some(())
+            .ok_or(format!("{found:?}"))
+    });
+}
+
+fn letters_survive_being_read(rabbit: &Rabbit, cluster: &Cluster, config: &str, count: usize) {
+    // The default of RabbitMQ 4, for older brokers.
+    rabbit.control(0, r#"set_policy limit dead$ {"delivery-limit":20}"#);
+    let mut worker = start_worker(cluster, config);
+    wait_depths(rabbit, [0, count]);
+    worker.service.stop();
+    for queue in QUEUES {
+        exhaust_deliveries(rabbit.addresses()[0], queue);
+    }
+    wait_depths(rabbit, [0, count]);
+}
+
+/// The permissions of a user that was set up for 0.5.0 may name each queue.
+pub(super) fn letters_stay_if_the_user_lacks_permissions(
+    rabbit: &Rabbit,
+    cluster: &Cluster,
+    config: &str,
+) {
+    let mut worker = start_worker(cluster, config);
+    wait_depths(rabbit, [0, EARLIER + 2]);
+    worker.service.stop();
+    rabbit.control(0, "set_permissions guest ^(?!torc.writes.failed) .* .*");
+    publish(rabbit.addresses()[0], b"poison");
+    let mut worker = start_worker(cluster, config);
+    wait::slowly_until("the dead letter", WAIT_MAX, || {
+        let dead = worker.metric("torc_queue_dead");
+        (dead == 1).then_some(()).ok_or(dead)
+    });
+    let write = enqueue(&cluster.nodes[0], "/kv/strict/later");
+    wait_state(&cluster.nodes[0], &write, "applied");
+    worker.service.stop();
+    assert!(worker.service.log().contains("lacks permissions"));
 }
 
 fn write_over_the_delivery_limit_is_applied(rabbit: &Rabbit, cluster: &Cluster, config: &str) {
     let node = &cluster.nodes[0];
     let write = enqueue(node, "/kv/default/unlucky");
-    exhaust_deliveries(rabbit.addresses()[0]);
+    exhaust_deliveries(rabbit.addresses()[0], "torc.writes");
     node.wait_metric("torc_queue_dead", &[], |dead| dead > EARLIER as f64);
     node.wait_command("status", "The write queue has dead letters");
     let mut worker = start_worker(cluster, config);

@@ -226,13 +226,13 @@ pub(crate) fn publish(broker: SocketAddr, message: &[u8]) {
     sent.unwrap_or_else(|error| panic!("publish: {error}"));
 }
 
-/// Takes the only queued write and returns it, as a dying worker does, until the broker dead-letters it.
-pub(crate) fn exhaust_deliveries(broker: SocketAddr) {
+/// Takes a queue's first message and returns it, as a dying worker does, more often than any delivery limit allows.
+pub(crate) fn exhaust_deliveries(broker: SocketAddr, queue: &str) {
     let done = runtime().block_on(async {
         let connection = connect(broker).await?;
         let channel = connection.create_channel().await?;
         for _ in 0..100 {
-            let next = channel.basic_get("torc.writes".into(), BasicGetOptions::default());
+            let next = channel.basic_get(queue.into(), BasicGetOptions::default());
             if let Some(write) = next.await? {
                 write.reject(BasicRejectOptions { requeue: true }).await?;
             }
@@ -240,6 +240,22 @@ pub(crate) fn exhaust_deliveries(broker: SocketAddr) {
         connection.close(200, "done".into()).await
     });
     done.unwrap_or_else(|error| panic!("redeliver: {error}"));
+}
+
+/// Returns the number of messages that wait in a queue.
+pub(crate) fn depth(broker: SocketAddr, queue: &str) -> usize {
+    let count = runtime().block_on(async {
+        let connection = connect(broker).await?;
+        let channel = connection.create_channel().await?;
+        let options = QueueDeclareOptions {
+            passive: true,
+            ..QueueDeclareOptions::default()
+        };
+        let declared = channel.queue_declare(queue.into(), options, FieldTable::default());
+        let count = declared.await?.message_count();
+        connection.close(200, "done".into()).await.map(|()| count)
+    });
+    count.unwrap_or_else(|error| panic!("inspect {queue}: {error}")) as usize
 }
 
 /// Declares the queues as torc 0.3.0 does with this `queue.length`. Fails if they exist with other arguments.

@@ -5,6 +5,7 @@
 
 mod collections;
 mod copies;
+mod revisions;
 mod target;
 mod unconfirmed;
 
@@ -13,7 +14,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::time::{Duration, Instant, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
@@ -27,13 +28,14 @@ use torc_client::{
 
 use self::collections::{Copied, Copier};
 use self::copies::Copies;
+use self::revisions::{Revisions, Side};
 use self::target::{Target, TargetArgs, is_same_bucket, read_entries};
 use self::unconfirmed::Unconfirmed;
 use crate::support::args::DataArgs;
 use crate::support::cursor_file::CursorFile;
 use crate::support::errors::Usage;
 use crate::support::retry::{RETRY_FOR, Retries, note_outage};
-use crate::support::{output, transfer};
+use crate::support::{connect, output, transfer};
 
 /// Changes are written at the end of each page, or at this many keys or bytes.
 const BATCH_KEYS: usize = 1_000;
@@ -42,8 +44,7 @@ const BATCH_BYTES: usize = 4 << 20;
 const LOOKUP_KEYS: usize = 64;
 /// How often a running mirror compares the [`Unconfirmed`] keys.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
-/// Revisions count microseconds. Ordinary clock skew puts them at most this far ahead.
-const REVISION_LEAD_MAX: Duration = Duration::from_secs(1);
+const REVISIONS_WARNING: &str = "the target's revisions may be lower than the source's; to keep fencing tokens rising, pass --admin and --to-admin";
 
 #[derive(Debug, Args)]
 pub(crate) struct MirrorArgs {
@@ -61,6 +62,10 @@ pub(crate) struct MirrorArgs {
     /// that the source lacks
     #[arg(long)]
     resync: bool,
+    /// Admin address of a node of the source cluster. With it, the `revision_floor` of a `linearizable` target is
+    /// raised as needed to keep fencing tokens rising
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    admin: Vec<String>,
     #[command(flatten)]
     data: DataArgs,
     #[command(flatten)]
@@ -84,7 +89,9 @@ pub(crate) async fn run(args: MirrorArgs) -> anyhow::Result<ExitCode> {
             "torc: resuming from the cursor; --resync copies all keys only after a gap, or without the cursor file",
         );
     }
+    let revisions = open_revisions(&args, &source, &bucket, &target, options.retry_for).await?;
     let mirror = Mirror {
+        revisions,
         source,
         bucket: bucket.name,
         options,
@@ -99,6 +106,32 @@ pub(crate) async fn run(args: MirrorArgs) -> anyhow::Result<ExitCode> {
         deleted: 0,
     };
     mirror.run(&args).await.map(|()| ExitCode::SUCCESS)
+}
+
+/// Starts to carry the revision floor over if both buckets have revisions. That changes a setting of the target, and so
+/// needs `--admin`.
+async fn open_revisions(
+    args: &MirrorArgs,
+    source: &Client,
+    bucket: &BucketIdentity,
+    target: &Target,
+    retry_for: Option<Duration>,
+) -> anyhow::Result<Option<Revisions>> {
+    if bucket.conflict != "linearizable" || target.bucket.conflict != "linearizable" {
+        return Ok(None);
+    }
+    if args.admin.is_empty() {
+        output::warnings(&[REVISIONS_WARNING.to_owned()]);
+        return Ok(None);
+    }
+    let source = Side {
+        name: "the source",
+        client: source.clone(),
+        admin: connect::admin(args.admin.clone(), connect::ADMIN_DEADLINE)?,
+        bucket: bucket.clone(),
+    };
+    let target = target.side(args.target.admin(&args.data, &args.admin)?);
+    Ok(Some(Revisions::start(source, target, retry_for).await?))
 }
 
 fn check_pair(source: &BucketIdentity, target: &BucketIdentity) -> Result<(), Usage> {
@@ -133,6 +166,7 @@ struct Mirror {
     /// Without a cursor.
     options: FollowOptions,
     target: Target,
+    revisions: Option<Revisions>,
     file: CursorFile,
     unconfirmed: Unconfirmed,
     copies: Copies,
@@ -152,7 +186,6 @@ impl Mirror {
         let mut follower = self.source.follow(&self.bucket, options);
         let (mut report, mut step) = (transfer::reporter(), "applying changes");
         let (mut has_caught_up, mut reported) = (false, 0);
-        let mut highest_revision = None;
         loop {
             let event = follower.next().await;
             match event.map_err(|error| explain_source(error, &args.cursor_file))? {
@@ -161,8 +194,9 @@ impl Mirror {
                     (step, has_caught_up) = ("copying", false);
                 }
                 FollowEvent::Change(change) => {
-                    if let KeyChange::Put(state) = &change {
-                        highest_revision = highest_revision.max(state.revision);
+                    if let (KeyChange::Put(state), Some(revisions)) = (&change, &mut self.revisions)
+                    {
+                        revisions.observe(state.revision.unwrap_or(0));
                     }
                     self.push(entry_of(change)).await?;
                 }
@@ -174,6 +208,9 @@ impl Mirror {
                     self.flush().await?;
                     let is_first_catch_up = is_caught_up && !has_caught_up;
                     self.target.check_identity(is_first_catch_up).await?;
+                    if let Some(revisions) = &mut self.revisions {
+                        revisions.raise_floor(is_first_catch_up).await?;
+                    }
                     if is_caught_up {
                         self.recheck().await?;
                     }
@@ -186,7 +223,6 @@ impl Mirror {
                             "caught up: wrote {written}, deleted {}",
                             self.deleted
                         ));
-                        output::warnings(highest_revision.and_then(revision_warning).as_slice());
                     }
                     if is_caught_up && !args.follow {
                         self.warn_of_unconfirmed();
@@ -364,18 +400,6 @@ impl Mirror {
         self.deleted += deleted as u64;
         Ok(())
     }
-}
-
-/// Returns a warning if the source's revisions are ahead of the clock, which those of the target follow.
-fn revision_warning(highest: u64) -> Option<String> {
-    let now = UNIX_EPOCH.elapsed().ok()? + REVISION_LEAD_MAX;
-    (Duration::from_micros(highest) > now).then(|| {
-        format!(
-            "the source's revisions are ahead of the clock, and are not copied; to keep fencing tokens rising, the \
-             target's `revision_floor` must be above {highest}, and above the last token of any released lock, which \
-             this command cannot see; set it with `PUT /buckets/NAME`"
-        )
-    })
 }
 
 fn entry_of(change: KeyChange) -> Entry {

@@ -12,7 +12,7 @@ use crate::support::contexts::{self, Context, variable};
 use crate::support::errors::Usage;
 use crate::support::output;
 
-const ADMIN_DEADLINE: Duration = Duration::from_secs(20);
+pub(crate) const ADMIN_DEADLINE: Duration = Duration::from_secs(20);
 
 static FLAGS: OnceLock<AccessArgs> = OnceLock::new();
 /// A command talks to one cluster: addresses that it learns from the ring get the credentials of the first ones.

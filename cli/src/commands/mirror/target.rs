@@ -11,9 +11,10 @@ use clap::Args;
 use torc_client::bulk::{BucketIdentity, Entry};
 use torc_client::collection::{Header, Upload};
 use torc_client::{
-    Client, Credentials, Error, Outcome, Problem, Quorum, ScanOptions, Scanned, read_token,
+    Admin, Client, Credentials, Error, Outcome, Problem, Quorum, ScanOptions, Scanned, read_token,
 };
 
+use super::revisions::Side;
 use super::unconfirmed::Unconfirmed;
 use crate::support::args::DataArgs;
 use crate::support::contexts::{self, Context, Contexts, variable};
@@ -40,6 +41,9 @@ pub(super) struct TargetArgs {
     /// Take the target's addresses, token and CA from this context
     #[arg(long, value_name = "NAME", conflicts_with = "to")]
     to_context: Option<String>,
+    /// Admin address of a node of the target cluster [default: that of --to-context, or of the source cluster]
+    #[arg(long, value_name = "URL", value_delimiter = ',', requires_all = ["to", "admin"])]
+    to_admin: Vec<String>,
     /// Name of the target bucket, which must exist [default: the source's name]
     #[arg(long, value_name = "NAME")]
     to_bucket: Option<String>,
@@ -56,6 +60,37 @@ pub(super) struct TargetArgs {
 
 impl TargetArgs {
     fn connect(&self, source: &DataArgs) -> anyhow::Result<Client> {
+        let (target, credentials) = self.resolve(source)?;
+        let config = transfer::client_config(&target.node, source.deadline);
+        Ok(Client::with_credentials(config, credentials)?)
+    }
+
+    /// Connects to the target's admin API.
+    pub(super) fn admin(
+        &self,
+        source: &DataArgs,
+        source_admin: &[String],
+    ) -> anyhow::Result<Admin> {
+        let (target, credentials) = self.resolve(source)?;
+        let is_source = self.to.is_empty() && self.to_context.is_none();
+        let addresses = if is_source {
+            source_admin.to_vec()
+        } else {
+            target.admin
+        };
+        if addresses.is_empty() {
+            let reason = "--admin needs the target's admin address too: pass --to-admin, or save it in the target's context";
+            return Err(Usage(reason.to_owned()).into());
+        }
+        Ok(Admin::with_credentials(
+            addresses,
+            connect::ADMIN_DEADLINE,
+            credentials,
+        )?)
+    }
+
+    /// Returns the target's addresses and credentials.
+    fn resolve(&self, source: &DataArgs) -> anyhow::Result<(Addresses, Credentials)> {
         let mut saved = Context::default();
         if let Some(name) = &self.to_context {
             let found = Contexts::load()?.contexts.remove(name);
@@ -73,9 +108,18 @@ impl TargetArgs {
         if let Some(ca) = self.to_ca.as_ref().or(saved.ca.as_ref()) {
             credentials = credentials.with_ca_file(ca)?;
         }
-        let config = transfer::client_config(nodes, source.deadline);
-        Ok(Client::with_credentials(config, credentials)?)
+        let mut addresses = Addresses {
+            node: nodes.clone(),
+            admin: saved.admin,
+        };
+        addresses.admin.extend_from_slice(&self.to_admin);
+        Ok((addresses, credentials))
     }
+}
+
+struct Addresses {
+    node: Vec<String>,
+    admin: Vec<String>,
 }
 
 pub(super) struct Target {
@@ -150,6 +194,15 @@ impl Target {
             retry_for,
             identified_at: Instant::now(),
         })
+    }
+
+    pub(super) fn side(&self, admin: Admin) -> Side {
+        Side {
+            name: NAME,
+            client: self.client.clone(),
+            admin,
+            bucket: self.bucket.clone(),
+        }
     }
 
     /// Returns a word that identifies the bucket, also against a later one of the same name.

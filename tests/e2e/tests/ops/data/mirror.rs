@@ -1,11 +1,13 @@
-//! `torc mirror` with a target that applies writes late or out of order.
+//! `torc mirror` with a target that applies writes late or out of order, and with fencing tokens.
 
 use std::sync::mpsc;
 
+use serde_json::json;
 use torc_e2e::cluster::Cluster;
 use torc_e2e::http::Request;
+use torc_e2e::{process, wait};
 
-use super::{TIMEOUT, export, ok, proxy, start, warns};
+use super::{Running, TIMEOUT, export, fails, ok, proxy, start, torc, warns};
 
 const MIRROR: &str = "mirror -b source --to-bucket default --cursor-file cursor";
 
@@ -57,25 +59,80 @@ fn write_that_lost_to_a_faster_clock_is_repeated() {
 }
 
 #[test]
-fn low_quorum_and_high_revisions_get_warnings() {
-    let cluster = start(1);
-    let settings =
-        r#"{"conflict":"linearizable","changes":"1MiB","revision_floor":4000000000000000}"#;
-    let create =
-        Request::put("/buckets/locks", settings).header("content-type", "application/json");
-    assert_eq!(cluster.nodes[0].ask_admin(&create).unwrap().status, 201);
-    ok(&cluster, "put -b locks k v");
-    let mirror = "mirror -b locks --to-bucket default --cursor-file c";
-    warns(
-        &cluster,
-        mirror,
-        "`revision_floor` must be above 4000000000",
+fn low_quorum_gets_a_warning() {
+    let cluster = start_with_source();
+    warns(&cluster, &format!("{MIRROR} -w one"), "clock skew");
+}
+
+fn raise_floor(cluster: &Cluster, floor: u64) {
+    let request = Request::put(
+        "/buckets/locks",
+        json!({ "revision_floor": floor }).to_string(),
+    )
+    .header("content-type", "application/json");
+    assert_eq!(cluster.nodes[0].ask_admin(&request).unwrap().status, 200);
+}
+
+/// Takes a lock three times, releases it, and returns its last fencing token.
+fn last_token(cluster: &Cluster, bucket: &str) -> u64 {
+    let lock = format!("lock -b {bucket} job -- printenv TORC_FENCING_TOKEN");
+    let tokens = [(); 3].map(|()| ok(cluster, &lock));
+    tokens[2].trim().parse().unwrap()
+}
+
+#[test]
+fn fencing_tokens_of_released_locks_keep_rising_after_a_move() {
+    const FLOOR: u64 = 3_000_000_000_000_000;
+    let (old, new) = (start(1), start(1));
+    ok(
+        &old,
+        "bucket create locks --conflict linearizable --changes 1MiB",
     );
-    ok(&cluster, "put -b locks k w");
-    warns(
-        &cluster,
-        mirror,
-        "above the last token of any released lock",
+    ok(&old, "bucket create copy --conflict linearizable");
+    ok(&new, "bucket create locks --conflict linearizable");
+    let (source, target) = (&old.nodes[0], &new.nodes[0]);
+    let floor = || {
+        target
+            .ask_admin(&Request::get("/buckets/locks"))
+            .unwrap()
+            .json()["revision_floor"]
+            .clone()
+    };
+    let plain = format!("mirror -b locks --cursor-file moved --to {}", target.http);
+    let half = format!("{plain} --admin {}", source.admin);
+    let mirror = format!("{half} --to-admin {}", target.admin);
+    ok(&old, &mirror);
+    assert_eq!(floor(), 0, "the clock is enough");
+
+    // As after a restore or a forced recovery.
+    raise_floor(&old, FLOOR);
+    let token = last_token(&old, "locks");
+    warns(&old, &plain, "to keep fencing tokens rising");
+    fails(&old, &half, "--to-admin");
+    fails(
+        &old,
+        &format!("{half} --to-admin {}", source.admin),
+        "another cluster",
     );
-    warns(&cluster, &format!("{mirror} -w one"), "clock skew");
+    warns(&old, &mirror, "raised the target's `revision_floor`");
+    assert!(last_token(&new, "locks") > token);
+    let raised = floor();
+    ok(&old, &mirror);
+    assert_eq!(floor(), raised);
+
+    let within = "mirror -b locks --to-bucket copy --cursor-file copied --admin";
+    ok(&old, &format!("{within} {}", source.admin));
+    assert!(last_token(&old, "copy") > token);
+
+    let _running = Running(process::spawn(torc(&old, &format!("{mirror} --follow"))));
+    ok(&old, "put -b locks started yes");
+    wait::until("the mirror to follow", TIMEOUT, || {
+        target.get("/kv/locks/started").ok_or("not copied")
+    });
+    raise_floor(&old, FLOOR + FLOOR / 10);
+    let token = last_token(&old, "locks");
+    wait::until("the floor to follow", TIMEOUT, || {
+        let floor = floor();
+        (floor.as_u64() > Some(token)).then_some(()).ok_or(floor)
+    });
 }

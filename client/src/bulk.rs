@@ -250,6 +250,44 @@ pub(crate) fn problem(status: u16, detail: &str) -> Box<Problem> {
     })
 }
 
+/// Returns the lines that write the values of `entries` without a context, and the index of each line's entry.
+fn put_lines(entries: &[Entry], common: &str) -> (Vec<String>, Vec<usize>) {
+    let (mut lines, mut entry_of_line) = (Vec::new(), Vec::new());
+    for (at, entry) in entries.iter().enumerate() {
+        if !entry.values.is_empty() && !entry.needs_upload() {
+            lines.extend(entry.write_lines(None, common));
+            entry_of_line.resize(lines.len(), at);
+        }
+    }
+    (lines, entry_of_line)
+}
+
+/// Records each reply to a write in the result of the line's entry.
+fn record_replies(
+    replies: Vec<Line>,
+    entry_of_line: Vec<usize>,
+    mut results: Vec<Result<Stored, Box<Problem>>>,
+) -> Vec<Result<Stored, Box<Problem>>> {
+    // An entry with siblings has several lines.
+    let mut may_be_written = vec![false; results.len()];
+    for (line, at) in replies.into_iter().zip(entry_of_line) {
+        if (200..300).contains(&line.status) {
+            may_be_written[at] = true;
+            if let Ok(stored) = &mut results[at] {
+                stored.superseded |= line.superseded;
+            }
+        } else {
+            let problem = line.into_problem();
+            may_be_written[at] |= problem.outcome() == Outcome::Unknown;
+            results[at] = Err(problem);
+        }
+        if let (Err(problem), true) = (&mut results[at], may_be_written[at]) {
+            problem.follow_possible_write();
+        }
+    }
+    results
+}
+
 impl Client {
     /// Looks a bucket up on the data listener. Returns `None` if there is no such bucket.
     ///
@@ -328,7 +366,8 @@ impl Client {
     /// Replaces the state of each key, which must all differ. Returns a result for each entry, in
     /// order. Writing an entry again after a failure is safe, unless others write to its key.
     ///
-    /// `keeps_siblings` must say whether this is a `siblings` bucket; there each key is read first.
+    /// `keeps_siblings` must say whether this is a `siblings` bucket; there each key is read first, and may get more
+    /// siblings than ordinary writes can create.
     ///
     /// # Errors
     /// When a request fails as a whole. Some entries may have been written.
@@ -379,8 +418,9 @@ impl Client {
             }
             entry_of_line.resize(lines.len(), at);
         }
-        let results = self.send_writes(bucket, &lines, entry_of_line, results);
-        self.upload_collections(bucket, entries, false, results.await?)
+        let replies = self.send_copies(bucket, &lines).await?;
+        let results = record_replies(replies, entry_of_line, results);
+        self.upload_collections(bucket, entries, false, results)
             .await
     }
 
@@ -401,17 +441,30 @@ impl Client {
         if if_absent {
             common.push_str(&member("if_none_match", "*"));
         }
-        let (mut lines, mut entry_of_line) = (Vec::new(), Vec::new());
-        for (at, entry) in entries.iter().enumerate() {
-            if !entry.values.is_empty() && !entry.needs_upload() {
-                lines.extend(entry.write_lines(None, &common));
-                entry_of_line.resize(lines.len(), at);
-            }
-        }
+        let (lines, entry_of_line) = put_lines(entries, &common);
+        let replies = self.send_lines(bucket, &lines, true).await?;
         let results = vec![Ok(Stored::default()); entries.len()];
-        let results = self.send_writes(bucket, &lines, entry_of_line, results);
-        self.upload_collections(bucket, entries, if_absent, results.await?)
+        let results = record_replies(replies, entry_of_line, results);
+        self.upload_collections(bucket, entries, if_absent, results)
             .await
+    }
+
+    /// Like [`Client::put_entries`] into a `siblings` bucket, for values that are copied from another: a key may get
+    /// more siblings than ordinary writes can create.
+    ///
+    /// # Errors
+    /// When a request fails as a whole. Some entries may have been written.
+    pub async fn copy_siblings(
+        &self,
+        bucket: &str,
+        entries: &[Entry],
+        w: Option<Quorum>,
+    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
+        let w = w.map(|w| member("w", w.to_string())).unwrap_or_default();
+        let (lines, entry_of_line) = put_lines(entries, &w);
+        let replies = self.send_copies(bucket, &lines).await?;
+        let results = vec![Ok(Stored::default()); entries.len()];
+        Ok(record_replies(replies, entry_of_line, results))
     }
 
     /// Writes entries into an `lww` bucket, and replaces no value: a key that has one fails with status 412, and a
@@ -436,33 +489,27 @@ impl Client {
         self.with_parameter("bucket_id", &id.to_string())
     }
 
-    /// Sends lines, and records each failure in the result of the line's entry.
-    async fn send_writes(
-        &self,
-        bucket: &str,
-        lines: &[String],
-        entry_of_line: Vec<usize>,
-        mut results: Vec<Result<Stored, Box<Problem>>>,
-    ) -> Result<Vec<Result<Stored, Box<Problem>>>, Error> {
-        let replies = self.send_lines(bucket, lines, true).await?;
-        // An entry with siblings has several lines.
-        let mut may_be_written = vec![false; results.len()];
-        for (line, at) in replies.into_iter().zip(entry_of_line) {
-            if (200..300).contains(&line.status) {
-                may_be_written[at] = true;
-                if let Ok(stored) = &mut results[at] {
-                    stored.superseded |= line.superseded;
-                }
-            } else {
-                let problem = line.into_problem();
-                may_be_written[at] |= problem.outcome() == Outcome::Unknown;
-                results[at] = Err(problem);
+    /// Sends writes, and repeats with the parameter `copy` those that exceed a sibling limit. Only they have it,
+    /// because nodes before 0.6.0 refuse such a batch.
+    async fn send_copies(&self, bucket: &str, lines: &[String]) -> Result<Vec<Line>, Error> {
+        let mut replies = self.send_lines(bucket, lines, true).await?;
+        let exceeds_limit = |reply: &Line| {
+            let problem = reply.error.as_ref();
+            problem.is_some_and(|it| it.kind.ends_with(":too-many-siblings"))
+        };
+        let client = self.with_parameter("copy", "true");
+        // Each write stores the whole set again, so it gets a request and a deadline of its own.
+        for (reply, line) in replies.iter_mut().zip(lines.chunks(1)) {
+            if !exceeds_limit(reply) {
+                continue;
             }
-            if let (Err(problem), true) = (&mut results[at], may_be_written[at]) {
-                problem.follow_possible_write();
+            match client.send_batch(bucket, line).await {
+                Ok(mut second) => *reply = second.remove(0),
+                Err(error) if error.problem().is_some_and(|it| it.status == 400) => break,
+                Err(error) => return Err(error.after_possible_write()),
             }
         }
-        Ok(results)
+        Ok(replies)
     }
 
     /// Sends any number of lines, in as many consecutive batches as they need.

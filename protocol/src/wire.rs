@@ -12,7 +12,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::{BucketId, ClusterVersion, Config, ConfigError, Token};
 
 use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
-use crate::wire::message::{PeerMessage, RecordKey};
+use crate::types::siblings::SiblingLimit;
+use crate::wire::message::{PeerMessage, RecordKey, SiblingWrite};
 
 pub mod acceptor;
 pub mod change_log;
@@ -275,6 +276,43 @@ impl<'de> BorrowDecode<'de, Frame> for Record {
         let bytes = Blob::borrow_decode(decoder)?.0;
         Self::parse(bytes)
             .map_err(|_| DecodeError::Other("record is malformed or fails its checksum"))
+    }
+}
+
+/// The flags of a [`SiblingWrite`]. Without [`FLAG_COPY`], their byte is the `bool` that older nodes expect.
+const FLAG_FSYNC: u8 = 1;
+const FLAG_COPY: u8 = 2;
+
+impl Encode for SiblingWrite {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        self.record.encode(encoder)?;
+        self.seen.encode(encoder)?;
+        let fsync = if self.fsync { FLAG_FSYNC } else { 0 };
+        match self.limit {
+            SiblingLimit::Write => fsync.encode(encoder),
+            SiblingLimit::Copy => (fsync | FLAG_COPY).encode(encoder),
+        }
+    }
+}
+
+impl<'de> BorrowDecode<'de, Frame> for SiblingWrite {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Frame>>(
+        decoder: &mut D,
+    ) -> Result<Self, DecodeError> {
+        let record = Record::borrow_decode(decoder)?;
+        let seen = BorrowDecode::borrow_decode(decoder)?;
+        let flags = u8::decode(decoder)?;
+        let limit = match flags & !FLAG_FSYNC {
+            0 => SiblingLimit::Write,
+            FLAG_COPY => SiblingLimit::Copy,
+            _ => return Err(DecodeError::Other("sibling write has an unknown flag")),
+        };
+        Ok(Self {
+            record,
+            seen,
+            fsync: flags & FLAG_FSYNC != 0,
+            limit,
+        })
     }
 }
 

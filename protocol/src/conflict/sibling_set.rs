@@ -8,9 +8,7 @@ use bytes::Bytes;
 use crate::types::context::CONTEXT_DOTS_MAX;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
-use crate::types::siblings::{
-    Causal, Content, Dot, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE, Sibling, Siblings,
-};
+use crate::types::siblings::{Causal, Content, Dot, Sibling, SiblingLimit, Siblings};
 
 /// Number of recent entries in a client's context, in addition to those of the live values.
 const RECENT_DOTS: usize = 16;
@@ -84,6 +82,7 @@ pub(crate) fn after_write(
     seen: &Causal,
     dot: Dot,
     write: &Record,
+    limit: SiblingLimit,
 ) -> Option<Siblings> {
     let id = write.version();
     let content = (write.kind() == Kind::Value).then(|| Content {
@@ -102,8 +101,9 @@ pub(crate) fn after_write(
     );
     // The context records a deletion.
     after.retain(|_, sibling| sibling.content.is_some());
-    let fits = after.count() <= before.count().max(SIBLINGS_REFUSE)
-        && after.value_bytes() <= before.value_bytes().max(SIBLINGS_BYTES_MAX);
+    let (count_max, bytes_max) = limit.count_and_bytes();
+    let fits = after.count() <= before.count().max(count_max)
+        && after.value_bytes() <= before.value_bytes().max(bytes_max);
     fits.then_some(after)
 }
 

@@ -15,7 +15,7 @@ use crate::io::transaction::{InvalidTransaction, Transaction, TxnOutcome};
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::{Parts, Record};
-use crate::types::siblings::Causal;
+use crate::types::siblings::{Causal, SiblingLimit};
 use crate::types::time::Mono;
 use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, OpId, Refusal};
@@ -138,6 +138,8 @@ pub enum ClientOp {
         fsync: bool,
         /// The context of the client's read; empty to add a value.
         seen: Causal,
+        /// How far it may grow the set.
+        limit: SiblingLimit,
     },
     /// List keys of an ordered bucket in byte order; answered by [`ClientReply::Scanned`]. Any shard serves it.
     Scan(Box<ScanOp>),
@@ -330,6 +332,12 @@ impl ClientOp {
     /// Turns a `Put` into a `Replace` of the values in `seen`. Returns other operations unchanged.
     #[must_use]
     pub fn replacing(self, seen: Causal) -> Self {
+        self.replacing_within(seen, SiblingLimit::Write)
+    }
+
+    /// Like [`Self::replacing`], with this limit.
+    #[must_use]
+    pub fn replacing_within(self, seen: Causal, limit: SiblingLimit) -> Self {
         match self {
             Self::Put {
                 key,
@@ -345,6 +353,7 @@ impl ClientOp {
                 sloppy,
                 fsync,
                 seen,
+                limit,
             },
             other => other,
         }

@@ -50,10 +50,34 @@ const FLAG_TOMBSTONE: u8 = 1;
 pub const ENTRIES_MAX: usize = u16::MAX as usize;
 /// The number of siblings that triggers a warning.
 pub const SIBLINGS_WARN: usize = 25;
-/// No write may grow a set beyond this many siblings.
+/// No ordinary write may grow a set beyond this many siblings.
 pub const SIBLINGS_REFUSE: usize = 100;
-/// No write may grow a set's values beyond this many bytes, so that the merged sets of all replicas fit in a message.
+/// Likewise for the bytes of a set's values, so that the merged sets of all replicas fit in a message.
 pub const SIBLINGS_BYTES_MAX: usize = 8 << 20;
+/// No copy may grow a set beyond this many siblings. With [`VALUE_LEN_MAX`] bytes of values, they fit in a message.
+pub const COPIED_SIBLINGS_MAX: usize = 10_000;
+
+/// How far a write may grow a set.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SiblingLimit {
+    /// To [`SIBLINGS_REFUSE`] siblings and [`SIBLINGS_BYTES_MAX`].
+    #[default]
+    Write,
+    /// To what fits in a message, because the value is from a set that merges have grown beyond the limit for writes.
+    /// Needs [`torc_ring::Feature::SiblingCopies`].
+    Copy,
+}
+
+impl SiblingLimit {
+    /// Returns the maximum number of siblings, and the maximum bytes of their values.
+    #[must_use]
+    pub const fn count_and_bytes(self) -> (usize, usize) {
+        match self {
+            Self::Write => (SIBLINGS_REFUSE, SIBLINGS_BYTES_MAX),
+            Self::Copy => (COPIED_SIBLINGS_MAX, VALUE_LEN_MAX),
+        }
+    }
+}
 
 /// Identifies one write of one key.
 #[derive(

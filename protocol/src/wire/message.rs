@@ -9,7 +9,7 @@ use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, RingVersion, Token
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
-use crate::types::siblings::Dot;
+use crate::types::siblings::{Dot, SiblingLimit};
 use crate::types::version::{Digest, Version};
 use crate::wire::Blob;
 use crate::wire::change_log::{LogPage, LogRequest};
@@ -316,8 +316,7 @@ impl Request {
 }
 
 /// A client's write to a `siblings` bucket.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
-#[bincode(decode_context = "crate::wire::Frame")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SiblingWrite {
     /// A value or a tombstone, whose version identifies the write.
     pub record: Record,
@@ -325,6 +324,8 @@ pub struct SiblingWrite {
     pub seen: Vec<Dot>,
     /// Fsync before the reply, whatever the node's durability setting is.
     pub fsync: bool,
+    /// How far it may grow the set.
+    pub limit: SiblingLimit,
 }
 
 /// A position in a bucket's (token, key) order.

@@ -4,9 +4,9 @@ use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::message::WritePurpose;
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::View;
-use torc_protocol::siblings::{Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
+use torc_protocol::siblings::{Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE, SiblingLimit};
 use torc_protocol::time::{MS, SECOND};
-use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
+use torc_ring::{ClusterVersion, ConflictMode, Feature, NodeId, Quorum};
 
 use crate::nodes::{Cluster, Tune, delete, put, put_with, stored};
 
@@ -24,8 +24,12 @@ fn cluster(nodes: u64) -> Cluster {
 }
 
 fn cluster_with(nodes: u64, tune: Tune) -> Cluster {
+    cluster_at(ClusterVersion::LATEST, nodes, tune)
+}
+
+fn cluster_at(version: ClusterVersion, nodes: u64, tune: Tune) -> Cluster {
     let mut cluster = Cluster::build(nodes, 0, tune);
-    let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    let mut config = cluster.view(A).config.finalized(version);
     config.buckets[0].conflict = ConflictMode::Siblings;
     let view = View::new(config);
     for node in cluster.ids() {
@@ -166,6 +170,32 @@ fn full_set_refuses_writes_that_grow_it() {
         refused
     );
     assert_stored(&cluster, &[A, B, C], &["merged"]);
+}
+
+#[test]
+fn copies_exceed_the_limits_for_writes_once_the_upgrade_is_finalized() {
+    let copy = |value: &str| {
+        put_with(b"k", value.as_bytes(), Quorum::All)
+            .replacing_within(Causal::new(), SiblingLimit::Copy)
+    };
+    let mut cluster = cluster(3);
+    for _ in 0..SIBLINGS_REFUSE {
+        cluster.client(A, blind("v"));
+    }
+    cluster.settle();
+    for value in ["v", &"v".repeat(SIBLINGS_BYTES_MAX)] {
+        assert!(stored(run(&mut cluster, A, copy(value))).is_some());
+    }
+    assert_eq!(texts(&read(&mut cluster)).len(), SIBLINGS_REFUSE + 2);
+    let refused = Some(ClientReply::Failed(ClientError::TooManySiblings));
+    assert_eq!(run(&mut cluster, B, blind("v")), refused);
+
+    let earlier = ClusterVersion(Feature::SiblingCopies.version().0 - 1);
+    let mut cluster = cluster_at(earlier, 3, |_, _| {});
+    assert!(matches!(
+        run(&mut cluster, A, copy("v")),
+        Some(ClientReply::Failed(ClientError::NotFinalized(_)))
+    ));
 }
 
 #[test]

@@ -583,9 +583,16 @@ fn sibling_writes() -> Vec<(&'static str, PeerBody)> {
         record: Record::tombstone(siblings().version()),
         seen: siblings().sibling_context().dots().collect(),
         fsync: true,
+        limit: torc_protocol::siblings::SiblingLimit::Write,
     };
+    let copy = torc_protocol::message::SiblingWrite {
+        limit: torc_protocol::siblings::SiblingLimit::Copy,
+        ..write.clone()
+    };
+    let mint = |write| request(RequestKind::Mint { key: key(), write });
     vec![
-        ("mint", request(RequestKind::Mint { key: key(), write })),
+        ("mint", mint(write)),
+        ("mint a copy", mint(copy)),
         (
             "refused too many siblings",
             reply(ReplyKind::Refused(Refusal::TooManySiblings)),

@@ -3,6 +3,7 @@
 use torc_protocol::cluster_admin::AdminRequest;
 use torc_protocol::message::{PeerBody, ReplyKind, RequestKind};
 use torc_protocol::register::{TxnReply, TxnRequest};
+use torc_protocol::siblings::SiblingLimit;
 use torc_protocol::time::SECOND;
 use torc_protocol::wire::floor::{FloorAsk, FloorBody};
 use torc_protocol::wire::register::{AcceptorRequest, ProposerRequest, RegisterReply};
@@ -116,7 +117,10 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
         | RequestKind::Read { .. }
         | RequestKind::List { .. }
         | RequestKind::Watch { .. } => return None,
-        RequestKind::Mint { .. } => Feature::Siblings,
+        RequestKind::Mint { write, .. } => match write.limit {
+            SiblingLimit::Write => Feature::Siblings,
+            SiblingLimit::Copy => Feature::SiblingCopies,
+        },
         RequestKind::Scan(_) | RequestKind::WatchRange { .. } => Feature::OrderedKeys,
         RequestKind::Quiesce(_) => Feature::ReadOnly,
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => Feature::ChangeStream,

@@ -92,7 +92,7 @@ impl<'a> Draft<'a> {
     }
 }
 
-/// The keys whose replicas have merged to more siblings than a write may create.
+/// The keys whose replicas have merged to more siblings than a copy may have.
 #[derive(Default)]
 struct Oversized {
     keys: u64,
@@ -100,8 +100,8 @@ struct Oversized {
 }
 
 impl Oversized {
-    const SIBLINGS_MAX: usize = 100;
-    const BYTES_MAX: usize = 8 << 20;
+    const SIBLINGS_MAX: usize = 10_000;
+    const BYTES_MAX: usize = 64 << 20;
 
     fn observe(&mut self, entry: &Entry) {
         if entry.values.len() > Self::SIBLINGS_MAX
@@ -466,10 +466,10 @@ mod tests {
             oversized.observe(&entry);
             oversized.warning("b")
         };
-        for (count, bytes) in [(100, 1), (8, 1 << 20), (1, 9 << 20)] {
+        for (count, bytes) in [(10_000, 1), (64, 1 << 20)] {
             assert_eq!(warning(count, bytes), None);
         }
-        for (count, bytes) in [(101, 1), (9, 1 << 20)] {
+        for (count, bytes) in [(10_001, 1), (65, 1 << 20)] {
             assert!(warning(count, bytes).unwrap().contains("`cart`"));
         }
     }

@@ -147,7 +147,7 @@ impl Restored {
         }
         if !self.truncated.is_empty() {
             problems.push(format!(
-                "these keys exceed the sibling limit and lack some values: {}",
+                "these keys exceed the sibling limit and lack some values: {}; if the cluster is older than 0.6.0, upgrade and finalize it, and restore them again with --prefix and --overwrite",
                 self.truncated.join(", ")
             ));
         }

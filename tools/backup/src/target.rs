@@ -177,7 +177,7 @@ pub(crate) struct Outcome {
     pub(crate) equal: u64,
     /// Keys that keep another state.
     pub(crate) different: Vec<Bytes>,
-    /// Keys that got only some of their siblings. Replicas can merge to a set above the limit for writes.
+    /// Keys that got only some of their siblings.
     pub(crate) truncated: Vec<Bytes>,
     pub(crate) too_large: Vec<Bytes>,
     /// Keys whose every write lost to a newer version.
@@ -220,6 +220,10 @@ impl TargetBucket {
             settings,
             is_resumed,
         }
+    }
+
+    fn has_siblings(&self) -> bool {
+        self.settings.text("conflict") == "siblings"
     }
 
     pub(crate) fn warning(&self) -> Option<String> {
@@ -277,7 +281,7 @@ impl TargetBucket {
                         has_lost = true;
                         entries.push(entry);
                     }
-                    Err(problem) if problem.kind.ends_with("too-many-siblings") => {
+                    Err(problem) if self.has_siblings() && exceeds_sibling_limit(&problem) => {
                         outcome.written += 1;
                         outcome.truncated.push(entry.key);
                     }
@@ -366,18 +370,26 @@ impl TargetBucket {
         } else {
             (bucket.replicas("w") < bucket.majority()).then_some(Quorum::Quorum)
         };
+        let has_siblings = self.has_siblings();
         if if_present == IfPresent::Keep && self.is_guarded && self.reader.is_lww {
             client.put_missing_entries(name, &entries, w).await
+        } else if if_present == IfPresent::Keep && has_siblings {
+            client.copy_siblings(name, &entries, w).await
         } else if if_present == IfPresent::Keep {
             let if_absent = bucket.is_linearizable();
             client.put_entries(name, &entries, if_absent, w).await
         } else {
-            let has_siblings = bucket.text("conflict") == "siblings";
             client
                 .replace_entries(name, &entries, has_siblings, w)
                 .await
         }
     }
+}
+
+/// Returns whether a cluster cannot take more siblings of a key, at least until its upgrade is finalized.
+fn exceeds_sibling_limit(problem: &Problem) -> bool {
+    let kinds = [":too-many-siblings", ":upgrade-not-finalized"];
+    kinds.iter().any(|kind| problem.kind.ends_with(kind))
 }
 
 /// Returns the `saved` values that are not among those `found`, or `None` if another value was found.

@@ -35,6 +35,7 @@ pub(crate) struct KeyQuery {
     pub(crate) snapshot: Option<SnapshotId>,
     pub(crate) bucket_id: Option<u32>,
     pub(crate) if_missing: bool,
+    pub(crate) copy: bool,
     pub(crate) cursor: Option<Cursor>,
     pub(crate) chunks: bool,
     pub(crate) check: bool,
@@ -48,7 +49,7 @@ pub(crate) const READ: &[&str] = &[
     "r", "deadline", "wait", "snapshot", "cursor", "limit", "chunks", "check", "escaped", "trace",
 ];
 /// Parameters of a batch.
-pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing"];
+pub(crate) const BATCH: &[&str] = &["deadline", "snapshot", "bucket_id", "if_missing", "copy"];
 /// Parameters of `PUT`.
 pub(crate) const PUT: &[&str] = &[
     "w",
@@ -115,6 +116,7 @@ impl KeyQuery {
                 "deadline" => parsed.deadline = Some(deadline(value)?),
                 "snapshot" => parsed.snapshot = Some(snapshot(name, value)?),
                 "if_missing" => parsed.if_missing = boolean(name, value)?,
+                "copy" => parsed.copy = boolean(name, value)?,
                 "trace" => parsed.trace = boolean(name, value)?,
                 "escaped" => parsed.escaped = boolean(name, value)?,
                 "check" => parsed.check = boolean(name, value)?,

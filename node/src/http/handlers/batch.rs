@@ -113,23 +113,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             .inspect_err(|problem| audit::denial(call, problem))
             .map_err(|problem| with_outcome(problem, operation.has_idempotency_key()))?;
         call.warn_of_quorum(&bucket, operation.access(), operation.quorum());
-        match operation {
-            Operation::Write(_) if query.snapshot.is_some() => {
-                Err(Problem::not_with_snapshot("a write"))
-            }
-            Operation::Write(write) if query.if_missing => {
-                let refused = || {
-                    Problem::bad_json(
-                        "with `if_missing`, a write must be a put into an `lww` bucket",
-                    )
-                };
-                bucket
-                    .if_missing(write)
-                    .map(Operation::Write)
-                    .ok_or_else(refused)
-            }
-            operation => Ok(operation),
-        }
+        apply_query(operation, &query, &bucket)
     };
     let parse = || -> Result<Vec<Planned>, Refused> {
         Ok(operation::lines(&text)?
@@ -166,6 +150,29 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
 
 /// The operation of a line, or the reason to refuse it.
 type Planned = Result<Operation, Refused>;
+
+/// Applies the parameters that concern every write of a batch.
+fn apply_query(operation: Operation, query: &KeyQuery, bucket: &OpenBucket) -> Planned {
+    let Operation::Write(mut write) = operation else {
+        return Ok(operation);
+    };
+    if query.snapshot.is_some() {
+        return Err(Problem::not_with_snapshot("a write"));
+    }
+    if query.if_missing {
+        let rule = "with `if_missing`, a write must be a put into an `lww` bucket";
+        write = bucket
+            .if_missing(write)
+            .ok_or_else(|| Problem::bad_json(rule))?;
+    }
+    if query.copy {
+        let rule = "with `copy`, a write must be a put into a `siblings` bucket";
+        write = bucket
+            .as_copy(write)
+            .ok_or_else(|| Problem::bad_json(rule))?;
+    }
+    Ok(Operation::Write(write))
+}
 
 /// State shared by all operations of a batch.
 struct Worker {

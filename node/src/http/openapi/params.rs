@@ -238,6 +238,8 @@ pub(crate) struct Batch {
     bucket_id: Option<u32>,
     /// In an `lww` bucket: a put fails with 412 if its key has a value, and loses to any concurrent write.
     if_missing: Option<bool>,
+    /// In a `siblings` bucket: the puts copy existing keys, and may give a key up to 10,000 values of 64 MiB in total.
+    copy: Option<bool>,
 }
 
 #[derive(IntoParams)]

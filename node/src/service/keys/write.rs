@@ -6,6 +6,7 @@ use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply, MultiStepOp, Value, update_of};
 use torc_protocol::context::Context;
 use torc_protocol::register::{Action, Addition, Condition, Expiry, Outcome, Update};
+use torc_protocol::siblings::{Causal, SiblingLimit};
 use torc_protocol::version::Digest;
 use torc_ring::{ConflictMode, Quorum};
 
@@ -80,6 +81,8 @@ pub(crate) struct WriteOptions {
     pub(crate) keep_ttl: bool,
     /// From [`OpenBucket::if_missing`].
     pub(crate) if_missing: bool,
+    /// From [`OpenBucket::as_copy`].
+    pub(crate) sibling_limit: SiblingLimit,
     pub(crate) delivery: Delivery,
     /// From [`OpenBucket::parse_context`].
     pub(crate) context: Option<Context>,
@@ -185,6 +188,15 @@ impl OpenBucket {
         };
         options.if_missing = true;
         (self.mode == ConflictMode::Lww).then_some(write)
+    }
+
+    /// Lets a put into a `siblings` bucket exceed the limits for writes. Returns `None` for any other write.
+    pub(crate) fn as_copy(&self, mut write: Write) -> Option<Write> {
+        let Plan::Blind(Some(_), options) = &mut write.plan else {
+            return None;
+        };
+        options.sibling_limit = SiblingLimit::Copy;
+        self.keeps_siblings().then_some(write)
     }
 
     /// Validates a write without running it.
@@ -312,8 +324,11 @@ pub(super) fn put_op(key: Bytes, value: Option<Value>, options: WriteOptions) ->
         context,
     };
     match options.context {
+        None if options.sibling_limit == SiblingLimit::Copy => {
+            put(None).replacing_within(Causal::new(), SiblingLimit::Copy)
+        }
         None => put(None),
         Some(Context::Version(version)) => put(Some(version)),
-        Some(Context::Dots(seen)) => put(None).replacing(seen),
+        Some(Context::Dots(seen)) => put(None).replacing_within(seen, options.sibling_limit),
     }
 }

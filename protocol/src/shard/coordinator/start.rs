@@ -31,6 +31,7 @@ use crate::shard::coordinator::{changes, multi_step, quiesce, scan};
 use crate::shard::effects::{Notice, RequestHeader};
 use crate::shard::replica::{self};
 use crate::types::record::Record;
+use crate::types::siblings::SiblingLimit;
 use crate::types::time::{Mono, Wall};
 use crate::types::version::Version;
 use crate::wire::Blob;
@@ -145,6 +146,13 @@ impl Coordinator {
                 return Err(ClientError::Mode);
             }
             ClientOp::Replace { .. } if !has_siblings => return Err(ClientError::Mode),
+            ClientOp::Replace {
+                limit: SiblingLimit::Copy,
+                ..
+            } => {
+                view.config.require(Feature::SiblingCopies)?;
+                true
+            }
             ClientOp::Replace { .. }
             | ClientOp::Update { .. }
             | ClientOp::Put { .. }
@@ -294,6 +302,7 @@ impl OpCx<'_> {
                 sloppy,
                 fsync,
                 seen,
+                limit,
             } => {
                 let key = self.record_key(bucket.id, key.clone());
                 let record = self.mint(bucket, header.caller.started, value.as_ref(), None)?;
@@ -301,6 +310,7 @@ impl OpCx<'_> {
                     record,
                     seen: seen.dots().collect(),
                     fsync: *fsync,
+                    limit: *limit,
                 };
                 let choice = WriteOptions {
                     w: *w,

@@ -314,5 +314,5 @@ fn apply(
         hlc: write.record.version().hlc.max(Hlc(next)),
     };
     mutants::before_sibling_write(cx, set, &mut seen, &mut dot);
-    after_write(set, &seen, dot, &write.record).ok_or(Refusal::TooManySiblings)
+    after_write(set, &seen, dot, &write.record, write.limit).ok_or(Refusal::TooManySiblings)
 }

@@ -17,7 +17,7 @@ use torc_e2e::cluster::{Formation, Node, REQUEST_MAX};
 use torc_e2e::http::{self, Request};
 use torc_e2e::{process, wait};
 
-use super::{TIMEOUT, batch, fails, ok, report, start, torc};
+use super::{TIMEOUT, batch, ok, report, start, torc};
 
 /// Each bucket is named after its conflict mode.
 const MODES: &[&str] = &["lww", "siblings", "linearizable"];
@@ -250,29 +250,4 @@ fn revisions_restart_above_the_backup_for_absent_keys_too() {
         assert!(revision(to, json!({ "op": "get", "key": "held" })) > highest + BUMP);
         assert!(revision(to, put("released")) > highest + BUMP);
     }
-}
-
-#[test]
-fn a_key_above_the_sibling_limit_is_named_and_does_not_block_the_restore() {
-    let mut cluster = start(3);
-    ok(&cluster, "bucket create carts --conflict siblings");
-    ok(&cluster, "put other value -w all --deadline 30s");
-    ok(&cluster, "put -b carts small value -w all --deadline 30s");
-    // Two replicas each accept 60 values without seeing the other's.
-    let puts = vec![json!({ "op": "put", "key": "full", "value": "v", "w": 1 }); 60];
-    cluster.nodes[1].kill();
-    cluster.nodes[2].kill();
-    batch(&cluster.nodes[0], "carts", &puts);
-    cluster.nodes[0].kill();
-    cluster.nodes[1].launch(&Formation::Known);
-    cluster.nodes[2].start(&Formation::Known);
-    cluster.nodes[1].wait_ready();
-    batch(&cluster.nodes[1], "carts", &puts);
-    cluster.restart_all();
-    ok(&cluster, "backup create dest -r all");
-
-    let target = start(1);
-    let restore = format!("restore {}/dest --yes", cluster.folder().display());
-    fails(&target, &restore, "carts/full");
-    assert_eq!(ok(&target, "get other"), "value");
 }

@@ -10,6 +10,7 @@ mod partial;
 mod proxy;
 mod restore;
 mod s3;
+mod siblings;
 mod snapshots;
 
 use std::collections::BTreeMap;

@@ -62,7 +62,9 @@ mod heavy {
             while !self.stop.load(SeqCst) {
                 let replies = client.try_pipeline(&pipeline)?;
                 if !replies[0].text().starts_with("-TRYAGAIN") {
-                    replies.iter().for_each(|reply| self.count(reply));
+                    for reply in &replies {
+                        self.count(reply);
+                    }
                 }
             }
             Ok(())

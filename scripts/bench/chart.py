@@ -10,11 +10,12 @@ LABELS = {
     "put-new": "PUT, new keys",
     "cas": "Compare-and-set",
     "transfer": "Transfer",
+    "transfer-10": "Transfer, busy keys",
 }
 # The background is transparent, and these have enough contrast on both white and black.
 COLORS = {"torc": "#2f81f7", "etcd": "#c9772b"}
 TEXT_COLOR = "#737b85"
-WIDTH, LEFT, BAR_WIDTH_MAX, BAR_HEIGHT, GAP = 720, 140, 470, 20, 14
+WIDTH, LEFT, BAR_WIDTH_MAX, BAR_HEIGHT, GAP = 740, 160, 470, 20, 14
 
 
 def svg(results: Results) -> str:

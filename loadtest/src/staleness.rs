@@ -6,6 +6,10 @@
 //! acknowledgement, through another coordinator if there is one. Each write is read only once, because read repair
 //! would make a second read look fresher.
 //!
+//! A replica may lag for only a few milliseconds, and only on some routes (pairs of a writing and a reading node). To
+//! measure a share, a client therefore takes the routes in turn, leaves the nodes idle between probes, and measures its
+//! own overhead. Reads that queue behind other probes would arrive after the write, and look fresh.
+//!
 //! Invariant: each key has one writer, which waits for each probe before it writes again, so the last acknowledged
 //! write is always known.
 
@@ -17,21 +21,24 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::drive::{CONNECTIONS_MAX, Progress};
 use crate::error::Error;
 use crate::pace::Ticker;
+use crate::record::histogram;
 use crate::target::{Connection, Connector, StoreRequest, StoreResponse, Target};
 use crate::workload::KEY_PREFIX;
 
 /// The delays from the acknowledgement to the read, in microseconds. Replicas differ mostly just after a write, so
-/// short delays are sampled more densely. [`LONG_DELAYS_US`] extends the range to half a second.
+/// short delays are sampled more densely. Long and short ones alternate, so that the point at which a measurement ends
+/// hardly affects their mix. [`LONG_DELAYS_US`] extends the range to half a second.
 const DELAYS_US: [u64; 20] = [
-    0, 0, 0, 0, 0, 0, 50, 100, 150, 200, 300, 400, 500, 700, 1_000, 1_500, 2_000, 3_000, 5_000,
-    10_000,
+    0, 300, 1_500, 50, 5_000, 0, 500, 0, 2_000, 150, 0, 700, 100, 0, 10_000, 200, 1_000, 0, 400,
+    3_000,
 ];
-/// One probe in this many uses one of the long delays.
+/// One round of probes in this many uses one of the long delays.
 const LONG_EVERY: u64 = 200;
 const LONG_DELAYS_US: [u64; 4] = [20_000, 50_000, 100_000, 500_000];
 /// The upper bounds of the curve's bins, in microseconds of actual delay.
@@ -43,16 +50,48 @@ const BINS_US: [u64; 16] = [
 const ACK_HISTORY_MAX: usize = 64;
 /// The bytes of a value that hold its number.
 const STAMP_LEN: usize = 16;
+/// The percentage of probes whose overhead and jitter must be within the plan's limits.
+pub(crate) const OVERHEAD_PERCENTILE: f64 = 90.0;
+/// The pause after a probe, in which a lagging replica can store its write without delaying the next probe.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// What a measurement is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// To find any stale read, with as many probes as possible.
+    AnyStaleRead,
+    /// To measure the share of stale reads.
+    Share {
+        /// The overhead of a probe beyond which the result is [inconclusive](Inconclusive::SlowProbes).
+        overhead_max: Duration,
+        /// The same for the [jitter of writes](Inconclusive::UnevenWrites); `None` if it is part of what is measured.
+        write_jitter_max: Option<Duration>,
+    },
+}
+
+/// Why a measurement cannot tell the share of stale reads. The stale reads that it counted did occur.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Inconclusive {
+    /// The reads reached the nodes too late to see a short lag.
+    SlowProbes,
+    /// The machine delayed acknowledgements by more than a short lag on the simulated network.
+    UnevenWrites,
+    /// The lag is mostly processing time, and the nodes are not optimized.
+    LightBuild,
+}
 
 /// The parameters of a staleness measurement.
 #[derive(Clone, Debug)]
 pub struct StalenessPlan {
+    /// What the measurement is for.
+    pub goal: Goal,
     /// The number of probes.
     pub probes: u64,
     /// The maximum duration, even if probes remain.
     pub duration: Duration,
-    /// The number of keys probed concurrently, each with one connection for writes and one for reads.
-    pub lanes: usize,
+    /// The number of clients, each with one probe in flight.
+    pub clients: usize,
     /// The number of worker threads.
     pub workers: usize,
     /// The length of values in bytes, at least 16.
@@ -98,21 +137,37 @@ pub struct Staleness {
     pub versions_behind_max: u64,
     /// The probability by time since the acknowledgement.
     pub curve: Vec<Bin>,
+    /// The number of keys that were probed concurrently.
+    pub probed_keys: usize,
+    /// The 90th percentile of the time that a probe lost, in microseconds: the round trip of a ping to its reading
+    /// node, plus the time by which its read was sent late. Measured only for a share.
+    pub overhead_us: Option<u64>,
+    /// The 90th percentile of the time by which a write was slower than the fastest before it through the same node, in
+    /// microseconds. Measured only for a share.
+    pub write_jitter_us: Option<u64>,
+    /// Why the probabilities must not be used, if so.
+    pub inconclusive: Option<Inconclusive>,
 }
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 struct Samples {
     bins: Vec<(u64, u64, u64)>,
     failed: u64,
     oldest: Duration,
     behind: u64,
+    overhead_nanos: Histogram<u64>,
+    jitter_nanos: Histogram<u64>,
 }
 
 impl Samples {
     fn new() -> Self {
         Self {
             bins: vec![(0, 0, 0); BINS_US.len()],
-            ..Self::default()
+            failed: 0,
+            oldest: Duration::ZERO,
+            behind: 0,
+            overhead_nanos: histogram(2),
+            jitter_nanos: histogram(2),
         }
     }
 
@@ -131,6 +186,13 @@ impl Samples {
         }
     }
 
+    fn add_losses(&mut self, overhead: Duration, jitter: Duration) {
+        self.overhead_nanos
+            .saturating_record(overhead.as_nanos() as u64);
+        self.jitter_nanos
+            .saturating_record(jitter.as_nanos() as u64);
+    }
+
     fn merge(&mut self, other: &Self) {
         for (mine, theirs) in self.bins.iter_mut().zip(&other.bins) {
             mine.0 += theirs.0;
@@ -140,9 +202,11 @@ impl Samples {
         self.failed += other.failed;
         self.oldest = self.oldest.max(other.oldest);
         self.behind = self.behind.max(other.behind);
+        self.overhead_nanos += &other.overhead_nanos;
+        self.jitter_nanos += &other.jitter_nanos;
     }
 
-    fn result(&self, addresses: usize) -> Staleness {
+    fn result(&self, plan: &StalenessPlan, addresses: usize) -> Staleness {
         let part = |some: u64, of: u64| {
             if of == 0 {
                 0.0
@@ -163,6 +227,20 @@ impl Samples {
             .collect();
         let probes = curve.iter().map(|bin| bin.probes).sum();
         let misses = curve.iter().map(|bin| bin.misses).sum();
+        let [overhead, jitter] = [&self.overhead_nanos, &self.jitter_nanos].map(|nanos| {
+            (!nanos.is_empty())
+                .then(|| Duration::from_nanos(nanos.value_at_percentile(OVERHEAD_PERCENTILE)))
+        });
+        let inconclusive = match plan.goal {
+            Goal::Share { overhead_max, .. } if overhead > Some(overhead_max) => {
+                Some(Inconclusive::SlowProbes)
+            }
+            Goal::Share {
+                write_jitter_max: Some(max),
+                ..
+            } if jitter > Some(max) => Some(Inconclusive::UnevenWrites),
+            _ => None,
+        };
         Staleness {
             addresses,
             probes,
@@ -173,6 +251,10 @@ impl Samples {
             oldest_value_ms: self.oldest.as_secs_f64() * 1e3,
             versions_behind_max: self.behind,
             curve,
+            probed_keys: plan.clients,
+            overhead_us: overhead.map(|it| it.as_micros() as u64),
+            write_jitter_us: jitter.map(|it| it.as_micros() as u64),
+            inconclusive,
         }
     }
 }
@@ -201,8 +283,8 @@ pub fn measure(
     target: &Target,
     progress: &Progress,
 ) -> Result<Staleness, Error> {
-    if plan.lanes == 0
-        || plan.lanes * 2 > CONNECTIONS_MAX
+    if plan.clients == 0
+        || plan.clients > CONNECTIONS_MAX / 2
         || plan.workers == 0
         || plan.value_len < STAMP_LEN
     {
@@ -212,7 +294,7 @@ pub fn measure(
     }
     let end = Instant::now() + plan.duration;
     let claimed = AtomicU64::new(0);
-    let workers = plan.workers.min(plan.lanes);
+    let workers = plan.workers.min(plan.clients);
     let samples = thread::scope(|scope| {
         let threads: Vec<_> = (0..workers)
             .map(|number| {
@@ -235,7 +317,7 @@ pub fn measure(
         }
         Ok::<_, Error>(total)
     })?;
-    Ok(samples.result(target.addresses.len()))
+    Ok(samples.result(plan, target.addresses.len()))
 }
 
 /// The context of a probing worker.
@@ -259,23 +341,11 @@ impl Prober<'_> {
         let mut failure = None;
         runtime.block_on(async {
             let (connector, samples) = (&connector, &samples);
-            let lanes = (number..self.plan.lanes).step_by(workers);
-            let mut lanes: FuturesUnordered<_> = lanes
-                .map(|lane| async move {
-                    let lane = Lane {
-                        key: format!("{KEY_PREFIX}staleness-{}-{lane}", self.plan.seed),
-                        // With several coordinators, the reader uses a different one than the writer.
-                        writer: connector.connection(lane),
-                        reader: connector.connection(lane + 1),
-                        ticker: Ticker::new().map_err(Error::Worker)?,
-                        // Above the numbers of earlier measurements, whose values would otherwise pass as fresh.
-                        written: UNIX_EPOCH.elapsed().map_or(0, |it| it.as_micros() as u64),
-                        acknowledged: VecDeque::with_capacity(ACK_HISTORY_MAX),
-                    };
-                    self.probe(lane, samples).await
-                })
+            let clients = (number..self.plan.clients).step_by(workers);
+            let mut clients: FuturesUnordered<_> = clients
+                .map(|client| self.probe(connector, client, samples))
                 .collect();
-            while let Some(done) = lanes.next().await {
+            while let Some(done) = clients.next().await {
                 if let Err(error) = done {
                     failure = Some(error);
                     self.progress.stop();
@@ -285,23 +355,76 @@ impl Prober<'_> {
         failure.map_or(Ok(samples.into_inner()), Err)
     }
 
-    async fn probe(self, mut lane: Lane, samples: &RefCell<Samples>) -> Result<(), Error> {
-        while !self.progress.is_stopped() && Instant::now() < self.end {
+    /// Returns a client's routes. For a share it takes all, because with one route for each client, the fast routes
+    /// would get more probes than the slow ones.
+    fn routes(self, connector: &Connector, client: usize) -> Vec<Route> {
+        let count = match self.plan.goal {
+            Goal::AnyStaleRead => 1,
+            Goal::Share { .. } => self
+                .target
+                .addresses
+                .len()
+                .min(CONNECTIONS_MAX / 2 / self.plan.clients),
+        };
+        assert!(count > 0, "a target has an address");
+        let route = |number: usize| Route {
+            key: format!("{KEY_PREFIX}staleness-{}-{number}", self.plan.seed),
+            // With several coordinators, the reader uses a different one than the writer.
+            writer: connector.connection(number),
+            reader: connector.connection(number + 1),
+            // Above the numbers of earlier measurements, whose values would otherwise pass as fresh.
+            written: UNIX_EPOCH.elapsed().map_or(0, |it| it.as_micros() as u64),
+            fastest_write: Duration::MAX,
+            acknowledged: VecDeque::with_capacity(ACK_HISTORY_MAX),
+        };
+        (client * count..(client + 1) * count).map(route).collect()
+    }
+
+    async fn probe(
+        self,
+        connector: &Connector,
+        client: usize,
+        samples: &RefCell<Samples>,
+    ) -> Result<(), Error> {
+        let ticker = Ticker::new().map_err(Error::Worker)?;
+        let mut routes = self.routes(connector, client);
+        let count = routes.len();
+        for (round, at) in (0..u64::MAX).flat_map(|round| (0..count).map(move |at| (round, at))) {
             let number = self.claimed.fetch_add(1, Ordering::Relaxed);
-            if number >= self.plan.probes {
+            if number >= self.plan.probes
+                || self.progress.is_stopped()
+                || Instant::now() >= self.end
+            {
                 break;
             }
             self.progress.step();
-            let Some(acknowledged) = lane.write(self.plan.value_len).await else {
+            let route = &mut routes[at];
+            let ping = match self.plan.goal {
+                Goal::AnyStaleRead => None,
+                Goal::Share { .. } => Some(route.ping().await),
+            };
+            let began = Instant::now();
+            let Some(acknowledged) = route.write(self.plan.value_len).await else {
                 samples.borrow_mut().failed += 1;
                 continue;
             };
-            let due = acknowledged + delay(number);
-            lane.ticker.until(due).await.map_err(Error::Worker)?;
+            // All routes of a round get the same delay.
+            let due = acknowledged + delay(round * self.plan.clients as u64 + client as u64);
+            ticker.until(due).await.map_err(Error::Worker)?;
             let sent = Instant::now();
-            match lane.read(sent).await {
+            match route.read(sent).await {
                 Some(miss) => samples.borrow_mut().add(sent - acknowledged, miss),
                 None => samples.borrow_mut().failed += 1,
+            }
+            if let Some(ping) = ping {
+                let write = acknowledged - began;
+                let jitter = write.saturating_sub(route.fastest_write);
+                route.fastest_write = route.fastest_write.min(write);
+                samples.borrow_mut().add_losses(ping + (sent - due), jitter);
+                ticker
+                    .until(Instant::now() + PAUSE)
+                    .await
+                    .map_err(Error::Worker)?;
             }
         }
         Ok(())
@@ -319,18 +442,25 @@ fn delay(number: u64) -> Duration {
 }
 
 /// One key with its writer and reader.
-struct Lane {
+struct Route {
     key: String,
     writer: Connection,
     reader: Connection,
-    ticker: Ticker,
     /// Number of the last write, acknowledged or not.
     written: u64,
+    fastest_write: Duration,
     /// The last acknowledged writes: number and time.
     acknowledged: VecDeque<(u64, Instant)>,
 }
 
-impl Lane {
+impl Route {
+    /// Returns the time that a request to the reading node takes without any work.
+    async fn ping(&mut self) -> Duration {
+        let sent = Instant::now();
+        self.reader.ping().await;
+        sent.elapsed()
+    }
+
     /// Writes the next value, and returns the time of its acknowledgement.
     async fn write(&mut self, len: usize) -> Option<Instant> {
         self.written += 1;
@@ -394,7 +524,16 @@ mod tests {
         samples.add(Duration::from_micros(50), None);
         samples.add(Duration::from_micros(51), None);
         samples.add(Duration::from_secs(9), None);
-        let result = samples.result(1);
+        let plan = StalenessPlan {
+            goal: Goal::AnyStaleRead,
+            probes: 4,
+            duration: Duration::ZERO,
+            clients: 1,
+            workers: 1,
+            value_len: STAMP_LEN,
+            seed: 0,
+        };
+        let result = samples.result(&plan, 1);
         let bins: Vec<_> = result
             .curve
             .iter()

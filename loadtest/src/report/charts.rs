@@ -117,11 +117,12 @@ fn separate(mut positions: Vec<f64>) -> Vec<f64> {
     positions
 }
 
-/// Plots each setting's latency against its share of stale reads; `None` if no setting has both.
+/// Plots each setting's latency against its share of stale reads; `None` if no setting has both. It names the settings
+/// whose share is inconclusive, or the picture would suggest that they were not tried.
 pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String> {
     let points: Vec<_> = fastest_first(group)
         .into_iter()
-        .filter_map(|one| Some((one, one.latency()?, one.probed()?.probability * 100.0)))
+        .filter_map(|one| Some((one, one.latency()?, one.conclusive()?.probability * 100.0)))
         .collect();
     let slowest_us = points.iter().map(|it| it.1.median).reduce(f64::max)?;
     let (top, bottom) = (66.0, 290.0);
@@ -154,6 +155,19 @@ pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String>
     ] {
         svg.dot(class, (x, 9.0));
         svg.text(&format!("{class} start"), (x + 12.0, 13.0), text);
+    }
+    let is_inconclusive = |it: &&Combination| it.probed().is_some() && it.conclusive().is_none();
+    let omitted: Vec<_> = group
+        .iter()
+        .filter(is_inconclusive)
+        .map(Combination::setting)
+        .collect();
+    if !omitted.is_empty() {
+        let text = format!(
+            "not shown, because the sweep cannot tell: {}",
+            omitted.join(", ")
+        );
+        svg.text("stale end", (RIGHT, 34.0), &text);
     }
     let labels = separate(points.iter().map(|it| x_of(it.1.median)).collect());
     for ((one, latency, stale), label_x) in points.into_iter().zip(labels) {

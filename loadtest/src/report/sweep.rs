@@ -4,7 +4,7 @@ use serde::Serialize;
 
 use super::modes::ModeResult;
 use super::result::{PhaseResult, RunResult, Totals, WorkloadView, instrument};
-use super::table::{latency_cells, missing, number, scan_note};
+use super::table::{latency_cells, millis, missing, number, scan_note};
 use super::trade_off::Ranking;
 use super::{Availability, Instrument, Point};
 use crate::drive::Measured;
@@ -12,8 +12,11 @@ use crate::pace::Pace;
 use crate::record::Slot;
 use crate::sample::Sampled;
 use crate::spread::Spread;
-use crate::staleness::Staleness;
+use crate::staleness::{Inconclusive, OVERHEAD_PERCENTILE, Staleness};
 use crate::target::{ScanMethod, ServerInfo};
+
+/// What a table shows in place of an inconclusive figure.
+pub(super) const CANNOT_TELL: &str = "cannot tell";
 
 /// The finished turns of one combination under the workload.
 #[derive(Debug, Default)]
@@ -151,6 +154,39 @@ impl Combination {
     pub(super) fn probed(&self) -> Option<&Staleness> {
         self.staleness.as_ref().filter(|it| it.probes > 0)
     }
+
+    /// Returns the staleness, if it tells the share of stale reads.
+    pub(super) fn conclusive(&self) -> Option<&Staleness> {
+        self.probed().filter(|it| it.inconclusive.is_none())
+    }
+
+    /// Says why its share of stale reads is inconclusive, if it is.
+    fn inconclusive_warning(&self) -> Option<String> {
+        let staleness = self.probed()?;
+        let reason = match staleness.inconclusive? {
+            Inconclusive::SlowProbes => format!(
+                "{} % of the probes lost {} ms or more, in which a replica can catch up. Use an optimized build on an \
+                 idle machine near the nodes.",
+                100.0 - OVERHEAD_PERCENTILE,
+                millis(staleness.overhead_us? as f64)
+            ),
+            Inconclusive::UnevenWrites => format!(
+                "{} % of the writes were delayed by {} ms or more, in which a replica can catch up. Use an idle machine \
+                 with a faster disk, or --durability os.",
+                100.0 - OVERHEAD_PERCENTILE,
+                millis(staleness.write_jitter_us? as f64)
+            ),
+            Inconclusive::LightBuild => {
+                "on this network it depends on the speed of the nodes, which run the light build. \
+                                         Use an optimized build, or --network wan."
+                    .to_owned()
+            }
+        };
+        Some(format!(
+            "Cannot tell the share of stale reads with {}: {reason}",
+            self.name()
+        ))
+    }
 }
 
 /// A whole sweep.
@@ -166,7 +202,7 @@ pub struct SweepResult {
     pub connections: usize,
     /// Closed or open loop.
     pub pace: Pace,
-    /// The number of keys that were probed concurrently.
+    /// The maximum number of keys that were probed concurrently.
     pub probed_keys: usize,
     /// All combinations.
     pub combinations: Vec<Combination>,
@@ -209,7 +245,7 @@ impl SweepResult {
 
     /// Returns what a reader must know before trusting the figures.
     #[must_use]
-    pub fn warnings(&self) -> Vec<&'static str> {
+    pub fn warnings(&self) -> Vec<String> {
         let stopped = "The sweep was interrupted; only finished measurements are shown.";
         let cached = "Settings marked (cache) measure the Redis cache, not the replicas. To bypass it, upgrade the nodes \
                       and load without --plain-keys.";
@@ -225,6 +261,12 @@ impl SweepResult {
         ]
         .into_iter()
         .flatten()
+        .map(str::to_owned)
+        .chain(
+            self.combinations
+                .iter()
+                .filter_map(Combination::inconclusive_warning),
+        )
         .collect()
     }
 
@@ -250,7 +292,8 @@ impl SweepResult {
             });
         }
         let worst = probed(false).max_by(|(_, a), (_, b)| a.probability.total_cmp(&b.probability));
-        if let Some((combination, staleness)) = worst.filter(|(_, it)| it.misses > 0) {
+        let is_known = probed(false).all(|(_, it)| it.inconclusive.is_none());
+        if let Some((combination, staleness)) = worst.filter(|(_, it)| is_known && it.misses > 0) {
             lines.push(format!(
                 "Highest stale read rate: {} with {:.4} % of reads; maximum staleness at least {:.2} ms.",
                 combination.name(),
@@ -303,6 +346,11 @@ fn row(combination: &Combination) -> Vec<String> {
     row.push(format!("{}-{}", number(spread.min), number(spread.max)));
     row.extend(latency_cells(totals));
     match combination.probed() {
+        Some(staleness) if staleness.inconclusive.is_some() => row.extend([
+            CANNOT_TELL.to_owned(),
+            number(staleness.probes as f64),
+            "-".to_owned(),
+        ]),
         Some(staleness) => row.extend([
             number(staleness.misses as f64),
             number(staleness.probes as f64),
@@ -426,6 +474,62 @@ mod tests {
         assert_eq!(sweep.rows()[0][11..14], ["-"; 3]);
         let page = sweep.page(&Environment::capture("1"));
         assert!(page.contains("Stale reads are unknown") && !page.contains("No stale reads"));
+    }
+
+    #[test]
+    fn an_inconclusive_share_is_shown_nowhere() {
+        let mut sweep = sweep(vec![combination(1, 2, 437), combination(2, 2, 0)]);
+        for one in &mut sweep.combinations {
+            one.light_load = Some(Sampled {
+                write_and_read_us: Spread::of(vec![1_000.0]),
+                ..Sampled::default()
+            });
+        }
+        let outputs = |sweep: &SweepResult| {
+            let terminal = (
+                sweep.trade_off_table(),
+                sweep.rows(),
+                sweep.verdict(),
+                sweep.warnings(),
+            );
+            let environment = Environment {
+                date: String::new(),
+                ..Environment::capture("1")
+            };
+            [format!("{terminal:?}"), sweep.page(&environment)]
+        };
+        assert!(
+            outputs(&sweep)
+                .iter()
+                .all(|it| it.contains("43.70") && !it.contains(CANNOT_TELL))
+        );
+        for reason in [
+            Inconclusive::SlowProbes,
+            Inconclusive::UnevenWrites,
+            Inconclusive::LightBuild,
+        ] {
+            let [first, second] = [437, 0].map(|misses| {
+                sweep.combinations[0].staleness =
+                    combination(1, 2, misses).staleness.map(|it| Staleness {
+                        overhead_us: Some(9_000),
+                        write_jitter_us: Some(9_000),
+                        inconclusive: Some(reason),
+                        ..it
+                    });
+                outputs(&sweep)
+            });
+            assert_eq!(first, second, "the count affects no text or picture");
+            for text in first {
+                assert!(
+                    text.contains(CANNOT_TELL) && !text.contains("No stale reads"),
+                    "{text}"
+                );
+                assert!(
+                    text.contains("Cannot tell the share of stale reads with n=3 r=1 w=2"),
+                    "{text}"
+                );
+            }
+        }
     }
 
     #[test]

@@ -19,7 +19,7 @@ impl SweepResult {
              read can be stale: it can miss a write that was already acknowledged.",
         );
         for warning in self.warnings() {
-            page.paragraph(warning);
+            page.paragraph(&warning);
         }
         for group in self.groups() {
             self.trade_off_sections(&mut page, group);
@@ -100,7 +100,7 @@ impl SweepResult {
 
     fn staleness_section(&self, page: &mut Page) {
         let combinations = self.combinations.iter();
-        let mut measured = combinations.filter_map(Combination::probed);
+        let mut measured = combinations.filter_map(Combination::conclusive);
         let Some(first) = measured.next() else {
             return;
         };
@@ -116,11 +116,10 @@ impl SweepResult {
         ));
         let curve = |(series, combination): (usize, &Combination)| {
             let staleness = combination
-                .staleness
-                .as_ref()
+                .conclusive()
                 .filter(|staleness| staleness.misses > 0)?;
             // A bin with few probes is too noisy.
-            let bins = staleness.curve.iter().filter(|bin| bin.probes >= 20);
+            let bins = staleness.curve.iter().filter(|bin| bin.probes >= 8);
             Some(Line {
                 series,
                 name: combination.name(),
@@ -131,7 +130,8 @@ impl SweepResult {
         };
         let numbered = self.combinations.iter().enumerate();
         let lines: Vec<Line> = numbered.filter_map(curve).collect();
-        if lines.is_empty() {
+        let mut probed = self.combinations.iter().filter_map(Combination::probed);
+        if probed.all(|it| it.misses == 0 && it.inconclusive.is_none()) {
             page.paragraph("No stale reads were observed.");
         }
         let frame = Frame {
@@ -152,7 +152,7 @@ impl SweepResult {
             "MAX VERSIONS BEHIND",
         ];
         let rows = self.combinations.iter().filter_map(|combination| {
-            let staleness = combination.probed()?;
+            let staleness = combination.conclusive()?;
             Some(vec![
                 combination.name(),
                 number(staleness.probes as f64),

@@ -6,7 +6,7 @@ use std::fmt::{self, Write as _};
 
 use serde::Serialize;
 
-use super::sweep::{Combination, SweepResult};
+use super::sweep::{CANNOT_TELL, Combination, SweepResult};
 use super::table::{millis, number};
 use crate::pace::Pace;
 use crate::sample::{Requests, Sampled};
@@ -221,6 +221,9 @@ fn write_and_read(sampled: &Sampled) -> Cell {
 
 fn stale_reads(one: &Combination) -> Option<Cell> {
     let staleness = one.probed()?;
+    if staleness.inconclusive.is_some() {
+        return Some(Cell::new(CANNOT_TELL.to_owned(), "partial"));
+    }
     let percent = format!("{:.2} %", (staleness.probability * 100.0).max(0.01));
     Some(match (staleness.misses, one.overlaps && !one.cached) {
         (0, true) => Cell::new("never".to_owned(), "works"),
@@ -301,7 +304,11 @@ pub(super) fn summary(group: &[Combination]) -> Option<String> {
         .filter(|it| !it.overlaps)
         .min_by_key(|it| it.r + it.w)?;
     let majority = uncached().find(|it| it.r == it.n / 2 + 1 && it.w == it.r)?;
-    let (weak, strong, probed) = (weakest.latency()?, majority.latency()?, weakest.probed()?);
+    let (weak, strong, probed) = (
+        weakest.latency()?,
+        majority.latency()?,
+        weakest.conclusive()?,
+    );
     let tie = if weak.is_tied_with(strong) {
         ", which is a tie,"
     } else {

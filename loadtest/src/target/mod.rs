@@ -490,6 +490,13 @@ impl Connection {
             Wire::Redis(wire) => with_deadline(deadline, wire.perform(request)).await,
         }
     }
+
+    /// Sends a request that a torc node serves without its storage or other nodes. Does nothing on other targets.
+    pub(crate) async fn ping(&mut self) {
+        if let Wire::Torc(wire) = &mut self.wire {
+            wire.ping().await;
+        }
+    }
 }
 
 async fn with_deadline<'a>(

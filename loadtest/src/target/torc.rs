@@ -80,6 +80,14 @@ impl Torc {
         }
     }
 
+    pub(super) async fn ping(&mut self) {
+        // A failure shows in the next request.
+        let _ = self
+            .http
+            .exchange(HttpRequest::get(&["/health/live"]))
+            .await;
+    }
+
     /// Reads a key, and returns the problem document if the read is refused.
     pub(super) async fn problem_of_get(&mut self, key: &str) -> Option<Problem> {
         let path = [&self.path, key, &self.read_query];

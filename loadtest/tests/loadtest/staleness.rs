@@ -3,6 +3,7 @@
 use crate::common;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use torc_loadtest::drive::Progress;
-use torc_loadtest::staleness::{Staleness, StalenessPlan, measure};
+use torc_loadtest::staleness::{Goal, Inconclusive, Staleness, StalenessPlan, measure};
 use torc_loadtest::target::{Asking, Target};
 
 /// A time limit that no passing test reaches.
@@ -31,6 +32,14 @@ struct Lagging {
 }
 
 impl Lagging {
+    fn new(lag: Duration) -> Arc<Self> {
+        Arc::new(Self {
+            lag,
+            keys: Mutex::default(),
+            stale_reads: AtomicU64::new(0),
+        })
+    }
+
     async fn respond(&self, request: Request<Incoming>) -> Response<Full<Bytes>> {
         let (method, key) = (request.method().clone(), request.uri().path().to_owned());
         let body = request
@@ -63,33 +72,50 @@ impl Lagging {
     }
 }
 
-/// Measures a server with this lag, and checks that exactly its stale reads count as misses.
-fn probe(lag: Duration) -> Staleness {
-    let server = Arc::new(Lagging {
-        lag,
-        keys: Mutex::default(),
-        stale_reads: AtomicU64::new(0),
-    });
-    let shared = Arc::clone(&server);
-    let address = common::serve(common::listen(), move |request| {
-        let server = Arc::clone(&shared);
-        async move { server.respond(request).await }
-    });
-    let spec = format!("torc={address}").parse().expect("a target");
+fn measure_at(addresses: &[SocketAddr], goal: Goal, probes: u64, clients: usize) -> Staleness {
+    let addresses: Vec<_> = addresses.iter().map(ToString::to_string).collect();
+    let spec = format!("torc={}", addresses.join(","))
+        .parse()
+        .expect("a target");
     let asking = Asking {
         deadline: TIMEOUT,
         ..Asking::default()
     };
     let target = Target::new(&spec, asking, false).expect("on this machine");
     let plan = StalenessPlan {
-        probes: 2_000,
+        goal,
+        probes,
         duration: TIMEOUT,
-        lanes: 16,
+        clients,
         workers: 1,
         value_len: 64,
         seed: 1,
     };
-    let seen = measure(&plan, &target, &Progress::default()).expect("measured");
+    measure(&plan, &target, &Progress::default()).expect("measured")
+}
+
+/// Serves a node that delays each request by `slowness`. It stores writes in `written`, and reads from `read`.
+fn node(written: &Arc<Lagging>, read: &Arc<Lagging>, slowness: Duration) -> SocketAddr {
+    let (written, read) = (Arc::clone(written), Arc::clone(read));
+    common::serve(common::listen(), move |request| {
+        let is_write = request.method() == Method::PUT;
+        let server = Arc::clone(if is_write { &written } else { &read });
+        async move {
+            tokio::time::sleep(slowness).await;
+            server.respond(request).await
+        }
+    })
+}
+
+/// Measures a server with this lag, and checks that exactly its stale reads count as misses.
+fn probe(lag: Duration) -> Staleness {
+    let server = Lagging::new(lag);
+    let shared = Arc::clone(&server);
+    let address = common::serve(common::listen(), move |request| {
+        let server = Arc::clone(&shared);
+        async move { server.respond(request).await }
+    });
+    let seen = measure_at(&[address], Goal::AnyStaleRead, 2_000, 16);
     let stale_reads = server.stale_reads.load(Ordering::Relaxed);
     assert_eq!(
         (seen.failed, seen.probes, seen.misses),
@@ -138,4 +164,71 @@ fn a_server_without_lag_is_never_stale() {
     assert_eq!(seen.misses, 0, "{seen:?}");
     assert_eq!((seen.oldest_value_ms, seen.versions_behind_max), (0.0, 0));
     assert!((seen.probability_at_most - 0.0015).abs() < 1e-9);
+}
+
+#[test]
+fn a_share_is_inconclusive_if_the_probes_are_slower_than_the_lag() {
+    let lag = Duration::from_millis(5);
+    let server = Lagging::new(lag);
+    let goal = Goal::Share {
+        overhead_max: lag / 2,
+        write_jitter_max: None,
+    };
+    let seen = measure_at(&[node(&server, &server, 2 * lag)], goal, 20, 1);
+    // The server lags after every write, and no read arrives in time to see that.
+    assert_eq!((seen.probes, seen.misses), (20, 0), "{seen:?}");
+    assert!(seen.overhead_us >= Some(10_000), "{seen:?}");
+    assert_eq!(seen.inconclusive, Some(Inconclusive::SlowProbes));
+    let json = serde_json::to_value(&seen).expect("JSON");
+    assert_eq!(json["inconclusive"], "slow_probes");
+}
+
+#[test]
+fn a_share_does_not_depend_on_the_speed_of_each_node() {
+    let goal = Goal::Share {
+        overhead_max: TIMEOUT,
+        write_jitter_max: Some(TIMEOUT),
+    };
+    for slow in 0..3 {
+        let (current, empty) = (Lagging::new(Duration::ZERO), Lagging::new(Duration::ZERO));
+        // Reads through the last node are always stale.
+        let addresses = [(0, &current), (1, &current), (2, &empty)].map(|(at, read)| {
+            let slowness = Duration::from_millis(if at == slow { 10 } else { 0 });
+            node(&current, read, slowness)
+        });
+        let seen = measure_at(&addresses, goal, 30, 1);
+        assert_eq!(
+            (seen.probes, seen.misses, seen.inconclusive),
+            (30, 10, None),
+            "{seen:?}"
+        );
+    }
+}
+
+#[test]
+fn a_share_is_inconclusive_if_acknowledgements_are_delayed() {
+    let (server, writes) = (Lagging::new(Duration::ZERO), Arc::new(AtomicU64::new(0)));
+    let began = Instant::now();
+    let address = common::serve(common::listen(), move |request| {
+        let is_delayed =
+            request.method() == Method::PUT && writes.fetch_add(1, Ordering::Relaxed) == 1;
+        let server = Arc::clone(&server);
+        async move {
+            if is_delayed {
+                // Longer than the first write took, however slow the host is.
+                tokio::time::sleep(began.elapsed() + Duration::from_millis(10)).await;
+            }
+            server.respond(request).await
+        }
+    });
+    let goal = Goal::Share {
+        overhead_max: TIMEOUT,
+        write_jitter_max: Some(Duration::from_millis(3)),
+    };
+    let seen = measure_at(&[address], goal, 2, 1);
+    assert_eq!(
+        seen.inconclusive,
+        Some(Inconclusive::UnevenWrites),
+        "{seen:?}"
+    );
 }

@@ -254,12 +254,13 @@ pub(crate) struct SweepArgs {
     #[arg(long, value_name = "TIME", value_parser = slow_node_delay, default_value = "50ms", requires = "network", conflicts_with = "demo")]
     pub(crate) slow_node: Duration,
     /// Number of staleness probes, each a write that is read once through another node; 0 skips them
-    /// [default: as many as fit into 2s, at most 20000]
+    /// [default: as many as fit into 10s, or 2s where r + w > n; at most 20000]
     #[arg(long, value_name = "COUNT")]
     pub(crate) probes: Option<u64>,
-    /// Number of keys probed concurrently
-    #[arg(long, value_name = "COUNT", default_value_t = 32)]
-    pub(crate) probed_keys: usize,
+    /// Number of keys probed concurrently. Concurrent probes delay each other, which hides stale reads
+    /// [default: 1, or 32 where r + w > n]
+    #[arg(long, value_name = "COUNT")]
+    pub(crate) probed_keys: Option<usize>,
     /// Do not compare the conflict modes
     #[arg(long)]
     pub(crate) no_modes: bool,

@@ -32,6 +32,13 @@ impl Network {
             .collect()
     }
 
+    /// Returns the shortest time for which a replica lags after a write with this `w` is acknowledged; `None` if the
+    /// nodes' processing time outweighs the delays.
+    pub(super) fn lag_min(self, w: u16) -> Option<Duration> {
+        // A near node gets a write after 15 ms, and confirms it after 30 ms. A far one gets it after 35 ms.
+        (self == Self::Wan).then(|| Duration::from_millis(if w == 1 { 15 } else { 5 }))
+    }
+
     /// Returns its name and its range of round-trip times.
     pub(super) fn describe(self, nodes: usize) -> String {
         let mut delays = self.delays(nodes);

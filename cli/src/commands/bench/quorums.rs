@@ -13,7 +13,7 @@ use torc_loadtest::drive::{self, OPERATIONS_MAX, Plan, Progress};
 use torc_loadtest::pace::Pace;
 use torc_loadtest::report::{Combination, Outage, RunResult, Turns};
 use torc_loadtest::sample::{self, SamplePlan, Sampled};
-use torc_loadtest::staleness::{self, StalenessPlan};
+use torc_loadtest::staleness::{self, Goal, Inconclusive, StalenessPlan};
 use torc_loadtest::target::{CacheUse, Target};
 use torc_loadtest::workload::Workload;
 
@@ -22,14 +22,21 @@ use super::nodes::{Nodes, agree_on_dead, wait_dead, wait_ready};
 use super::run::with_outage;
 use super::watch::{End, watch_to_end};
 use crate::support::local::control::Action;
-use crate::support::output;
 use crate::support::signals::StopSignals;
+use crate::support::{VERSION, is_light_build, output};
 
 /// The maximum warm-up on a cluster that is already warm. It lets connections open and queues fill.
 pub(super) const SHORT_WARM_UP: Duration = Duration::from_millis(150);
 /// The limits of a staleness measurement without `--probes`.
 const PROBES_DEFAULT: u64 = 20_000;
-const PROBING_DEFAULT: Duration = Duration::from_secs(2);
+const PROBING_DEFAULT: Duration = Duration::from_secs(10);
+const PROBING_OVERLAPPING: Duration = Duration::from_secs(2);
+/// The default of `--probed-keys` where no read may be stale, so that more probes are a stricter check.
+pub(super) const PROBED_KEYS_OVERLAPPING: usize = 32;
+/// The time that a client gets for each probe of `--probes`.
+const PROBE_MILLIS_MAX: u64 = 250;
+/// The shortest lag of a replica that the probes must be able to see, where the network does not tell.
+const LAG_MIN_DEFAULT: Duration = Duration::from_millis(5);
 /// The maximum number of clients that measure latency at light load.
 const LIGHT_CLIENTS_MAX: usize = 3;
 /// Each combination's connections and maximum default rate while a node is killed and restarted.
@@ -189,15 +196,9 @@ impl Quorums<'_> {
     }
 
     async fn staleness(&mut self, rows: &mut [Combination]) -> anyhow::Result<()> {
-        let (probes, duration, end) = match self.args.probes {
-            Some(0) => return Ok(()),
-            Some(probes) => (
-                probes,
-                Duration::from_secs(30) + Duration::from_millis(probes),
-                End::Operations(probes),
-            ),
-            None => (PROBES_DEFAULT, PROBING_DEFAULT, End::Time(PROBING_DEFAULT)),
-        };
+        if self.args.probes == Some(0) {
+            return Ok(());
+        }
         // A node always sees its own writes, so the probes need several nodes.
         let mut entry = self.settings[0].target.clone();
         entry.asking.r = None;
@@ -212,23 +213,64 @@ impl Quorums<'_> {
             }
         };
         for (row, setting) in rows.iter_mut().zip(&self.settings) {
-            let plan = StalenessPlan {
-                probes,
-                duration,
-                lanes: self.args.probed_keys,
-                workers: self.plan.workers,
-                value_len: 128,
-                seed: self.plan.seed,
-            };
+            let may_be_stale = !row.overlaps || row.cached;
+            let lag_min = self.args.nodes.network.and_then(|it| it.lag_min(row.w));
+            let depends_on_build =
+                lag_min.is_none() && self.args.nodes.start.is_some() && is_light_build(VERSION);
+            let (plan, end) = self.staleness_plan(may_be_stale, lag_min);
             let target = Target {
                 addresses: Arc::clone(&addresses),
                 ..setting.target.clone()
             };
             let name = format!("{} staleness", setting.name());
             let work = move |progress: &Progress| staleness::measure(&plan, &target, progress);
-            row.staleness = Some(watch_to_end(&name, end, self.signals, work).await?);
+            let mut measured = watch_to_end(&name, end, self.signals, work).await?;
+            if may_be_stale && depends_on_build {
+                measured.inconclusive = Some(Inconclusive::LightBuild);
+            }
+            row.staleness = Some(measured);
         }
         Ok(())
+    }
+
+    fn staleness_plan(
+        &self,
+        may_be_stale: bool,
+        lag_min: Option<Duration>,
+    ) -> (StalenessPlan, End) {
+        let (goal, clients, duration) = if may_be_stale {
+            let goal = Goal::Share {
+                // An acknowledgement and a read together lose a few times the overhead that a probe measures.
+                overhead_max: lag_min.unwrap_or(LAG_MIN_DEFAULT) / 5,
+                write_jitter_max: lag_min.map(|it| it * 3 / 5),
+            };
+            (goal, 1, PROBING_DEFAULT)
+        } else {
+            (
+                Goal::AnyStaleRead,
+                PROBED_KEYS_OVERLAPPING,
+                PROBING_OVERLAPPING,
+            )
+        };
+        let clients = self.args.probed_keys.unwrap_or(clients);
+        let (probes, duration, end) = match self.args.probes {
+            Some(probes) => {
+                let millis = probes.saturating_mul(PROBE_MILLIS_MAX) / clients.max(1) as u64;
+                let duration = Duration::from_secs(30) + Duration::from_millis(millis.max(probes));
+                (probes, duration, End::Operations(probes))
+            }
+            None => (PROBES_DEFAULT, duration, End::Time(duration)),
+        };
+        let plan = StalenessPlan {
+            goal,
+            probes,
+            duration,
+            clients,
+            workers: self.plan.workers,
+            value_len: 128,
+            seed: self.plan.seed,
+        };
+        (plan, end)
     }
 
     /// Returns up to two nodes to kill, or says why there are none.

@@ -18,7 +18,7 @@ use super::args::{CONFLICT_MODES, RequestArgs, SweepArgs, plan, workload};
 use super::buckets::{Buckets, DEFAULT_BUCKET};
 use super::keys;
 use super::nodes::Nodes;
-use super::quorums::{Quorums, SHORT_WARM_UP, Setting};
+use super::quorums::{PROBED_KEYS_OVERLAPPING, Quorums, SHORT_WARM_UP, Setting};
 use super::report::report;
 use super::run::{load, probe, require_a_success, target};
 use super::watch::{End, ignore_interruption, watch_to_end};
@@ -59,7 +59,7 @@ pub(crate) async fn run(args: &SweepArgs, environment: &Environment) -> anyhow::
         workload: WorkloadView::of(&workload),
         connections: plan.connections,
         pace: plan.pace,
-        probed_keys: args.probed_keys,
+        probed_keys: args.probed_keys.unwrap_or(PROBED_KEYS_OVERLAPPING),
         combinations: Vec::new(),
         rankings: Vec::new(),
         slow_node_ms: args

@@ -293,6 +293,17 @@ fn a_sweep_finds_no_stale_read_where_quorums_overlap() {
             "{combination}"
         );
     }
+    let version = result["server"]["version"].as_str().expect("a version");
+    for combination in combinations {
+        // In `zones`, the speed of the nodes decides how many reads are stale.
+        let (staleness, overlaps) = (&combination["staleness"], combination["overlaps"] == true);
+        assert_eq!(
+            staleness["inconclusive"] == "light_build",
+            !overlaps && version.contains("light build"),
+            "{combination}"
+        );
+        assert_eq!(staleness["probed_keys"], if overlaps { 32 } else { 1 });
+    }
     assert_eq!(result["rankings"][0]["by"], "latency");
     for (combination, reads_with_one_left) in combinations[2..].iter().zip([true, false]) {
         let turns = combination["throughput_spread"]["turns"].as_array();

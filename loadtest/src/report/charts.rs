@@ -117,6 +117,13 @@ fn separate(mut positions: Vec<f64>) -> Vec<f64> {
     positions
 }
 
+/// Returns whether another dot lies where the label above this one would be.
+fn is_below_a_dot((x, y): Position, dots: &[Position]) -> bool {
+    dots.iter().any(|dot| {
+        (dot.0 - x).abs() < LABEL_WIDTH / 2.0 && (1.0..3.0 * LINE_HEIGHT).contains(&(y - dot.1))
+    })
+}
+
 /// Plots each setting's latency against its share of stale reads; `None` if no setting has both. It names the settings
 /// whose share is inconclusive, or the picture would suggest that they were not tried.
 pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String> {
@@ -169,7 +176,11 @@ pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String>
         );
         svg.text("stale end", (RIGHT, 34.0), &text);
     }
-    let labels = separate(points.iter().map(|it| x_of(it.1.median)).collect());
+    let dots: Vec<Position> = points
+        .iter()
+        .map(|it| (x_of(it.1.median), up.at(it.2)))
+        .collect();
+    let labels = separate(dots.iter().map(|it| it.0).collect());
     for ((one, latency, stale), label_x) in points.into_iter().zip(labels) {
         let class = if one.overlaps && !one.cached {
             "fresh"
@@ -182,6 +193,12 @@ pub(super) fn latency_against_staleness(group: &[Combination]) -> Option<String>
             (x_of(latency.min), y),
             (x_of(latency.max), y),
         );
+        if is_below_a_dot((x, y), &dots) {
+            // Above it, the label would seem to name the other dot.
+            svg.dot(class, (x, y));
+            svg.text(&format!("{class} end"), (x - 12.0, y + 4.0), &one.label());
+            continue;
+        }
         svg.line(&format!("{class} leader"), (x, y), (label_x, y - 18.0));
         svg.dot(class, (x, y));
         for (line, word) in one.label().rsplit(' ').enumerate() {

@@ -70,14 +70,15 @@ fn raise_floor(cluster: &Cluster, floor: u64) {
         json!({ "revision_floor": floor }).to_string(),
     )
     .header("content-type", "application/json");
-    assert_eq!(cluster.nodes[0].ask_admin(&request).unwrap().status, 200);
+    let response = cluster.nodes[0].ask_admin(&request).expect("a response");
+    assert_eq!(response.status, 200);
 }
 
 /// Takes a lock three times, releases it, and returns its last fencing token.
 fn last_token(cluster: &Cluster, bucket: &str) -> u64 {
     let lock = format!("lock -b {bucket} job -- printenv TORC_FENCING_TOKEN");
     let tokens = [(); 3].map(|()| ok(cluster, &lock));
-    tokens[2].trim().parse().unwrap()
+    tokens[2].trim().parse().expect("a token")
 }
 
 #[test]

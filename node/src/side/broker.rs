@@ -1,7 +1,9 @@
 //! RabbitMQ: connects to the first broker that responds, and declares the queues and the exchange.
 //!
-//! All are durable: four quorum queues and the topic exchange `torc.changes`. A queue's arguments cannot change, and
-//! must stay as they are for the sake of older nodes and workers.
+//! All are durable: the quorum queues and the topic exchange `torc.changes`. A queue's arguments cannot change, and
+//! must stay as they are for the sake of older nodes and workers, unless that would lose messages.
+
+mod version;
 
 use std::io;
 use std::net::{Shutdown, TcpStream};
@@ -34,9 +36,9 @@ pub(super) const WRITES: &str = "torc.writes";
 /// The queue of writes that could not be stored at once. It has no maximum length: nodes count it against
 /// `queue.length`.
 pub(super) const WAITING: &str = "torc.writes.waiting";
-/// The dead-letter queue. It has the broker's default delivery limit, which is 20 since RabbitMQ 4.
+/// The dead-letter queue.
 pub(super) const DEAD: &str = "torc.writes.dead";
-/// The queue to which workers move the dead letters, because it has no delivery limit.
+/// The queue to which workers move the dead letters, if [`DEAD`] has the default delivery limit of RabbitMQ 4.
 pub(super) const FAILED: &str = "torc.writes.failed";
 /// The exchange of the change feed.
 pub(super) const CHANGES: &str = "torc.changes";
@@ -83,7 +85,9 @@ pub(super) struct Line {
     socket: Socket,
     /// [`WRITES`] was declared with a maximum length other than `queue.length`. AMQP does not tell which.
     pub(super) has_other_length: bool,
-    /// Whether the user is permitted to declare [`FAILED`]. Otherwise dead letters stay in [`DEAD`].
+    /// [`DEAD`] was declared by an earlier release or broker, and discards a letter that is put back 21 times.
+    pub(super) has_limited_dead_queue: bool,
+    /// Whether [`FAILED`] exists, and the user is permitted to use it.
     pub(super) has_failed_queue: bool,
 }
 
@@ -165,7 +169,8 @@ impl Brokers {
             Ok(Ok(open)) => {
                 // After a brief outage, try the working broker first.
                 self.next = at;
-                if !open.0.has_failed_queue && !std::mem::replace(&mut self.has_warned, true) {
+                let is_unsafe = open.0.has_limited_dead_queue && !open.0.has_failed_queue;
+                if is_unsafe && !std::mem::replace(&mut self.has_warned, true) {
                     warn!(
                         queue = FAILED,
                         "the RabbitMQ user lacks permissions for the queue of failed writes; without it, RabbitMQ 4 discards a failed write that is read and put back 21 times"
@@ -215,7 +220,7 @@ impl Brokers {
         let properties = ConnectionProperties::default().with_connection_name(name);
         let socket = Socket::default();
         let wire = Arc::clone(&socket.0);
-        let tls = self.tls.clone();
+        let (tls, authority) = (self.tls.clone(), uri.authority.clone());
         let dial = Connection::connector(
             uri,
             lapin::runtime::default_runtime()?,
@@ -239,9 +244,11 @@ impl Brokers {
             connection,
             socket,
             has_other_length: false,
-            has_failed_queue: true,
+            has_limited_dead_queue: false,
+            has_failed_queue: false,
         };
-        let channel = self.declare(&mut line).await?;
+        let has_default_limit = version::major(&authority, self.tls.clone()).await? >= 4;
+        let channel = self.declare(&mut line, has_default_limit).await?;
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
@@ -249,20 +256,12 @@ impl Brokers {
     }
 
     /// Declares the queues and the exchange, and returns a usable channel.
-    async fn declare(&self, line: &mut Line) -> Result<Channel, lapin::Error> {
-        let mut channel = line.create_channel().await?;
-        let unlimited = (
-            "x-delivery-limit",
-            AMQPValue::LongLongInt(DELIVERIES_UNLIMITED),
-        );
-        match declare_queue(&channel, FAILED, &[unlimited]).await {
-            Err(error) if is_refusal(&error, AMQPSoftError::ACCESSREFUSED) => {
-                line.has_failed_queue = false;
-                channel = line.create_channel().await?;
-            }
-            declared => declared?,
-        }
-        declare_queue(&channel, DEAD, &[]).await?;
+    async fn declare(
+        &self,
+        line: &mut Line,
+        has_default_limit: bool,
+    ) -> Result<Channel, lapin::Error> {
+        let channel = declare_dead_letters(line, has_default_limit).await?;
         let options = ExchangeDeclareOptions {
             durable: true,
             ..ExchangeDeclareOptions::default()
@@ -299,6 +298,43 @@ impl Brokers {
             Err(error) => Err(error),
         }
     }
+}
+
+/// Declares the queues of dead letters, and returns a usable channel.
+async fn declare_dead_letters(
+    line: &mut Line,
+    has_default_limit: bool,
+) -> Result<Channel, lapin::Error> {
+    let mut channel = line.create_channel().await?;
+    let unlimited = [(
+        "x-delivery-limit",
+        AMQPValue::LongLongInt(DELIVERIES_UNLIMITED),
+    )];
+    let arguments = if has_default_limit {
+        &unlimited[..]
+    } else {
+        &[]
+    };
+    // Each refusal closes the channel.
+    match declare_queue(&channel, DEAD, arguments).await {
+        Err(error) if is_refusal(&error, AMQPSoftError::PRECONDITIONFAILED) => {
+            line.has_limited_dead_queue = has_default_limit;
+            channel = line.create_channel().await?;
+            depth(&channel, DEAD).await?;
+        }
+        declared => declared?,
+    }
+    if has_default_limit {
+        // It may still hold letters after an operator has replaced the limited queue.
+        match declare_queue(&channel, FAILED, &unlimited).await {
+            Ok(()) => line.has_failed_queue = true,
+            Err(error) if is_refusal(&error, AMQPSoftError::ACCESSREFUSED) => {
+                channel = line.create_channel().await?;
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(channel)
 }
 
 fn text(text: &str) -> AMQPValue {

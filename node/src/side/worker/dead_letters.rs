@@ -1,10 +1,9 @@
 //! Moves messages out of the dead-letter queue, and failed writes back into the queue on request.
 //!
 //! The broker dead-letters a message after too many deliveries, or under an operator's policy. No failure is recorded
-//! for such a write, so it is still pending, and workers sweep it back into the waiting queue. They sweep every other
-//! letter into [`FAILED`], where it can be read any number of times; the limit of [`DEAD`] cannot be lifted over AMQP.
-//! If they may not, they move it to the tail, since AMQP cannot look into a queue. A lock keeps a redrive from missing a
-//! letter in transit.
+//! for such a write, so it is still pending, and workers sweep it back into the waiting queue. AMQP cannot look into a
+//! queue, so a sweep moves every other letter to the tail, or to [`FAILED`] if [`DEAD`] has a delivery limit. A lock keeps
+//! a redrive from missing a letter in transit.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -133,7 +132,8 @@ async fn sweep_slice(
     let consumers = answered(broker::inspect(channel, DEAD))
         .await?
         .consumer_count();
-    let failed = if connection.has_failed_queue && consumers == 0 {
+    let must_move = connection.has_limited_dead_queue && connection.has_failed_queue;
+    let failed = if must_move && consumers == 0 {
         FAILED
     } else {
         DEAD

@@ -111,8 +111,8 @@ impl Rabbit {
         }
     }
 
-    /// Runs `rabbitmqctl WORDS` against a broker.
-    pub fn control(&self, at: usize, words: &str) {
+    /// Runs `rabbitmqctl WORDS` against a broker, and returns its output.
+    pub fn control(&self, at: usize, words: &str) -> String {
         let mut command = script("rabbitmqctl");
         self.environment(&mut command, at);
         command.env("RABBITMQ_CTL_ERL_ARGS", "+S 1:1 +sbwt none");
@@ -121,6 +121,7 @@ impl Rabbit {
             .args(words.split(' '));
         let output = command.output().expect("rabbitmqctl runs");
         assert!(output.status.success(), "rabbitmqctl {words}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     fn launch(&mut self, at: usize) {

@@ -12,8 +12,8 @@ use super::support::{
 
 /// The dead letters that the queue holds at the start.
 const EARLIER: usize = super::isolation::BACKLOG;
-/// The queues that hold dead letters.
-const QUEUES: [&str; 2] = ["torc.writes.dead", "torc.writes.failed"];
+const DEAD: &str = "torc.writes.dead";
+const FAILED: &str = "torc.writes.failed";
 
 /// Waits until no write is queued or in flight, and `dead` ones are dead letters. Then stops the worker
 /// gracefully, because killing it during a sweep could duplicate a letter.
@@ -42,25 +42,33 @@ pub(super) fn every_dead_letter_has_a_true_state(rabbit: &Rabbit, cluster: &Clus
     redrive_moves_every_letter(cluster, config, EARLIER + 2);
 }
 
-fn wait_depths(rabbit: &Rabbit, expected: [usize; 2]) {
+/// Makes the broker name this major version to new connections.
+pub(super) fn report_version(rabbit: &Rabbit, major: u8) {
+    let properties = format!(r#"[{{version,"{major}.0.0"}}]"#);
+    let call = format!("eval application:set_env(rabbit,server_properties,{properties}).");
+    rabbit.control(0, &call);
+}
+
+fn wait_depth(rabbit: &Rabbit, queue: &str, expected: usize) {
     wait::slowly_until("the letters to be in place", WAIT_MAX, || {
-        let found = QUEUES.map(|queue| depth(rabbit.addresses()[0], queue));
-        (found == expected)
-            .then_some(())
-            .ok_or(format!("{found:?}"))
+        let found = depth(rabbit.addresses()[0], queue);
+        (found == expected).then_some(()).ok_or(found)
     });
 }
 
 fn letters_survive_being_read(rabbit: &Rabbit, cluster: &Cluster, config: &str, count: usize) {
-    // The default of RabbitMQ 4, for older brokers.
+    // Under RabbitMQ 3, which has no default limit, the letters stay where programs look for them.
+    wait_depth(rabbit, DEAD, count);
+    report_version(rabbit, 4);
     rabbit.control(0, r#"set_policy limit dead$ {"delivery-limit":20}"#);
     let mut worker = start_worker(cluster, config);
-    wait_depths(rabbit, [0, count]);
+    wait_depth(rabbit, DEAD, 0);
+    wait_depth(rabbit, FAILED, count);
     worker.service.stop();
-    for queue in QUEUES {
+    for queue in [DEAD, FAILED] {
         exhaust_deliveries(rabbit.addresses()[0], queue);
     }
-    wait_depths(rabbit, [0, count]);
+    wait_depth(rabbit, FAILED, count);
 }
 
 /// The permissions of a user that was set up for 0.5.0 may name each queue.
@@ -70,7 +78,7 @@ pub(super) fn letters_stay_if_the_user_lacks_permissions(
     config: &str,
 ) {
     let mut worker = start_worker(cluster, config);
-    wait_depths(rabbit, [0, EARLIER + 2]);
+    wait_depth(rabbit, FAILED, EARLIER + 2);
     worker.service.stop();
     rabbit.control(0, "set_permissions guest ^(?!torc.writes.failed) .* .*");
     publish(rabbit.addresses()[0], b"poison");
@@ -83,6 +91,31 @@ pub(super) fn letters_stay_if_the_user_lacks_permissions(
     wait_state(&cluster.nodes[0], &write, "applied");
     worker.service.stop();
     assert!(worker.service.log().contains("lacks permissions"));
+}
+
+pub(super) fn new_queue_has_no_limit_and_keeps_its_letters(
+    rabbit: &Rabbit,
+    cluster: &Cluster,
+    config: &str,
+) {
+    rabbit.control(0, "clear_policy limit");
+    rabbit.control(0, "set_permissions guest .* .* .*");
+    rabbit.control(0, "delete_queue torc.writes.dead");
+    let mut worker = start_worker(cluster, config);
+    wait::slowly_until("the worker", WAIT_MAX, || {
+        let dead = worker.metric("torc_queue_dead") as usize;
+        (dead == EARLIER + 2).then_some(()).ok_or(dead)
+    });
+    publish(rabbit.addresses()[0], b"poison");
+    wait_depth(rabbit, DEAD, 1);
+    let queues = rabbit.control(0, "list_queues name arguments");
+    let dead = queues.lines().find(|line| line.starts_with(DEAD));
+    assert!(
+        dead.is_some_and(|it| it.contains(&i64::MAX.to_string())),
+        "{queues}"
+    );
+    worker.service.stop();
+    assert_eq!(depth(rabbit.addresses()[0], FAILED), EARLIER + 2);
 }
 
 fn write_over_the_delivery_limit_is_applied(rabbit: &Rabbit, cluster: &Cluster, config: &str) {

@@ -17,12 +17,14 @@ fn blocked_writes_wait_apart_and_dead_letters_are_not_pending() {
         return;
     }
     let rabbit = Rabbit::start(1);
+    dead_letters::report_version(&rabbit, 3);
     let config = config(&rabbit, "");
     let mut cluster = Cluster::start(3, Options::with_config(&config));
     cluster.nodes.iter().for_each(wait_connected);
     blocked_buckets_do_not_delay_others(&mut cluster, &config);
     dead_letters::every_dead_letter_has_a_true_state(&rabbit, &cluster, &config);
     dead_letters::letters_stay_if_the_user_lacks_permissions(&rabbit, &cluster, &config);
+    dead_letters::new_queue_has_no_limit_and_keeps_its_letters(&rabbit, &cluster, &config);
 }
 
 fn backlog(node: &Node, bucket: &str, query: &str) -> Vec<String> {

@@ -84,14 +84,12 @@ pub enum Inconclusive {
 /// The parameters of a staleness measurement.
 #[derive(Clone, Debug)]
 pub struct StalenessPlan {
-    /// What the measurement is for.
-    pub goal: Goal,
     /// The number of probes.
     pub probes: u64,
     /// The maximum duration, even if probes remain.
     pub duration: Duration,
     /// The number of clients, each with one probe in flight.
-    pub clients: usize,
+    pub lanes: usize,
     /// The number of worker threads.
     pub workers: usize,
     /// The length of values in bytes, at least 16.
@@ -206,7 +204,7 @@ impl Samples {
         self.jitter_nanos += &other.jitter_nanos;
     }
 
-    fn result(&self, plan: &StalenessPlan, addresses: usize) -> Staleness {
+    fn result(&self, goal: Goal, probed_keys: usize, addresses: usize) -> Staleness {
         let part = |some: u64, of: u64| {
             if of == 0 {
                 0.0
@@ -231,7 +229,7 @@ impl Samples {
             (!nanos.is_empty())
                 .then(|| Duration::from_nanos(nanos.value_at_percentile(OVERHEAD_PERCENTILE)))
         });
-        let inconclusive = match plan.goal {
+        let inconclusive = match goal {
             Goal::Share { overhead_max, .. } if overhead > Some(overhead_max) => {
                 Some(Inconclusive::SlowProbes)
             }
@@ -251,7 +249,7 @@ impl Samples {
             oldest_value_ms: self.oldest.as_secs_f64() * 1e3,
             versions_behind_max: self.behind,
             curve,
-            probed_keys: plan.clients,
+            probed_keys,
             overhead_us: overhead.map(|it| it.as_micros() as u64),
             write_jitter_us: jitter.map(|it| it.as_micros() as u64),
             inconclusive,
@@ -274,17 +272,30 @@ fn upper_bound(misses: u64, probes: u64) -> f64 {
     ((centre + spread) / (1.0 + z * z / n)).min(1.0)
 }
 
-/// Measures staleness. Blocks until the measurement ends.
+/// Runs [`measure_for`] with [`Goal::AnyStaleRead`].
 ///
 /// # Errors
-/// When it cannot run; failed writes and reads are counted instead.
+/// Like [`measure_for`].
 pub fn measure(
     plan: &StalenessPlan,
     target: &Target,
     progress: &Progress,
 ) -> Result<Staleness, Error> {
-    if plan.clients == 0
-        || plan.clients > CONNECTIONS_MAX / 2
+    measure_for(Goal::AnyStaleRead, plan, target, progress)
+}
+
+/// Measures staleness. Blocks until the measurement ends.
+///
+/// # Errors
+/// When it cannot run; failed writes and reads are counted instead.
+pub fn measure_for(
+    goal: Goal,
+    plan: &StalenessPlan,
+    target: &Target,
+    progress: &Progress,
+) -> Result<Staleness, Error> {
+    if plan.lanes == 0
+        || plan.lanes > CONNECTIONS_MAX / 2
         || plan.workers == 0
         || plan.value_len < STAMP_LEN
     {
@@ -294,11 +305,12 @@ pub fn measure(
     }
     let end = Instant::now() + plan.duration;
     let claimed = AtomicU64::new(0);
-    let workers = plan.workers.min(plan.clients);
+    let workers = plan.workers.min(plan.lanes);
     let samples = thread::scope(|scope| {
         let threads: Vec<_> = (0..workers)
             .map(|number| {
                 let prober = Prober {
+                    goal,
                     plan,
                     target,
                     progress,
@@ -317,12 +329,13 @@ pub fn measure(
         }
         Ok::<_, Error>(total)
     })?;
-    Ok(samples.result(plan, target.addresses.len()))
+    Ok(samples.result(goal, plan.lanes, target.addresses.len()))
 }
 
 /// The context of a probing worker.
 #[derive(Clone, Copy)]
 struct Prober<'a> {
+    goal: Goal,
     plan: &'a StalenessPlan,
     target: &'a Target,
     progress: &'a Progress,
@@ -341,7 +354,7 @@ impl Prober<'_> {
         let mut failure = None;
         runtime.block_on(async {
             let (connector, samples) = (&connector, &samples);
-            let clients = (number..self.plan.clients).step_by(workers);
+            let clients = (number..self.plan.lanes).step_by(workers);
             let mut clients: FuturesUnordered<_> = clients
                 .map(|client| self.probe(connector, client, samples))
                 .collect();
@@ -358,13 +371,13 @@ impl Prober<'_> {
     /// Returns a client's routes. For a share it takes all, because with one route for each client, the fast routes
     /// would get more probes than the slow ones.
     fn routes(self, connector: &Connector, client: usize) -> Vec<Route> {
-        let count = match self.plan.goal {
+        let count = match self.goal {
             Goal::AnyStaleRead => 1,
             Goal::Share { .. } => self
                 .target
                 .addresses
                 .len()
-                .min(CONNECTIONS_MAX / 2 / self.plan.clients),
+                .min(CONNECTIONS_MAX / 2 / self.plan.lanes),
         };
         assert!(count > 0, "a target has an address");
         let route = |number: usize| Route {
@@ -399,7 +412,7 @@ impl Prober<'_> {
             }
             self.progress.step();
             let route = &mut routes[at];
-            let ping = match self.plan.goal {
+            let ping = match self.goal {
                 Goal::AnyStaleRead => None,
                 Goal::Share { .. } => Some(route.ping().await),
             };
@@ -409,7 +422,7 @@ impl Prober<'_> {
                 continue;
             };
             // All routes of a round get the same delay.
-            let due = acknowledged + delay(round * self.plan.clients as u64 + client as u64);
+            let due = acknowledged + delay(round * self.plan.lanes as u64 + client as u64);
             ticker.until(due).await.map_err(Error::Worker)?;
             let sent = Instant::now();
             match route.read(sent).await {
@@ -524,16 +537,7 @@ mod tests {
         samples.add(Duration::from_micros(50), None);
         samples.add(Duration::from_micros(51), None);
         samples.add(Duration::from_secs(9), None);
-        let plan = StalenessPlan {
-            goal: Goal::AnyStaleRead,
-            probes: 4,
-            duration: Duration::ZERO,
-            clients: 1,
-            workers: 1,
-            value_len: STAMP_LEN,
-            seed: 0,
-        };
-        let result = samples.result(&plan, 1);
+        let result = samples.result(Goal::AnyStaleRead, 1, 1);
         let bins: Vec<_> = result
             .curve
             .iter()

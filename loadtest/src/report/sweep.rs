@@ -245,7 +245,7 @@ impl SweepResult {
 
     /// Returns what a reader must know before trusting the figures.
     #[must_use]
-    pub fn warnings(&self) -> Vec<String> {
+    pub fn warnings(&self) -> Vec<&'static str> {
         let stopped = "The sweep was interrupted; only finished measurements are shown.";
         let cached = "Settings marked (cache) measure the Redis cache, not the replicas. To bypass it, upgrade the nodes \
                       and load without --plain-keys.";
@@ -261,13 +261,18 @@ impl SweepResult {
         ]
         .into_iter()
         .flatten()
-        .map(str::to_owned)
-        .chain(
-            self.combinations
-                .iter()
-                .filter_map(Combination::inconclusive_warning),
-        )
         .collect()
+    }
+
+    /// Returns [`Self::warnings`], and one for each share of stale reads that the sweep cannot tell.
+    #[must_use]
+    pub fn all_warnings(&self) -> Vec<String> {
+        let shares = self
+            .combinations
+            .iter()
+            .filter_map(Combination::inconclusive_warning);
+        let general = self.warnings().into_iter().map(str::to_owned);
+        general.chain(shares).collect()
     }
 
     /// Returns a summary in sentences.
@@ -490,7 +495,7 @@ mod tests {
                 sweep.trade_off_table(),
                 sweep.rows(),
                 sweep.verdict(),
-                sweep.warnings(),
+                sweep.all_warnings(),
             );
             let environment = Environment {
                 date: String::new(),

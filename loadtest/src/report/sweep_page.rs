@@ -18,7 +18,7 @@ impl SweepResult {
              the newest value among them. Waiting for fewer is faster and survives more failures, but unless r + w > n, a \
              read can be stale: it can miss a write that was already acknowledged.",
         );
-        for warning in self.warnings() {
+        for warning in self.all_warnings() {
             page.paragraph(&warning);
         }
         for group in self.groups() {

@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::{Method, Request, Response, StatusCode};
 use parking_lot::Mutex;
 use torc_loadtest::drive::Progress;
-use torc_loadtest::staleness::{Goal, Inconclusive, Staleness, StalenessPlan, measure};
+use torc_loadtest::staleness::{Goal, Inconclusive, Staleness, StalenessPlan, measure_for};
 use torc_loadtest::target::{Asking, Target};
 
 /// A time limit that no passing test reaches.
@@ -83,15 +83,14 @@ fn measure_at(addresses: &[SocketAddr], goal: Goal, probes: u64, clients: usize)
     };
     let target = Target::new(&spec, asking, false).expect("on this machine");
     let plan = StalenessPlan {
-        goal,
         probes,
         duration: TIMEOUT,
-        clients,
+        lanes: clients,
         workers: 1,
         value_len: 64,
         seed: 1,
     };
-    measure(&plan, &target, &Progress::default()).expect("measured")
+    measure_for(goal, &plan, &target, &Progress::default()).expect("measured")
 }
 
 /// Serves a node that delays each request by `slowness`. It stores writes in `written`, and reads from `read`.

@@ -217,13 +217,14 @@ impl Quorums<'_> {
             let lag_min = self.args.nodes.network.and_then(|it| it.lag_min(row.w));
             let depends_on_build =
                 lag_min.is_none() && self.args.nodes.start.is_some() && is_light_build(VERSION);
-            let (plan, end) = self.staleness_plan(may_be_stale, lag_min);
+            let (goal, plan, end) = self.staleness_plan(may_be_stale, lag_min);
             let target = Target {
                 addresses: Arc::clone(&addresses),
                 ..setting.target.clone()
             };
             let name = format!("{} staleness", setting.name());
-            let work = move |progress: &Progress| staleness::measure(&plan, &target, progress);
+            let work =
+                move |progress: &Progress| staleness::measure_for(goal, &plan, &target, progress);
             let mut measured = watch_to_end(&name, end, self.signals, work).await?;
             if may_be_stale && depends_on_build {
                 measured.inconclusive = Some(Inconclusive::LightBuild);
@@ -237,7 +238,7 @@ impl Quorums<'_> {
         &self,
         may_be_stale: bool,
         lag_min: Option<Duration>,
-    ) -> (StalenessPlan, End) {
+    ) -> (Goal, StalenessPlan, End) {
         let (goal, clients, duration) = if may_be_stale {
             let goal = Goal::Share {
                 // An acknowledgement and a read together lose a few times the overhead that a probe measures.
@@ -262,15 +263,14 @@ impl Quorums<'_> {
             None => (PROBES_DEFAULT, duration, End::Time(duration)),
         };
         let plan = StalenessPlan {
-            goal,
             probes,
             duration,
-            clients,
+            lanes: clients,
             workers: self.plan.workers,
             value_len: 128,
             seed: self.plan.seed,
         };
-        (plan, end)
+        (goal, plan, end)
     }
 
     /// Returns up to two nodes to kill, or says why there are none.

@@ -156,7 +156,7 @@ fn print(result: &SweepResult) -> anyhow::Result<()> {
             output::table(&columns, rows)
         ))?;
     }
-    for warning in result.warnings() {
+    for warning in result.all_warnings() {
         output::line(warning)?;
     }
     output::line(format!("torc: {}", result.server))?;

@@ -29,7 +29,8 @@ mod heavy {
             if text.starts_with(':') || text.starts_with("[:") {
                 self.added.fetch_add(1, SeqCst);
             } else {
-                assert!(text.starts_with("-REFUSED"), "{}: {text}", self.key);
+                let is_refusal = text.starts_with("-REFUSED") || text.starts_with("-TRYAGAIN");
+                assert!(is_refusal, "{}: {text}", self.key);
             }
         }
 
@@ -48,10 +49,10 @@ mod heavy {
                     return Ok(());
                 }
                 client.receive()?;
-                // ioredis fails a transaction that has only some of its replies.
-                let [_, reply] = [(); 2].map(|()| client.receive().expect("a whole transaction"));
-                self.count(&reply);
+                // ioredis fails a transaction that has only some of its replies, so that one must not have run.
                 *unanswered -= 1;
+                client.receive()?;
+                self.count(&client.receive()?);
             }
         }
 

@@ -200,6 +200,12 @@ struct Line {
 }
 
 impl Line {
+    fn failed_with(&self, kind: &str) -> bool {
+        self.error
+            .as_ref()
+            .is_some_and(|it| it.kind.ends_with(kind))
+    }
+
     fn into_problem(self) -> Box<Problem> {
         let mut problem = self.error.unwrap_or_default();
         problem.status = self.status;
@@ -418,7 +424,11 @@ impl Client {
             }
             entry_of_line.resize(lines.len(), at);
         }
-        let replies = self.send_copies(bucket, &lines).await?;
+        let replies = if keeps_siblings {
+            self.send_copies(bucket, &lines).await?
+        } else {
+            self.send_lines(bucket, &lines, true).await?
+        };
         let results = record_replies(replies, entry_of_line, results);
         self.upload_collections(bucket, entries, false, results)
             .await
@@ -489,24 +499,41 @@ impl Client {
         self.with_parameter("bucket_id", &id.to_string())
     }
 
-    /// Sends writes, and repeats with the parameter `copy` those that exceed a sibling limit. Only they have it,
-    /// because nodes before 0.6.0 refuse such a batch.
+    /// Sends writes to a `siblings` bucket with the parameter `copy`, so that the values of a key in one batch are one
+    /// write. Falls back to ordinary writes until the cluster's upgrade to 0.6.0 is finalized.
     async fn send_copies(&self, bucket: &str, lines: &[String]) -> Result<Vec<Line>, Error> {
-        let mut replies = self.send_lines(bucket, lines, true).await?;
-        let exceeds_limit = |reply: &Line| {
-            let problem = reply.error.as_ref();
-            problem.is_some_and(|it| it.kind.ends_with(":too-many-siblings"))
-        };
-        let client = self.with_parameter("copy", "true");
-        // Each write stores the whole set again, so it gets a request and a deadline of its own.
-        for (reply, line) in replies.iter_mut().zip(lines.chunks(1)) {
-            if !exceeds_limit(reply) {
-                continue;
+        let copier = self.with_parameter("copy", "true");
+        let mut replies = match copier.send_lines(bucket, lines, true).await {
+            // The node does not know the parameter.
+            Err(error) if error.problem().is_some_and(|it| it.status == 400) => {
+                return self.send_before_upgrade(bucket, lines).await;
             }
-            match client.send_batch(bucket, line).await {
-                Ok(mut second) => *reply = second.remove(0),
-                Err(error) if error.problem().is_some_and(|it| it.status == 400) => break,
-                Err(error) => return Err(error.after_possible_write()),
+            replies => replies?,
+        };
+        let is_early = |reply: &Line| reply.failed_with(":upgrade-not-finalized");
+        let refused = lines.iter().zip(&replies).filter(|(_, it)| is_early(it));
+        let refused: Vec<String> = refused.map(|(line, _)| line.clone()).collect();
+        let repeated = match self.send_before_upgrade(bucket, &refused).await {
+            Err(error) if refused.len() < lines.len() => return Err(error.after_possible_write()),
+            repeated => repeated?,
+        };
+        for (reply, second) in replies.iter_mut().filter(|it| is_early(it)).zip(repeated) {
+            *reply = second;
+        }
+        Ok(replies)
+    }
+
+    /// Sends copies as ordinary writes, and names the remedy for those that exceed the limits on siblings.
+    async fn send_before_upgrade(
+        &self,
+        bucket: &str,
+        lines: &[String],
+    ) -> Result<Vec<Line>, Error> {
+        let mut replies = self.send_lines(bucket, lines, true).await?;
+        for problem in replies.iter_mut().filter_map(|it| it.error.as_mut()) {
+            if problem.kind.ends_with(":too-many-siblings") {
+                "to copy a key that exceeds the limits on siblings, upgrade the cluster and finalize the upgrade"
+                    .clone_into(&mut problem.detail);
             }
         }
         Ok(replies)

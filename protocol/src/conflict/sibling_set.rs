@@ -9,6 +9,7 @@ use crate::types::context::CONTEXT_DOTS_MAX;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
 use crate::types::siblings::{Causal, Content, Dot, Sibling, SiblingLimit, Siblings};
+use crate::types::version::Version;
 
 /// Number of recent entries in a client's context, in addition to those of the live values.
 const RECENT_DOTS: usize = 16;
@@ -75,30 +76,56 @@ pub(crate) fn set_of(record: Option<&Record>) -> Siblings {
         .unwrap_or_default()
 }
 
-/// Returns the set after a client's value or tombstone, or `None` if that would exceed a limit.
+/// Returns the sibling for a client's value or tombstone.
+fn sibling_of(write: &Record) -> Sibling {
+    let id = write.version();
+    Sibling {
+        write: (u128::from(id.hlc.0) << 64) | u128::from(id.node.0),
+        expiry: write.expiry(),
+        content: (write.kind() == Kind::Value).then(|| Content {
+            content_type: Bytes::copy_from_slice(write.content_type()),
+            value: write.value_bytes(),
+        }),
+    }
+}
+
+/// Returns one record that carries several values to their minter, or `None` if they do not fit. Its dots only keep
+/// the values in order; the minter replaces them.
+pub(crate) fn pack(values: &[Record]) -> Option<Record> {
+    let mut set = Siblings::default();
+    for value in values {
+        let Version { hlc, node } = value.version();
+        let epoch = 0;
+        set.add(Dot { node, epoch, hlc }, sibling_of(value));
+    }
+    set.to_record().ok()
+}
+
+/// Returns the set after a client's value or tombstone, or after the values from [`pack`], which get consecutive dots
+/// from `dot` on. Returns `None` if that would exceed a limit.
 /// A merge may exceed the limits, so a write that does not grow the set is always allowed.
 pub(crate) fn after_write(
     before: &Siblings,
     seen: &Causal,
-    dot: Dot,
+    mut dot: Dot,
     write: &Record,
     limit: SiblingLimit,
 ) -> Option<Siblings> {
-    let id = write.version();
-    let content = (write.kind() == Kind::Value).then(|| Content {
-        content_type: Bytes::copy_from_slice(write.content_type()),
-        value: write.value_bytes(),
-    });
+    let (first, more) = if write.kind() == Kind::Siblings {
+        let packed = set_of(Some(write));
+        let mut values = packed.siblings().map(|(_, sibling)| sibling.clone());
+        (values.next()?, values.collect())
+    } else {
+        (sibling_of(write), Vec::new())
+    };
     let mut after = before.clone();
-    after.write(
-        seen,
-        dot,
-        Sibling {
-            write: (u128::from(id.hlc.0) << 64) | u128::from(id.node.0),
-            expiry: write.expiry(),
-            content,
-        },
-    );
+    if !before.holds(first.write) {
+        after.write(seen, dot, first);
+        for sibling in more {
+            dot.hlc = Hlc(dot.hlc.0.saturating_add(1));
+            after.add(dot, sibling);
+        }
+    }
     // The context records a deletion.
     after.retain(|_, sibling| sibling.content.is_some());
     let (count_max, bytes_max) = limit.count_and_bytes();

@@ -140,6 +140,8 @@ pub enum ClientOp {
         seen: Causal,
         /// How far it may grow the set.
         limit: SiblingLimit,
+        /// Further values, which become siblings of `value` in the same write. From [`Self::copying`].
+        more: Box<[Value]>,
     },
     /// List keys of an ordered bucket in byte order; answered by [`ClientReply::Scanned`]. Any shard serves it.
     Scan(Box<ScanOp>),
@@ -332,12 +334,17 @@ impl ClientOp {
     /// Turns a `Put` into a `Replace` of the values in `seen`. Returns other operations unchanged.
     #[must_use]
     pub fn replacing(self, seen: Causal) -> Self {
-        self.replacing_within(seen, SiblingLimit::Write)
+        self.into_replace(seen, SiblingLimit::Write, Vec::new())
     }
 
-    /// Like [`Self::replacing`], with this limit.
+    /// Like [`Self::replacing`], within [`SiblingLimit::Copy`]. A put of a value also adds `more` as its siblings, so
+    /// that the set is stored and replicated once for all of them.
     #[must_use]
-    pub fn replacing_within(self, seen: Causal, limit: SiblingLimit) -> Self {
+    pub fn copying(self, seen: Causal, more: Vec<Value>) -> Self {
+        self.into_replace(seen, SiblingLimit::Copy, more)
+    }
+
+    fn into_replace(self, seen: Causal, limit: SiblingLimit, more: Vec<Value>) -> Self {
         match self {
             Self::Put {
                 key,
@@ -354,6 +361,7 @@ impl ClientOp {
                 fsync,
                 seen,
                 limit,
+                more: more.into(),
             },
             other => other,
         }

@@ -294,6 +294,11 @@ impl Siblings {
         }
         self.dots.retain(|known, _| !seen.covers(*known));
         self.context.extend(seen);
+        self.add(dot, sibling);
+    }
+
+    /// Adds a value under a fresh dot, and replaces none.
+    pub(crate) fn add(&mut self, dot: Dot, sibling: Sibling) {
         self.context.insert(dot);
         self.dots.insert(dot, sibling);
     }

@@ -318,7 +318,7 @@ impl Request {
 /// A client's write to a `siblings` bucket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SiblingWrite {
-    /// A value or a tombstone, whose version identifies the write.
+    /// A value or a tombstone, whose version identifies the write. A copy may have a sibling set of several values.
     pub record: Record,
     /// The client's context.
     pub seen: Vec<Dot>,

@@ -1,10 +1,10 @@
 //! Sibling sets: concurrent writes, hints, limits, and floors that cut through a set.
 
-use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
 use torc_protocol::message::WritePurpose;
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::View;
-use torc_protocol::siblings::{Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE, SiblingLimit};
+use torc_protocol::siblings::{COPIED_SIBLINGS_MAX, Causal, SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{ClusterVersion, ConflictMode, Feature, NodeId, Quorum};
 
@@ -172,12 +172,38 @@ fn full_set_refuses_writes_that_grow_it() {
     assert_stored(&cluster, &[A, B, C], &["merged"]);
 }
 
+fn copy_of(first: &str, more: &[&'static str], seen: Causal) -> ClientOp {
+    let value = |&text: &&'static str| Value {
+        bytes: text.into(),
+        content_type: "".into(),
+        ttl_ms: None,
+        expires_ms: None,
+    };
+    put_with(b"k", first.as_bytes(), Quorum::All).copying(seen, more.iter().map(value).collect())
+}
+
+#[test]
+fn a_copy_stores_all_of_its_values_or_none() {
+    let mut cluster = cluster(3);
+    run(&mut cluster, A, blind("replaced"));
+    let seen = read(&mut cluster).sibling_context();
+    run(&mut cluster, B, blind("kept"));
+    run(&mut cluster, C, copy_of("a", &["b", "b"], seen));
+    assert_eq!(texts(&read(&mut cluster)), ["kept", "a", "b", "b"]);
+
+    let one_too_many = copy_of("v", &vec!["v"; COPIED_SIBLINGS_MAX - 4], Causal::new());
+    let refused = Some(ClientReply::Failed(ClientError::TooManySiblings));
+    assert_eq!(run(&mut cluster, A, one_too_many), refused);
+
+    let seen = read(&mut cluster).sibling_context();
+    run(&mut cluster, C, blind("later"));
+    run(&mut cluster, A, put(b"k", b"merged").replacing(seen));
+    assert_eq!(texts(&read(&mut cluster)), ["later", "merged"]);
+}
+
 #[test]
 fn copies_exceed_the_limits_for_writes_once_the_upgrade_is_finalized() {
-    let copy = |value: &str| {
-        put_with(b"k", value.as_bytes(), Quorum::All)
-            .replacing_within(Causal::new(), SiblingLimit::Copy)
-    };
+    let copy = |value: &str| copy_of(value, &[], Causal::new());
     let mut cluster = cluster(3);
     for _ in 0..SIBLINGS_REFUSE {
         cluster.client(A, blind("v"));

@@ -3,6 +3,7 @@
 //!
 //! A batch is not a transaction, as `X-Torc-Batch` states in every response: operations succeed or fail individually.
 //! Operations on different keys run with bounded concurrency; those on the same key run sequentially, in line order.
+//! With `copy`, consecutive puts of one key are one write, because each write stores and replicates all siblings.
 //!
 //! A batch holds its body, the values decoded from it, a bounded number of read values, and one rendered line.
 
@@ -121,9 +122,15 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
             .map(authorized)
             .collect())
     };
-    let planned = call.keys().compute(text.len(), timeout, parse).await??;
+    let mut planned = call.keys().compute(text.len(), timeout, parse).await??;
     let values = planned.iter().flatten().map(Operation::value);
     let share = operation::reserve(call.keys(), &text, planned.len(), values)?;
+    if query.copy {
+        planned.dedup_by(|next, previous| match (previous, next) {
+            (Ok(Operation::Write(previous)), Ok(Operation::Write(next))) => previous.absorb(next),
+            _ => false,
+        });
+    }
     let worker = Worker {
         stream,
         pacing: call
@@ -151,6 +158,14 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
 /// The operation of a line, or the reason to refuse it.
 type Planned = Result<Operation, Refused>;
 
+/// Returns the number of lines that an operation stands for. All get the same response.
+fn line_count(planned: &Planned) -> usize {
+    match planned {
+        Ok(Operation::Write(write)) => 1 + write.absorbed(),
+        _ => 1,
+    }
+}
+
 /// Applies the parameters that concern every write of a batch.
 fn apply_query(operation: Operation, query: &KeyQuery, bucket: &OpenBucket) -> Planned {
     let Operation::Write(mut write) = operation else {
@@ -166,7 +181,7 @@ fn apply_query(operation: Operation, query: &KeyQuery, bucket: &OpenBucket) -> P
             .ok_or_else(|| Problem::bad_json(rule))?;
     }
     if query.copy {
-        let rule = "with `copy`, a write must be a put into a `siblings` bucket";
+        let rule = "with `copy`, a write must go to a `siblings` bucket";
         write = bucket
             .as_copy(write)
             .ok_or_else(|| Problem::bad_json(rule))?;
@@ -241,7 +256,7 @@ fn run(
 ) -> impl futures_util::Stream<Item = Bytes> + Send + 'static {
     struct Running {
         ahead: std::iter::Peekable<std::vec::IntoIter<Planned>>,
-        working: FuturesOrdered<OwnedTask<(Completed, Duration)>>,
+        working: FuturesOrdered<OwnedTask<(Completed, usize, Duration)>>,
         /// Keys of the operations in flight. A line on one of these keys waits until all of those operations finish.
         busy: BTreeSet<Bytes>,
         window: Window,
@@ -286,25 +301,32 @@ fn run(
                     running.busy.insert(operation.key().clone());
                 }
                 let (worker, began) = (Arc::clone(&worker), Instant::now());
-                let line = execute(worker, planned).map(move |it| (it, began.elapsed()));
+                let count = line_count(&planned);
+                let line = execute(worker, planned).map(move |it| (it, count, began.elapsed()));
                 running.working.push_back(OwnedTask::spawn(line));
             }
             // Lines that end together share a chunk of the response, and their successors a commit.
-            let completed = match with_others(running.working.next()).await {
-                Some((completed, latency)) => {
-                    running.window.on_line(latency);
-                    completed
-                }
-                None => execute(Arc::clone(&worker), running.ahead.next()?).await,
+            let next = with_others(running.working.next()).await;
+            let (count, completed) = if let Some((completed, count, latency)) = next {
+                running.window.on_line(latency);
+                (count, completed)
+            } else {
+                let planned = running.ahead.next()?;
+                (
+                    line_count(&planned),
+                    execute(Arc::clone(&worker), planned).await,
+                )
             };
             if let Completed::Read(_, Ok(Found { record, .. })) = &completed {
                 running
                     .window
                     .on_read(record.as_ref().map_or(0, Record::len));
             }
-            Some((render(&worker.stream, completed), running))
+            let lines = std::iter::repeat_n(render(&worker.stream, completed), count);
+            Some((futures_util::stream::iter(lines), running))
         }
     })
+    .flatten()
 }
 
 async fn execute(worker: Arc<Worker>, planned: Planned) -> Completed {

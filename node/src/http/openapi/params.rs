@@ -238,7 +238,7 @@ pub(crate) struct Batch {
     bucket_id: Option<u32>,
     /// In an `lww` bucket: a put fails with 412 if its key has a value, and loses to any concurrent write.
     if_missing: Option<bool>,
-    /// In a `siblings` bucket: the puts copy existing keys, and may give a key up to 10,000 values of 64 MiB in total.
+    /// In a `siblings` bucket: the writes copy existing keys, and may exceed the limits on siblings. Consecutive puts of a key succeed or fail together.
     copy: Option<bool>,
 }
 

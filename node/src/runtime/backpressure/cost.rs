@@ -56,7 +56,17 @@ impl Cost {
     pub(super) fn of(op: &ClientOp) -> Option<Self> {
         let (kind, bytes, quorum) = match op {
             ClientOp::Get { r, .. } => (Kind::Read, KEY, *r),
-            ClientOp::Put { key, value, w, .. } | ClientOp::Replace { key, value, w, .. } => {
+            ClientOp::Replace {
+                key,
+                value,
+                w,
+                more,
+                ..
+            } => {
+                let len: usize = value.iter().chain(more).map(|it| it.bytes.len()).sum();
+                (Kind::Write, KEY + key.len() + len, *w)
+            }
+            ClientOp::Put { key, value, w, .. } => {
                 let len = value.as_ref().map_or(0, |value| value.bytes.len());
                 (Kind::Write, KEY + key.len() + len, *w)
             }

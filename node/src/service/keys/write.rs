@@ -6,7 +6,7 @@ use bytes::Bytes;
 use torc_protocol::client::{ClientOp, ClientReply, MultiStepOp, Value, update_of};
 use torc_protocol::context::Context;
 use torc_protocol::register::{Action, Addition, Condition, Expiry, Outcome, Update};
-use torc_protocol::siblings::{Causal, SiblingLimit};
+use torc_protocol::siblings::Causal;
 use torc_protocol::version::Digest;
 use torc_ring::{ConflictMode, Quorum};
 
@@ -81,8 +81,8 @@ pub(crate) struct WriteOptions {
     pub(crate) keep_ttl: bool,
     /// From [`OpenBucket::if_missing`].
     pub(crate) if_missing: bool,
-    /// From [`OpenBucket::as_copy`].
-    pub(crate) sibling_limit: SiblingLimit,
+    /// `Some` from [`OpenBucket::as_copy`], with the values that [`Write::absorb`] has added.
+    pub(crate) copied: Option<Vec<Value>>,
     pub(crate) delivery: Delivery,
     /// From [`OpenBucket::parse_context`].
     pub(crate) context: Option<Context>,
@@ -147,6 +147,32 @@ impl Write {
         }
     }
 
+    /// Takes over the value of `next` if both copy siblings of one key with the same options, and `next` replaces
+    /// nothing. Returns whether it did; `next` must then be dropped.
+    pub(crate) fn absorb(&mut self, next: &Self) -> bool {
+        let (Plan::Blind(Some(_), own), Plan::Blind(Some(value), other)) =
+            (&mut self.plan, &next.plan)
+        else {
+            return false;
+        };
+        let is_alike = self.key == next.key
+            && (own.w, own.sloppy, own.fsync) == (other.w, other.sloppy, other.fsync)
+            && other.context.is_none();
+        match (&mut own.copied, &other.copied) {
+            (Some(more), Some(_)) if is_alike => more.push(value.clone()),
+            _ => return false,
+        }
+        true
+    }
+
+    /// Returns how many writes it has absorbed.
+    pub(crate) fn absorbed(&self) -> usize {
+        match &self.plan {
+            Plan::Blind(_, options) => options.copied.as_ref().map_or(0, Vec::len),
+            Plan::Consensus(_) => 0,
+        }
+    }
+
     /// Returns whether it fails for an absent key.
     pub(super) fn requires_value(&self) -> bool {
         matches!(&self.plan, Plan::Consensus(update) if update.requires_value())
@@ -190,12 +216,12 @@ impl OpenBucket {
         (self.mode == ConflictMode::Lww).then_some(write)
     }
 
-    /// Lets a put into a `siblings` bucket exceed the limits for writes. Returns `None` for any other write.
+    /// Lets a write to a `siblings` bucket exceed the limits for writes. Returns `None` in any other bucket.
     pub(crate) fn as_copy(&self, mut write: Write) -> Option<Write> {
-        let Plan::Blind(Some(_), options) = &mut write.plan else {
+        let Plan::Blind(_, options) = &mut write.plan else {
             return None;
         };
-        options.sibling_limit = SiblingLimit::Copy;
+        options.copied = Some(Vec::new());
         self.keeps_siblings().then_some(write)
     }
 
@@ -323,12 +349,11 @@ pub(super) fn put_op(key: Bytes, value: Option<Value>, options: WriteOptions) ->
         fsync: options.fsync,
         context,
     };
-    match options.context {
-        None if options.sibling_limit == SiblingLimit::Copy => {
-            put(None).replacing_within(Causal::new(), SiblingLimit::Copy)
-        }
-        None => put(None),
-        Some(Context::Version(version)) => put(Some(version)),
-        Some(Context::Dots(seen)) => put(None).replacing_within(seen, options.sibling_limit),
+    match (options.context, options.copied) {
+        (None, None) => put(None),
+        (None, Some(more)) => put(None).copying(Causal::new(), more),
+        (Some(Context::Version(version)), _) => put(Some(version)),
+        (Some(Context::Dots(seen)), None) => put(None).replacing(seen),
+        (Some(Context::Dots(seen)), Some(more)) => put(None).copying(seen, more),
     }
 }

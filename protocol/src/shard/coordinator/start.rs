@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{Bucket, Feature, Quorum};
 
-use crate::conflict;
 use crate::conflict::register::Update;
+use crate::conflict::{self, sibling_set};
 use crate::io::client::{
     ClientError, ClientOp, ClientReply, ClientRequest, RequestId, Value, record_with_offset,
     update_of,
@@ -303,9 +303,11 @@ impl OpCx<'_> {
                 fsync,
                 seen,
                 limit,
+                more,
             } => {
                 let key = self.record_key(bucket.id, key.clone());
-                let record = self.mint(bucket, header.caller.started, value.as_ref(), None)?;
+                let started = header.caller.started;
+                let record = self.mint_siblings(bucket, started, value.as_ref(), more)?;
                 let write = SiblingWrite {
                     record,
                     seen: seen.dots().collect(),
@@ -385,6 +387,24 @@ impl OpCx<'_> {
                 Op::List(Box::new(List::start(self, header, params, need)))
             }
         }))
+    }
+
+    /// Returns the record of a [`SiblingWrite`].
+    fn mint_siblings(
+        &mut self,
+        bucket: &Bucket,
+        started: Mono,
+        value: Option<&Value>,
+        more: &[Value],
+    ) -> Result<Record, NotStarted> {
+        if more.is_empty() {
+            return self.mint(bucket, started, value, None);
+        }
+        let mut records = Vec::with_capacity(1 + more.len());
+        for value in value.into_iter().chain(more) {
+            records.push(self.mint(bucket, started, Some(value), None)?);
+        }
+        Ok(sibling_set::pack(&records).ok_or(ClientError::TooManySiblings)?)
     }
 
     fn spawn<F>(&self, header: OpHeader, class: Class, body: impl FnOnce(RequestCx) -> F) -> Op

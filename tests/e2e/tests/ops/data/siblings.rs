@@ -93,3 +93,18 @@ fn keys_above_the_sibling_limits_are_copied_whole() {
         assert_eq!(ok(&target, &format!("get -b restored {key}")), "merged");
     }
 }
+
+#[test]
+fn the_most_siblings_that_a_key_can_have_take_one_write_for_each_batch() {
+    let cluster = start(1);
+    ok(&cluster, "bucket create carts --conflict siblings");
+    let siblings = (0..10_000).map(|number| json!({ "value": number.to_string() }));
+    let record = json!({ "key": "k", "siblings": siblings.collect::<Vec<_>>() });
+    std::fs::write(cluster.folder().join("k.jsonl"), format!("{record}\n")).unwrap();
+    ok(&cluster, "import k.jsonl -b carts");
+    let exported: Value = serde_json::from_str(&export(&cluster, "carts")[0]).unwrap();
+    assert_eq!(exported["siblings"].as_array().unwrap().len(), 10_000);
+    let writes = cluster.nodes[0].metric("torc_siblings_count", &[]);
+    // An import writes its largest record twice, and a batch has 1,000 lines.
+    assert_eq!(writes, Ok(Some(20.0)));
+}

@@ -48,7 +48,7 @@ pub(crate) async fn run(args: DeleteArgs) -> anyhow::Result<ExitCode> {
         ));
     }
     if !args.prefix {
-        target::announce().await?;
+        target::announce_for_keys().await?;
     }
     for key in &args.keys {
         if args.prefix {

@@ -4,7 +4,7 @@
 //! the other one at another cluster, the command would not act on the cluster that the user has in mind.
 //!
 //! Invariant: a destructive command runs on an address that the user has not overridden, beside one that they have,
-//! only if both are known to belong to one cluster.
+//! only if both are known to belong to one cluster. The exception is [`announce_for_keys`].
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -12,10 +12,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
-use torc_client::Admin;
+use torc_client::{Admin, Error as ClientError};
 
 use crate::support::contexts::{self, ADMIN_VARIABLE, NODE_VARIABLE, variable};
-use crate::support::errors::Usage;
+use crate::support::errors::{Unreachable, Usage};
 use crate::support::{connect, output};
 
 /// How long a command waits for a cluster's identity if it can run without it.
@@ -116,11 +116,25 @@ struct Addresses {
 
 impl Addresses {
     async fn cluster_id(&self, deadline: Duration) -> anyhow::Result<String> {
-        let credentials = connect::look_up_credentials(&self.list)?;
-        let client = Admin::with_credentials(self.list.clone(), deadline, credentials)?;
-        let ring = Box::pin(client.ring()).await?;
-        Ok(ring.cluster.escape_debug().to_string())
+        let error = match cluster_id_at(self.list.clone(), deadline).await {
+            Ok(id) => return Ok(id),
+            Err(error) => error,
+        };
+        let is_refused = matches!(error.downcast_ref(), Some(ClientError::Refused { .. }));
+        if !is_refused || self.list.iter().any(|it| it.contains("://")) {
+            return Err(error);
+        }
+        // The saved CA and token apply to another node of a secured cluster only under `https://`.
+        let secured = self.list.iter().map(|it| format!("https://{it}")).collect();
+        cluster_id_at(secured, deadline).await.or(Err(error))
     }
+}
+
+async fn cluster_id_at(addresses: Vec<String>, deadline: Duration) -> anyhow::Result<String> {
+    let credentials = connect::look_up_credentials(&addresses)?;
+    let client = Admin::with_credentials(addresses, deadline, credentials)?;
+    let ring = Box::pin(client.ring()).await?;
+    Ok(ring.cluster.escape_debug().to_string())
 }
 
 impl std::fmt::Display for Addresses {
@@ -207,6 +221,11 @@ impl Target {
         })
     }
 
+    fn name(&self, id: Option<String>) {
+        let cluster = id.map_or("the cluster".to_owned(), |id| format!("cluster {id}"));
+        output::note(format!("torc: using {cluster} at {}", self.used));
+    }
+
     fn advice(&self) -> String {
         let flag = self.used.listener.flag();
         format!("set both {NODE_VARIABLE} and {ADMIN_VARIABLE} to one cluster, or pass {flag}")
@@ -250,11 +269,29 @@ pub(crate) async fn announce() -> anyhow::Result<()> {
         None => target.identify(OPTIONAL_DEADLINE).await?.used.ok(),
         Some(other) => {
             let ids = target.identify(REQUIRED_DEADLINE).await?;
-            let id = ids.other_error.map_or(ids.used, Err);
-            Some(id.with_context(|| format!("nothing was changed: {}", target.doubt(other)))?)
+            let id = ids.used.context("nothing was changed")?;
+            // `check` has given the advice. As a cause, the error would add advice about the address in use.
+            if let Some(error) = ids.other_error {
+                bail!(Unreachable(format!(
+                    "nothing was changed, because {other} did not name its cluster: {error}"
+                )));
+            }
+            Some(id)
         }
     };
-    let cluster = id.map_or("the cluster".to_owned(), |id| format!("cluster {id}"));
-    output::note(format!("torc: using {cluster} at {}", target.used));
+    target.name(id);
     Ok(())
+}
+
+/// Like [`announce`], before the deletion of single keys, which fails only if the cluster is known to be the wrong one.
+/// Applications may have no access to the admin address.
+pub(crate) async fn announce_for_keys() -> anyhow::Result<()> {
+    match TARGET.get() {
+        // `check` has compared the clusters.
+        Some(target) if target.half_override().is_some() => {
+            target.name(target.used.cluster_id(OPTIONAL_DEADLINE).await.ok());
+            Ok(())
+        }
+        _ => announce().await,
+    }
 }

@@ -111,20 +111,24 @@ fn an_override_of_one_address_does_not_reach_the_saved_cluster() {
 }
 
 #[test]
-fn an_override_within_the_cluster_works_and_one_that_cannot_be_checked_destroys_nothing() {
+fn an_override_within_the_cluster_works_and_one_that_cannot_be_checked_deletes_only_single_keys() {
     let cluster = start(2, "prod");
     let [saved, other] = [&cluster.nodes[0], &cluster.nodes[1]];
     let home = home_with_context(saved);
     let home = home.path();
 
     let down = format!("TORC_NODE_URL={}", ports::free());
-    assert_refused(
-        home,
-        &format!("{down} bucket delete b --yes"),
-        3,
-        "cannot tell",
-    );
+    let no_admin = format!("TORC_ADMIN_URL={}", ports::free());
+    let warns_once = |line: &str, code| {
+        let (_, errors) = run(home, line, code);
+        let is_plain = errors.matches("cannot tell").count() == 1 && !errors.contains("torc demo");
+        assert!(is_plain, "{line}: {errors}");
+    };
+    warns_once(&format!("{down} bucket delete b --yes"), 3);
+    warns_once(&format!("{no_admin} delete --prefix k --yes"), 3);
     assert!(is_intact(saved));
+    warns_once(&format!("{no_admin} delete k"), 0);
+    assert!(saved.get("/kv/default/k").is_none());
     let (out, errors) = run(home, &format!("{down} bucket list"), 0);
     assert!(
         out.contains("default") && errors.contains("warning: cannot tell"),

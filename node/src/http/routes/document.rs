@@ -76,13 +76,16 @@ pub(crate) fn build(routes: &[Route], side: Side) -> Value {
 }
 
 /// Marks each optional field that may be `null`. Otherwise a Go client from oapi-codegen sends `null` for a field that
-/// was not set, which in an update removes the setting.
+/// was not set, which in an update removes the setting. So would any client that honours `"default": null`.
 fn omit_unset_fields(value: &mut Value) {
     let required = value["required"].as_array().cloned().unwrap_or_default();
     let fields = value.get_mut("properties").and_then(Value::as_object_mut);
     for (name, field) in fields.into_iter().flatten() {
         if is_nullable(field) && !required.iter().any(|it| it == name) {
             field["x-omitempty"] = true.into();
+            if let Some(members) = field.as_object_mut() {
+                members.retain(|name, value| name != "default" || !value.is_null());
+            }
         }
     }
     match value {

@@ -45,7 +45,10 @@ fn is_nullable(document: &Value, schema: &Value) -> bool {
 /// Returns the fields for which the client sends `null` if the program does not set them.
 fn unset_fields(document: &Value, schema: &Value) -> Map<String, Value> {
     members(&resolve(document, schema)["properties"])
-        .filter(|(_, field)| is_nullable(document, field) && field["x-omitempty"] != true)
+        .filter(|(_, field)| {
+            field.get("default") == Some(&Value::Null)
+                || (is_nullable(document, field) && field["x-omitempty"] != true)
+        })
         .map(|(name, _)| (name.clone(), Value::Null))
         .collect()
 }

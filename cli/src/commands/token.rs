@@ -97,6 +97,10 @@ pub(crate) async fn run(command: TokenCommand) -> anyhow::Result<ExitCode> {
             let what = "this locks out every client that uses the old secret";
             confirm_on_cluster(yes, what, "Replace the secret?").await?;
             let rotated = connect::cluster(&admin)?.rotate_token(&name).await?;
+            if expiry(&rotated.info).is_some_and(|end| end <= SystemTime::now()) {
+                let text = "the token has expired, so its new secret works only once you change its expiry";
+                output::warnings(&[text.to_owned()]);
+            }
             admin.output.print(&rotated, &rotated.token.0)?;
         }
         TokenCommand::Revoke { name, yes, admin } => {

@@ -71,11 +71,18 @@ pub fn start(filter: Option<&str>) -> Result<(), LogError> {
     } else {
         "audit=info,"
     };
-    let parsed =
-        EnvFilter::try_new(format!("{audit}{filter}")).map_err(|source| LogError::Filter {
+    // lapin logs each refusal by the broker as an error, also the expected ones. Its callers log those that matter.
+    let lapin = if filter.contains("lapin") {
+        ""
+    } else {
+        "lapin::channel=off,"
+    };
+    let parsed = EnvFilter::try_new(format!("{audit}{lapin}{filter}")).map_err(|source| {
+        LogError::Filter {
             filter: filter.to_owned(),
             source,
-        })?;
+        }
+    })?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(parsed)
         // Internal errors would be written directly to standard error, bypassing the queue.

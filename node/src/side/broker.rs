@@ -25,7 +25,7 @@ use lapin::{
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use super::SideError;
@@ -50,6 +50,8 @@ const DELIVERIES_MAX: i64 = 50;
 const DELIVERIES_UNLIMITED: i64 = i64::MAX;
 /// Timeout for connecting to one broker, including the declarations.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long [`Brokers::reconnect`] relies on the last declarations.
+const DECLARE_EVERY: Duration = Duration::from_secs(60);
 /// Grace period for a connection's closing handshake.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Heartbeat interval in seconds. A broker that is silent for twice as long is considered dead.
@@ -64,6 +66,16 @@ pub(super) struct Brokers {
     /// Index of the next broker to try.
     next: usize,
     has_warned: bool,
+    declared: Option<Declared>,
+}
+
+/// When the queues were last declared, and the fields of that [`Line`].
+#[derive(Clone, Copy)]
+struct Declared {
+    at: Instant,
+    has_other_length: bool,
+    has_limited_dead_queue: bool,
+    has_failed_queue: bool,
 }
 
 /// An error connecting to a broker.
@@ -156,12 +168,19 @@ impl Brokers {
             name: name.to_owned(),
             next: 0,
             has_warned: false,
+            declared: None,
         })
     }
 
     /// Connects to the next broker in turn, and declares the queues and the exchange. A failure is not always the
     /// broker's fault, so the caller should back off before retrying.
     pub(super) async fn connect(&mut self) -> Result<(Line, Channel), BrokerError> {
+        self.declared = None;
+        self.reconnect().await
+    }
+
+    /// Like [`Self::connect`], but does not repeat recent declarations: the broker logs each one that it refuses.
+    pub(super) async fn reconnect(&mut self) -> Result<(Line, Channel), BrokerError> {
         let at = self.next % self.settings.brokers.len().max(1);
         self.next = self.next.wrapping_add(1);
         let broker = self.settings.brokers.get(at).cloned().unwrap_or_default();
@@ -194,7 +213,7 @@ impl Brokers {
         self.next = self.next.wrapping_add(1);
     }
 
-    async fn open(&self, broker: &str) -> Result<(Line, Channel), lapin::Error> {
+    async fn open(&mut self, broker: &str) -> Result<(Line, Channel), lapin::Error> {
         let (host, port) = broker.rsplit_once(':').unwrap_or((broker, ""));
         let uri = AMQPUri {
             scheme: AMQPScheme::AMQP,
@@ -240,15 +259,27 @@ impl Brokers {
             properties,
         );
         let connection = dial.await?;
+        let recent = self.declared.filter(|it| it.at.elapsed() < DECLARE_EVERY);
         let mut line = Line {
             connection,
             socket,
-            has_other_length: false,
-            has_limited_dead_queue: false,
-            has_failed_queue: false,
+            has_other_length: recent.is_some_and(|it| it.has_other_length),
+            has_limited_dead_queue: recent.is_some_and(|it| it.has_limited_dead_queue),
+            has_failed_queue: recent.is_some_and(|it| it.has_failed_queue),
         };
-        let has_default_limit = version::major(&authority, self.tls.clone()).await? >= 4;
-        let channel = self.declare(&mut line, has_default_limit).await?;
+        let channel = if recent.is_some() {
+            line.create_channel().await?
+        } else {
+            let has_default_limit = version::major(&authority, self.tls.clone()).await? >= 4;
+            let channel = self.declare(&mut line, has_default_limit).await?;
+            self.declared = Some(Declared {
+                at: Instant::now(),
+                has_other_length: line.has_other_length,
+                has_limited_dead_queue: line.has_limited_dead_queue,
+                has_failed_queue: line.has_failed_queue,
+            });
+            channel
+        };
         channel
             .confirm_select(ConfirmSelectOptions::default())
             .await?;
@@ -431,7 +462,6 @@ mod tests {
 
     use tokio::io::AsyncReadExt as _;
     use tokio::net::TcpListener;
-    use tokio::time::Instant;
 
     use super::*;
 

@@ -32,7 +32,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(600);
 /// Moves the current dead letters back into the queue with their original versions, and returns their number.
 ///
 /// # Errors
-/// When no broker responds, or the queue refuses a write. Writes that were already moved stay in the queue.
+/// When no broker responds, the queue refuses a write, or the user may not move some letters. Writes that were already
+/// moved stay in the queue.
 pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
     let count = queue.brokers.len();
     let mut brokers = Brokers::new(queue, "redrive")?;
@@ -69,8 +70,33 @@ pub async fn redrive(queue: config::Queue) -> Result<u64, WorkerError> {
             }
         }
     }
+    let left = if connection.has_failed_queue {
+        0
+    } else {
+        forbidden_letters(&channel).await
+    };
     let _ = timeout(TIMEOUT, connection.close(200, "done".into())).await;
+    if left > 0 {
+        return Err(WorkerError::Broker(format!(
+            "the RabbitMQ user lacks permissions for `{FAILED}`; failed writes left there: {left}; moved back: {moved}"
+        )));
+    }
     Ok(moved)
+}
+
+/// Counts the letters that another user has moved to [`FAILED`], as far as the broker tells. May close the channel.
+async fn forbidden_letters(channel: &Channel) -> u64 {
+    match timeout(TIMEOUT, broker::depth(channel, FAILED)).await {
+        Ok(Ok(count)) => count,
+        Ok(Err(error)) if broker::is_refusal(&error, AMQPSoftError::NOTFOUND) => 0,
+        _ => {
+            warn!(
+                queue = FAILED,
+                "cannot look into the queue of failed writes, so any writes in it were not moved back; check the RabbitMQ user's permissions"
+            );
+            0
+        }
+    }
 }
 
 /// Sweeps the dead-letter queue whenever it has grown, until the worker stops.
@@ -90,7 +116,7 @@ pub(super) async fn sweep(mut brokers: Brokers, worker: &Worker) {
         if left == 0 {
             continue;
         }
-        let Ok((connection, channel)) = brokers.connect().await else {
+        let Ok((connection, channel)) = brokers.reconnect().await else {
             continue;
         };
         let result = match try_lock(&connection, &channel).await {

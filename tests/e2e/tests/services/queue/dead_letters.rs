@@ -1,5 +1,7 @@
 //! Each way into the dead-letter queue, and the state in which it leaves the write.
 
+use std::process::Output;
+
 use torc_e2e::cluster::{Cluster, Node, Options};
 use torc_e2e::process::torc;
 use torc_e2e::services::beside::Worker;
@@ -65,6 +67,8 @@ fn letters_survive_being_read(rabbit: &Rabbit, cluster: &Cluster, config: &str, 
     wait_depth(rabbit, DEAD, 0);
     wait_depth(rabbit, FAILED, count);
     worker.service.stop();
+    let log = worker.service.log();
+    assert!(!log.contains("PRECONDITION"), "it is expected: {log}");
     for queue in [DEAD, FAILED] {
         exhaust_deliveries(rabbit.addresses()[0], queue);
     }
@@ -91,6 +95,18 @@ pub(super) fn letters_stay_if_the_user_lacks_permissions(
     wait_state(&cluster.nodes[0], &write, "applied");
     worker.service.stop();
     assert!(worker.service.log().contains("lacks permissions"));
+
+    let output = redrive(cluster, config);
+    let errors = String::from_utf8_lossy(&output.stderr);
+    let left = format!("left there: {}", EARLIER + 2);
+    assert!(
+        !output.status.success() && errors.contains(&left),
+        "{output:?}"
+    );
+    // The redrive has moved the poison back.
+    let mut worker = start_worker(cluster, config);
+    wait_depth(rabbit, DEAD, 1);
+    worker.service.stop();
 }
 
 pub(super) fn new_queue_has_no_limit_and_keeps_its_letters(
@@ -178,13 +194,17 @@ fn write_survives_a_rotation_and_fails_after_a_revocation(cluster: &Cluster, con
 }
 
 /// A new worker sweeps the dead letters, so the redrive runs beside a sweep.
-fn redrive_moves_every_letter(cluster: &Cluster, config: &str, count: usize) {
-    let mut worker = start_worker(cluster, config);
+fn redrive(cluster: &Cluster, config: &str) -> Output {
     let path = cluster.folder().join("redrive.toml");
     std::fs::write(&path, config).expect("a writable directory");
     let mut redrive = torc(cluster.folder());
     redrive.args(["worker", "--redrive", "--config"]).arg(path);
-    let output = redrive.output().expect("torc runs");
+    redrive.output().expect("torc runs")
+}
+
+fn redrive_moves_every_letter(cluster: &Cluster, config: &str, count: usize) {
+    let mut worker = start_worker(cluster, config);
+    let output = redrive(cluster, config);
     let expected = format!("moved {count} writes back to the queue\n");
     assert_eq!(output.stdout, expected.as_bytes(), "{output:?}");
     wait::slowly_until("the writes to fail again", WAIT_MAX, || {

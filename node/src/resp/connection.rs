@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
 
-use self::ending::PIPELINE_GAP;
+use self::ending::{Ending, PIPELINE_GAP};
 use self::replies::EXEC_FAILURE_WAIT;
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
@@ -87,8 +87,8 @@ struct Connection {
     delayed: Option<Reply>,
     /// Whether the last input was so large that it may have been cut off anywhere.
     was_input_large: bool,
-    /// Whether the client went on sending when its node stopped.
-    never_pauses: bool,
+    /// Set once the connection has begun to end because of `stop`.
+    ending: Option<Ending>,
     /// Bytes received since the end of the last pipeline.
     pipeline_bytes: usize,
     /// Bytes received and sent since it last yielded its thread.
@@ -112,7 +112,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         is_refused: false,
         delayed: None,
         was_input_large: false,
-        never_pauses: false,
+        ending: None,
         pipeline_bytes: 0,
         turn_bytes: 0,
     };
@@ -132,8 +132,8 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         if let Err(end) = connection.run_received().await {
             break end;
         }
-        let waited = if connection.socket.is_sealed() {
-            Box::pin(connection.await_rest()).await
+        let waited = if connection.ending.is_some() {
+            Box::pin(connection.next_round()).await
         } else {
             connection.wait(stop.as_mut(), check.as_mut()).await
         };
@@ -185,13 +185,16 @@ impl Connection {
     /// Runs all complete commands, and sends their replies.
     async fn run_received(&mut self) -> Result<(), End> {
         loop {
-            if self.socket.is_sealed() || (self.stall.is_stopping() && self.socket.has_input()) {
+            if self.ending.is_some() || (self.stall.is_stopping() && self.socket.has_input()) {
                 Box::pin(self.stop_running()).await?;
             }
             if self.session.subscriber.is_some() {
                 Box::pin(self.send_messages()).await?;
             }
             let command = self.next_command();
+            if let (Some(ending), Ok(Some(args))) = (&mut self.ending, &command) {
+                ending.on_command(args);
+            }
             if self.socket.is_held() {
                 // Further subscriptions begin at once, because some clients do not wait for confirmations. Any other
                 // command could cause a message for them.

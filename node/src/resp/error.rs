@@ -26,6 +26,11 @@ pub(super) fn abandoned(access: Access) -> Error {
     }
 }
 
+/// Refuses a command because its node stops serving.
+pub(super) fn closing() -> Error {
+    Error::try_again(503, "the node is closing the connection")
+}
+
 /// Returns whether some client resends a whole pipeline after this error.
 pub(super) fn causes_resend(error: &Error) -> bool {
     error.is_transient() || error.status == READONLY_STATUS

@@ -15,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use torc_redis::Output;
 
 use super::request::{ParseError, Parser};
@@ -88,7 +88,7 @@ pub(super) struct Socket {
     /// Follows `input`.
     backlog: Backlog,
     is_at_end: bool,
-    /// Set by [`Self::read_last_input`], which alone reads from then on.
+    /// Set by [`Self::read_round`].
     is_sealed: bool,
     /// The input that was dropped for lack of memory. No command after it may run.
     dropped_bytes: u64,
@@ -159,30 +159,35 @@ impl Socket {
         self.parser.was_inline
     }
 
-    /// Buffers input until the client has sent nothing for `pause`, and then stops reading. Returns false if the client
-    /// is still sending after `time_max` or `input_bytes_max`.
-    pub(super) async fn read_last_input(
+    /// Buffers input until the client has sent nothing for `pause`, and returns true. Returns false if the client is still
+    /// sending after `time_max` or `input_bytes_max`. From now on, [`Self::has_ended`] reads nothing.
+    pub(super) async fn read_round(
         &mut self,
         pause: Duration,
         time_max: Duration,
         input_bytes_max: usize,
     ) -> bool {
         let end = Instant::now() + time_max;
-        self.is_sealed = false;
-        while !self.is_at_end && self.has_room(input_bytes_max) && Instant::now() < end {
-            let Ok(read) = timeout(pause, poll_fn(|cx| self.poll_backlog(cx))).await else {
-                self.is_sealed = true;
-                return true;
-            };
-            self.is_at_end |= read.is_err();
-        }
         self.is_sealed = true;
-        // Without memory for more input, the commands that have arrived still get their replies.
-        self.is_at_end || (Instant::now() < end && self.backlog.len() < input_bytes_max)
+        while Instant::now() < end && self.backlog.len() < input_bytes_max {
+            if !self.await_input(pause).await {
+                return true;
+            }
+        }
+        false
     }
 
-    pub(super) fn is_sealed(&self) -> bool {
-        self.is_sealed
+    /// Returns whether further input has arrived within `time`, and there is memory for it.
+    pub(super) async fn await_input(&mut self, time: Duration) -> bool {
+        if self.has_lost_input() || !self.reserve_block() {
+            sleep(time).await;
+            return false;
+        }
+        let Ok(read) = timeout(time, poll_fn(|cx| self.poll_backlog(cx))).await else {
+            return false;
+        };
+        self.is_at_end |= read.is_err();
+        !self.is_at_end
     }
 
     /// Waits for more input, and returns its length. Call it after [`Self::flush`], when no command is complete. It is
@@ -253,7 +258,7 @@ impl Socket {
         let (grace, mut progressed) = (settings.deadline.min(stall_max / 2), Instant::now());
         loop {
             let fits = self.reserve().is_ok();
-            let wants_input = fits && !self.is_at_end && self.wants_input(input_bytes_max);
+            let wants_input = fits && !self.is_at_end && self.backlog.len() < input_bytes_max;
             let has_room = wants_input && !self.has_lost_input() && self.reserve_block();
             let is_short = wants_input && !has_room;
             let drops = is_short && (self.has_lost_input() || progressed.elapsed() >= grace);
@@ -333,12 +338,9 @@ impl Socket {
         let _ = ended.await;
     }
 
-    fn wants_input(&self, input_bytes_max: usize) -> bool {
-        !self.is_sealed && self.backlog.len() < input_bytes_max
-    }
-
     fn has_room(&mut self, input_bytes_max: usize) -> bool {
-        self.wants_input(input_bytes_max) && !self.has_lost_input() && self.reserve_block()
+        let is_wanted = !self.is_sealed && self.backlog.len() < input_bytes_max;
+        is_wanted && !self.has_lost_input() && self.reserve_block()
     }
 
     /// Buffers the input that has arrived, up to `input_bytes_max`, as far as there is memory for it.

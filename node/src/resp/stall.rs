@@ -17,6 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use torc_redis::{Error, Output};
 
+use super::error::closing;
 use super::session::Session;
 use super::socket::Socket;
 
@@ -66,7 +67,7 @@ impl Stall {
         Self {
             stop,
             ending_since: OnceLock::new(),
-            ending_time: shutdown / 4,
+            ending_time: shutdown / 2,
             has_client_left: false.into(),
             has_dropped: false.into(),
             must_close: false.into(),
@@ -130,7 +131,7 @@ impl Stall {
             return Err(Error::try_again(503, reason));
         }
         if self.is_overdue() {
-            return Err(Error::try_again(503, "the node is closing the connection"));
+            return Err(closing());
         }
         Ok(())
     }

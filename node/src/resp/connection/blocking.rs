@@ -16,6 +16,7 @@ use torc_redis::{Blocked, Error, Reply};
 use super::{CHECK_INTERVAL, Connection, End};
 use crate::memory_budget::{SMALL, Share};
 use crate::resp::commands::{Command, Kind};
+use crate::resp::error::closing;
 use crate::resp::server::stopped;
 use crate::resp::session::args_bytes;
 use crate::resp::socket::SocketError;
@@ -49,8 +50,8 @@ impl Connection {
             + blocked
                 .timeout
                 .map_or(TIMEOUT_MAX, |it| it.min(TIMEOUT_MAX));
-        if self.socket.is_sealed() {
-            return self.stop_blocking();
+        if self.ending.is_some() {
+            return self.stop_blocking(&blocked);
         }
         self.flush().await?;
         let (keys, shared) = (
@@ -84,7 +85,7 @@ impl Connection {
         loop {
             tokio::select! {
                 biased;
-                () = stopped(self.stop.clone()) => return self.stop_blocking(),
+                () = stopped(self.stop.clone()) => return self.stop_blocking(&blocked),
                 () = self.socket.ended(bytes_max) => return Err(SocketError::Closed.into()),
                 () = &mut timeout => return Ok(Reply::NullArray),
                 _ = wakes.next() => {}
@@ -126,9 +127,13 @@ impl Connection {
     }
 
     /// Ends the wait because the node stops. After a closed connection, a client would resend the pipeline's writes.
-    fn stop_blocking(&self) -> Result<Reply, End> {
+    fn stop_blocking(&self, blocked: &Blocked) -> Result<Reply, End> {
         self.stall.close_if_safe();
-        self.check_stall().map(|()| Reply::NullArray)
+        self.check_stall()?;
+        // Without a timeout, the client does not expect null.
+        Ok(blocked
+            .timeout
+            .map_or_else(|| closing().into(), |_| Reply::NullArray))
     }
 
     /// Charges large arguments to the memory budget. Half of it must stay free for the commands that end the wait.

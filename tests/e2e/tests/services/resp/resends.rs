@@ -1,11 +1,13 @@
 //! Pipelines in which one command fails. Clients resend a whole pipeline after `TRYAGAIN` or `READONLY`.
 
 use std::net::Shutdown;
+use std::thread;
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Formation, Node, READY_MAX};
 
-use torc_e2e::redis::{Client, Reply};
+use torc_e2e::redis::{Client, Reply, encode};
 use torc_e2e::wait;
 
 use super::{DEFAULT_DEADLINE, Nodes};
@@ -124,20 +126,44 @@ fn stopping_node_replies_to_a_stalled_pipeline_that_has_written() {
 #[test]
 fn stopping_node_finishes_what_a_client_has_begun() {
     let mut nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
-    let [mut blocked, mut transaction, mut partial, idle] = [(); 4].map(|()| nodes.client());
+    let [mut blocked, mut endless, mut transaction, mut partial, idle] =
+        [(); 5].map(|()| nodes.client());
     blocked
-        .send(b"INCR a\r\nBRPOP none 0\r\nPING\r\n")
+        .send(b"INCR a\r\nBRPOP none 600\r\nPING\r\n")
         .expect("send");
+    endless.send(b"INCR d\r\nBRPOP none 0\r\n").expect("send");
     transaction.expect("MULTI => +OK\nINCR b => +QUEUED");
     partial.send(b"INCR c\r\nINC").expect("send");
-    for client in [&mut blocked, &mut partial] {
+    for client in [&mut blocked, &mut endless, &mut partial] {
         assert_eq!(client.receive().expect("a reply").text(), ":1");
     }
     nodes.cluster.nodes[0].signal(Signal::SIGTERM);
     assert_eq!(blocked.rest(), "*-1\r\n+PONG\r\n");
+    let reply = endless.rest();
+    assert!(reply.starts_with("-REFUSED"), "{reply}");
     assert_eq!(idle.rest(), "");
     transaction.expect("INCR b => +QUEUED\nEXEC => [:1 :2]");
     partial.expect("R c => :2");
     assert_eq!([transaction.rest(), partial.rest()], ["", ""]);
+    assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
+}
+
+#[test]
+fn stopping_node_waits_for_a_large_pipeline_on_a_slow_link() {
+    const VALUES: usize = 300;
+    let mut nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
+    let mut client = nodes.client();
+    client.send(b"INCR n\r\n*3\r\n").expect("send");
+    assert_eq!(client.receive().expect("a reply").text(), ":1");
+    nodes.cluster.nodes[0].signal(Signal::SIGTERM);
+    // No part ends with a command.
+    let mut part = encode(&["SET", "k", &"v".repeat(10_000)]);
+    part.rotate_left(4);
+    for _ in 0..VALUES {
+        client.send(&part).expect("send");
+        thread::sleep(Duration::from_millis(10));
+    }
+    client.send(&part[..part.len() - 4]).expect("send");
+    assert_eq!(client.rest(), "+OK\r\n".repeat(VALUES + 1));
     assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }

@@ -220,7 +220,7 @@ impl Connection {
             self.run_batch().await?;
             let command = command.map_err(|error| self.refuse_input(error))?;
             if command.is_none() {
-                self.settle_replies();
+                self.settle_replies().await;
             }
             match command {
                 Some(args) => {
@@ -267,7 +267,7 @@ impl Connection {
                 }
             }
             if self.session.is_done {
-                self.settle_replies();
+                self.settle_replies().await;
                 self.flush().await?;
                 return Err(End::Orderly);
             }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use torc_redis::{Error, Reply};
 
+use super::ending::PIPELINE_GAP;
 use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
 use crate::memory_budget::SMALL;
 use crate::resp::commands::{Command, Kind};
@@ -16,6 +17,9 @@ use crate::service::keys::{Access, KeyError};
 
 /// A client that is silent for this long after a failed `EXEC` may be waiting for further replies.
 pub(super) const EXEC_FAILURE_WAIT: Duration = Duration::from_secs(1);
+
+/// A shorter pipeline arrives in one packet.
+const PACKET_BYTES_MIN: usize = 1 << 10;
 
 impl Connection {
     pub(super) async fn send(
@@ -82,12 +86,15 @@ impl Connection {
     }
 
     /// Settles the replies that have waited for the rest of their pipeline, if no further command is arriving.
-    pub(super) fn settle_replies(&mut self) {
+    pub(super) async fn settle_replies(&mut self) {
         let is_undecided = self.stall.is_undecided(&self.socket.output);
         if !is_undecided && self.delayed.is_none() {
             return;
         }
         self.socket.read_ahead(1);
+        if is_undecided && !self.socket.has_input() && self.pipeline_bytes >= PACKET_BYTES_MIN {
+            Box::pin(self.socket.await_input(PIPELINE_GAP)).await;
+        }
         if self.socket.has_input() {
             return;
         }

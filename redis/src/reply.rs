@@ -180,11 +180,6 @@ impl Output {
         }
     }
 
-    /// Replaces the line break of the reply that was just encoded with spaces. Nothing may follow it.
-    pub fn blank_last_line_break(&mut self) {
-        self.tail.iter_mut().rev().take(2).for_each(|it| *it = b' ');
-    }
-
     /// Encodes a reply without its items, and returns those. They must follow.
     pub fn begin(&mut self, reply: Reply, protocol: Protocol) -> Vec<Reply> {
         let is_resp3 = protocol == Protocol::Resp3;

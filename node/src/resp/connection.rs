@@ -16,7 +16,6 @@ use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
 
 use self::ending::{Ending, PIPELINE_GAP};
-use self::replies::EXEC_FAILURE_WAIT;
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
 use super::execute::Reads;
@@ -226,6 +225,9 @@ impl Connection {
                 Some(args) => {
                     self.begin_command()?;
                     let command = Command::find(&args[0]);
+                    if self.session.is_stuck_in_multi(command) {
+                        return Err(End::Orderly);
+                    }
                     let is_php_multi = args[0] == b"MULTI"[..] && !self.socket.was_inline();
                     let mut reply = self.execute(command, args).await?;
                     if let Some(command) = command {
@@ -512,9 +514,6 @@ impl Connection {
             self.session.refresh().map_err(End::Refused)?;
             self.charge_buffers();
         }
-        if self.session.exec_failure.is_some() {
-            check.as_mut().reset(began + EXEC_FAILURE_WAIT);
-        }
         let mut hold = self.socket.hold.clone().map(|it| Box::pin(it.completion()));
         let bytes = loop {
             tokio::select! {
@@ -523,7 +522,6 @@ impl Connection {
                 () = &mut check => {
                     check.as_mut().reset(Instant::now() + CHECK_INTERVAL);
                     self.check()?;
-                    self.repeat_exec_failure()?;
                 }
                 received = self.socket.receive() => match received {
                     Err(SocketError::Closed) if hold.is_some() => return Err(End::Orderly),

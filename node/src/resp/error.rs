@@ -45,7 +45,7 @@ pub(super) fn without_resend(error: &Error) -> Error {
 }
 
 /// Returns whether Redis would not have failed like this, and waiting does not help.
-pub(super) fn is_limit(error: &Error) -> bool {
+fn is_limit(error: &Error) -> bool {
     error.is_over_limit
         || error.is_out_of_space()
         || matches!(error.status, WRONGDB_STATUS | READONLY_STATUS)

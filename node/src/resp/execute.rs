@@ -235,7 +235,7 @@ impl Session {
     }
 }
 
-pub(super) fn put(set: Set) -> (Bytes, Change, WriteOptions) {
+fn put(set: Set) -> (Bytes, Change, WriteOptions) {
     let mut options = WriteOptions::default();
     let condition = &mut options.precondition.condition;
     condition.if_match = (set.guard == Guard::Present).then_some(Tags::Any);

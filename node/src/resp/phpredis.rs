@@ -4,32 +4,28 @@
 //! be told from node-redis, redigo and others. Invariant: a client that looks like it gets further errors, and never
 //! fewer than any other client. In particular, a failed `EXEC` always gets an error.
 
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
 use torc_protocol::client::ClientError;
-use torc_redis::{Error, Guard, Op, Protocol, Reply, Set};
+use torc_redis::{Error, Op, Protocol, Reply};
 
-use super::commands::Kind;
-use super::error::{is_limit, is_torc_failure, not_written};
-use super::execute::put;
+use super::commands::{Command, Kind};
+use super::error::{is_torc_failure, not_written};
 use super::session::Session;
-use crate::service::keys::{Access, OpenBucket};
+use crate::service::keys::{Access, KeySet, OpenBucket};
 
-/// Bounds the copies of an error that a connection queues.
-const COPIES_MAX: usize = 10_000;
+/// A client that queues a further command this long after a refusal has not ended its transaction, and never will.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
 
 /// A transaction of a client that may be phpredis.
 #[derive(Debug, Default)]
 pub(super) struct PhpTransaction {
     /// Whether the client has sent a command without waiting for the last reply.
     pub(super) is_pipelined: bool,
-    queued: usize,
-    refusal: Option<Error>,
-}
-
-/// The error of an `EXEC`, after which phpredis 5 still waits for the reply of each command.
-#[derive(Debug)]
-pub(super) struct ExecFailure {
-    pub(super) error: Error,
-    pub(super) copies: usize,
+    /// The first error that Redis would not have had, and its time.
+    refusal: Option<(Error, Instant)>,
 }
 
 /// After an exception, phpredis can stay in `MULTI`, or leave replies unread. Laravel replaces a connection whose
@@ -46,30 +42,22 @@ impl PhpTransaction {
     /// the exception would seem to succeed.
     fn on_queued(&mut self, reply: Reply) -> Reply {
         match (&self.refusal, reply) {
-            (Some(refusal), _) => refusal.clone().into(),
+            (Some((refusal, _)), _) => refusal.clone().into(),
             (None, Reply::Error(error)) if is_torc_failure(&error) => {
-                self.refusal.insert(mark(error)).clone().into()
+                let (refusal, _) = self.refusal.insert((mark(error), Instant::now()));
+                refusal.clone().into()
             }
-            (None, reply) => {
-                self.queued += usize::from(!matches!(reply, Reply::Error(_)));
-                reply
-            }
+            (None, reply) => reply,
         }
     }
 
-    fn on_exec(self, reply: Reply) -> (Reply, Option<Box<ExecFailure>>) {
+    fn on_exec(self, reply: Reply) -> Reply {
         match (self.refusal, reply) {
-            (Some(refusal), _) => (refusal.into(), None),
+            (Some((refusal, _)), _) => refusal.into(),
             (None, Reply::Error(error)) if self.is_pipelined && is_torc_failure(&error) => {
-                (mark(error).into(), None)
+                mark(error).into()
             }
-            // After other errors, programs pause and then repeat the transaction, which needs the connection.
-            (None, Reply::Error(error)) if is_limit(&error) && self.queued > 0 => {
-                let copies = self.queued.min(COPIES_MAX);
-                let failure = ExecFailure { error, copies };
-                (failure.error.clone().into(), Some(Box::new(failure)))
-            }
-            (None, reply) => (reply, None),
+            (None, reply) => reply,
         }
     }
 }
@@ -84,12 +72,10 @@ impl Session {
         reply: Reply,
     ) -> Reply {
         if !self.transaction.is_open() {
-            let (reply, failure) = match (self.php_transaction.take(), kind) {
+            return match (self.php_transaction.take(), kind) {
                 (Some(transaction), Kind::Exec) => transaction.on_exec(reply),
-                _ => (reply, None),
+                _ => reply,
             };
-            self.exec_failure = failure;
-            return reply;
         }
         match (&mut self.php_transaction, kind, &reply) {
             (_, Kind::Multi, Reply::Status(_)) => {
@@ -103,14 +89,33 @@ impl Session {
         }
     }
 
-    /// Refuses a write that would make `EXEC` fail, if the client waits for its `QUEUED`. For a failure at `EXEC`,
-    /// phpredis 6 only returns false, which Laravel's cache ignores. Only `SET` is checked against the quota, because a
-    /// later command may shrink a collection again.
+    /// Returns whether the connection is to close in place of this command, which gets phpredis out of `MULTI`. It
+    /// connects again without `SELECT`, so it must have been using database 0.
+    pub(super) fn is_stuck_in_multi(&self, command: Option<&Command>) -> bool {
+        let Some(PhpTransaction {
+            is_pipelined: false,
+            refusal: Some((_, refused_at)),
+        }) = &self.php_transaction
+        else {
+            return false;
+        };
+        let ends_it = command.is_some_and(|it| {
+            matches!(
+                it.kind,
+                Kind::Exec | Kind::Discard | Kind::Reset | Kind::Quit
+            )
+        });
+        self.database == 0 && !ends_it && refused_at.elapsed() > STUCK_AFTER
+    }
+
+    /// Refuses a write to a read-only bucket, or one that adds to a full bucket, if the client waits for its `QUEUED`.
+    /// For a failure at `EXEC`, phpredis 5 waits for its timeout, and phpredis 6 only returns false.
     pub(super) async fn refuse_early(
         &self,
         kind: Kind,
         bucket: &OpenBucket,
-        op: &Op,
+        keys: KeySet,
+        op: &Arc<Op>,
     ) -> Result<(), Error> {
         let waits = self
             .php_transaction
@@ -122,19 +127,9 @@ impl Session {
         if bucket.is_read_only() {
             return Err(not_written(ClientError::ReadOnly));
         }
-        if let Op::Set(
-            set @ Set {
-                guard: Guard::Always,
-                ..
-            },
-        ) = op
-        {
-            let (key, change, options) = put(set.clone());
-            let write = bucket.prepare(key, change, options)?;
-            self.keys()
-                .check_quota(self.request(), bucket, [&write])
-                .await?;
-        }
-        Ok(())
+        Ok(self
+            .keys()
+            .check_space(self.request(), bucket, keys, Arc::clone(op))
+            .await?)
     }
 }

@@ -17,7 +17,7 @@ use super::client_list::Listed;
 use super::commands::{Command, Kind};
 use super::error::causes_resend;
 use super::muting::Muting;
-use super::phpredis::{ExecFailure, PhpTransaction};
+use super::phpredis::PhpTransaction;
 use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
@@ -56,8 +56,6 @@ pub(super) struct Session {
     pub(super) client: ClientInfo,
     pub(super) transaction: Transaction,
     pub(super) php_transaction: Option<PhpTransaction>,
-    /// Set if the last command was such an `EXEC`.
-    pub(super) exec_failure: Option<Box<ExecFailure>>,
     pub(super) muting: Muting,
     pub(super) subscriber: Option<Subscriber>,
     /// The replies that precede that of the last command.
@@ -99,7 +97,6 @@ impl Session {
             client: ClientInfo::default(),
             transaction: Transaction::default(),
             php_transaction: None,
-            exec_failure: None,
             muting: Muting::None,
             subscriber: None,
             pushes: Vec::new(),
@@ -143,7 +140,6 @@ impl Session {
     /// Starts the deadline of a command, and calls [`Self::refresh`].
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
         (self.began, self.patience) = (Instant::now(), Patience::Read);
-        self.exec_failure = None;
         *self.deadline.get_mut() = self.began + self.keys.settings().deadline;
         self.refresh()
     }

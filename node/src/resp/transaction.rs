@@ -232,8 +232,9 @@ impl Session {
         bucket.authorize_all(&self.caller, &keys)?;
         bucket.require_transactions()?;
         fits?;
-        self.refuse_early(command.kind, &bucket, &op).await?;
-        Ok(Queued::Op(op.into()))
+        let op = Arc::new(op);
+        self.refuse_early(command.kind, &bucket, keys, &op).await?;
+        Ok(Queued::Op(op))
     }
 
     pub(super) async fn watch(&mut self, args: &[Bytes]) -> Result<Reply, Error> {

@@ -3,8 +3,6 @@
 //! Invariant: an error after which clients resend a whole pipeline is sent only once the pipeline has ended without any
 //! write. Until then the output holds that error as `REFUSED`, so it may be sent at any time.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use torc_redis::{Error, Reply};
 
@@ -14,9 +12,6 @@ use crate::memory_budget::SMALL;
 use crate::resp::commands::{Command, Kind};
 use crate::resp::error::{causes_resend, is_torc_failure, without_resend};
 use crate::service::keys::{Access, KeyError};
-
-/// A client that is silent for this long after a failed `EXEC` may be waiting for further replies.
-pub(super) const EXEC_FAILURE_WAIT: Duration = Duration::from_secs(1);
 
 /// A shorter pipeline arrives in one packet.
 const PACKET_BYTES_MIN: usize = 1 << 10;
@@ -104,22 +99,6 @@ impl Connection {
         if let Some(queued) = self.delayed.take() {
             self.socket.output.push(queued, self.session.protocol);
         }
-    }
-
-    /// Sends phpredis 5 the replies that it waits for after a failed `EXEC`. Any other client would take them for those of
-    /// its next commands, so the connection ends.
-    pub(super) fn repeat_exec_failure(&mut self) -> Result<(), End> {
-        let Some(failure) = self.session.exec_failure.take() else {
-            return Ok(());
-        };
-        for _ in 0..failure.copies {
-            let error = failure.error.clone();
-            self.socket.output.push(error.into(), self.session.protocol);
-        }
-        // So phpredis reads on until the connection has closed, and opens a new one for its next command. If that command
-        // failed instead, phpredis would connect again without selecting its database.
-        self.socket.output.blank_last_line_break();
-        Err(End::Orderly)
     }
 
     /// Counts an array as pending. Returns false if it is the reply of a read, and does not fit into the memory budget:

@@ -22,7 +22,7 @@ use torc_protocol::record::Record;
 use torc_protocol::transaction::{InvalidTransaction, TxnOutcome};
 use torc_protocol::version::Digest;
 use torc_redis::program::{self, Executor, Runs};
-use torc_redis::{Blocked, Context, Db, Effects, Error, Stop};
+use torc_redis::{Blocked, Context, Db, Effects, Error, Op, Stop};
 
 pub(super) use self::admission::LongPrograms;
 use self::admission::Permit;
@@ -57,6 +57,7 @@ struct Attempt<F> {
     full: Option<QuotaExceeded>,
     /// The refusal of new data, if the disks of a key's replicas are full.
     full_disks: Option<ClientError>,
+    is_trial: bool,
     runs: Mutex<Runs>,
     /// The number of its runs and the end of the last, if there were many and that one asked for more keys.
     search: Mutex<Option<(usize, Instant)>>,
@@ -72,6 +73,8 @@ struct Execution<'a, T, F> {
     host: NodeHost,
     function: Arc<F>,
     commands: Option<Commands<T>>,
+    /// It fails once its writes have passed the checks for space.
+    is_trial: bool,
     is_writer: bool,
     began: Instant,
     seed: u64,
@@ -133,6 +136,9 @@ impl<F> Attempt<F> {
         }
         if let Some(error) = self.full_disks.filter(|_| draft.adds_data()) {
             return Err(self.host.keys.error(error, Access::Write));
+        }
+        if self.is_trial {
+            return Err(KeyError::Command(Error::fixed("ERR only a trial").into()));
         }
         // A large function has memory of its own. Its reservation only makes it wait while the node is short of memory.
         let reserved_max = budget_max(self.host.keys.settings()) / 4;
@@ -230,8 +236,33 @@ impl Keys {
         keys: KeySet,
         function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
     ) -> Result<(T, Option<Blocked>), KeyError> {
-        self.execute_function(request, bucket, keys, function, None)
+        self.execute_function(request, bucket, keys, function, None, false)
             .await
+    }
+
+    /// Fails if a quota or full disks would refuse this command. It writes nothing, and runs only if space is short.
+    pub(crate) async fn check_space(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        keys: KeySet,
+        op: Arc<Op>,
+    ) -> Result<(), KeyError> {
+        if self.exceeded_quota(bucket).is_none() && !self.runtime().is_any_disk_full() {
+            return Ok(());
+        }
+        let apply = move |db: &mut Db<'_>| Ok(op.apply(db));
+        let trial = self.execute_function(request, bucket, keys, apply, None, true);
+        match Box::pin(trial).await {
+            Err(
+                error @ (KeyError::QuotaExceeded(_)
+                | KeyError::Failed {
+                    error: ClientError::DiskFull { .. },
+                    ..
+                }),
+            ) => Err(error),
+            _ => Ok(()),
+        }
     }
 
     async fn execute_function<T: Send + 'static>(
@@ -241,6 +272,7 @@ impl Keys {
         mut keys: KeySet,
         function: impl Fn(&mut Db<'_>) -> Result<T, KeyError> + Send + Sync + 'static,
         commands: Option<Commands<T>>,
+        is_trial: bool,
     ) -> Result<(T, Option<Blocked>), KeyError> {
         bucket.authorize_all(request.caller, &keys)?;
         bucket.require_transactions()?;
@@ -254,6 +286,7 @@ impl Keys {
             host: NodeHost::new(self, request.caller, bucket),
             function: Arc::new(function),
             commands,
+            is_trial,
             is_writer: keys.may_write(),
             began: Instant::now(),
             seed: crate::random::value(),
@@ -352,6 +385,7 @@ where
                 .iter()
                 .filter(|(_, it)| it.writes)
                 .find_map(|(key, _)| node.full_disks(self.bucket, key)),
+            is_trial: self.is_trial,
             runs: Runs::new(keys, settings.limits.value_bytes).into(),
             search: Mutex::default(),
             share: Mutex::default(),

@@ -122,7 +122,7 @@ impl Keys {
     }
 
     /// Checks writes against full disks and their bucket's quota, and returns the request with its remaining time.
-    pub(crate) async fn check_quota<'a, 'w>(
+    pub(super) async fn check_quota<'a, 'w>(
         &self,
         request: Request<'a>,
         bucket: &OpenBucket,

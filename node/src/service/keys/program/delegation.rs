@@ -73,7 +73,7 @@ impl Keys {
             result: |replies| replies,
         };
         let function = move |db: &mut Db<'_>| Ok(ops.iter().map(|op| op.apply(db)).collect());
-        self.execute_function(request, bucket, keys, function, Some(commands))
+        self.execute_function(request, bucket, keys, function, Some(commands), false)
             .await
     }
 }
@@ -121,6 +121,7 @@ impl Decoder for Keys {
             script_time: None,
             full: None,
             full_disks: None,
+            is_trial: false,
             runs: Runs::new(&keys, request.value_bytes_max).into(),
             search: Mutex::default(),
             share: Mutex::default(),

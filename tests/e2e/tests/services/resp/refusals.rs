@@ -80,10 +80,11 @@ fn exec_gets_an_error_from_a_client_without_a_name() {
     let commands = [
         &["MULTI"][..],
         &["SET", "a", "short"],
+        &["INCR", "database"],
         &["DEL", "b"],
         &["EXEC"],
     ];
-    assert_eq!(commands.map(|it| client.call(it).text())[3], "[+OK :1]");
+    assert_eq!(commands.map(|it| client.call(it).text())[4], "[+OK :3 :1]");
 }
 
 /// phpredis raises nothing for the reply of a pipelined `EXEC`.
@@ -119,9 +120,8 @@ fn phpredis_and_node_redis_raise() {
         let mut php = client("php");
         php.env("TORC_TEST_URL", &url).arg(&script);
         // After an exception for a queued command, phpredis is still in `MULTI`.
-        let fails_at_exec = (command, code) == ("rpush", "OOM");
-        let later = if fails_at_exec { "usable" } else { code };
-        let expected = format!("{code} {later}\n{code} usable\n");
+        let recovery = if database == "0" { " usable" } else { "" };
+        let expected = format!("{code} fails{recovery}\n{code} usable\n");
         assert_eq!(output(php.args(arguments)), expected, "{command}");
     }
 }

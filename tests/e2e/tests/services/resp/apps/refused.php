@@ -26,6 +26,14 @@ foreach ([false, true] as $is_pipelined) {
         return $is_pipelined ? $result->exec() : $result;
     }), ' ';
     // A later call either fails, or runs in the right database.
-    $later = code(fn () => $redis->get('database') === $database ?: throw new Exception('a wrong reply'));
-    echo $later === 'returned bool' ? 'usable' : $later, "\n";
+    $call = fn () => $redis->get('database') === $database ?: throw new Exception('a wrong reply');
+    $works = fn () => code($call) === 'returned bool';
+    echo $works() ? 'usable' : 'fails';
+    if (!$is_pipelined && $database === '0') {
+        for ($end = time() + 30; !$works() && time() < $end;) {
+            usleep(100_000);
+        }
+        echo $works() ? ' usable' : ' fails';
+    }
+    echo "\n";
 }

@@ -23,6 +23,19 @@ pub(super) struct ClientInfo {
     pub(super) version: String,
 }
 
+impl ClientInfo {
+    /// Returns whether the library, by default, resends a whole pipeline that has had no reply for a few seconds.
+    pub(super) fn resends_slow_pipelines(&self) -> bool {
+        let major = self
+            .version
+            .split('.')
+            .next()
+            .and_then(|it| it.parse::<u32>().ok());
+        self.library.starts_with("go-redis")
+            || (self.library.starts_with("redis-py") && major >= Some(8))
+    }
+}
+
 fn database(number: &[u8], count: usize) -> Result<usize, Error> {
     let index = usize::try_from(integer(number)?).ok();
     let out_of_range = Error::fixed("ERR DB index is out of range");

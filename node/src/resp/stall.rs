@@ -40,6 +40,8 @@ pub(super) struct Stall {
     /// The following flags describe the current pipeline.
     has_waited: AtomicBool,
     has_written: AtomicBool,
+    /// It may be the rest of a pipeline that has written.
+    may_follow_write: AtomicBool,
     /// A command has used up its time, so those after it do not wait again.
     has_given_up: AtomicBool,
 }
@@ -73,6 +75,7 @@ impl Stall {
             must_close: false.into(),
             has_waited: false.into(),
             has_written: false.into(),
+            may_follow_write: false.into(),
             has_given_up: false.into(),
         }
     }
@@ -81,7 +84,9 @@ impl Stall {
     pub(super) fn begin_pipeline(&self, may_continue: bool) {
         self.has_waited.store(false, Relaxed);
         self.has_given_up.store(false, Relaxed);
-        self.has_written.fetch_and(may_continue, Relaxed);
+        self.may_follow_write
+            .store(may_continue && self.has_written(), Relaxed);
+        self.has_written.store(false, Relaxed);
     }
 
     pub(super) fn on_write(&self) {
@@ -89,7 +94,7 @@ impl Stall {
     }
 
     pub(super) fn has_written(&self) -> bool {
-        self.has_written.load(Relaxed)
+        self.has_written.load(Relaxed) || self.may_follow_write.load(Relaxed)
     }
 
     /// Returns whether the code of an error in `output` depends on the rest of the pipeline.
@@ -229,10 +234,14 @@ impl Session {
     async fn pause(&self, cause: &Error) -> Result<bool, Error> {
         let (stall, settings, waited) = (&self.stall, self.keys().settings(), self.began.elapsed());
         let is_concurrent = self.patience == Patience::Concurrent;
+        // An error is better than the client's timeout, after which it would apply the earlier writes again.
+        let is_resend_near =
+            stall.has_written.load(Relaxed) && self.client.resends_slow_pipelines();
         let has_time = match self.patience {
             _ if stall.is_overdue() => false,
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
+            _ if is_resend_near && waited >= settings.deadline => false,
             Patience::Large if self.is_memory_short() => {
                 waited < settings.deadline.min(settings.resp_wait)
             }

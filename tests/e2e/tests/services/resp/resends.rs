@@ -54,6 +54,20 @@ fn failure_invites_a_resend_only_if_its_pipeline_has_written_nothing() {
 }
 
 #[test]
+fn pipeline_that_has_written_fails_before_its_library_would_resend_it() {
+    let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"");
+    let (nodes, a, b) = without_two_nodes(&config, "atomic");
+    for (library, version, count) in [("go-redis(,go1.24)", "9.7.3", 1), ("redis-py", "8.2.1", 2)] {
+        let mut client = nodes.client();
+        client.expect(&format!(
+            "CLIENT SETINFO LIB-NAME {library} => +OK\nCLIENT SETINFO LIB-VER {version} => +OK"
+        ));
+        let replies = codes(&mut client, &[format!("INCR {b}"), format!("INCR {a}")]);
+        assert_eq!(replies, format!(":{count} -REFUSED"));
+    }
+}
+
+#[test]
 fn read_only_bucket_invites_no_resend_of_other_writes() {
     let nodes = Nodes::start(1, "");
     nodes.cluster.nodes[0].assert_command("bucket update default --read-only true", 0, "");

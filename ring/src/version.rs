@@ -143,12 +143,19 @@ impl Config {
 
     /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
     /// a record in a new format before it has applied this config.
+    ///
+    /// A step that adds only [`Feature::SiblingCopies`] has no such format. It keeps the ring version, because a new one
+    /// ends the change stream cursors that have skipped a zone.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
         let mut next = Self {
             cluster_version,
             ..self.reissued()
         };
+        let copies = Feature::SiblingCopies.version();
+        if cluster_version == copies && self.cluster_version.0 + 1 == copies.0 {
+            next.ring_version = self.ring_version;
+        }
         next.assume_hints_everywhere(self);
         next
     }

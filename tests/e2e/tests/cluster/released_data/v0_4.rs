@@ -1,6 +1,8 @@
 //! The data directories, cursors and backups of 0.4.0: collections, stored scripts, receipts with results, quotas, a
 //! rotated secret, a lost region and backup points. `released/generate-0.4.sh` describes the data.
 
+use std::net::TcpListener;
+
 use serde_json::{Value, json};
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::http::Request;
@@ -22,6 +24,12 @@ type Items = Vec<Vec<String>>;
 
 fn fixture() -> Fixture {
     Fixture::unpack("format-30.tar.gz", 28, &["eu", "eu"])
+}
+
+/// The stored config fixes the nodes' UDP addresses, so only one test at a time can start them.
+fn lock_peer_addresses() -> TcpListener {
+    let bind = || TcpListener::bind("127.28.0.1:7125");
+    wait::slowly_until("the other test of this data", 10 * READY_MAX, bind)
 }
 
 /// Returns a collection's items at the first backup point.
@@ -261,6 +269,7 @@ fn assert_points_continue(fixture: &Fixture, node: &Node) {
 
 #[test]
 fn format_30_opens_intact_before_and_after_finalizing() {
+    let _lock = lock_peer_addresses();
     let mut fixture = fixture();
     fixture.cluster.restart_all();
     assert_upload_continues(&fixture.cluster.nodes[1]);
@@ -319,6 +328,7 @@ fn backups_and_points_verify_and_restore() {
 
 #[test]
 fn a_client_that_ignores_a_failed_select_keeps_its_keys_until_the_operator_switches() {
+    let _lock = lock_peer_addresses();
     let mut fixture = fixture();
     fixture.cluster.restart_all();
     let mut worker = fixture.redis(0);

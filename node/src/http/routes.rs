@@ -99,7 +99,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => tokens::list(call).await;
         Admin, Administer => tokens::create(call, body).await;
         Admin, Administer => tokens::change(call, body).await;
-        Admin, Administer => tokens::rotate(call).await;
+        Admin, Administer => tokens::rotate(call, body).await;
         Admin, Administer => tokens::revoke(call).await;
 
         Both, Public => console::page(call);

@@ -16,7 +16,7 @@ use crate::http::render::problem::{Problem, Refused};
 use crate::memory_budget;
 
 /// Maximum size of an admin request body.
-const BODY_BYTES_MAX: usize = 256 << 10;
+pub(crate) const BODY_BYTES_MAX: usize = 256 << 10;
 /// Maximum memory for the arrays and objects of an admin body. It admits over 1,000 objects, one for each bucket.
 const TREE_BYTES_MAX: usize = 1 << 20;
 /// Characters of a parser's message that an error repeats.

@@ -8,8 +8,9 @@ use torc_client::api;
 
 use crate::http::context::Call;
 use crate::http::extract::query::{self, no_parameters};
-use crate::http::extract::{json, secrets};
+use crate::http::extract::{self, json, secrets};
 use crate::http::render::body::Body;
+use crate::http::render::problem::Problem;
 use crate::http::render::response::{Reply, json_response, json_status, no_content};
 use crate::service::{self, admin, tokens};
 
@@ -153,8 +154,13 @@ pub(crate) async fn change(call: &Call<'_>, body: Incoming) -> Reply {
         (status = 404, description = "No such token"),
     ),
 )]
-pub(crate) async fn rotate(call: &Call<'_>) -> Reply {
+pub(crate) async fn rotate(call: &Call<'_>, body: Incoming) -> Reply {
     no_parameters(call)?;
+    let text = extract::body::gather(call.guard, body, json::BODY_BYTES_MAX).await?;
+    if !matches!(text.trim_ascii(), b"" | b"{}") {
+        let detail = "a rotation takes no body; to change the token, use PUT /tokens/{name}";
+        return Err(Problem::bad_json(detail));
+    }
     let name = name(call).strip_suffix(secrets::ROTATE).unwrap_or_default();
     let request = api::TokenUpdate::rotation();
     let rotated = tokens::change(call.handle(), call.requester(), name, request).await?;

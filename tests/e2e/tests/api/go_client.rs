@@ -116,6 +116,8 @@ fn an_update_keeps_the_settings_that_it_does_not_name() {
             Request::new("POST", &format!("/tokens/{name}/rotate")),
         )
     };
+    let with_change = Request::new("POST", "/tokens/app/rotate").body(r#"{"expires":"1d"}"#);
+    assert_eq!(administer(node, with_change).status, 400);
     let command = node.assert_command("token rotate app --yes --output json", 0, "torc: using");
     let printed = command.split("torc: using").next().unwrap_or_default();
     for mut rotated in [

@@ -62,7 +62,7 @@ fn continuation(config: &Config, node: NodeId) -> String {
         "will continue without this node by itself"
     };
     format!(
-        "Otherwise the change {action}, after 10 s, or up to 10 minutes if it had been running for that long."
+        "Otherwise the change {action}. It waits for as long as it had been running, but at least 10 s and at most 10 minutes."
     )
 }
 

@@ -490,7 +490,7 @@ mod tests {
             changes: false,
             changes_max: 0,
         };
-        let brokers = Brokers::new(settings, "n").unwrap();
+        let mut brokers = Brokers::new(settings, "n").unwrap();
         let attempt = tokio::spawn(async move { brokers.open(&address).await.map(drop) });
         let (mut silent, _) = listener.accept().await.unwrap();
         let mut header = [0; 8];

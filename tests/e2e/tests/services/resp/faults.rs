@@ -41,7 +41,7 @@ impl Counter {
         } else if text.starts_with("-UNKNOWN") {
             self.unknown.fetch_add(1, SeqCst);
         } else {
-            let not_written = ["-TRYAGAIN", "-LOADING", "-EXECABORT", "*-1"];
+            let not_written = ["-TRYAGAIN", "-LOADING", "-REFUSED", "-EXECABORT", "*-1"];
             assert!(not_written.iter().any(|it| text.starts_with(it)), "{text}");
         }
         Ok(())

@@ -141,7 +141,7 @@ impl Crowd<'_> {
                     outcome = Ok(line.split(' ').next().expect("a word").to_owned());
                 }
                 Ok(_) => {}
-                Err(_) if outcome.as_deref() == Ok("-TRYAGAIN") => break,
+                Err(_) if matches!(outcome.as_deref(), Ok("-TRYAGAIN" | "-REFUSED")) => break,
                 Err(error) => {
                     outcome = Err(error.to_string());
                     break;

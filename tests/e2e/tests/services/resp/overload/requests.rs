@@ -19,7 +19,8 @@ pub(super) const DEADLINE_MAX: Duration = Duration::from_secs(5);
 /// Over a limit, not done within `deadline_max`, or in conflict with another client's command.
 pub(super) const MAY_FAIL: &[&str] = &["ok", "-LIMIT", "-ERR", "-EXECABORT"];
 /// The outcomes that any request may have under overload.
-pub(super) const OVERLOAD: [&str; 5] = ["429", "503", "closed", "-TRYAGAIN", "-UNKNOWN"];
+pub(super) const OVERLOAD: [&str; 6] =
+    ["429", "503", "closed", "-TRYAGAIN", "-REFUSED", "-UNKNOWN"];
 
 #[derive(Clone, Copy)]
 pub(super) enum Protocol {

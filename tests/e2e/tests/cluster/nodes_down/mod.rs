@@ -176,6 +176,8 @@ fn twelve_nodes_are_maintained_with_one_dead_and_restarted_by_zone() {
             .any(|&(before, after)| it.began <= after && it.ended >= before)
     });
     assert!(failures.is_empty(), "{failures:#?}");
+    // `r=all` fails until gossip has told the reading node that the last zone is back.
+    cluster.wait_members(13);
     for keys in keys {
         keys.check_all(cluster.nodes[dead].http);
     }

@@ -25,6 +25,7 @@ use super::server::stopped;
 use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
 use super::socket::{Socket, SocketError};
 use super::stall::Stall;
+use super::transaction::QUEUED;
 use crate::memory_budget::SMALL;
 use crate::service::keys::{Access, KeyError, Subscriber};
 
@@ -82,8 +83,10 @@ struct Connection {
     authenticated_at: Instant,
     /// Whether the last command was refused with `TRYAGAIN`.
     is_refused: bool,
-    /// A `QUEUED` that follows the output.
-    delayed: Option<Reply>,
+    /// Whether a `QUEUED` follows the output.
+    is_queued_delayed: bool,
+    /// Whether the client has ever paused in a pipelined transaction, as Jedis does before `EXEC`.
+    pauses_in_multi: bool,
     /// Whether the last input was so large that it may have been cut off anywhere.
     was_input_large: bool,
     /// Set once the connection has begun to end because of `stop`.
@@ -109,7 +112,8 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         active_at: now,
         authenticated_at: now,
         is_refused: false,
-        delayed: None,
+        is_queued_delayed: false,
+        pauses_in_multi: false,
         was_input_large: false,
         ending: None,
         pipeline_bytes: 0,
@@ -231,9 +235,10 @@ impl Connection {
                     let is_php_multi = args[0] == b"MULTI"[..] && !self.socket.was_inline();
                     let mut reply = self.execute(command, args).await?;
                     if let Some(command) = command {
-                        reply = self
-                            .session
-                            .adapt_to_phpredis(command.kind, is_php_multi, reply);
+                        let (kind, has_input) = (command.kind, self.socket.has_input());
+                        reply =
+                            self.session
+                                .adapt_to_phpredis(kind, is_php_multi, has_input, reply);
                     }
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
                         self.session.listed.lock().is_blocked = true;
@@ -568,12 +573,13 @@ impl Connection {
         let Self {
             session,
             mut socket,
-            delayed,
+            is_queued_delayed,
             ..
         } = self;
         let metrics = &session.shared.metrics;
-        if let Some(queued) = delayed {
-            socket.output.push(queued, session.protocol);
+        // A last error takes its place. phpredis would not raise one that it reads as the reply of `EXEC`.
+        if is_queued_delayed && matches!(end, End::Orderly) {
+            socket.output.push(QUEUED, session.protocol);
         }
         let last_reply = |error: Error| {
             let has_written = session.stall.has_written();

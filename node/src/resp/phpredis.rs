@@ -1,8 +1,8 @@
 //! Makes phpredis raise an exception when torc refuses a transaction.
 //!
-//! phpredis raises no error that is the reply of `EXEC`, but it does raise one that takes the place of `QUEUED`. It cannot
-//! be told from node-redis, redigo and others. Invariant: a client that looks like it gets further errors, and never
-//! fewer than any other client. In particular, a failed `EXEC` always gets an error.
+//! phpredis raises no error that is the reply of `EXEC`, and it cannot be told from node-redis, redigo and others.
+//! Invariant: a failed `EXEC` gets a plain error from every client's point of view. Only the replies that would be
+//! `QUEUED` differ for a client that looks like phpredis.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,61 +14,87 @@ use torc_redis::{Error, Op, Protocol, Reply};
 use super::commands::{Command, Kind};
 use super::error::{is_torc_failure, not_written};
 use super::session::Session;
+use super::transaction::{DISCARDED, QUEUED};
 use crate::service::keys::{Access, KeySet, OpenBucket};
 
 /// A client that queues a further command this long after a refusal has not ended its transaction, and never will.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
+/// phpredis reads at most this much of a line in place of `QUEUED`, and takes the rest for the next line.
+const QUEUED_LINE_BYTES: usize = 4094;
+/// It reads up to 253 bytes of that next line. Aiming at their middle allows for small changes of both buffers.
+const EXEC_LINE_BYTES: usize = 128;
+
+/// Returns the last `QUEUED` of a pipelined transaction, given the reply of its `EXEC`.
+///
+/// If that has failed, the line is so long that phpredis reads it as two: `QUEUED`, and the header of an array with one
+/// item. That item is the error of `EXEC`, which it then raises. For other clients, the line is one simple string.
+pub(super) fn last_queued(exec: &Reply) -> Reply {
+    match exec {
+        // `DISCARDED` follows an error in place of `QUEUED`, as with Redis.
+        Reply::Error(error) if error.text != DISCARDED.text => {
+            let width = QUEUED_LINE_BYTES + EXEC_LINE_BYTES;
+            Reply::Line(format!("{:width$}1", "QUEUED"))
+        }
+        _ => QUEUED,
+    }
+}
 
 /// A transaction of a client that may be phpredis.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct PhpTransaction {
-    /// Whether the client has sent a command without waiting for the last reply.
+    /// Whether the client has sent a command without waiting for the last reply, before any refusal.
     pub(super) is_pipelined: bool,
     /// The first error that Redis would not have had, and its time.
     refusal: Option<(Error, Instant)>,
 }
 
-/// After an exception, phpredis can stay in `MULTI`, or leave replies unread. Laravel replaces a connection whose
-/// error has the words "went away".
+/// After an exception for a queued command, phpredis stays in `MULTI`. Laravel replaces a connection whose error has the
+/// words "went away".
 fn mark(mut error: Error) -> Error {
-    if !error.is_unknown() {
-        error.text += "; the transaction went away";
-    }
+    error.text += "; the transaction went away";
     error
 }
 
 impl PhpTransaction {
-    /// Once a command is refused, so are all that follow. With `QUEUED`, the later calls of a program that has caught
-    /// the exception would seem to succeed.
-    fn on_queued(&mut self, reply: Reply) -> Reply {
-        match (&self.refusal, reply) {
-            (Some((refusal, _)), _) => refusal.clone().into(),
-            (None, Reply::Error(error)) if is_torc_failure(&error) => {
-                let (refusal, _) = self.refusal.insert((mark(error), Instant::now()));
-                refusal.clone().into()
+    /// In a pipeline, a refusal waits for `EXEC`: after an error in place of `QUEUED`, phpredis 6.1 would leave the
+    /// further replies unread, and return them from later calls.
+    ///
+    /// Otherwise, once a command is refused, so are all that follow. With `QUEUED`, the later calls of a program that has
+    /// caught the exception would seem to succeed.
+    fn on_queued(&mut self, reply: Reply, has_input: bool) -> Reply {
+        if self.refusal.is_none() {
+            self.is_pipelined |= has_input;
+            match reply {
+                Reply::Error(error) if is_torc_failure(&error) => {
+                    let error = if self.is_pipelined {
+                        error
+                    } else {
+                        mark(error)
+                    };
+                    self.refusal = Some((error, Instant::now()));
+                }
+                reply => return reply,
             }
-            (None, reply) => reply,
+        }
+        match &self.refusal {
+            Some((refusal, _)) if !self.is_pipelined => refusal.clone().into(),
+            _ => QUEUED,
         }
     }
 
     fn on_exec(self, reply: Reply) -> Reply {
-        match (self.refusal, reply) {
-            (Some((refusal, _)), _) => refusal.into(),
-            (None, Reply::Error(error)) if self.is_pipelined && is_torc_failure(&error) => {
-                mark(error).into()
-            }
-            (None, reply) => reply,
-        }
+        self.refusal.map_or(reply, |(refusal, _)| refusal.into())
     }
 }
 
 impl Session {
     /// Adapts the reply of the command that has just run. `is_php_multi` tells that it was `MULTI`, spelled and encoded
-    /// as by phpredis.
+    /// as by phpredis, and `has_input` that more has arrived behind it.
     pub(super) fn adapt_to_phpredis(
         &mut self,
         kind: Kind,
         is_php_multi: bool,
+        has_input: bool,
         reply: Reply,
     ) -> Reply {
         if !self.transaction.is_open() {
@@ -81,11 +107,14 @@ impl Session {
             (_, Kind::Multi, Reply::Status(_)) => {
                 let is_unnamed = self.protocol == Protocol::Resp2 && self.client.library.is_empty();
                 let is_alike = is_unnamed && is_php_multi && !self.muting.is_active();
-                self.php_transaction = is_alike.then(Default::default);
+                self.php_transaction = is_alike.then_some(PhpTransaction {
+                    is_pipelined: has_input,
+                    refusal: None,
+                });
                 reply
             }
             (None, ..) | (_, Kind::Quit, _) => reply,
-            (Some(transaction), ..) => transaction.on_queued(reply),
+            (Some(transaction), ..) => transaction.on_queued(reply, has_input),
         }
     }
 

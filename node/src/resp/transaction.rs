@@ -27,7 +27,8 @@ const COMMAND_BYTES: usize = 256;
 const COMMANDS_PER_TIME_SLICE: usize = 10_000;
 /// A transaction with up to this many commands needs no time limit, and may run on another node.
 const SHORT_COMMANDS_MAX: usize = 64;
-const DISCARDED: Error =
+pub(super) const QUEUED: Reply = Reply::Status("QUEUED");
+pub(super) const DISCARDED: Error =
     Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
 #[derive(Debug, Default)]
@@ -165,7 +166,7 @@ impl Session {
             }
             State::Closed => {}
         }
-        Ok(Reply::Status("QUEUED"))
+        Ok(QUEUED)
     }
 
     async fn reserve_and_prepare(

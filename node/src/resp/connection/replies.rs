@@ -10,7 +10,9 @@ use super::ending::PIPELINE_GAP;
 use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
 use crate::memory_budget::SMALL;
 use crate::resp::commands::{Command, Kind};
-use crate::resp::error::{causes_resend, is_torc_failure, without_resend};
+use crate::resp::error::{causes_resend, without_resend};
+use crate::resp::phpredis::last_queued;
+use crate::resp::transaction::QUEUED;
 use crate::service::keys::{Access, KeyError};
 
 /// A shorter pipeline arrives in one packet.
@@ -59,35 +61,28 @@ impl Connection {
         }
     }
 
-    /// Holds back the last `QUEUED` of a pipeline that may come from phpredis. If `EXEC` fails, its error takes that place
-    /// too.
+    /// Holds back the last `QUEUED` of a pipeline that may come from phpredis, because it depends on the reply of `EXEC`.
     fn delay_queued(&mut self, command: Option<&Command>, reply: Reply) -> Option<Reply> {
-        let is_exec = command.is_some_and(|it| matches!(it.kind, Kind::Exec));
-        match (self.delayed.take(), &reply) {
-            (None, _) => {}
-            (Some(_), Reply::Error(error)) if is_exec && is_torc_failure(error) => {
-                self.push_error(error.clone());
-            }
-            (Some(queued), _) => self.socket.output.push(queued, self.session.protocol),
+        if self.is_queued_delayed {
+            let is_exec = command.is_some_and(|it| matches!(it.kind, Kind::Exec));
+            let queued = if is_exec { last_queued(&reply) } else { QUEUED };
+            self.socket.output.push(queued, self.session.protocol);
         }
-        if let Some(transaction) = &mut self.session.php_transaction {
-            transaction.is_pipelined |= self.socket.has_input();
-            if transaction.is_pipelined && matches!(reply, Reply::Status("QUEUED")) {
-                self.delayed = Some(reply);
-                return None;
-            }
-        }
-        Some(reply)
+        let transaction = self.session.php_transaction.as_ref();
+        self.is_queued_delayed = transaction.is_some_and(|it| it.is_pipelined)
+            && matches!(reply, Reply::Status("QUEUED"));
+        (!self.is_queued_delayed).then_some(reply)
     }
 
     /// Settles the replies that have waited for the rest of their pipeline, if no further command is arriving.
     pub(super) async fn settle_replies(&mut self) {
         let is_undecided = self.stall.is_undecided(&self.socket.output);
-        if !is_undecided && self.delayed.is_none() {
+        if !is_undecided && !self.is_queued_delayed {
             return;
         }
         self.socket.read_ahead(1);
-        if is_undecided && !self.socket.has_input() && self.pipeline_bytes >= PACKET_BYTES_MIN {
+        let may_be_cut = self.pipeline_bytes >= PACKET_BYTES_MIN && !self.socket.has_input();
+        if may_be_cut && (is_undecided || !self.pauses_in_multi) {
             Box::pin(self.socket.await_input(PIPELINE_GAP)).await;
         }
         if self.socket.has_input() {
@@ -96,8 +91,9 @@ impl Connection {
         if is_undecided {
             self.socket.output.use_alternatives();
         }
-        if let Some(queued) = self.delayed.take() {
-            self.socket.output.push(queued, self.session.protocol);
+        if std::mem::take(&mut self.is_queued_delayed) {
+            self.pauses_in_multi = true;
+            self.socket.output.push(QUEUED, self.session.protocol);
         }
     }
 

@@ -1,5 +1,7 @@
 //! Every client raises an error for a transaction that torc refuses.
 
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
 use std::path::Path;
 
 use torc_e2e::cluster::{Node, READY_MAX};
@@ -87,21 +89,81 @@ fn exec_gets_an_error_from_a_client_without_a_name() {
     assert_eq!(commands.map(|it| client.call(it).text())[4], "[+OK :3 :1]");
 }
 
-/// phpredis raises nothing for the reply of a pipelined `EXEC`.
+/// Reads the replies of a pipelined transaction with `count` commands as phpredis 6.1 and 6.2 do, and returns the items
+/// of its result. They read lines into fixed buffers, and leave everything unread after one that they do not expect.
+fn read_as_phpredis_6(input: &mut BufReader<TcpStream>, count: usize) -> Vec<String> {
+    let mut line = |bytes_max| {
+        let mut line = String::new();
+        input.take(bytes_max).read_line(&mut line).expect("a line");
+        line
+    };
+    assert_eq!(line(253), "+OK\r\n");
+    for _ in 0..count {
+        let queued = line(4094);
+        assert!(queued.starts_with("+QUEUED"), "{queued}");
+    }
+    let header = line(253);
+    let items = header[1..].trim().parse().expect(&header);
+    (0..items).map(|_| line(4095)).collect()
+}
+
+/// Returns a transaction in one piece, with phpredis's spelling.
+fn pipelined(commands: &[&[&str]]) -> Vec<u8> {
+    let commands = [&[&["MULTI"][..]], commands, &[&["EXEC"]]].concat();
+    commands.into_iter().flat_map(encode).collect()
+}
+
+/// Debian 12 has phpredis 5, which reads on after an error in place of `QUEUED`.
 #[test]
-fn pipelined_exec_without_a_quorum_fails_in_place_of_queued() {
+fn phpredis_6_raises_in_a_pipeline_and_reads_all_replies() {
+    let nodes = start();
+    for (database, command, length, code) in CASES {
+        let client = connect(&nodes, database);
+        let mut stream = client.drained_stream().expect("no further reply");
+        let mut input = BufReader::new(stream.try_clone().expect("a socket"));
+        let (read, write) = (["EXISTS", "new"], [command, "new", &"x".repeat(length)]);
+        let transactions = [&[&write[..]][..], &[&write, &read], &[&read, &write]];
+        let pipeline = [transactions.map(pipelined).concat(), encode(&read)];
+        stream.write_all(&pipeline.concat()).expect("send");
+        for transaction in transactions {
+            let items = read_as_phpredis_6(&mut input, transaction.len());
+            let is_raised = matches!(&items[..], [it] if it.starts_with(&format!("-{code} ")));
+            assert!(is_raised, "{command}: {items:?}");
+        }
+        assert_eq!(input.lines().next().expect("a line").expect("read"), ":0");
+    }
+}
+
+#[test]
+fn phpredis_6_raises_for_a_pipelined_exec_without_a_quorum() {
     let config = "deadline = \"500ms\"\ndeadline_max = \"500ms\"\ngossip.interval = \"5s\"";
     let nodes = Nodes::with_buckets(3, config, "atomic");
-    let mut client = nodes.client();
+    let client = nodes.client();
+    let mut stream = client.drained_stream().expect("no reply");
+    let mut input = BufReader::new(stream.try_clone().expect("a socket"));
     nodes.cluster.nodes[1..].iter().for_each(Node::pause);
-    let commands = [&["MULTI"][..], &["INCR", "a"], &["INCR", "b"], &["EXEC"]];
-    client.send(&commands.map(encode).concat()).expect("send");
-    let [_, first, last, exec] = commands.map(|_| client.receive().expect("a reply").text());
-    assert_eq!((first.as_str(), &last), ("+QUEUED", &exec));
-    assert!(
-        exec.starts_with("-TRYAGAIN") || exec.starts_with("-UNKNOWN"),
-        "{exec}"
-    );
+    let pipeline = pipelined(&[&["INCR", "a"], &["INCR", "b"]]);
+    stream.write_all(&pipeline).expect("send");
+    let items = read_as_phpredis_6(&mut input, 2);
+    let is_raised = |it: &str| it.starts_with("-TRYAGAIN") || it.starts_with("-UNKNOWN");
+    assert!(matches!(&items[..], [it] if is_raised(it)), "{items:?}");
+}
+
+/// Jedis 4 sends `EXEC` only once it has read every `QUEUED`.
+#[test]
+fn client_that_pauses_before_exec_gets_its_error() {
+    let nodes = start();
+    for (database, command, length, code) in CASES {
+        let mut client = connect(&nodes, database);
+        let value = "x".repeat(length);
+        let commands = [&["MULTI"][..], &[command, "new", &value]];
+        client.send(&commands.map(encode).concat()).expect("send");
+        let replies = commands.map(|_| client.receive().expect("a reply").text());
+        assert_eq!(replies, ["+OK", "+QUEUED"]);
+        let exec = client.call(&["EXEC"]).text();
+        assert!(exec.starts_with(&format!("-{code} ")), "{command}: {exec}");
+        client.expect("EXISTS new => :0");
+    }
 }
 
 #[test]

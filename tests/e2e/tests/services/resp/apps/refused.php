@@ -23,7 +23,7 @@ foreach ([false, true] as $is_pipelined) {
     echo code(function () use ($redis, $is_pipelined, $command, $length) {
         $transaction = ($is_pipelined ? $redis->pipeline() : $redis)->multi();
         $result = $transaction->get('other')->$command('new', str_repeat('x', (int) $length))->exec();
-        return $is_pipelined ? $result->exec() : $result;
+        return $is_pipelined ? $result->ping()->exec() : $result;
     }), ' ';
     // A later call either fails, or runs in the right database.
     $call = fn () => $redis->get('database') === $database ?: throw new Exception('a wrong reply');

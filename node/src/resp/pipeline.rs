@@ -136,7 +136,7 @@ impl Session {
             && let Some((command, args)) = batch.commands.pop_front()
         {
             batch.alone = batch.alone.saturating_sub(1);
-            self.restart_deadline();
+            self.begin_attempt();
             done.push((command, self.execute(&args).await));
         }
         if batch.commands.is_empty() {
@@ -185,9 +185,11 @@ impl Session {
                 let error = Error::from(error);
                 if error.is_transient()
                     && let Err(error) = self.await_retry(error).await
-                    && (!error.is_transient() || self.stall.check_closing().await)
                 {
-                    return vec![error.into(); count];
+                    if !error.is_transient() || self.stall.check_closing().await {
+                        return vec![error.into(); count];
+                    }
+                    self.on_failure(&error);
                 }
                 batch.alone = count;
                 Vec::new()

@@ -78,7 +78,7 @@ impl Listener {
         tracing::info!(resp = %self.address, "serving the Redis protocol");
         let databases = Databases::new(handle.clone());
         let shared = Arc::new(Shared {
-            keys: handle.keys().with_overtime(),
+            keys: handle.keys().clone(),
             clients: ClientList::default(),
             accepted: 0.into(),
             metrics: handle.shared_metrics(),

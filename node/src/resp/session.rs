@@ -141,6 +141,7 @@ impl Session {
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
         (self.began, self.patience) = (Instant::now(), Patience::Read);
         *self.deadline.get_mut() = self.began + self.keys.settings().deadline;
+        self.keys.set_overtime(self.overtime());
         self.refresh()
     }
 
@@ -377,6 +378,9 @@ impl Session {
         let may_have_run = began.is_some() && !is_refused;
         if may_have_run && self.blocked.is_none() && command.is_some_and(Command::has_effects) {
             self.stall.on_write();
+        }
+        if let Some(error) = error {
+            self.on_failure(error);
         }
         self.list_command(name);
         let metrics = &self.shared.metrics;

@@ -44,6 +44,8 @@ pub(super) struct Stall {
     may_follow_write: AtomicBool,
     /// A command has used up its time, so those after it do not wait again.
     has_given_up: AtomicBool,
+    /// A command has failed slowly, and the client would resend the pipeline's writes if another did.
+    is_out_of_time: AtomicBool,
 }
 
 /// How long a command may wait.
@@ -77,6 +79,7 @@ impl Stall {
             has_written: false.into(),
             may_follow_write: false.into(),
             has_given_up: false.into(),
+            is_out_of_time: false.into(),
         }
     }
 
@@ -84,6 +87,7 @@ impl Stall {
     pub(super) fn begin_pipeline(&self, may_continue: bool) {
         self.has_waited.store(false, Relaxed);
         self.has_given_up.store(false, Relaxed);
+        self.is_out_of_time.store(false, Relaxed);
         self.may_follow_write
             .store(may_continue && self.has_written(), Relaxed);
         self.has_written.store(false, Relaxed);
@@ -133,6 +137,10 @@ impl Stall {
     pub(super) fn check_start(&self) -> Result<(), Error> {
         if self.has_dropped.load(Relaxed) {
             let reason = "the client has closed the connection, and an earlier command has failed";
+            return Err(Error::try_again(503, reason));
+        }
+        if self.is_out_of_time.load(Relaxed) {
+            let reason = "an earlier command of the pipeline has used up its time";
             return Err(Error::try_again(503, reason));
         }
         if self.is_overdue() {
@@ -195,6 +203,39 @@ impl Stall {
 }
 
 impl Session {
+    /// Returns whether the client would apply the pipeline's writes again after its timeout. An error is better than
+    /// that, so a command then gets one `deadline` for all of its attempts.
+    fn is_resend_near(&self) -> bool {
+        self.stall.has_written.load(Relaxed) && self.client.resends_slow_pipelines()
+    }
+
+    /// Gives a further attempt of the current command its deadline.
+    pub(super) fn begin_attempt(&self) {
+        if !self.is_resend_near() {
+            self.restart_deadline();
+        }
+    }
+
+    /// Returns how long a write may take after its deadline to find out its outcome.
+    pub(super) fn overtime(&self) -> Duration {
+        let settings = self.keys().settings();
+        if self.is_resend_near() {
+            settings.deadline / 4
+        } else {
+            settings.deadline_max
+        }
+    }
+
+    /// Handles the final error of a command. The timeout of go-redis covers a whole pipeline.
+    pub(super) fn on_failure(&self, error: &Error) {
+        if (error.is_transient() || error.is_unknown())
+            && self.is_resend_near()
+            && self.began.elapsed() >= self.keys().settings().deadline / 2
+        {
+            self.stall.is_out_of_time.store(true, Relaxed);
+        }
+    }
+
     /// Pauses before the next attempt of a command, or returns its error if there is to be none.
     pub(super) async fn await_retry(&self, error: Error) -> Result<(), Error> {
         // On a full disk, pops pause until a compaction has made room.
@@ -230,18 +271,17 @@ impl Session {
         }
     }
 
-    /// Returns whether another attempt follows, which gets a new deadline. Fails if the token has ended.
+    /// Returns whether another attempt follows. Fails if the token has ended.
     async fn pause(&self, cause: &Error) -> Result<bool, Error> {
         let (stall, settings, waited) = (&self.stall, self.keys().settings(), self.began.elapsed());
         let is_concurrent = self.patience == Patience::Concurrent;
-        // An error is better than the client's timeout, after which it would apply the earlier writes again.
-        let is_resend_near =
-            stall.has_written.load(Relaxed) && self.client.resends_slow_pipelines();
+        let pause = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = pause.mul_f64(crate::random::in_range(0.5..1.5));
         let has_time = match self.patience {
             _ if stall.is_overdue() => false,
+            _ if self.is_resend_near() && waited + pause >= settings.deadline * 3 / 4 => false,
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
-            _ if is_resend_near && waited >= settings.deadline => false,
             Patience::Large if self.is_memory_short() => {
                 waited < settings.deadline.min(settings.resp_wait)
             }
@@ -260,12 +300,11 @@ impl Session {
         if waited >= settings.deadline / 2 {
             self.warn(&format!("a command is waiting: {}", cause.message()));
         }
-        let pause = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
-        sleep(pause.mul_f64(crate::random::in_range(0.5..1.5))).await;
+        sleep(pause).await;
         if self.has_token {
             self.caller.reauthenticate(self.keys())?;
         }
-        self.restart_deadline();
+        self.begin_attempt();
         Ok(is_concurrent || !stall.has_client_left())
     }
 

@@ -227,10 +227,9 @@ impl Keys {
         Self(Arc::clone(&self.0), tenant, self.2)
     }
 
-    /// Returns operations that find out the outcome of an atomic write, for up to `deadline_max` after it has failed.
-    pub(crate) fn with_overtime(&self) -> Self {
-        let overtime = self.settings().deadline_max;
-        Self(Arc::clone(&self.0), Arc::clone(&self.1), overtime)
+    /// Has these operations find out the outcome of an atomic write, for up to this long after it has failed.
+    pub(crate) fn set_overtime(&mut self, overtime: Duration) {
+        self.2 = overtime;
     }
 
     fn tenant(&self) -> &Tenant {

@@ -12,6 +12,9 @@ use torc_e2e::wait;
 
 use super::{DEFAULT_DEADLINE, Nodes};
 
+const GO_REDIS: (&str, &str) = ("go-redis(,go1.24)", "9.7.3");
+const REDIS_PY: (&str, &str) = ("redis-py", "8.2.1");
+
 /// Returns the first word of each reply.
 fn codes(client: &mut Client, lines: &[impl AsRef<str>]) -> String {
     let replies = client.try_pipeline(lines).expect("all replies");
@@ -53,18 +56,44 @@ fn failure_invites_a_resend_only_if_its_pipeline_has_written_nothing() {
     }
 }
 
+/// Returns a client that names itself as a library that resends a pipeline after a timeout.
+fn resending_client(nodes: &Nodes, (library, version): (&str, &str)) -> Client {
+    let mut client = nodes.client();
+    client.expect(&format!(
+        "CLIENT SETINFO LIB-NAME {library} => +OK\nCLIENT SETINFO LIB-VER {version} => +OK"
+    ));
+    client
+}
+
 #[test]
 fn pipeline_that_has_written_fails_before_its_library_would_resend_it() {
     let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"");
     let (nodes, a, b) = without_two_nodes(&config, "atomic");
-    for (library, version, count) in [("go-redis(,go1.24)", "9.7.3", 1), ("redis-py", "8.2.1", 2)] {
-        let mut client = nodes.client();
-        client.expect(&format!(
-            "CLIENT SETINFO LIB-NAME {library} => +OK\nCLIENT SETINFO LIB-VER {version} => +OK"
-        ));
-        let replies = codes(&mut client, &[format!("INCR {b}"), format!("INCR {a}")]);
-        assert_eq!(replies, format!(":{count} -REFUSED"));
+    let cases = [
+        (GO_REDIS, format!("INCR {a}")),
+        (REDIS_PY, format!("INCR {a}")),
+        (REDIS_PY, format!("BLPOP {a} 1")),
+    ];
+    for (count, (library, stalled)) in (1..).zip(cases) {
+        let mut client = resending_client(&nodes, library);
+        let served = format!("INCR {b}");
+        let replies = codes(&mut client, &[&served, &stalled, &served]);
+        assert_eq!(replies, format!(":{count} -REFUSED -REFUSED"), "{stalled}");
+        client.expect(&format!("GET {b} => {count}"));
     }
+}
+
+/// The replicas hang in the middle of the pipeline. Another client would wait ten minutes for the write's outcome.
+#[test]
+fn unknown_outcome_is_reported_before_the_library_would_resend_the_pipeline() {
+    let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"\ngossip.interval = \"5s\"");
+    let nodes = Nodes::with_buckets(3, &config, "atomic");
+    let mut client = resending_client(&nodes, GO_REDIS);
+    client.expect("INCR n => :1");
+    client.send(b"INCR n\r\nINC").expect("send");
+    assert_eq!(client.receive().expect("a reply").text(), ":2");
+    nodes.cluster.nodes[1..].iter().for_each(Node::pause);
+    assert_eq!(codes(&mut client, &["R n", "INCR m"]), "-UNKNOWN -REFUSED");
 }
 
 #[test]

@@ -19,6 +19,7 @@ use self::ending::{Ending, PIPELINE_GAP};
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
 use super::execute::Reads;
+use super::phpredis::Name;
 use super::pipeline::{self, Batch};
 use super::request::ParseError;
 use super::server::stopped;
@@ -232,14 +233,12 @@ impl Connection {
                     if self.session.is_stuck_in_multi(command) {
                         return Err(End::Orderly);
                     }
-                    let is_php_multi = args[0] == b"MULTI"[..] && !self.socket.was_inline();
-                    let mut reply = self.execute(command, args).await?;
-                    if let Some(command) = command {
-                        let (kind, has_input) = (command.kind, self.socket.has_input());
-                        reply =
-                            self.session
-                                .adapt_to_phpredis(kind, is_php_multi, has_input, reply);
-                    }
+                    let name = Name::of(&args[0], command, self.socket.was_inline());
+                    let reply = self.execute(command, args).await?;
+                    let has_input = self.socket.has_input();
+                    let mut reply = self
+                        .session
+                        .adapt_to_phpredis(command, name, has_input, reply);
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
                         self.session.listed.lock().is_blocked = true;
                         reply = Box::pin(self.block(command, *blocked)).await?;

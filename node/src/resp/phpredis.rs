@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use torc_protocol::client::ClientError;
+use torc_redis::args::is;
 use torc_redis::{Error, Op, Protocol, Reply};
 
 use super::commands::{Command, Kind};
 use super::error::{is_torc_failure, not_written};
 use super::session::Session;
-use super::transaction::{DISCARDED, QUEUED};
+use super::transaction::{DISCARDED, QUEUED, discarded_for};
 use crate::service::keys::{Access, KeySet, OpenBucket};
 
 /// A client that queues a further command this long after a refusal has not ended its transaction, and never will.
@@ -23,6 +24,33 @@ const STUCK_AFTER: Duration = Duration::from_secs(1);
 const QUEUED_LINE_BYTES: usize = 4094;
 /// It reads up to 253 bytes of that next line. Aiming at their middle allows for small changes of both buffers.
 const EXEC_LINE_BYTES: usize = 128;
+/// The commands that Redis 7 has and torc lacks, except those for administration.
+#[rustfmt::skip]
+const MISSING_COMMANDS: &[&str] = &[
+    "dump", "fcall", "fcall_ro", "function", "geoadd", "geodist", "geohash", "geopos", "georadius", "georadius_ro",
+    "georadiusbymember", "georadiusbymember_ro", "geosearch", "geosearchstore", "lcs", "memory", "migrate", "move",
+    "object", "pfadd", "pfcount", "pfmerge", "randomkey", "restore", "spublish", "swapdb",
+];
+
+/// What matters here about the name of a command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Name {
+    /// `MULTI`, spelled and encoded as by phpredis.
+    PhpMulti,
+    /// One of [`MISSING_COMMANDS`].
+    Missing,
+    Other,
+}
+
+impl Name {
+    pub(super) fn of(name: &[u8], command: Option<&Command>, was_inline: bool) -> Self {
+        match command {
+            Some(_) if name == b"MULTI" && !was_inline => Self::PhpMulti,
+            None if MISSING_COMMANDS.iter().any(|it| is(name, it)) => Self::Missing,
+            _ => Self::Other,
+        }
+    }
+}
 
 /// Returns the last `QUEUED` of a pipelined transaction, given the reply of its `EXEC`.
 ///
@@ -44,7 +72,7 @@ pub(super) fn last_queued(exec: &Reply) -> Reply {
 pub(super) struct PhpTransaction {
     /// Whether the client has sent a command without waiting for the last reply, before any refusal.
     pub(super) is_pipelined: bool,
-    /// The first error that Redis would not have had, and its time.
+    /// The first error that Redis would not have had, or a denial in a pipeline, and its time.
     refusal: Option<(Error, Instant)>,
 }
 
@@ -56,25 +84,22 @@ fn mark(mut error: Error) -> Error {
 }
 
 impl PhpTransaction {
-    /// In a pipeline, a refusal waits for `EXEC`: after an error in place of `QUEUED`, phpredis 6.1 would leave the
+    /// In a pipeline, a refusal waits for `EXEC`: after an error in place of `QUEUED`, phpredis 6 would leave the
     /// further replies unread, and return them from later calls.
     ///
     /// Otherwise, once a command is refused, so are all that follow. With `QUEUED`, the later calls of a program that has
     /// caught the exception would seem to succeed.
-    fn on_queued(&mut self, reply: Reply, has_input: bool) -> Reply {
+    fn on_queued(&mut self, name: Name, reply: Reply, has_input: bool) -> Reply {
         if self.refusal.is_none() {
             self.is_pipelined |= has_input;
-            match reply {
-                Reply::Error(error) if is_torc_failure(&error) => {
-                    let error = if self.is_pipelined {
-                        error
-                    } else {
-                        mark(error)
-                    };
-                    self.refusal = Some((error, Instant::now()));
-                }
-                reply => return reply,
-            }
+            let error = match (reply, self.is_pipelined) {
+                (Reply::Error(error), false) if is_torc_failure(&error) => mark(error),
+                (Reply::Error(error), true) if is_torc_failure(&error) || error.is_denial => error,
+                // phpredis does not raise the code `ERR`.
+                (Reply::Error(error), true) if name == Name::Missing => discarded_for(&error),
+                (reply, _) => return reply,
+            };
+            self.refusal = Some((error, Instant::now()));
         }
         match &self.refusal {
             Some((refusal, _)) if !self.is_pipelined => refusal.clone().into(),
@@ -88,33 +113,33 @@ impl PhpTransaction {
 }
 
 impl Session {
-    /// Adapts the reply of the command that has just run. `is_php_multi` tells that it was `MULTI`, spelled and encoded
-    /// as by phpredis, and `has_input` that more has arrived behind it.
+    /// Adapts the reply of the command that has just run. `has_input` tells that more has arrived behind it.
     pub(super) fn adapt_to_phpredis(
         &mut self,
-        kind: Kind,
-        is_php_multi: bool,
+        command: Option<&Command>,
+        name: Name,
         has_input: bool,
         reply: Reply,
     ) -> Reply {
+        let kind = command.map(|it| it.kind);
         if !self.transaction.is_open() {
             return match (self.php_transaction.take(), kind) {
-                (Some(transaction), Kind::Exec) => transaction.on_exec(reply),
+                (Some(transaction), Some(Kind::Exec)) => transaction.on_exec(reply),
                 _ => reply,
             };
         }
         match (&mut self.php_transaction, kind, &reply) {
-            (_, Kind::Multi, Reply::Status(_)) => {
+            (_, Some(Kind::Multi), Reply::Status(_)) => {
                 let is_unnamed = self.protocol == Protocol::Resp2 && self.client.library.is_empty();
-                let is_alike = is_unnamed && is_php_multi && !self.muting.is_active();
+                let is_alike = is_unnamed && name == Name::PhpMulti && !self.muting.is_active();
                 self.php_transaction = is_alike.then_some(PhpTransaction {
                     is_pipelined: has_input,
                     refusal: None,
                 });
                 reply
             }
-            (None, ..) | (_, Kind::Quit, _) => reply,
-            (Some(transaction), ..) => transaction.on_queued(reply, has_input),
+            (None, ..) | (_, Some(Kind::Quit), _) => reply,
+            (Some(transaction), ..) => transaction.on_queued(name, reply, has_input),
         }
     }
 

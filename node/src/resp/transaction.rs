@@ -31,6 +31,12 @@ pub(super) const QUEUED: Reply = Reply::Status("QUEUED");
 pub(super) const DISCARDED: Error =
     Error::fixed("EXECABORT Transaction discarded because of previous errors.");
 
+/// Returns the error of an `EXEC` that fails for this cause.
+pub(super) fn discarded_for(cause: &Error) -> Error {
+    let message = format!("Transaction discarded because of: {}", cause.message());
+    Error::new(cause.status, "EXECABORT", message)
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     state: State,
@@ -106,8 +112,7 @@ impl Transaction {
     pub(super) fn refuse(&mut self, command: Option<&Command>, error: Error) -> Error {
         if command.is_some_and(|command| matches!(command.kind, Kind::Exec)) {
             *self = Self::default();
-            let message = format!("Transaction discarded because of: {}", error.message());
-            return Error::new(error.status, "EXECABORT", message);
+            return discarded_for(&error);
         }
         if self.is_open() {
             *self = Self {

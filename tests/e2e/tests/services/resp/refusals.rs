@@ -4,11 +4,13 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::Path;
 
+use serde_json::json;
 use torc_e2e::cluster::{Node, READY_MAX};
 use torc_e2e::redis::{Client, encode};
 use torc_e2e::{lacks, wait};
 
 use super::Nodes;
+use super::access::{create_token, require_tokens};
 use super::clients::{NODE_PATH, client, output};
 
 const LARGE: usize = (1 << 20) + 1;
@@ -132,6 +134,37 @@ fn phpredis_6_raises_in_a_pipeline_and_reads_all_replies() {
         }
         assert_eq!(input.lines().next().expect("a line").expect("read"), ":0");
     }
+}
+
+#[test]
+fn phpredis_6_raises_in_a_pipeline_for_a_missing_command_or_a_denial() {
+    let nodes = Nodes::start(1, "");
+    let node = &nodes.cluster.nodes[0];
+    let scope = json!({"name": "app", "role": "write", "bucket": "atomic", "prefix": "app/"});
+    let token = create_token(node, &require_tokens(node), &scope);
+    let mut client = nodes.client();
+    client.expect(&format!("AUTH {token} => +OK"));
+    let mut stream = client.drained_stream().expect("no further reply");
+    let mut input = BufReader::new(stream.try_clone().expect("a socket"));
+    let unknown = "-EXECABORT Transaction discarded because of: unknown command 'PFADD'";
+    let (write, read) = (&["INCR", "app/n"][..], ["EXISTS", "app/n"]);
+    for (refused, error) in [
+        (&["PFADD", "app/h", "v"][..], unknown),
+        (&["SET", "secret", "v"], "-NOPERM "),
+    ] {
+        for transaction in [[write, refused], [refused, write]] {
+            stream.write_all(&pipelined(&transaction)).expect("send");
+            let items = read_as_phpredis_6(&mut input, 2);
+            let is_raised = matches!(&items[..], [it] if it.starts_with(error));
+            assert!(is_raised, "{items:?}");
+        }
+    }
+    stream.write_all(&encode(&read)).expect("send");
+    assert_eq!(input.lines().next().expect("a line").expect("read"), ":0");
+    // What Redis refuses too is refused at the same point.
+    client.send(&pipelined(&[&["NOSUCH"]])).expect("send");
+    let replies = [(); 3].map(|()| client.receive().expect("a reply").text());
+    assert!(replies[1].starts_with("-ERR unknown"), "{replies:?}");
 }
 
 #[test]

@@ -84,6 +84,7 @@ mod aside {
         let seeds = [
             include_bytes!("../../tests/fuzz/seeds/resp_request/arrays").to_vec(),
             include_bytes!("../../tests/fuzz/seeds/resp_request/inline").to_vec(),
+            include_bytes!("../../tests/fuzz/seeds/resp_request/oversized").to_vec(),
         ];
         edits::feed(&seeds, resp::request);
     }

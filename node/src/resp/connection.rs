@@ -2,6 +2,7 @@
 
 mod blocking;
 mod ending;
+mod input;
 mod replies;
 mod reply_size;
 
@@ -20,7 +21,7 @@ use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
 use super::execute::Reads;
 use super::phpredis::Name;
-use super::pipeline::{self, Batch};
+use super::pipeline::Batch;
 use super::request::ParseError;
 use super::server::stopped;
 use super::session::{ARGS_INLINE_MAX, SHORT_ARGS_MAX, Session};
@@ -162,14 +163,6 @@ fn changes_subscriptions(name: &[u8]) -> bool {
 }
 
 impl Connection {
-    fn command_bytes_max(&self) -> usize {
-        if self.session.is_authenticated() {
-            self.session.shared.command_bytes_max()
-        } else {
-            SMALL
-        }
-    }
-
     /// Drops the commands of a client that has left while the node was frozen. It may have written through another since.
     fn begin_command(&mut self) -> Result<(), End> {
         self.session.begin_command().map_err(End::Refused)?;
@@ -222,7 +215,11 @@ impl Connection {
             };
             self.run_reads().await?;
             self.run_batch().await?;
-            let command = command.map_err(|error| self.refuse_input(error))?;
+            if let Err(ParseError::Skipped(name)) = command {
+                Box::pin(self.refuse_skipped(name)).await?;
+                continue;
+            }
+            let command = command.map_err(|error| self.refuse_input(&error))?;
             if command.is_none() {
                 self.settle_replies().await;
             }
@@ -298,18 +295,6 @@ impl Connection {
             }
         }
         Ok(())
-    }
-
-    /// Returns the next command that has arrived. In a long pipeline, it reads further input without waiting.
-    fn next_command(&mut self) -> Result<Option<Vec<Bytes>>, ParseError> {
-        let bytes_max = self.command_bytes_max();
-        match self.socket.command(bytes_max) {
-            Ok(None) if self.batch.len() > 0 && self.pipeline_bytes >= SMALL / 2 => {
-                self.socket.read_ahead(pipeline::BYTES_MAX.min(bytes_max));
-                self.socket.command(bytes_max)
-            }
-            command => command,
-        }
     }
 
     /// Keeps a command to run with the following ones. Returns it if it must run alone.
@@ -486,25 +471,6 @@ impl Connection {
         self.active_at = self.flushed_at;
         self.take_turns(bytes).await;
         Ok(())
-    }
-
-    fn refuse_input(&self, error: ParseError) -> End {
-        let metrics = &self.session.shared.metrics;
-        metrics.on_shed_count("resp_protocol", 1);
-        let reason = match error {
-            ParseError::Malformed(reason) => reason.to_owned(),
-            ParseError::TooLarge if self.session.is_authenticated() => {
-                let message = format!("the command exceeds {} bytes", self.command_bytes_max());
-                return End::Refused(Error::limit(message));
-            }
-            ParseError::TooLarge => format!("the command exceeds {SMALL} bytes before AUTH"),
-            ParseError::Foreign => {
-                self.session
-                    .warn("closed: it sent HTTP or TLS, perhaps from a web page");
-                return End::Orderly;
-            }
-        };
-        End::Refused(Error::invalid(format!("Protocol error: {reason}")))
     }
 
     /// Waits for more input, for a message, or until held replies may be sent.

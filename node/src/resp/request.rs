@@ -18,11 +18,20 @@ const HTTP_METHODS: [&str; 10] = [
 /// The first byte of a TLS handshake.
 pub(crate) const TLS_HANDSHAKE: u8 = 0x16;
 
-/// Input after which the connection must be closed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The sizes of a command, with [`ARG_BYTES`] for each argument, up to which it is returned, and up to which it is skipped.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    pub(crate) kept: usize,
+    pub(crate) skipped: usize,
+}
+
+/// Input that is not a command. Except after [`Self::Skipped`], the connection must be closed.
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum ParseError {
     Malformed(&'static str),
-    /// The command exceeds the limit that was passed to [`Parser::parse`].
+    /// The command with this name exceeds [`Limits::kept`]. All of it has been consumed.
+    Skipped(Bytes),
+    /// The command exceeds [`Limits::skipped`], or its name exceeds [`Limits::kept`].
     TooLarge,
     /// HTTP or TLS. A web page may have sent it, so none of it may run.
     Foreign,
@@ -33,10 +42,12 @@ pub(crate) struct Parser {
     args: Vec<Bytes>,
     /// The number of arguments that the current array still lacks.
     missing: usize,
-    /// The declared length of the current argument, and the part of it that has arrived.
+    /// The declared length of the current argument, and the part of it that has arrived. Neither includes skipped bytes.
     partial: Option<(usize, Vec<u8>)>,
     /// The size of `args`, with [`ARG_BYTES`] for each.
     bytes: usize,
+    /// The size of the dropped arguments, including the current one. If it is not zero, `args` has only the name.
+    skipped: usize,
     /// The length of the start of an inline command that is known to have no line break.
     searched: usize,
     /// Whether the last command was a plain line of text.
@@ -49,7 +60,7 @@ impl Parser {
     pub(crate) fn parse(
         &mut self,
         input: &mut &[u8],
-        bytes_max: usize,
+        limits: Limits,
     ) -> Result<Option<Vec<Bytes>>, ParseError> {
         while self.missing == 0 {
             self.was_inline = input.first() != Some(&b'*');
@@ -62,27 +73,33 @@ impl Parser {
                     };
                     // Redis ignores an array of zero or negative length.
                     self.missing = usize::try_from(count).unwrap_or(0);
-                    if self.missing > bytes_max / ARG_BYTES {
+                    if self.missing > limits.skipped / ARG_BYTES {
                         return Err(ParseError::TooLarge);
                     }
                     self.args = Vec::with_capacity(self.missing.min(8));
                 }
-                Some(_) => match self.inline(input, bytes_max)? {
+                Some(_) => match self.inline(input, limits.kept)? {
                     Some(args) if args.is_empty() => {}
                     other => return Ok(other),
                 },
             }
         }
         while self.missing > 0 {
-            let Some(arg) = self.bulk(input, bytes_max)? else {
+            let Some(arg) = self.bulk(input, limits)? else {
                 return Ok(None);
             };
-            self.bytes += arg.len() + ARG_BYTES;
-            self.args.push(arg);
+            if self.skipped == 0 {
+                self.bytes += arg.len() + ARG_BYTES;
+                self.args.push(arg);
+            }
             self.missing -= 1;
         }
         self.bytes = 0;
-        Ok(Some(std::mem::take(&mut self.args)))
+        let mut args = std::mem::take(&mut self.args);
+        if std::mem::take(&mut self.skipped) > 0 {
+            return Err(ParseError::Skipped(args.remove(0)));
+        }
+        Ok(Some(args))
     }
 
     /// Returns whether part of a command has been consumed.
@@ -95,20 +112,37 @@ impl Parser {
         self.bytes + self.partial.as_ref().map_or(0, |(_, part)| part.capacity())
     }
 
-    fn bulk(&mut self, input: &mut &[u8], bytes_max: usize) -> Result<Option<Bytes>, ParseError> {
+    /// Checks the size of the command with a further argument, and begins to skip the command if it is too large to keep.
+    fn admit(&mut self, len: usize, limits: Limits) -> Result<(), ParseError> {
+        let bytes = len.saturating_add(self.bytes + self.skipped + ARG_BYTES);
+        if bytes <= limits.kept && self.skipped == 0 {
+            return Ok(());
+        }
+        let name = self.args.first().filter(|_| bytes <= limits.skipped);
+        let name = name.ok_or(ParseError::TooLarge)?.clone();
+        self.bytes = name.len() + ARG_BYTES;
+        (self.args, self.skipped) = (vec![name], bytes - self.bytes);
+        Ok(())
+    }
+
+    fn bulk(&mut self, input: &mut &[u8], limits: Limits) -> Result<Option<Bytes>, ParseError> {
         const INVALID: &str = "invalid bulk length";
-        let (len, mut part) = match (self.partial.take(), input.first()) {
+        let (mut len, mut part) = match (self.partial.take(), input.first()) {
             (Some(partial), _) => partial,
             (None, None) => return Ok(None),
             (None, Some(b'$')) => match header(input, INVALID)?.map(usize::try_from) {
                 None => return Ok(None),
                 Some(Err(_)) => return Err(ParseError::Malformed(INVALID)),
-                Some(Ok(len)) => (len, Vec::new()),
+                Some(Ok(len)) => {
+                    self.admit(len, limits)?;
+                    (len, Vec::new())
+                }
             },
             (None, Some(_)) => return Err(ParseError::Malformed("expected '$'")),
         };
-        if len.saturating_add(self.bytes + ARG_BYTES) > bytes_max {
-            return Err(ParseError::TooLarge);
+        if self.skipped > 0 {
+            let count = input.len().min(len);
+            (len, *input) = (len - count, &input[count..]);
         }
         let (arrived, rest) = input.split_at(input.len().min(len - part.len()));
         if part.len() + arrived.len() > part.capacity() {

@@ -18,7 +18,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use torc_redis::Output;
 
-use super::request::{ParseError, Parser};
+use super::request::{Limits, ParseError, Parser};
 use crate::memory_budget::{SMALL, Share};
 use crate::service::Keys;
 use crate::service::keys::{Inbox, Revocation};
@@ -127,10 +127,10 @@ impl Socket {
     }
 
     /// Returns the next command, if all of it has been received.
-    pub(super) fn command(&mut self, bytes_max: usize) -> Result<Option<Vec<Bytes>>, ParseError> {
+    pub(super) fn command(&mut self, limits: Limits) -> Result<Option<Vec<Bytes>>, ParseError> {
         loop {
             let mut rest = &self.input[self.consumed..];
-            let command = self.parser.parse(&mut rest, bytes_max);
+            let command = self.parser.parse(&mut rest, limits);
             self.consumed = self.input.len() - rest.len();
             if !matches!(command, Ok(None)) {
                 return command;

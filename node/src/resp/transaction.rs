@@ -119,6 +119,8 @@ impl Transaction {
                 state: State::Failed(self.len() + 1),
                 ..Self::default()
             };
+        } else if error.is_over_limit && command.is_some_and(|it| matches!(it.kind, Kind::Watch)) {
+            self.has_failed_watch = true;
         }
         error
     }

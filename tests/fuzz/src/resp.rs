@@ -4,45 +4,56 @@ use bytes::Bytes;
 use torc_redis::float::{self, FloatError};
 use torc_redis::glob::Glob;
 
-use super::request::{ARG_BYTES, ParseError, Parser};
+use super::request::{ARG_BYTES, Limits, ParseError, Parser};
 
-const COMMAND_BYTES_MAX: usize = 1_024;
+const LIMITS: Limits = Limits {
+    kept: 512,
+    skipped: 2_048,
+};
 
 /// Checks that parsed commands do not depend on how the input is split, stay within the limit, and survive re-encoding.
 pub fn request(data: &[u8]) {
     let whole = commands(data, data.len().max(1));
     assert_eq!(whole, commands(data, 1));
     assert_eq!(whole, commands(data, 7));
-    for args in whole.0 {
+    for args in whole.into_iter().flatten() {
         assert!(!args.is_empty());
         let mut encoded = format!("*{}\r\n", args.len()).into_bytes();
         for arg in &args {
             encoded.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat());
         }
-        let again = Parser::default().parse(&mut &encoded[..], encoded.len() * ARG_BYTES);
+        let kept = encoded.len() * ARG_BYTES;
+        let limits = Limits {
+            kept,
+            skipped: kept,
+        };
+        let again = Parser::default().parse(&mut &encoded[..], limits);
         assert_eq!(again, Ok(Some(args)));
     }
 }
 
 /// Parses input that arrives in pieces of `step` bytes.
-fn commands(data: &[u8], step: usize) -> (Vec<Vec<Bytes>>, Option<ParseError>) {
+fn commands(data: &[u8], step: usize) -> Vec<Result<Vec<Bytes>, ParseError>> {
     let (mut parser, mut commands, mut consumed, mut arrived) =
         (Parser::default(), Vec::new(), 0, 0);
     loop {
         let mut input = &data[consumed..arrived];
-        let parsed = parser.parse(&mut input, COMMAND_BYTES_MAX);
+        let parsed = parser.parse(&mut input, LIMITS);
         consumed = arrived - input.len();
-        assert!(parser.held_bytes() <= COMMAND_BYTES_MAX);
-        match parsed {
-            Ok(Some(args)) => {
+        assert!(parser.held_bytes() <= LIMITS.kept);
+        match parsed.transpose() {
+            Some(command @ (Ok(_) | Err(ParseError::Skipped(_)))) => {
                 assert!(!parser.is_in_command());
-                commands.push(args);
+                commands.push(command);
             }
-            Ok(None) if arrived < data.len() => {
-                assert!(input.len() < COMMAND_BYTES_MAX);
+            None if arrived < data.len() => {
+                assert!(input.len() < LIMITS.kept);
                 arrived = data.len().min(arrived + step);
             }
-            other => return (commands, other.err()),
+            last => {
+                commands.extend(last);
+                return commands;
+            }
         }
     }
 }

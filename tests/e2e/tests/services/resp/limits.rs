@@ -172,6 +172,39 @@ fn oversized_keys_and_values_get_an_error_and_keep_the_connection() {
     );
 }
 
+/// After a closed connection, phpredis 5 would go on in database 0.
+#[test]
+fn oversized_command_is_skipped_and_keeps_the_connection() {
+    let nodes = Nodes::start(1, "memory = \"256MiB\"\n[limits]\nbodies = \"32MiB\"");
+    let mut client = nodes.client();
+    // Its content looks like commands.
+    let large = "SET k v\r\n".repeat(5 * MIB);
+    let many = [vec!["DEL"], vec!["n"; 400_000]].concat();
+    let commands = [
+        (&["INCR", "n"][..], ":1"),
+        (
+            &["SET", "k", &large, "EX", "60"],
+            "-LIMIT the command exceeds",
+        ),
+        (&many, "-LIMIT the command exceeds"),
+        (&["multi"], "+OK"),
+        (&["INCR", "n"], "+QUEUED"),
+        (&["SET", "k", &large], "-LIMIT the command exceeds"),
+        (&["exec"], "-EXECABORT"),
+        (&["WATCH", "n", &large], "-LIMIT the command exceeds"),
+        (&["multi"], "+OK"),
+        (&["INCR", "n"], "+QUEUED"),
+        (&["exec"], "*-1"),
+    ];
+    let pipeline = commands.map(|(command, _)| encode(command)).concat();
+    client.send(&pipeline).expect("send");
+    for (command, expected) in commands {
+        let reply = client.receive().expect("a reply").text();
+        assert!(reply.starts_with(expected), "{}: {reply}", command[0]);
+    }
+    client.expect("MGET n k => [1 $-1]");
+}
+
 #[test]
 fn transaction_refuses_a_command_over_a_limit_when_it_is_queued() {
     let nodes = Nodes::start(1, "memory = \"128MiB\"\n");

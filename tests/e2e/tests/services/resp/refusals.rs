@@ -15,8 +15,9 @@ use super::clients::{NODE_PATH, client, output};
 
 const LARGE: usize = (1 << 20) + 1;
 /// The database, command and length of a value that are refused, and the error code.
-const CASES: [(&str, &str, usize, &str); 5] = [
+const CASES: [(&str, &str, usize, &str); 6] = [
     ("0", "set", LARGE, "LIMIT"),
+    ("2", "set", 17 << 20, "LIMIT"),
     ("1", "set", 1, "READONLY"),
     ("1", "rpush", 1, "READONLY"),
     ("2", "set", 1, "OOM"),

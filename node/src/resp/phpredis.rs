@@ -72,6 +72,8 @@ pub(super) fn last_queued(exec: &Reply) -> Reply {
 pub(super) struct PhpTransaction {
     /// Whether the client has sent a command without waiting for the last reply, before any refusal.
     pub(super) is_pipelined: bool,
+    /// Whether it has waited for the reply of `MULTI`. Predis does, and then pauses again before `EXEC`.
+    pub(super) has_awaited_multi: bool,
     /// The first error that Redis would not have had, or a denial in a pipeline, and its time.
     refusal: Option<(Error, Instant)>,
 }
@@ -134,6 +136,7 @@ impl Session {
                 let is_alike = is_unnamed && name == Name::PhpMulti && !self.muting.is_active();
                 self.php_transaction = is_alike.then_some(PhpTransaction {
                     is_pipelined: has_input,
+                    has_awaited_multi: !has_input,
                     refusal: None,
                 });
                 reply
@@ -149,6 +152,7 @@ impl Session {
         let Some(PhpTransaction {
             is_pipelined: false,
             refusal: Some((_, refused_at)),
+            ..
         }) = &self.php_transaction
         else {
             return false;

@@ -82,7 +82,9 @@ impl Connection {
         }
         self.socket.read_ahead(1);
         let may_be_cut = self.pipeline_bytes >= PACKET_BYTES_MIN && !self.socket.has_input();
-        if may_be_cut && (is_undecided || !self.pauses_in_multi) {
+        let transaction = self.session.php_transaction.as_ref();
+        let pauses = self.pauses_in_multi || transaction.is_some_and(|it| it.has_awaited_multi);
+        if may_be_cut && (is_undecided || !pauses) {
             Box::pin(self.socket.await_input(PIPELINE_GAP)).await;
         }
         if self.socket.has_input() {

@@ -24,6 +24,10 @@ pub(super) struct ClientInfo {
 }
 
 impl ClientInfo {
+    pub(super) fn is_go_redis(&self) -> bool {
+        self.library.starts_with("go-redis")
+    }
+
     /// Returns whether the library, by default, resends a whole pipeline that has had no reply for a few seconds.
     pub(super) fn resends_slow_pipelines(&self) -> bool {
         let major = self
@@ -31,8 +35,7 @@ impl ClientInfo {
             .split('.')
             .next()
             .and_then(|it| it.parse::<u32>().ok());
-        self.library.starts_with("go-redis")
-            || (self.library.starts_with("redis-py") && major >= Some(8))
+        self.is_go_redis() || (self.library.starts_with("redis-py") && major >= Some(8))
     }
 }
 

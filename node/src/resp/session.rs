@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -71,6 +72,8 @@ pub(super) struct Session {
     /// When the current command began, and how long it may wait from then.
     pub(super) began: Instant,
     pub(super) patience: Patience,
+    /// How long its pipeline had stalled by then.
+    pub(super) stalled_before: Duration,
     /// The deadline of its current attempt.
     deadline: Mutex<Instant>,
 }
@@ -107,6 +110,7 @@ impl Session {
             stall: Arc::new(Stall::new(stop, shared.keys.settings().limits.shutdown)),
             began: Instant::now(),
             patience: Patience::default(),
+            stalled_before: Duration::ZERO,
             deadline: Instant::now().into(),
             shared,
         }
@@ -140,8 +144,10 @@ impl Session {
     /// Starts the deadline of a command, and calls [`Self::refresh`].
     pub(super) fn begin_command(&mut self) -> Result<(), Error> {
         (self.began, self.patience) = (Instant::now(), Patience::Read);
-        *self.deadline.get_mut() = self.began + self.keys.settings().deadline;
-        self.keys.set_overtime(self.overtime());
+        self.stalled_before = self.earlier_stalls();
+        let (time, overtime) = self.time_limits();
+        *self.deadline.get_mut() = self.began + time;
+        self.keys.set_overtime(overtime);
         self.refresh()
     }
 
@@ -389,6 +395,9 @@ impl Session {
             let (status, took) = (error.map_or(200, |it| it.status), began.elapsed());
             self.keys()
                 .record_request(&self.shared.route, access, status, Some(took));
+            if took >= self.keys().settings().deadline / 2 {
+                self.count_stall(took);
+            }
             if let Some(class) = command.and_then(Command::class) {
                 metrics.on_resp_duration(class, took);
             }

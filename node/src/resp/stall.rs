@@ -5,11 +5,13 @@
 //! connected or a later command has started, and none starts after a dropped one. Clients resend a whole pipeline after
 //! a closed connection, so a waiting command closes it only if its pipeline has written nothing.
 
+mod resend;
+
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::OnceLock;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -46,6 +48,8 @@ pub(super) struct Stall {
     has_given_up: AtomicBool,
     /// A command has failed slowly, and the client would resend the pipeline's writes if another did.
     is_out_of_time: AtomicBool,
+    /// The time of the commands that were repeated or slow, in microseconds.
+    stalled_micros: AtomicU64,
 }
 
 /// How long a command may wait.
@@ -80,6 +84,7 @@ impl Stall {
             may_follow_write: false.into(),
             has_given_up: false.into(),
             is_out_of_time: false.into(),
+            stalled_micros: 0.into(),
         }
     }
 
@@ -88,6 +93,7 @@ impl Stall {
         self.has_waited.store(false, Relaxed);
         self.has_given_up.store(false, Relaxed);
         self.is_out_of_time.store(false, Relaxed);
+        self.stalled_micros.store(0, Relaxed);
         self.may_follow_write
             .store(may_continue && self.has_written(), Relaxed);
         self.has_written.store(false, Relaxed);
@@ -203,39 +209,6 @@ impl Stall {
 }
 
 impl Session {
-    /// Returns whether the client would apply the pipeline's writes again after its timeout. An error is better than
-    /// that, so a command then gets one `deadline` for all of its attempts.
-    fn is_resend_near(&self) -> bool {
-        self.stall.has_written.load(Relaxed) && self.client.resends_slow_pipelines()
-    }
-
-    /// Gives a further attempt of the current command its deadline.
-    pub(super) fn begin_attempt(&self) {
-        if !self.is_resend_near() {
-            self.restart_deadline();
-        }
-    }
-
-    /// Returns how long a write may take after its deadline to find out its outcome.
-    pub(super) fn overtime(&self) -> Duration {
-        let settings = self.keys().settings();
-        if self.is_resend_near() {
-            settings.deadline / 4
-        } else {
-            settings.deadline_max
-        }
-    }
-
-    /// Handles the final error of a command. The timeout of go-redis covers a whole pipeline.
-    pub(super) fn on_failure(&self, error: &Error) {
-        if (error.is_transient() || error.is_unknown())
-            && self.is_resend_near()
-            && self.began.elapsed() >= self.keys().settings().deadline / 2
-        {
-            self.stall.is_out_of_time.store(true, Relaxed);
-        }
-    }
-
     /// Pauses before the next attempt of a command, or returns its error if there is to be none.
     pub(super) async fn await_retry(&self, error: Error) -> Result<(), Error> {
         // On a full disk, pops pause until a compaction has made room.
@@ -277,9 +250,10 @@ impl Session {
         let is_concurrent = self.patience == Patience::Concurrent;
         let pause = (waited / 4).clamp(PAUSE_MIN, PAUSE_MAX);
         let pause = pause.mul_f64(crate::random::in_range(0.5..1.5));
+        self.count_stall(waited + pause);
         let has_time = match self.patience {
             _ if stall.is_overdue() => false,
-            _ if self.is_resend_near() && waited + pause >= settings.deadline * 3 / 4 => false,
+            _ if self.would_cause_resend(waited + pause) => false,
             Patience::Blocking => true,
             _ if stall.has_given_up.load(Relaxed) => false,
             Patience::Large if self.is_memory_short() => {

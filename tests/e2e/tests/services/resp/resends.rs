@@ -96,6 +96,22 @@ fn unknown_outcome_is_reported_before_the_library_would_resend_the_pipeline() {
     assert_eq!(codes(&mut client, &["R n", "INCR m"]), "-UNKNOWN -REFUSED");
 }
 
+/// No single command waits for long. The timeout of redis-py begins again with each reply.
+#[test]
+fn waits_for_a_rate_limit_add_up_for_go_redis() {
+    let nodes = Nodes::start(
+        1,
+        "deadline = \"4s\"\ndeadline_max = \"10m\"\nlimits.rate = 20",
+    );
+    let replies = codes(&mut resending_client(&nodes, GO_REDIS), &["INCR a"; 2_000]);
+    let (counted, rest) = replies.split_once(" -").expect("a refusal");
+    assert!(rest.split(" -").all(|it| it == "REFUSED"), "{rest}");
+    let count = counted.split(' ').count();
+    nodes.client().expect(&format!("GET a => {count}"));
+    let replies = codes(&mut resending_client(&nodes, REDIS_PY), &["INCR b"; 100]);
+    assert!(replies.ends_with(" :100"), "{replies}");
+}
+
 #[test]
 fn read_only_bucket_invites_no_resend_of_other_writes() {
     let nodes = Nodes::start(1, "");

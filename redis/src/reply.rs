@@ -155,6 +155,12 @@ impl Output {
         }
     }
 
+    /// Appends a line that is not a reply, so that the client's parser fails.
+    pub fn push_invalid(&mut self, line: &'static str) {
+        self.tail.extend_from_slice(line.as_bytes());
+        self.tail.extend_from_slice(b"\r\n");
+    }
+
     /// Encodes an error that [`Self::use_alternatives`] can replace, as long as nothing is sent.
     pub fn push_with_alternative(&mut self, error: Error, alternative: Error) {
         let [error, alternative] = [error, alternative].map(|it| {

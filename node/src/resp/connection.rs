@@ -49,6 +49,9 @@ const DRAIN_AFTER: Duration = Duration::from_millis(250);
 const TURN_BYTES: usize = 64 << 10;
 /// A command counts as this many more, because short ones take longer to run than to parse.
 const COMMAND_TURN_BYTES: usize = 256;
+/// Takes the place of the missing replies of a pipeline. Libraries resend that after a closed connection, but not after
+/// a line that they cannot parse.
+const CUT_OFF: &str = "torc has closed the connection, and has not run the rest of the pipeline";
 
 /// The reason that a connection ends.
 enum End {
@@ -554,6 +557,7 @@ impl Connection {
                 error
             })
         };
+        let is_cut = socket.has_input() || !matches!(end, End::Orderly);
         match end {
             End::Orderly => {}
             End::Refused(error) => socket.output.push(last_reply(error), session.protocol),
@@ -573,6 +577,9 @@ impl Connection {
                 let error = Error::from(KeyError::OutOfMemory);
                 socket.output.push(last_reply(error), session.protocol);
             }
+        }
+        if is_cut && session.is_resend_near() {
+            socket.output.push_invalid(CUT_OFF);
         }
         drop(session);
         socket.close().await;

@@ -207,6 +207,25 @@ fn stopping_node_finishes_what_a_client_has_begun() {
     assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }
 
+/// ioredis resends only the commands without a reply, so for it the connection just closes.
+#[test]
+fn pipeline_that_a_stop_cuts_off_ends_with_a_line_that_prevents_its_resend() {
+    let mut nodes = Nodes::start(1, "limits.shutdown = \"8s\"");
+    let libraries = [GO_REDIS, REDIS_PY, ("ioredis", "6.0.0")];
+    let mut clients = libraries.map(|it| resending_client(&nodes, it));
+    let mut finished = resending_client(&nodes, GO_REDIS);
+    finished.expect("INCR m => :1");
+    for client in &mut clients {
+        client.send(b"SET k v\r\nINC").expect("send");
+        assert_eq!(client.receive().expect("a reply").text(), "+OK");
+    }
+    nodes.cluster.nodes[0].signal(Signal::SIGTERM);
+    assert_eq!(finished.rest(), "");
+    let line = "torc has closed the connection, and has not run the rest of the pipeline\r\n";
+    assert_eq!(clients.map(Client::rest), [line, line, ""]);
+    assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
+}
+
 #[test]
 fn stopping_node_waits_for_a_large_pipeline_on_a_slow_link() {
     const VALUES: usize = 300;

@@ -235,10 +235,7 @@ impl Connection {
                     }
                     let name = Name::of(&args[0], command, self.socket.was_inline());
                     let reply = self.execute(command, args).await?;
-                    let has_input = self.socket.has_input();
-                    let mut reply = self
-                        .session
-                        .adapt_to_phpredis(command, name, has_input, reply);
+                    let mut reply = self.adapt(command, name, reply);
                     if let Some((command, blocked)) = command.zip(self.session.blocked.take()) {
                         self.session.listed.lock().is_blocked = true;
                         reply = Box::pin(self.block(command, *blocked)).await?;
@@ -258,6 +255,9 @@ impl Connection {
                     self.active_at = Instant::now();
                 }
                 None if self.socket.output.is_empty() && !self.socket.has_backlog() => {
+                    if !self.socket.is_in_command() {
+                        self.pipeline_bytes = 0;
+                    }
                     return Ok(());
                 }
                 None if self.socket.has_backlog()

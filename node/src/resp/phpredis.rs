@@ -70,10 +70,8 @@ pub(super) fn last_queued(exec: &Reply) -> Reply {
 /// A transaction of a client that may be phpredis.
 #[derive(Debug)]
 pub(super) struct PhpTransaction {
-    /// Whether the client has sent a command without waiting for the last reply, before any refusal.
+    /// Whether `MULTI` was part of a pipeline.
     pub(super) is_pipelined: bool,
-    /// Whether it has waited for the reply of `MULTI`. Predis does, and then pauses again before `EXEC`.
-    pub(super) has_awaited_multi: bool,
     /// The first error that Redis would not have had, or a denial in a pipeline, and its time.
     refusal: Option<(Error, Instant)>,
 }
@@ -91,9 +89,8 @@ impl PhpTransaction {
     ///
     /// Otherwise, once a command is refused, so are all that follow. With `QUEUED`, the later calls of a program that has
     /// caught the exception would seem to succeed.
-    fn on_queued(&mut self, name: Name, reply: Reply, has_input: bool) -> Reply {
+    fn on_queued(&mut self, name: Name, reply: Reply) -> Reply {
         if self.refusal.is_none() {
-            self.is_pipelined |= has_input;
             let error = match (reply, self.is_pipelined) {
                 (Reply::Error(error), false) if is_torc_failure(&error) => mark(error),
                 (Reply::Error(error), true) if is_torc_failure(&error) || error.is_denial => error,
@@ -115,12 +112,12 @@ impl PhpTransaction {
 }
 
 impl Session {
-    /// Adapts the reply of the command that has just run. `has_input` tells that more has arrived behind it.
+    /// Adapts the reply of the command that has just run. `is_pipelined` tells that it has not come alone.
     pub(super) fn adapt_to_phpredis(
         &mut self,
         command: Option<&Command>,
         name: Name,
-        has_input: bool,
+        is_pipelined: bool,
         reply: Reply,
     ) -> Reply {
         let kind = command.map(|it| it.kind);
@@ -135,14 +132,18 @@ impl Session {
                 let is_unnamed = self.protocol == Protocol::Resp2 && self.client.library.is_empty();
                 let is_alike = is_unnamed && name == Name::PhpMulti && !self.muting.is_active();
                 self.php_transaction = is_alike.then_some(PhpTransaction {
-                    is_pipelined: has_input,
-                    has_awaited_multi: !has_input,
+                    is_pipelined,
                     refusal: None,
                 });
                 reply
             }
             (None, ..) | (_, Some(Kind::Quit), _) => reply,
-            (Some(transaction), ..) => transaction.on_queued(name, reply, has_input),
+            // phpredis never waits for `MULTI` and then sends several commands. Predis does.
+            (Some(it), ..) if is_pipelined && !it.is_pipelined && it.refusal.is_none() => {
+                self.php_transaction = None;
+                reply
+            }
+            (Some(transaction), ..) => transaction.on_queued(name, reply),
         }
     }
 
@@ -152,7 +153,6 @@ impl Session {
         let Some(PhpTransaction {
             is_pipelined: false,
             refusal: Some((_, refused_at)),
-            ..
         }) = &self.php_transaction
         else {
             return false;

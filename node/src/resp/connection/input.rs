@@ -50,11 +50,11 @@ impl Connection {
     pub(super) async fn refuse_skipped(&mut self, name: Bytes) -> Result<(), End> {
         self.begin_command()?;
         let (command, error) = (Command::find(&name), self.too_large());
-        let (session, has_input) = (&mut self.session, self.socket.has_input());
+        let session = &mut self.session;
         session.shared.metrics.on_shed_count("resp_protocol", 1);
         let reply = session.transaction.refuse(command, error).into();
         session.record(command, &reply, None);
-        let reply = session.adapt_to_phpredis(command, Name::Other, has_input, reply);
+        let reply = self.adapt(command, Name::Other, reply);
         self.send(command, reply).await?;
         self.active_at = Instant::now();
         if self.is_flush_due() {

@@ -11,7 +11,7 @@ use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
 use crate::memory_budget::SMALL;
 use crate::resp::commands::{Command, Kind};
 use crate::resp::error::{causes_resend, without_resend};
-use crate::resp::phpredis::last_queued;
+use crate::resp::phpredis::{Name, last_queued};
 use crate::resp::transaction::QUEUED;
 use crate::service::keys::{Access, KeyError};
 
@@ -61,6 +61,14 @@ impl Connection {
         }
     }
 
+    /// Changes the reply of the command that has just run, if its client may be phpredis.
+    pub(super) fn adapt(&mut self, command: Option<&Command>, name: Name, reply: Reply) -> Reply {
+        let may_be_cut = name == Name::PhpMulti && self.pipeline_bytes >= PACKET_BYTES_MIN;
+        let is_pipelined = self.socket.has_input() || may_be_cut;
+        self.session
+            .adapt_to_phpredis(command, name, is_pipelined, reply)
+    }
+
     /// Holds back the last `QUEUED` of a pipeline that may come from phpredis, because it depends on the reply of `EXEC`.
     fn delay_queued(&mut self, command: Option<&Command>, reply: Reply) -> Option<Reply> {
         if self.is_queued_delayed {
@@ -82,9 +90,7 @@ impl Connection {
         }
         self.socket.read_ahead(1);
         let may_be_cut = self.pipeline_bytes >= PACKET_BYTES_MIN && !self.socket.has_input();
-        let transaction = self.session.php_transaction.as_ref();
-        let pauses = self.pauses_in_multi || transaction.is_some_and(|it| it.has_awaited_multi);
-        if may_be_cut && (is_undecided || !pauses) {
+        if may_be_cut && (is_undecided || !self.pauses_in_multi) {
             Box::pin(self.socket.await_input(PIPELINE_GAP)).await;
         }
         if self.socket.has_input() {

@@ -201,6 +201,32 @@ fn client_that_pauses_before_exec_gets_its_error() {
 }
 
 #[test]
+fn multi_after_a_large_exchange_is_not_taken_for_a_pipeline() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    let text = "x".repeat(20_000);
+    assert_eq!(client.call(&["ECHO", &text]).text(), text);
+    assert_eq!(client.call(&["MULTI"]).text(), "+OK");
+    let reply = client.call(&["SET", "", "v"]).text();
+    assert!(reply.starts_with("-LIMIT"), "{reply}");
+}
+
+/// Predis 1 raises an error in place of `QUEUED`, but fails with a `TypeError` for one from `EXEC`.
+#[test]
+fn client_that_pipelines_after_the_reply_of_multi_gets_its_errors_at_once() {
+    let nodes = Nodes::start(1, "");
+    let mut client = nodes.client();
+    assert_eq!(client.call(&["MULTI"]).text(), "+OK");
+    let commands = [&["PFADD", "h", "v"][..], &["SET", "", "v"], &["INCR", "n"]];
+    client.send(&commands.map(encode).concat()).expect("send");
+    for expected in ["-ERR unknown command", "-LIMIT", "+QUEUED"] {
+        let reply = client.receive().expect("a reply").text();
+        assert!(reply.starts_with(expected), "{reply}");
+    }
+    client.expect("EXEC => -EXECABORT...");
+}
+
+#[test]
 fn phpredis_and_node_redis_raise() {
     if lacks(&["php", "node"]) {
         return;

@@ -24,12 +24,18 @@ const STUCK_AFTER: Duration = Duration::from_secs(1);
 const QUEUED_LINE_BYTES: usize = 4094;
 /// It reads up to 253 bytes of that next line. Aiming at their middle allows for small changes of both buffers.
 const EXEC_LINE_BYTES: usize = 128;
-/// The commands that Redis 7 has and torc lacks, except those for administration.
+/// The commands that torc lacks, and that an application can queue in Redis 8.8.
 #[rustfmt::skip]
 const MISSING_COMMANDS: &[&str] = &[
-    "dump", "fcall", "fcall_ro", "function", "geoadd", "geodist", "geohash", "geopos", "georadius", "georadius_ro",
-    "georadiusbymember", "georadiusbymember_ro", "geosearch", "geosearchstore", "lcs", "memory", "migrate", "move",
-    "object", "pfadd", "pfcount", "pfmerge", "randomkey", "restore", "spublish", "swapdb",
+    "acl", "arcount", "ardel", "ardelrange", "arget", "argetrange", "argrep", "arinfo", "arinsert", "arlastitems",
+    "arlen", "armget", "armset", "arnext", "arop", "arring", "arscan", "arseek", "arset", "bgrewriteaof", "bgsave",
+    "cluster", "debug", "dump", "failover", "fcall", "fcall_ro", "function", "geoadd", "geodist", "geohash", "geopos",
+    "georadius", "georadius_ro", "georadiusbymember", "georadiusbymember_ro", "geosearch", "geosearchstore",
+    "hexpire", "hexpireat", "hexpiretime", "hgetdel", "hgetex", "hotkeys", "hpersist", "hpexpire", "hpexpireat",
+    "hpexpiretime", "hpttl", "hsetex", "httl", "increx", "lastsave", "latency", "lcs", "lolwut", "memory", "migrate",
+    "module", "move", "msetex", "object", "pfadd", "pfcount", "pfmerge", "randomkey", "replicaof", "restore",
+    "slaveof", "slowlog", "spublish", "swapdb", "vadd", "vcard", "vdim", "vemb", "vgetattr", "vinfo", "vismember",
+    "vlinks", "vrandmember", "vrange", "vrem", "vsetattr", "vsim", "waitaof", "xackdel", "xcfgset", "xdelex", "xnack",
 ];
 
 /// What matters here about the name of a command.
@@ -37,7 +43,7 @@ const MISSING_COMMANDS: &[&str] = &[
 pub(super) enum Name {
     /// `MULTI`, spelled and encoded as by phpredis.
     PhpMulti,
-    /// One of [`MISSING_COMMANDS`].
+    /// One of [`MISSING_COMMANDS`], or the command of a module, such as `JSON.SET`.
     Missing,
     Other,
 }
@@ -46,6 +52,7 @@ impl Name {
     pub(super) fn of(name: &[u8], command: Option<&Command>, was_inline: bool) -> Self {
         match command {
             Some(_) if name == b"MULTI" && !was_inline => Self::PhpMulti,
+            None if name.contains(&b'.') => Self::Missing,
             None if MISSING_COMMANDS.iter().any(|it| is(name, it)) => Self::Missing,
             _ => Self::Other,
         }

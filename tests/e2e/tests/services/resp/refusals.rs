@@ -147,10 +147,12 @@ fn phpredis_6_raises_in_a_pipeline_for_a_missing_command_or_a_denial() {
     client.expect(&format!("AUTH {token} => +OK"));
     let mut stream = client.drained_stream().expect("no further reply");
     let mut input = BufReader::new(stream.try_clone().expect("a socket"));
-    let unknown = "-EXECABORT Transaction discarded because of: unknown command 'PFADD'";
+    let unknown = "-EXECABORT Transaction discarded because of: unknown command";
     let (write, read) = (&["INCR", "app/n"][..], ["EXISTS", "app/n"]);
     for (refused, error) in [
         (&["PFADD", "app/h", "v"][..], unknown),
+        (&["HEXPIRE", "app/h", "9", "FIELDS", "1", "f"], unknown),
+        (&["JSON.SET", "app/j", "$", "1"], unknown),
         (&["SET", "secret", "v"], "-NOPERM "),
     ] {
         for transaction in [[write, refused], [refused, write]] {

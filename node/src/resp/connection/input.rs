@@ -9,7 +9,7 @@ use crate::memory_budget::SMALL;
 use crate::resp::commands::Command;
 use crate::resp::phpredis::Name;
 use crate::resp::pipeline;
-use crate::resp::request::{Limits, ParseError};
+use crate::resp::request::{ARG_BYTES, Limits, ParseError};
 
 /// Redis closes the connection after a larger argument. After a smaller command that is too large, the connection stays:
 /// phpredis 5 would connect again without `SELECT`, and write to database 0.
@@ -43,7 +43,9 @@ impl Connection {
 
     fn too_large(&self) -> Error {
         let bytes_max = self.command_bytes_max();
-        Error::limit(format!("the command exceeds {bytes_max} bytes"))
+        Error::limit(format!(
+            "the command exceeds {bytes_max} bytes, counting {ARG_BYTES} more for each argument"
+        ))
     }
 
     /// Replies to a command whose arguments were dropped.

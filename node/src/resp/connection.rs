@@ -538,6 +538,7 @@ impl Connection {
     }
 
     async fn close(self, end: End) {
+        let is_cut = !matches!(end, End::Orderly) || self.may_be_in_pipeline();
         let Self {
             session,
             mut socket,
@@ -557,7 +558,6 @@ impl Connection {
                 error
             })
         };
-        let is_cut = socket.has_input() || !matches!(end, End::Orderly);
         match end {
             End::Orderly => {}
             End::Refused(error) => socket.output.push(last_reply(error), session.protocol),

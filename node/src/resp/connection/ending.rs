@@ -10,9 +10,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::{Connection, End};
+use crate::memory_budget::SMALL;
 
 /// A client that sends nothing for this long has sent its whole pipeline.
 pub(super) const PIPELINE_GAP: Duration = Duration::from_millis(50);
+/// An overloaded proxy may pass on nothing for this long.
+const PROXY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long a round reads at most.
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// The network cuts a pipeline anywhere. If this many rounds in a row end with a command, they are sent one by one.
@@ -88,6 +91,17 @@ impl Connection {
         }
         self.read_round().await;
         Ok(())
+    }
+
+    /// Returns whether the client may be waiting for further replies.
+    ///
+    /// A busy proxy can pause a large pipeline between two commands. A wrong guess is harmless only for go-redis, which
+    /// drops a connection with unread data.
+    pub(super) fn may_be_in_pipeline(&self) -> bool {
+        let is_large = |it: &Ending| self.was_input_large || it.bytes >= SMALL / 2;
+        let may_have_paused = self.ending.as_ref().is_some_and(is_large)
+            && self.active_at.elapsed() < PROXY_PAUSE_MAX;
+        self.socket.has_input() || (may_have_paused && self.session.client.is_go_redis())
     }
 
     fn is_between_commands(&self) -> bool {

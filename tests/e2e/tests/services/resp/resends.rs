@@ -226,6 +226,24 @@ fn pipeline_that_a_stop_cuts_off_ends_with_a_line_that_prevents_its_resend() {
     assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }
 
+/// A proxy may have paused the pipeline.
+#[test]
+fn large_pipeline_of_go_redis_ends_with_that_line_even_if_it_seems_complete() {
+    let mut nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
+    let (mut client, idle) = (resending_client(&nodes, GO_REDIS), nodes.client());
+    client.send(b"INCR n\r\nINC").expect("send");
+    assert_eq!(client.receive().expect("a reply").text(), ":1");
+    nodes.cluster.nodes[0].signal(Signal::SIGTERM);
+    assert_eq!(idle.rest(), "");
+    let rest = format!("R n\r\nSET k {}\r\n", "v".repeat(10_000));
+    client.send(rest.as_bytes()).expect("send");
+    let replies = client.rest();
+    assert!(
+        replies.starts_with(":2\r\n+OK\r\ntorc has closed"),
+        "{replies}"
+    );
+}
+
 #[test]
 fn stopping_node_waits_for_a_large_pipeline_on_a_slow_link() {
     const VALUES: usize = 300;

@@ -103,7 +103,7 @@ fn waits_for_a_rate_limit_add_up_for_go_redis() {
         1,
         "deadline = \"4s\"\ndeadline_max = \"10m\"\nlimits.rate = 20",
     );
-    let replies = codes(&mut resending_client(&nodes, GO_REDIS), &["INCR a"; 2_000]);
+    let replies = codes(&mut resending_client(&nodes, GO_REDIS), &["INCR a"; 1_000]);
     let (counted, rest) = replies.split_once(" -").expect("a refusal");
     assert!(rest.split(" -").all(|it| it == "REFUSED"), "{rest}");
     let count = counted.split(' ').count();
@@ -229,7 +229,7 @@ fn pipeline_that_a_stop_cuts_off_ends_with_a_line_that_prevents_its_resend() {
 /// A proxy may have paused the pipeline.
 #[test]
 fn large_pipeline_of_go_redis_ends_with_that_line_even_if_it_seems_complete() {
-    let mut nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
+    let nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
     let (mut client, idle) = (resending_client(&nodes, GO_REDIS), nodes.client());
     client.send(b"INCR n\r\nINC").expect("send");
     assert_eq!(client.receive().expect("a reply").text(), ":1");

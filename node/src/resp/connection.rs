@@ -20,7 +20,7 @@ use self::ending::{Ending, PIPELINE_GAP};
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
 use super::execute::Reads;
-use super::phpredis::Name;
+use super::phpredis::{CLOSE_DELAY, Name};
 use super::pipeline::Batch;
 use super::request::ParseError;
 use super::server::stopped;
@@ -231,6 +231,7 @@ impl Connection {
                     self.begin_command()?;
                     let command = Command::find(&args[0]);
                     if self.session.is_stuck_in_multi(command) {
+                        Box::pin(sleep(CLOSE_DELAY)).await;
                         return Err(End::Orderly);
                     }
                     let name = Name::of(&args[0], command, self.socket.was_inline());

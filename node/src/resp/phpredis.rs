@@ -20,6 +20,8 @@ use crate::service::keys::{Access, KeySet, OpenBucket};
 
 /// A client that queues a further command this long after a refusal has not ended its transaction, and never will.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
+/// How long that command waits before its connection closes. phpredis connects again only if it is already reading then.
+pub(super) const CLOSE_DELAY: Duration = Duration::from_millis(500);
 /// phpredis reads at most this much of a line in place of `QUEUED`, and takes the rest for the next line.
 const QUEUED_LINE_BYTES: usize = 4094;
 /// It reads up to 253 bytes of that next line. Aiming at their middle allows for small changes of both buffers.

@@ -539,7 +539,7 @@ impl Connection {
     }
 
     async fn close(self, end: End) {
-        let is_cut = !matches!(end, End::Orderly) || self.may_be_in_pipeline();
+        let is_cut = !matches!(end, End::Orderly) || self.socket.has_input();
         let Self {
             session,
             mut socket,

@@ -351,7 +351,11 @@ impl Socket {
 
     /// Returns whether there is input that [`Self::command`] has not seen.
     pub(super) fn has_backlog(&self) -> bool {
-        self.backlog.len() > 0
+        self.backlog_bytes() > 0
+    }
+
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.backlog.len()
     }
 
     /// Sends the last replies and closes. Unread input would reset the connection and could discard them.

@@ -14,8 +14,8 @@ use crate::memory_budget::SMALL;
 
 /// A client that sends nothing for this long has sent its whole pipeline.
 pub(super) const PIPELINE_GAP: Duration = Duration::from_millis(50);
-/// An overloaded proxy may pass on nothing for this long.
-const PROXY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Likewise after large input, which an overloaded proxy passes on in parts.
+const LARGE_PIPELINE_GAP: Duration = Duration::from_millis(500);
 /// How long a round reads at most.
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// The network cuts a pipeline anywhere. If this many rounds in a row end with a command, they are sent one by one.
@@ -93,17 +93,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns whether the client may be waiting for further replies.
-    ///
-    /// A busy proxy can pause a large pipeline between two commands. A wrong guess is harmless only for go-redis, which
-    /// drops a connection with unread data.
-    pub(super) fn may_be_in_pipeline(&self) -> bool {
-        let is_large = |it: &Ending| self.was_input_large || it.bytes >= SMALL / 2;
-        let may_have_paused = self.ending.as_ref().is_some_and(is_large)
-            && self.active_at.elapsed() < PROXY_PAUSE_MAX;
-        self.socket.has_input() || (may_have_paused && self.session.client.is_go_redis())
-    }
-
     fn is_between_commands(&self) -> bool {
         !self.socket.is_in_command() && !self.session.transaction.is_open()
     }
@@ -112,12 +101,15 @@ impl Connection {
     async fn read_round(&mut self) -> bool {
         self.stall.ending_for();
         let bytes_max = self.command_bytes_max();
-        let has_paused = self
-            .socket
-            .read_round(PIPELINE_GAP, ROUND_TIME, bytes_max)
-            .await;
-        self.ending.get_or_insert_default().has_paused = has_paused;
-        has_paused
+        let (socket, ending) = (&mut self.socket, self.ending.get_or_insert_default());
+        ending.has_paused = socket.read_round(PIPELINE_GAP, ROUND_TIME, bytes_max).await;
+        let is_large = self.was_input_large || ending.bytes + socket.backlog_bytes() >= SMALL / 2;
+        if ending.has_paused && is_large {
+            ending.has_paused = socket
+                .read_round(LARGE_PIPELINE_GAP, ROUND_TIME, bytes_max)
+                .await;
+        }
+        ending.has_paused
     }
 
     fn shutdown_time(&self) -> Duration {

@@ -226,9 +226,9 @@ fn pipeline_that_a_stop_cuts_off_ends_with_a_line_that_prevents_its_resend() {
     assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }
 
-/// A proxy may have paused the pipeline.
+/// Nothing may follow the replies, because a busy client would take it for the reply of its next command.
 #[test]
-fn large_pipeline_of_go_redis_ends_with_that_line_even_if_it_seems_complete() {
+fn stopping_node_waits_for_a_large_pipeline_that_a_proxy_pauses() {
     let nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
     let (mut client, idle) = (resending_client(&nodes, GO_REDIS), nodes.client());
     client.send(b"INCR n\r\nINC").expect("send");
@@ -237,11 +237,9 @@ fn large_pipeline_of_go_redis_ends_with_that_line_even_if_it_seems_complete() {
     assert_eq!(idle.rest(), "");
     let rest = format!("R n\r\nSET k {}\r\n", "v".repeat(10_000));
     client.send(rest.as_bytes()).expect("send");
-    let replies = client.rest();
-    assert!(
-        replies.starts_with(":2\r\n+OK\r\ntorc has closed"),
-        "{replies}"
-    );
+    thread::sleep(Duration::from_millis(100));
+    client.send(b"INCR n\r\n").expect("send");
+    assert_eq!(client.rest(), ":2\r\n+OK\r\n:3\r\n");
 }
 
 #[test]

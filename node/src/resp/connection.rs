@@ -514,6 +514,7 @@ impl Connection {
         if !was_in_command {
             let may_continue = self.was_input_large && self.flushed_at < began + PIPELINE_GAP;
             self.stall.begin_pipeline(may_continue);
+            self.session.pipeline_began = self.flushed_at;
             self.active_at = self.flushed_at;
         }
         self.was_input_large = bytes >= SMALL / 2;

@@ -72,7 +72,8 @@ pub(super) struct Session {
     /// When the current command began, and how long it may wait from then.
     pub(super) began: Instant,
     pub(super) patience: Patience,
-    /// How long its pipeline had stalled by then.
+    /// When its pipeline began, and how long that had stalled before the command.
+    pub(super) pipeline_began: Instant,
     pub(super) stalled_before: Duration,
     /// The deadline of its current attempt.
     deadline: Mutex<Instant>,
@@ -110,6 +111,7 @@ impl Session {
             stall: Arc::new(Stall::new(stop, shared.keys.settings().limits.shutdown)),
             began: Instant::now(),
             patience: Patience::default(),
+            pipeline_began: Instant::now(),
             stalled_before: Duration::ZERO,
             deadline: Instant::now().into(),
             shared,

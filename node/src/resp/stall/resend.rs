@@ -10,7 +10,7 @@ use torc_redis::Error;
 
 use crate::resp::session::Session;
 
-/// No library waits longer by default. A client that outlasts such a stall has a timeout of its own.
+/// No library waits longer by default. The client of an older pipeline has a timeout of its own.
 const DEFAULT_TIMEOUT_MAX: Duration = Duration::from_secs(5);
 
 impl Session {
@@ -26,7 +26,7 @@ impl Session {
 
     /// Returns the stalls before the current command, if they bring the client's timeout nearer.
     fn time_lost(&self) -> Duration {
-        if self.client.is_go_redis() && self.stalled_before < DEFAULT_TIMEOUT_MAX {
+        if self.client.is_go_redis() && self.began < self.pipeline_began + DEFAULT_TIMEOUT_MAX {
             self.stalled_before
         } else {
             Duration::ZERO

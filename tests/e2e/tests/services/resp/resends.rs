@@ -110,6 +110,10 @@ fn waits_for_a_rate_limit_add_up_for_go_redis() {
     nodes.client().expect(&format!("GET a => {count}"));
     let replies = codes(&mut resending_client(&nodes, REDIS_PY), &["INCR b"; 100]);
     assert!(replies.ends_with(" :100"), "{replies}");
+    // This client has outlasted the default timeout.
+    let lines = [&["BLPOP none 5.5"][..], &["INCR c"; 100]].concat();
+    let replies = codes(&mut resending_client(&nodes, GO_REDIS), &lines);
+    assert!(replies.ends_with(" :100"), "{replies}");
 }
 
 #[test]

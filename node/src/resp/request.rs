@@ -115,13 +115,21 @@ impl Parser {
     /// Checks the size of the command with a further argument, and begins to skip the command if it is too large to keep.
     fn admit(&mut self, len: usize, limits: Limits) -> Result<(), ParseError> {
         let bytes = len.saturating_add(self.bytes + self.skipped + ARG_BYTES);
-        if bytes <= limits.kept && self.skipped == 0 {
-            return Ok(());
+        let Some(name) = self.args.first() else {
+            return (bytes <= limits.kept)
+                .then_some(())
+                .ok_or(ParseError::TooLarge);
+        };
+        if bytes > limits.skipped {
+            return Err(ParseError::TooLarge);
         }
-        let name = self.args.first().filter(|_| bytes <= limits.skipped);
-        let name = name.ok_or(ParseError::TooLarge)?.clone();
-        self.bytes = name.len() + ARG_BYTES;
-        (self.args, self.skipped) = (vec![name], bytes - self.bytes);
+        // The number of the remaining arguments may already decide it.
+        if self.skipped > 0 || bytes + (self.missing - 1) * ARG_BYTES > limits.kept {
+            self.bytes = name.len() + ARG_BYTES;
+            self.skipped = bytes - self.bytes;
+            self.args.truncate(1);
+            self.args.shrink_to_fit();
+        }
         Ok(())
     }
 

@@ -464,11 +464,14 @@ impl Connection {
         self.charge_buffers();
         let bytes = self.socket.output.len();
         let memory = self.session.keys().memory();
-        // After the replies, this could take the client's next pipeline for a part of the current one.
-        if self.active_at > self.woken_at + DRAIN_AFTER
-            && memory.used_by_all() < memory.capacity() / 2
-        {
+        let has_memory = memory.used_by_all() < memory.capacity() / 2;
+        let is_resend_near = self.session.is_resend_near();
+        // Input that is read before the replies is part of the current pipeline, and shares its time limit. After them,
+        // it could be the client's next pipeline.
+        if has_memory && (is_resend_near || self.active_at > self.woken_at + DRAIN_AFTER) {
             self.socket.read_ahead(self.command_bytes_max());
+        } else if is_resend_near {
+            self.socket.read_ahead(1);
         }
         self.socket.flush(self.command_bytes_max()).await?;
         self.flushed_at = Instant::now();

@@ -86,19 +86,32 @@ fn pipeline_that_has_written_fails_before_its_library_would_resend_it() {
 /// With commands of 32 bytes, every full read of the socket ends between two of them.
 #[test]
 fn pipeline_keeps_its_time_limit_across_reads_of_the_socket() {
-    let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"");
+    let config =
+        format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"\n[limits]\nbodies = \"32MiB\"");
     let (nodes, a, b) = without_two_nodes(&config, "atomic");
     let (served, stalled) = (format!("INCR {b}"), format!("INCR {a}"));
     let lines = [&[served.as_str()][..], &["PING"; 600], &[&stalled]].concat();
     let pipeline: Vec<_> = lines.iter().map(|it| format!("{it:30}\r\n")).collect();
-    for (count, library) in (1..).zip([GO_REDIS, REDIS_PY]) {
+    let check = |library, first_reply| {
         let mut client = resending_client(&nodes, library);
         client.send(pipeline.concat().as_bytes()).expect("send");
         let receive = |_| client.receive().expect("a reply").text();
         let replies: Vec<_> = lines.iter().map(receive).collect();
-        assert_eq!(replies[0], format!(":{count}"));
+        assert_eq!(replies[0], first_reply);
         assert!(replies[601].starts_with("-REFUSED"), "{}", replies[601]);
+    };
+    check(GO_REDIS, ":1");
+    check(REDIS_PY, ":2");
+
+    // With over half of its memory in use, the node reads less input ahead.
+    let (mut holders, value) = ([nodes.client(), nodes.client()], "v".repeat(1_000_000));
+    for holder in &mut holders {
+        holder.expect("multi => +OK");
+        for _ in 0..10 {
+            assert_eq!(holder.call(&["SET", &b, &value]).text(), "+QUEUED");
+        }
     }
+    check(GO_REDIS, ":3");
 }
 
 /// The replicas hang in the middle of the pipeline. Another client would wait ten minutes for the write's outcome.

@@ -216,7 +216,7 @@ impl Session {
     async fn create_bucket(&self) -> Result<OpenBucket, Error> {
         let timeout = self.request().timeout;
         self.shared.databases.create(self.database, timeout).await?;
-        self.restart_deadline();
+        self.begin_attempt();
         let bucket = self.bucket_if_used(self.database).await?;
         bucket.ok_or_else(|| not_created_yet(self.bucket_name()))
     }

@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
 
-use self::ending::{Ending, PIPELINE_GAP};
+use self::ending::{Ending, LARGE_PIPELINE_GAP, PIPELINE_GAP};
+use self::replies::PACKET_BYTES_MIN;
 use super::commands::{Command, Kind};
 use super::error::{abandoned, without_resend};
 use super::execute::Reads;
@@ -68,6 +69,20 @@ impl From<SocketError> for End {
     }
 }
 
+/// The input since the connection last waited between two commands: a pipeline, or a part of one.
+#[derive(Default)]
+struct Burst {
+    bytes: usize,
+    /// A transaction counts as one.
+    commands: usize,
+}
+
+impl Burst {
+    fn may_be_partial(&self) -> bool {
+        self.commands > 1 && self.bytes >= PACKET_BYTES_MIN
+    }
+}
+
 struct Connection {
     session: Session,
     socket: Socket,
@@ -94,6 +109,7 @@ struct Connection {
     pauses_in_multi: bool,
     /// Whether the last input was so large that it may have been cut off anywhere.
     was_input_large: bool,
+    burst: Burst,
     /// Set once the connection has begun to end because of `stop`.
     ending: Option<Ending>,
     /// Bytes received since the end of the last pipeline.
@@ -120,6 +136,7 @@ pub(super) async fn serve(session: Session, socket: Socket, stop: watch::Receive
         is_queued_delayed: false,
         pauses_in_multi: false,
         was_input_large: false,
+        burst: Burst::default(),
         ending: None,
         pipeline_bytes: 0,
         turn_bytes: 0,
@@ -192,6 +209,9 @@ impl Connection {
                 Box::pin(self.send_messages()).await?;
             }
             let command = self.next_command();
+            if matches!(command, Ok(Some(_))) && !self.session.transaction.is_open() {
+                self.burst.commands += 1;
+            }
             if let (Some(ending), Ok(Some(args))) = (&mut self.ending, &command) {
                 ending.on_command(args);
             }
@@ -516,11 +536,19 @@ impl Connection {
         }
         if !was_in_command {
             let may_continue = self.was_input_large && self.flushed_at < began + PIPELINE_GAP;
+            let may_be_resent = std::mem::take(&mut self.burst).may_be_partial()
+                && self.flushed_at < began + LARGE_PIPELINE_GAP
+                && self.session.is_resend_near();
             self.stall.begin_pipeline(may_continue);
+            if may_be_resent {
+                // A timeout of this input would have the library resend the writes of the last input too.
+                self.stall.on_write();
+            }
             self.session.pipeline_began = self.flushed_at;
             self.active_at = self.flushed_at;
         }
         self.was_input_large = bytes >= SMALL / 2;
+        self.burst.bytes += bytes;
         Ok(())
     }
 

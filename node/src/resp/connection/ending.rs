@@ -14,8 +14,8 @@ use crate::memory_budget::SMALL;
 
 /// A client that sends nothing for this long has sent its whole pipeline.
 pub(super) const PIPELINE_GAP: Duration = Duration::from_millis(50);
-/// Likewise after large input, which an overloaded proxy passes on in parts.
-const LARGE_PIPELINE_GAP: Duration = Duration::from_millis(500);
+/// Likewise after large input, which a busy client or proxy passes on in parts.
+pub(super) const LARGE_PIPELINE_GAP: Duration = Duration::from_millis(500);
 /// How long a round reads at most.
 const ROUND_TIME: Duration = Duration::from_millis(100);
 /// The network cuts a pipeline anywhere. If this many rounds in a row end with a command, they are sent one by one.

@@ -16,7 +16,7 @@ use crate::resp::transaction::QUEUED;
 use crate::service::keys::{Access, KeyError};
 
 /// A shorter pipeline arrives in one packet.
-const PACKET_BYTES_MIN: usize = 1 << 10;
+pub(super) const PACKET_BYTES_MIN: usize = 1 << 10;
 
 impl Connection {
     pub(super) async fn send(

@@ -114,6 +114,19 @@ fn pipeline_keeps_its_time_limit_across_reads_of_the_socket() {
     check(GO_REDIS, ":3");
 }
 
+/// The network or a busy client has cut the pipeline between two commands.
+#[test]
+fn pipeline_keeps_its_time_limit_if_it_arrives_in_parts() {
+    let config = format!("{DEFAULT_DEADLINE}\ndeadline_max = \"10m\"");
+    let (nodes, a, b) = without_two_nodes(&config, "atomic");
+    let first_part = [format!("INCR {b}"), format!("ECHO {}", "v".repeat(2_000))];
+    for library in [GO_REDIS, REDIS_PY] {
+        let mut client = resending_client(&nodes, library);
+        client.try_pipeline(&first_part).expect("all replies");
+        assert_eq!(codes(&mut client, &[format!("INCR {a}")]), "-REFUSED");
+    }
+}
+
 /// The replicas hang in the middle of the pipeline. Another client would wait ten minutes for the write's outcome.
 #[test]
 fn unknown_outcome_is_reported_before_the_library_would_resend_the_pipeline() {

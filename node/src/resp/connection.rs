@@ -571,7 +571,7 @@ impl Connection {
     }
 
     async fn close(self, end: End) {
-        let is_cut = !matches!(end, End::Orderly) || self.socket.has_input();
+        let is_cut = !matches!(end, End::Orderly) || self.is_unfinished();
         let Self {
             session,
             mut socket,

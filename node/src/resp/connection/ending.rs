@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::replies::PACKET_BYTES_MIN;
 use super::{Connection, End};
-use crate::memory_budget::SMALL;
 
 /// A client that sends nothing for this long has sent its whole pipeline.
 pub(super) const PIPELINE_GAP: Duration = Duration::from_millis(50);
@@ -93,6 +93,11 @@ impl Connection {
         Ok(())
     }
 
+    /// Returns whether the client may have more of its pipeline to send, or to get replies for.
+    pub(super) fn is_unfinished(&self) -> bool {
+        self.socket.has_input() || self.ending.as_ref().is_some_and(|it| !it.has_paused)
+    }
+
     fn is_between_commands(&self) -> bool {
         !self.socket.is_in_command() && !self.session.transaction.is_open()
     }
@@ -103,8 +108,8 @@ impl Connection {
         let bytes_max = self.command_bytes_max();
         let (socket, ending) = (&mut self.socket, self.ending.get_or_insert_default());
         ending.has_paused = socket.read_round(PIPELINE_GAP, ROUND_TIME, bytes_max).await;
-        let is_large = self.was_input_large || ending.bytes + socket.backlog_bytes() >= SMALL / 2;
-        if ending.has_paused && is_large {
+        let is_large = self.burst.bytes + ending.bytes + socket.backlog_bytes() >= PACKET_BYTES_MIN;
+        if ending.has_paused && (is_large || self.session.client.resends_slow_pipelines()) {
             ending.has_paused = socket
                 .read_round(LARGE_PIPELINE_GAP, ROUND_TIME, bytes_max)
                 .await;

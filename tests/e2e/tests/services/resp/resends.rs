@@ -290,6 +290,26 @@ fn stopping_node_waits_for_a_large_pipeline_that_a_proxy_pauses() {
     assert_eq!(client.rest(), ":2\r\n+OK\r\n:3\r\n");
 }
 
+/// redis-py sends a pipeline in parts that end with a command, and its other threads may delay each of them.
+#[test]
+fn stop_between_the_parts_of_a_pipeline_invites_no_resend() {
+    const PARTS: usize = 8;
+    let nodes = Nodes::start(1, "limits.shutdown = \"2m\"");
+    let mut client = resending_client(&nodes, REDIS_PY);
+    client.expect("SET k v => +OK");
+    nodes.cluster.nodes[0].signal(Signal::SIGTERM);
+    for _ in 0..PARTS {
+        thread::sleep(Duration::from_millis(200));
+        client.send(b"SET k v\r\n").expect("send");
+    }
+    let replies = client.rest();
+    let is_complete = replies == "+OK\r\n".repeat(PARTS);
+    assert!(
+        is_complete || replies.contains("\ntorc has closed"),
+        "{replies}"
+    );
+}
+
 #[test]
 fn stopping_node_waits_for_a_large_pipeline_on_a_slow_link() {
     const VALUES: usize = 300;

@@ -613,6 +613,8 @@ impl Connection {
         }
         if is_cut && session.is_resend_near() {
             socket.output.push_invalid(CUT_OFF);
+            // The library reads that line only once it has sent everything, and resends if it cannot.
+            socket.discard_until_pause(LARGE_PIPELINE_GAP).await;
         }
         drop(session);
         socket.close().await;

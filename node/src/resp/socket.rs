@@ -358,10 +358,30 @@ impl Socket {
         self.backlog.len()
     }
 
-    /// Sends the last replies and closes. Unread input would reset the connection and could discard them.
-    pub(super) async fn close(mut self) {
+    /// Discards input until the client pauses for `pause`, for up to `limits.header_timeout`. Output is sent meanwhile.
+    pub(super) async fn discard_until_pause(&mut self, pause: Duration) {
+        self.discard_input();
+        let end = Instant::now() + self.keys.settings().limits.header_timeout;
+        while !self.is_at_end && Instant::now() < end {
+            let read = poll_fn(|cx| {
+                let _ = self.poll_write(cx)?;
+                self.poll_backlog(cx)
+            });
+            let Ok(Ok(())) = timeout(pause, read).await else {
+                return;
+            };
+            self.discard_input();
+        }
+    }
+
+    fn discard_input(&mut self) {
         (self.input, self.parser) = (Vec::new(), Parser::default());
         self.backlog = Backlog::default();
+    }
+
+    /// Sends the last replies and closes. Unread input would reset the connection and could discard them.
+    pub(super) async fn close(mut self) {
+        self.discard_input();
         let mut allowed = LINGER_BYTES.saturating_sub(self.dropped_bytes);
         // A client that is still sending reads nothing.
         let write = poll_fn(|cx| {

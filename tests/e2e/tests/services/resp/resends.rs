@@ -274,6 +274,24 @@ fn pipeline_that_a_stop_cuts_off_ends_with_a_line_that_prevents_its_resend() {
     assert!(nodes.cluster.nodes[0].wait_exit(READY_MAX).success());
 }
 
+/// The library reads nothing until it has sent its whole pipeline, and resends it if sending fails.
+#[test]
+fn library_can_finish_sending_a_pipeline_that_was_cut_off() {
+    let nodes = Nodes::start(1, "limits.header_timeout = \"2m\"");
+    let mut client = resending_client(&nodes, GO_REDIS);
+    client.send(b"INCR n\r\n*1\r\n$x\r\n").expect("send");
+    let part = encode(&["SET", "k", &"v".repeat(1 << 20)]);
+    for _ in 0..100 {
+        client.send(&part).expect("send");
+    }
+    let replies = client.rest();
+    assert!(
+        replies.starts_with(":1\r\n-ERR Protocol error"),
+        "{replies}"
+    );
+    assert!(replies.contains("\ntorc has closed"), "{replies}");
+}
+
 /// Nothing may follow the replies, because a busy client would take it for the reply of its next command.
 #[test]
 fn stopping_node_waits_for_a_large_pipeline_that_a_proxy_pauses() {

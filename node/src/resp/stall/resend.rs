@@ -24,13 +24,23 @@ impl Session {
         Duration::from_micros(self.stall.stalled_micros.load(Relaxed))
     }
 
+    /// Returns the pipeline's age when the current command began, if that brings the client's timeout nearer.
+    fn age(&self) -> Option<Duration> {
+        let age = self.began - self.pipeline_began;
+        (self.client.is_go_redis() && age < DEFAULT_TIMEOUT_MAX).then_some(age)
+    }
+
     /// Returns the stalls before the current command, if they bring the client's timeout nearer.
     fn time_lost(&self) -> Duration {
-        if self.client.is_go_redis() && self.began < self.pipeline_began + DEFAULT_TIMEOUT_MAX {
-            self.stalled_before
-        } else {
-            Duration::ZERO
-        }
+        self.age().map_or(Duration::ZERO, |_| self.stalled_before)
+    }
+
+    /// Returns the time that counts against the retries of the current command. A pipeline's age shortens them, but
+    /// leaves enough for a conflict or a brief overload. It does not shorten a first attempt, which may be merely slow.
+    fn time_used(&self) -> Duration {
+        let age_max = self.keys().settings().deadline * 5 / 8;
+        self.time_lost()
+            .max(self.age().unwrap_or_default().min(age_max))
     }
 
     /// Records that the current command has stalled for this long.
@@ -53,7 +63,7 @@ impl Session {
     /// Returns whether it is too late for an attempt that begins this long after its command.
     pub(super) fn would_cause_resend(&self, waited: Duration) -> bool {
         let time_max = self.keys().settings().deadline * 3 / 4;
-        self.is_resend_near() && self.time_lost() + waited >= time_max
+        self.is_resend_near() && self.time_used() + waited >= time_max
     }
 
     /// Gives a further attempt of the current command its deadline.
@@ -67,7 +77,7 @@ impl Session {
     pub(in crate::resp) fn on_failure(&self, error: &Error) {
         if (error.is_transient() || error.is_unknown())
             && self.is_resend_near()
-            && self.time_lost() + self.began.elapsed() >= self.keys().settings().deadline / 2
+            && self.time_used() + self.began.elapsed() >= self.keys().settings().deadline / 2
         {
             self.stall.is_out_of_time.store(true, Relaxed);
         }

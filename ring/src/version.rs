@@ -98,6 +98,7 @@ features! {
     ConsumerGroups => "consumer groups",
     LargeClusters => "the messages that keep large clusters and busy keys cheap",
     SiblingCopies => "copying a key that has more siblings than a write may create",
+    LargeNodes => "repair from journals, and background work that resumes",
 }
 
 impl Feature {
@@ -144,16 +145,18 @@ impl Config {
     /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
     /// a record in a new format before it has applied this config.
     ///
-    /// A step that adds only [`Feature::SiblingCopies`] has no such format. It keeps the ring version, because a new one
-    /// ends the change stream cursors that have skipped a zone.
+    /// A step that adds only [`Feature::SiblingCopies`] or [`Feature::LargeNodes`] has no such format. It keeps the ring
+    /// version, because a new one ends the change stream cursors that have skipped a zone.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
         let mut next = Self {
             cluster_version,
             ..self.reissued()
         };
-        let copies = Feature::SiblingCopies.version();
-        if cluster_version == copies && self.cluster_version.0 + 1 == copies.0 {
+        if self.supports(Feature::LargeClusters)
+            && cluster_version > self.cluster_version
+            && cluster_version <= Feature::LargeNodes.version()
+        {
             next.ring_version = self.ring_version;
         }
         next.assume_hints_everywhere(self);

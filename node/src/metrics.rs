@@ -279,6 +279,20 @@ metrics! {
     "torc_antientropy_sessions_failed_total", "Anti-entropy exchanges that were aborted and will be retried"
     sessions_failed: ByReason = ByReason::default();
 
+    "torc_antientropy_read_bytes_total",
+    "Bytes of records and journal entries that this node read for anti-entropy, transfers and audits"
+    repair_read_bytes: Counter = Counter::default();
+
+    "torc_antientropy_walks_total",
+    "Times that this node had to compare a whole partition, because a peer's journal did not reach back far enough"
+    walks: Counter = Counter::default();
+
+    "torc_audit_bytes_total", "Bytes of this node's records that its audits have verified"
+    audit_bytes: Counter = Counter::default();
+
+    "torc_audit_differences_total", "Keys that an audit found missing or outdated on this node, and repaired"
+    audit_differences: Counter = Counter::default();
+
     "torc_transfer_bytes_total", "Bytes of keys and values received in ring changes"
     transfer_bytes: Counter = Counter::default();
 
@@ -483,6 +497,10 @@ impl Metrics {
             } => self.transfer_bytes.add(*bytes),
             Event::Synced { keys, .. } => self.keys_repaired.add(*keys),
             Event::SyncFailed { reason, .. } => self.sessions_failed.add(reason, 1),
+            Event::RepairRead { bytes } => self.repair_read_bytes.add(*bytes),
+            Event::WalkBegun => self.walks.add(1),
+            Event::Audited { bytes } => self.audit_bytes.add(*bytes),
+            Event::AuditFound { keys, .. } => self.audit_differences.add(*keys),
             Event::Collected { count } => self.collected.add(*count),
             Event::ExpiredFreed { count } => self.expired_freed.add(*count),
             Event::FloorRaised { .. } => self.raises.add(1),
@@ -497,6 +515,7 @@ impl Metrics {
             | Event::RegionLag(_)
             | Event::Lag(..)
             | Event::Agreement { .. }
+            | Event::Upkeep { .. }
             | Event::Progress { .. }
             | Event::Clock(_)
             | Event::StoredAhead(_)

@@ -177,6 +177,8 @@ async fn run_with(
     // Do not start without floors and closes: the node could accept data that all others have already collected.
     let mut marks = store.states(States::Floor)?;
     marks.extend(store.states(States::Unsettled)?);
+    marks.extend(store.states(States::Progress)?);
+    let journals = store.journals()?;
     let trees = take_trees(&store, &settings, &committer, &mut cluster_mail_rx).await?;
     let store_empty = store.is_empty()?;
     let mut shards = JoinSet::new();
@@ -191,7 +193,7 @@ async fn run_with(
         };
         let mut shard = Shard::new(of_shard, &opened.hints, now);
         shard.set_decoder(Arc::new(handle.keys().clone()));
-        restore(&mut shard, &trees, &marks);
+        restore(&mut shard, &trees, &journals, &marks);
         shards.spawn(shard_task::run(shard, tools(index), outlets));
     }
 

@@ -9,6 +9,7 @@ pub(crate) mod draft;
 pub mod gc;
 pub mod index;
 pub mod index_state;
+pub mod journal;
 pub mod lag;
 pub mod memory_store;
 pub mod pinned;

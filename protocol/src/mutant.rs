@@ -445,4 +445,24 @@ mutants! {
     TrimmedPageKeepsPosition = 380,
     /// A refill replaces a node's page instead of extending it.
     RefillReplacesPage = 381,
+    /// A record that repair has copied gets no journal entry.
+    CopyNotJournaled = 400,
+    /// A journal claims to be complete although records were stored before it began.
+    JournalClaimsOrigin = 401,
+    /// A replica that may have lost records keeps its journals and cursors.
+    LossKeepsJournals = 402,
+    /// A replica keeps the cursors of a partition that it drops.
+    DropKeepsCursors = 403,
+    /// A journal is read after any cursor, whether or not it has that entry.
+    CursorUnchecked = 404,
+    /// A cursor passes the records that a bulk transfer has stored without entries.
+    GapIgnored = 405,
+    /// A cursor passes records that a full disk has refused.
+    CursorPassesRefusal = 406,
+    /// A resumed walk counts as if it had begun with the session that ends it.
+    ResumedWalkCountsAsNew = 407,
+    /// Journal entries match if their keys do, whatever their digests.
+    EntriesMatchByKey = 408,
+    /// In a floor raise, a replica merges only from those with higher ids.
+    RaiseFetchesOneWay = 409,
 }

@@ -10,6 +10,7 @@ use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use crate::io::client::{ClientOp, ClientRequest, RequestId, StepId};
 use crate::io::gc::FloorStatus;
+use crate::io::journal::{Extent, Progress};
 use crate::io::shard::{Input, Merge, MergeProgress, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
 use crate::io::trace::TraceEvent;
@@ -198,6 +199,25 @@ impl Shard {
         }
     }
 
+    /// Restores a journal that is on disk. Call this before the first input.
+    pub fn restore_journal(&mut self, extent: Extent) {
+        if self.topo.is_in_shard(extent.partition) {
+            let tree = (extent.bucket, extent.partition);
+            self.floors.occupancy.insert(tree);
+            self.known.journals.restore(extent);
+        }
+    }
+
+    /// Restores the state persisted under [`crate::io::store::StateKey::Progress`]. Call this before the first input.
+    pub fn restore_progress(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
+        if self.topo.is_in_shard(partition)
+            && let Some(progress) = Progress::decode(bytes)
+        {
+            self.floors.occupancy.insert((bucket, partition));
+            self.known.progress.restore((bucket, partition), progress);
+        }
+    }
+
     /// Restores a marker persisted as [`crate::io::store::StateKey::Unsettled`]. Call this before the first input.
     pub fn restore_unsettled(&mut self, bucket: BucketId, token: Token) {
         if !self.topo.has(Mutant::UnsettledNotMarked) {
@@ -238,6 +258,10 @@ impl Shard {
             Input::SpareSpace(bytes) => {
                 self.hints.on_spare_space(&self.topo.settings, bytes);
                 self.holder.on_spare_space(local!(self), bytes);
+                self.known.journals.spare_bytes = bytes / u64::from(self.topo.settings.count);
+            }
+            Input::StoredBytes(bytes) => {
+                self.known.journals.stored_bytes = bytes / u64::from(self.topo.settings.count);
             }
             Input::TransferAllowance(bytes) => self.repair.on_allowance(&self.topo.settings, bytes),
             Input::EndSnapshots => self.holder.end_all(local!(self)),
@@ -447,7 +471,7 @@ impl Shard {
             Some(Owner::ChangeLog) => self.replica.logs.on_read(local!(self), id, result),
             Some(Owner::Proposer) => self.proposer.on_read(op!(self), id, &result),
             Some(Owner::Snapshots) => self.holder.on_read(local!(self), id, result),
-            Some(Owner::Clock | Owner::Coordinator) | None => {}
+            Some(Owner::Clock | Owner::Coordinator | Owner::Journal) | None => {}
         }
     }
 
@@ -487,6 +511,7 @@ impl Shard {
             }
             Some(Owner::Indexer) => self.indexer.on_committed(local!(self), ok),
             Some(Owner::ChangeLog) => self.replica.logs.on_committed(local!(self), id, ok),
+            Some(Owner::Journal) => self.known.progress.on_committed(id, ok),
             Some(
                 Owner::Coordinator
                 | Owner::Proposer
@@ -519,6 +544,7 @@ impl Shard {
                 | Owner::Sweeper
                 | Owner::Indexer
                 | Owner::ChangeLog
+                | Owner::Journal
                 | Owner::Snapshots,
             ) => {}
             Timer::Housekeeping => self.housekeeping(),
@@ -572,6 +598,8 @@ impl Shard {
         self.hints.housekeeping(cx!(self));
         let hinted: Vec<_> = self.hints.counted_targets().collect();
         self.repair.housekeeping(local!(self), &hinted);
+        local!(self).retry_discards();
+        local!(self).shrink_journals();
         self.gc.housekeeping(local!(self));
         self.indexer.advance(local!(self));
         let recovering = if self.sweeper.is_active(&self.topo) {
@@ -624,6 +652,7 @@ impl Shard {
         }
         self.set_time(now);
         local!(self).apply_clock_offset(earlier.is_some());
+        local!(self).discard_journals(earlier.is_none());
         self.drain = Some(ring);
         self.repair.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());
@@ -651,6 +680,7 @@ impl Shard {
             && !self.repair.has_commits_below(ring)
             && !self.gc.has_commits_below(ring)
             && !self.gc.has_falling()
+            && !self.known.progress.has_discards()
         {
             self.drain = None;
             self.topo_mut().drained = ring;

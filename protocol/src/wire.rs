@@ -20,6 +20,7 @@ pub mod change_log;
 pub mod cluster;
 pub mod delegation;
 pub mod floor;
+pub mod journal;
 pub mod message;
 pub mod register;
 pub mod scan;

@@ -457,6 +457,7 @@ fn weight(batch: &Batch) -> usize {
         Write::HintPut { hint, .. } => hint.key.key.len() + hint.record.len(),
         Write::StatePut { value, .. } => value.len(),
         Write::LogAppend(append) => append.key.len(),
+        Write::JournalPut { entry, .. } => entry.weight(),
         Write::Remove { key }
         | Write::IndexPut { key }
         | Write::IndexDelete { key }
@@ -465,6 +466,7 @@ fn weight(batch: &Batch) -> usize {
         Write::Drop(_)
         | Write::IndexDrop { .. }
         | Write::LogTrim { .. }
+        | Write::JournalTrim { .. }
         | Write::Garbage { .. }
         | Write::HintDelete { .. }
         | Write::StateDelete { .. } => 0,

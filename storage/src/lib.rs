@@ -29,6 +29,7 @@ mod garbage;
 mod gather;
 mod hints;
 mod index;
+mod journal;
 mod key_list;
 mod level0;
 mod log_file;

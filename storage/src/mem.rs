@@ -6,6 +6,7 @@ use bytes::Bytes;
 use parking_lot::{Condvar, Mutex};
 use torc_protocol::changes::Lane;
 use torc_protocol::io::change_log::LogSize;
+use torc_protocol::io::journal::Extent;
 use torc_protocol::io::memory_store::{PageLimits, Tables};
 use torc_protocol::message::RecordKey;
 use torc_protocol::store::{Found, HintCounter, Leftover, Query, StateKey, StoreError};
@@ -178,6 +179,14 @@ impl MemStore {
         let data = self.shared.data.lock();
         let logs = data.tables.logs.iter();
         logs.map(|(bucket, log)| log.head.size(*bucket)).collect()
+    }
+
+    /// As [`crate::Store::journals`].
+    ///
+    /// # Errors
+    /// None; the signature is the store's.
+    pub fn journals(&self) -> Result<Vec<Extent>, StorageError> {
+        Ok(self.shared.data.lock().tables.journal_extents())
     }
 
     /// As [`crate::Store::is_empty`].

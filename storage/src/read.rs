@@ -140,6 +140,11 @@ pub(crate) fn query(inner: &Inner, query: &Query) -> Result<Found, StoreError> {
         // `Store` owns the pins.
         Query::Pinned(..) => Err(StoreError::Failed),
         Query::Log(request) => inner.logs.page(db, request).map(Found::Log),
+        &Query::Journal {
+            bucket,
+            partition,
+            first,
+        } => db.journal_page(bucket, partition, first),
         Query::IndexKeys {
             bucket,
             start,

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use rocksdb::{Cache, ErrorKind, WriteBatch, WriteOptions, properties};
 use torc_protocol::changes::Lane;
 use torc_protocol::io::change_log::LogSize;
+use torc_protocol::io::journal::Extent;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::store::{Found, HintTotal, Leftover, Query, StateKey, StoreError};
@@ -278,6 +279,14 @@ impl Store {
         self.inner.logs.sizes()
     }
 
+    /// Returns the extent of each journal. May block; meant for startup.
+    ///
+    /// # Errors
+    /// When they cannot be read.
+    pub fn journals(&self) -> Result<Vec<Extent>, StorageError> {
+        self.inner.db.journal_extents()
+    }
+
     /// Whether there is neither a record (a tombstone is one) nor a hint. May block.
     ///
     /// # Errors
@@ -314,6 +323,7 @@ impl Store {
             | Query::Scan(_)
             | Query::IndexKeys { .. }
             | Query::State(_)
+            | Query::Journal { .. }
             | Query::Hints { .. } => None,
         }
     }

@@ -13,6 +13,7 @@ use torc_protocol::store::{Hint, HintKey, StateKey, StoreError};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+pub(crate) mod journal;
 pub(crate) mod log;
 
 pub(crate) const RECORDS: &str = "records";
@@ -48,6 +49,7 @@ const FLOOR: u8 = 5;
 const NEWEST_BOUND: u8 = 6;
 const INDEX_STATE: u8 = 7;
 const UNSETTLED: u8 = 8;
+const PROGRESS: u8 = 11;
 
 /// A group of [`StateKey`]s that can be read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,8 @@ pub enum States {
     Floor,
     /// Every [`StateKey::Unsettled`], by bucket and token.
     Unsettled,
+    /// Every [`StateKey::Progress`], by bucket and partition.
+    Progress,
 }
 
 impl States {
@@ -81,6 +85,7 @@ impl States {
             Self::Tree => (STATE, TREE),
             Self::Floor => (STATE, FLOOR),
             Self::Unsettled => (STATE, UNSETTLED),
+            Self::Progress => (STATE, PROGRESS),
         }
     }
 
@@ -95,6 +100,7 @@ impl States {
                 | (Self::Tree, StateKey::Tree(..))
                 | (Self::Floor, StateKey::Floor(..))
                 | (Self::Unsettled, StateKey::Unsettled(..))
+                | (Self::Progress, StateKey::Progress(..))
         )
     }
 }
@@ -290,6 +296,7 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, SmallVec<[u8; 16]>) {
         StateKey::Change(lane, number) => (CHANGES, with_u64(lane_tag(lane), number)),
         StateKey::Tree(bucket, partition) => (STATE, of_partition(TREE, bucket, partition)),
         StateKey::Floor(bucket, partition) => (STATE, of_partition(FLOOR, bucket, partition)),
+        StateKey::Progress(bucket, partition) => (STATE, of_partition(PROGRESS, bucket, partition)),
         StateKey::Unsettled(bucket, token) => (
             STATE,
             tagged(UNSETTLED, &[&inline_record_key(bucket, token, &[])]),
@@ -323,11 +330,12 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
             BucketId(u32_at(rest, 0)?),
             Token(u64_at(rest, 4)?),
         )),
-        (STATE, TREE | FLOOR, 6) => {
+        (STATE, TREE | FLOOR | PROGRESS, 6) => {
             let bucket = BucketId(u32_at(rest, 0)?);
             let partition = PartitionId(u16::from_be_bytes([rest[4], rest[5]]));
             Some(match tag {
                 TREE => StateKey::Tree(bucket, partition),
+                PROGRESS => StateKey::Progress(bucket, partition),
                 _ => StateKey::Floor(bucket, partition),
             })
         }

@@ -54,6 +54,8 @@ pub(crate) fn needs(batch: &Batch) -> WritesAllowed {
         | Write::IndexDrop { .. }
         // Its record decides.
         | Write::LogAppend(_)
+        | Write::JournalPut { .. }
+        | Write::JournalTrim { .. }
         | Write::LogTrim { .. }
         | Write::Garbage { .. }
         | Write::Remove { .. }

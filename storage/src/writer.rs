@@ -15,7 +15,7 @@ use crate::options::Durability;
 use crate::pending::Source;
 use crate::recent::Lookup;
 use crate::rocks::Inner;
-use crate::schema::{self, HINTS, INDEX, RECORDS, STATE};
+use crate::schema::{self, CHANGES, HINTS, INDEX, RECORDS, STATE};
 use crate::space::{self, WritesAllowed};
 use crate::syncer::SyncLog;
 
@@ -185,6 +185,23 @@ impl Writer {
             Write::IndexSweep { .. } | Write::IndexRetire { .. } | Write::Garbage { .. } => {}
             Write::LogAppend(append) => logs.append(inner, append, out),
             Write::LogTrim { bucket, bytes_max } => logs.trim(inner, *bucket, *bytes_max, out),
+            Write::JournalPut {
+                bucket,
+                partition,
+                position,
+                entry,
+            } => {
+                let at = schema::journal::key(*bucket, *partition, position.number);
+                let value = schema::journal::value(&at, position.epoch, entry);
+                out.put_cf(inner.db.family(CHANGES), at, value);
+            }
+            Write::JournalTrim {
+                bucket,
+                partition,
+                numbers,
+            } => inner
+                .db
+                .trim_journal((*bucket, *partition), numbers.clone(), out),
             Write::IndexDrop { bucket } => {
                 let [first, last] = schema::index_bounds(*bucket);
                 out.delete_range_cf(inner.db.family(INDEX), first, last);

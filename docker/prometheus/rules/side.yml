@@ -22,8 +22,25 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "some replicas on {{ $labels.instance }} were last verified {{ $value | humanizeDuration }} ago"
-          description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the data size, or torc_antientropy_sessions_failed_total shows what fails."
+          description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the rate of writes, or torc_antientropy_sessions_failed_total shows what fails."
           runbook: "docs/runbook.md#torcantientropyold"
+
+      - alert: TorcAuditOld
+        expr: torc_audit_age_seconds > 14 * 86400
+        for: 1h
+        labels: {severity: ticket}
+        annotations:
+          summary: "some data on {{ $labels.instance }} was last audited {{ $value | humanizeDuration }} ago"
+          description: "By default, the audit reads all data within a week. Check antientropy.scan_rate, and the node's log for corrupt data."
+          runbook: "docs/runbook.md#torcauditold"
+
+      - alert: TorcAuditFoundDifferences
+        expr: increase(torc_audit_differences_total[1h]) > 0
+        labels: {severity: ticket}
+        annotations:
+          summary: "the audit has repaired records that {{ $labels.instance }} had lost"
+          description: "The records were copied from another replica. Check the node's disk and memory."
+          runbook: "docs/runbook.md#torcauditfounddifferences"
 
       - alert: TorcCacheAway
         expr: torc_cache_connected == 0

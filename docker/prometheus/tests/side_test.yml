@@ -18,8 +18,37 @@ tests:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
             exp_annotations:
               summary: "some replicas on node-1:9081 were last verified 1h 6m 40s ago"
-              description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the data size, or torc_antientropy_sessions_failed_total shows what fails."
+              description: "antientropy.age_target defaults to 10 min. Replicas on a member that is down cannot be compared. Otherwise, antientropy.rate is too low for the rate of writes, or torc_antientropy_sessions_failed_total shows what fails."
               runbook: "docs/runbook.md#torcantientropyold"
+  - name: an audit falls behind
+    interval: 1m
+    input_series:
+      - {series: 'torc_audit_age_seconds{job="torc", instance="node-1:9081"}', values: '604800x10 1296000x80'}
+    alert_rule_test:
+      - {eval_time: 69m, alertname: TorcAuditOld, exp_alerts: []}
+      - eval_time: 73m
+        alertname: TorcAuditOld
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
+            exp_annotations:
+              summary: "some data on node-1:9081 was last audited 15d 0h 0m 0s ago"
+              description: "By default, the audit reads all data within a week. Check antientropy.scan_rate, and the node's log for corrupt data."
+              runbook: "docs/runbook.md#torcauditold"
+  - name: an audit finds lost records
+    interval: 1m
+    input_series:
+      - {series: 'torc_audit_differences_total{job="torc", instance="node-1:9081"}', values: '0x10 3x90'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: TorcAuditFoundDifferences, exp_alerts: []}
+      - eval_time: 13m
+        alertname: TorcAuditFoundDifferences
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, severity: ticket}
+            exp_annotations:
+              summary: "the audit has repaired records that node-1:9081 had lost"
+              description: "The records were copied from another replica. Check the node's disk and memory."
+              runbook: "docs/runbook.md#torcauditfounddifferences"
+      - {eval_time: 80m, alertname: TorcAuditFoundDifferences, exp_alerts: []}
   - name: a node loses its cache
     interval: 15s
     input_series:

@@ -30,6 +30,8 @@ pub struct Scrape {
     pub(crate) view: Option<Arc<View>>,
     pub(crate) state: State,
     pub(crate) agreement: Agreement,
+    /// The time since the oldest audit, and the size of the journals.
+    pub(crate) upkeep: (Duration, u64),
     pub(crate) region_lag: BTreeMap<String, Duration>,
     pub(crate) lag: Option<torc_protocol::io::lag::LagReport>,
     pub(crate) floors: FloorStatus,
@@ -391,6 +393,16 @@ impl Scrape {
             "torc_antientropy_age_seconds",
             "Time since anti-entropy last verified all replicas on this node",
             self.agreement.age.as_secs_f64(),
+        )?;
+        out.gauge(
+            "torc_audit_age_seconds",
+            "Time since the audit last read all records on this node; 0 if it is off",
+            self.upkeep.0.as_secs_f64(),
+        )?;
+        out.gauge(
+            "torc_journal_bytes",
+            "Approximate size of the journals from which other replicas catch up with this node",
+            self.upkeep.1 as f64,
         )?;
         out.gauge(
             "torc_antientropy_pairs",

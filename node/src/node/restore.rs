@@ -1,9 +1,10 @@
-//! Restores shard state from the previous run: Merkle trees, floors and closes.
+//! Restores shard state from the previous run: Merkle trees, journals, cursors, floors and closes.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::mpsc;
+use torc_protocol::io::journal::Extent;
 use torc_protocol::shard::Shard;
 use torc_protocol::store::{Batch, CommitId, StateKey, Sync, Write};
 use torc_ring::{BucketId, PartitionId};
@@ -57,18 +58,25 @@ pub(super) async fn take_trees(
     Ok(trees.collect())
 }
 
-/// Loads the trees, the floors and the markers of unfinished transactions into a shard, before its first input.
+/// Loads the trees, the journals, the cursors, the floors and the markers of unfinished transactions into a shard, before its first input.
 pub(super) fn restore(
     shard: &mut Shard,
     trees: &[(BucketId, PartitionId, Bytes)],
+    journals: &[Extent],
     marks: &[(StateKey, Bytes)],
 ) {
     for (key, mark) in marks {
         match *key {
             StateKey::Floor(bucket, partition) => shard.restore_floor(bucket, partition, mark),
             StateKey::Unsettled(bucket, token) => shard.restore_unsettled(bucket, token),
+            StateKey::Progress(bucket, partition) => {
+                shard.restore_progress(bucket, partition, mark)
+            }
             _ => {}
         }
+    }
+    for &extent in journals {
+        shard.restore_journal(extent);
     }
     for (bucket, partition, bytes) in trees {
         shard.restore_tree(*bucket, *partition, bytes.clone());

@@ -218,6 +218,7 @@ impl RuntimeHandle {
         for inlet in &self.0.mailboxes.shard_control {
             // A shard exits only when the node stops.
             let _ = inlet.send(Mail::Control(Input::SpareSpace(disk.spare)));
+            let _ = inlet.send(Mail::Control(Input::StoredBytes(disk.used)));
             let _ = inlet.send(Mail::Control(Input::TransferAllowance(disk.allowance())));
         }
     }

@@ -42,6 +42,8 @@ pub(super) struct Published {
     hints: Mutex<BTreeMap<(usize, NodeId), (u64, u64)>>,
     /// Anti-entropy status per shard: microseconds since verification, replica pairs, pairs that may differ.
     agreement: Mutex<BTreeMap<usize, (u64, u64, u64)>>,
+    /// Per shard: microseconds since its oldest audit, and the bytes of its journals.
+    upkeep: Mutex<BTreeMap<usize, (u64, u64)>>,
     /// Tombstone collection status per shard.
     floors: Mutex<BTreeMap<usize, FloorStatus>>,
     /// Unfinished transactions per shard.
@@ -130,6 +132,21 @@ impl RuntimeHandle {
             sum.doubts += doubts;
         }
         sum
+    }
+
+    pub(super) fn set_upkeep(&self, shard: usize, audit_age_us: u64, journal_bytes: u64) {
+        let mut shards = self.published().upkeep.lock();
+        shards.insert(shard, (audit_age_us, journal_bytes));
+    }
+
+    /// Returns the time since the oldest audit, and the size of all journals.
+    pub(crate) fn upkeep(&self) -> (Duration, u64) {
+        let shards = self.published().upkeep.lock();
+        let age = shards.values().map(|it| it.0).max().unwrap_or(0);
+        (
+            Duration::from_micros(age),
+            shards.values().map(|it| it.1).sum(),
+        )
     }
 
     /// Publishes a shard's tombstone collection status.

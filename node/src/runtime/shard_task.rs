@@ -150,6 +150,7 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         commits: Commits::default(),
         hint_warnings: LogRateLimiter::new(1),
         sibling_warnings: LogRateLimiter::new(1),
+        audit_warnings: LogRateLimiter::new(1),
     };
     let mut submissions = Vec::with_capacity(BATCH_MAX);
     let mut peers = Vec::with_capacity(BATCH_MAX);
@@ -272,6 +273,7 @@ struct Task {
     /// Limits warnings about dropped hints: with a full disk there is one for each write.
     hint_warnings: LogRateLimiter,
     sibling_warnings: LogRateLimiter,
+    audit_warnings: LogRateLimiter,
 }
 
 /// This shard's batches in flight at the committer.

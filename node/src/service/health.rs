@@ -131,6 +131,7 @@ impl Scrape {
             view: handle.view(),
             state: handle.state(),
             agreement: handle.agreement(),
+            upkeep: handle.keys().runtime().upkeep(),
             region_lag: handle.keys().runtime().region_lag(),
             lag: handle
                 .view()

@@ -292,6 +292,7 @@ pub(crate) fn payload_len(message: &PeerMessage) -> usize {
                 entries.iter().map(SyncEntry::weight).sum()
             }
             SyncBody::Answer(SyncAnswer::Digests { entries, .. }) => 48 * entries.len(),
+            SyncBody::Answer(SyncAnswer::Journal(Some(page))) => 8 * page.fingerprints.len(),
             SyncBody::Answer(SyncAnswer::Sums { sums, .. }) => 16 * sums.len(),
             _ => 0,
         },

@@ -184,6 +184,7 @@ impl Persisted {
                 | StateKey::Tree(..)
                 | StateKey::Index
                 | StateKey::Unsettled(..)
+                | StateKey::Progress(..)
                 | StateKey::Floor(..) => {}
                 StateKey::PeerBound(peer) => {
                     found.peer_bounds.push((peer, Hlc(number(key, &value)?)));

@@ -8,15 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use bytes::Bytes;
-use torc_ring::{BucketId, Token};
+use torc_ring::{BucketId, PartitionId, Token};
 
 use crate::io::change_log::MemoryLog;
 use crate::io::index::{self, IndexReader};
+use crate::io::journal::{self, Extent};
 use crate::io::pinned::{PinQuery, Pinned};
 use crate::io::store::{Found, Hint, HintKey, Query, StateKey, StoreError, Write};
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
 use crate::types::snapshot_id::SnapshotId;
+use crate::wire::journal::{ENTRIES_MAX, Entry, Position};
 use crate::wire::message::RecordKey;
 
 /// Maximum number of keys that any store examines for one query.
@@ -64,6 +66,8 @@ pub struct Tables {
     pub index: BTreeMap<(BucketId, Bytes), Token>,
     /// Change logs.
     pub logs: BTreeMap<BucketId, MemoryLog>,
+    /// Journals: each entry by its number, with its epoch.
+    pub journals: BTreeMap<(BucketId, PartitionId), BTreeMap<u64, (u64, Entry)>>,
     /// Keys that received records of incompatible kinds. Reading them fails.
     corrupt: BTreeSet<RecordKey>,
     /// The pinned states. A query makes and drops them.
@@ -126,7 +130,45 @@ impl Tables {
                     log.trim(bytes_max);
                 }
             }
+            Write::JournalPut {
+                bucket,
+                partition,
+                position,
+                entry,
+            } => {
+                let journal = self.journals.entry((bucket, partition)).or_default();
+                journal.insert(position.number, (position.epoch, entry));
+            }
+            Write::JournalTrim {
+                bucket,
+                partition,
+                numbers,
+            } => {
+                let journal = self.journals.entry((bucket, partition)).or_default();
+                journal.retain(|number, _| !numbers.contains(number));
+                if journal.is_empty() {
+                    self.journals.remove(&(bucket, partition));
+                }
+            }
         }
+    }
+
+    /// Returns the extent of each journal.
+    #[must_use]
+    pub fn journal_extents(&self) -> Vec<Extent> {
+        let journals = self.journals.iter();
+        journals
+            .filter_map(|(&(bucket, partition), entries)| {
+                let (&last, &(epoch, _)) = entries.last_key_value()?;
+                Some(Extent {
+                    bucket,
+                    partition,
+                    first: *entries.keys().next()?,
+                    last,
+                    epoch: Some(epoch),
+                })
+            })
+            .collect()
     }
 
     /// Runs a query.
@@ -206,6 +248,18 @@ impl Tables {
             Query::Pinned(id, query) => {
                 let pinned = self.query_pin(*id, query, limits)?;
                 Ok(Found::Pinned(Box::new(pinned)))
+            }
+            &Query::Journal {
+                bucket,
+                partition,
+                first,
+            } => {
+                let journal = self.journals.get(&(bucket, partition)).into_iter();
+                let entries = journal.flat_map(|it| it.range(first..));
+                let entries = entries.map(|(&number, &(epoch, ref entry))| {
+                    Ok((Position { number, epoch }, entry.clone()))
+                });
+                journal::page(entries, limits.records.min(ENTRIES_MAX)).map(Found::Journal)
             }
         }
     }

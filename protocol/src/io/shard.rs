@@ -174,6 +174,8 @@ pub enum Input {
     Liveness(Vec<NodeId>),
     /// The free bytes of the node's disk beyond its reserve. Hints and snapshots are limited to a part of them.
     SpareSpace(u64),
+    /// The bytes that the node's data takes on disk. The limit of journals and the default rate of the audit follow them.
+    StoredBytes(u64),
     /// The bytes that this node may store for partitions that it gains, until the next such input. Without one,
     /// there is no limit.
     TransferAllowance(u64),
@@ -389,6 +391,34 @@ pub enum Event {
         /// Pairs that have not been verified since the start or the ring change that created them. `age_us` counts
         /// from then.
         unverified: u64,
+    },
+    /// The state of this shard's audits and journals, emitted every few seconds.
+    Upkeep {
+        /// Microseconds since the end of the oldest audit among its partitions; 0 if audits are off.
+        audit_age_us: u64,
+        /// The approximate size of its journals.
+        journal_bytes: u64,
+    },
+    /// An audit has read records.
+    Audited {
+        /// Their bytes.
+        bytes: u64,
+    },
+    /// An audit has fetched records that this replica had lost or never received, without anyone knowing.
+    AuditFound {
+        /// The bucket.
+        bucket: BucketId,
+        /// The partition.
+        partition: PartitionId,
+        /// The number of keys.
+        keys: u64,
+    },
+    /// This replica has no usable cursor into a peer's journal, and begins to compare all records of a partition.
+    WalkBegun,
+    /// Repair has read from this node's disk.
+    RepairRead {
+        /// The bytes of keys, records and journal entries.
+        bytes: u64,
     },
     /// This shard's progress in a ring change.
     Progress {

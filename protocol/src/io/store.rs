@@ -4,6 +4,7 @@
 //! the shell may report it as committed.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, Token};
@@ -17,6 +18,7 @@ use crate::types::record::{Outline, Record};
 use crate::types::snapshot_id::SnapshotId;
 use crate::types::version::Digest;
 use crate::wire::change_log::{LogPage, LogRequest};
+use crate::wire::journal::{Entry, Position};
 use crate::wire::message::RecordKey;
 use crate::wire::scan::{ScanPage, ScanRequest};
 
@@ -150,6 +152,26 @@ pub enum Write {
         bucket: BucketId,
         /// The size in bytes; 0 removes the log.
         bytes_max: u64,
+    },
+    /// Store an entry of a journal.
+    JournalPut {
+        /// The bucket.
+        bucket: BucketId,
+        /// The partition.
+        partition: PartitionId,
+        /// It replaces any entry with the same number.
+        position: Position,
+        /// The entry.
+        entry: Entry,
+    },
+    /// Delete entries of a journal.
+    JournalTrim {
+        /// The bucket.
+        bucket: BucketId,
+        /// The partition.
+        partition: PartitionId,
+        /// Their numbers.
+        numbers: Range<u64>,
     },
 }
 
@@ -300,6 +322,8 @@ pub enum StateKey {
     Index,
     /// A register with this token may hold an intent or a commit record. The value is empty.
     Unsettled(BucketId, Token),
+    /// The cursors and the audit of a bucket's partition, see [`crate::io::journal::Progress`].
+    Progress(BucketId, PartitionId),
 }
 
 /// A storage query.
@@ -385,6 +409,15 @@ pub enum Query {
     Log(Box<LogRequest>),
     /// An operation on the pinned state of a snapshot.
     Pinned(SnapshotId, Box<PinQuery>),
+    /// A [page](crate::io::journal::page) of a journal.
+    Journal {
+        /// The bucket.
+        bucket: BucketId,
+        /// The partition.
+        partition: PartitionId,
+        /// The lowest number.
+        first: u64,
+    },
 }
 
 impl Query {
@@ -443,9 +476,23 @@ pub enum Found {
     Log(LogPage),
     /// Result of [`Query::Pinned`].
     Pinned(Box<Pinned>),
+    /// Result of [`Query::Journal`], in order.
+    Journal(Vec<(Position, Entry)>),
 }
 
 impl Found {
+    /// Returns the bytes that a query for records, digests or journal entries has read.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        let of_record = |(key, record): &(RecordKey, Record)| key.key.len() + record.len();
+        match self {
+            Self::Digests { bytes, .. } => *bytes,
+            Self::Records { entries, .. } => entries.iter().map(of_record).sum::<usize>() as u64,
+            Self::Journal(entries) => entries.iter().map(|it| it.1.weight() as u64).sum(),
+            _ => 0,
+        }
+    }
+
     /// Returns the record of a query for one key.
     #[must_use]
     pub fn record(&self) -> Option<&Record> {

@@ -49,6 +49,7 @@ pub(crate) enum Owner {
     Sweeper,
     ChangeLog,
     Snapshots,
+    Journal,
 }
 
 impl Owner {
@@ -68,6 +69,7 @@ impl Owner {
         Self::Sweeper,
         Self::ChangeLog,
         Self::Snapshots,
+        Self::Journal,
     ];
 
     /// Returns the owner of a read or commit id.

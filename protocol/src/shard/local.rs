@@ -11,7 +11,9 @@ use crate::shard::effects::{Effects, Notice, Owner};
 use crate::shard::local::copies::Copies;
 use crate::shard::local::floors::Floors;
 use crate::shard::local::index::IndexedKeys;
+use crate::shard::local::journals::Journals;
 use crate::shard::local::newest::Newest;
+use crate::shard::local::progress::TreeProgress;
 use crate::shard::local::promises::Promises;
 use crate::shard::local::trees::Trees;
 use crate::shard::local::unsettled::Unsettled;
@@ -26,7 +28,9 @@ pub(crate) mod copies;
 mod feed;
 pub(crate) mod floors;
 mod index;
+mod journals;
 pub(crate) mod newest;
+mod progress;
 pub(crate) mod promises;
 pub(crate) mod trees;
 pub(crate) mod unsettled;
@@ -38,6 +42,8 @@ pub(crate) struct Known {
     pub(crate) promises: Promises,
     pub(crate) copies: Copies,
     pub(crate) indexed: IndexedKeys,
+    pub(crate) journals: Journals,
+    pub(crate) progress: TreeProgress,
 }
 
 impl Known {
@@ -46,6 +52,8 @@ impl Known {
             promises: Promises::new(topo, newest.earlier()),
             copies: Copies::default(),
             indexed: IndexedKeys::new(&topo.settings),
+            journals: Journals::new(&topo.settings),
+            progress: TreeProgress::default(),
             newest,
         }
     }
@@ -54,6 +62,7 @@ impl Known {
         self.newest.on_committed(id, ok);
         self.copies.on_committed(id);
         self.indexed.on_committed(id, ok);
+        self.journals.on_committed(id, ok);
     }
 }
 
@@ -71,8 +80,8 @@ pub(crate) struct LocalCx<'a> {
 }
 
 impl LocalCx<'_> {
-    /// Commits a batch. All records go through here, which keeps version bounds, index, change feed and
-    /// change logs complete.
+    /// Commits a batch. All records go through here, which keeps version bounds, index, journals, change feed
+    /// and change logs complete.
     pub(crate) fn commit(&mut self, owner: Owner, writes: Vec<Write>, sync: Sync) -> CommitId {
         self.commit_copies(owner, writes, sync, Hlc(0))
     }
@@ -128,6 +137,7 @@ impl LocalCx<'_> {
             }
         }
         let id = self.fx.new_commit(owner);
+        self.journal((owner, id), &mut writes);
         let maybe_deleted =
             (self.known.indexed).append_entries(self.topo, (owner, id), &mut writes);
         if !maybe_deleted.is_empty() {

@@ -12,14 +12,16 @@ use std::sync::Arc;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use self::allowance::Allowance;
+use self::audit::Audit;
 use self::budgets::Budgets;
 use self::catch_up::CatchUp;
 use self::inventory::Inventories;
 use self::live_merge::MovingBuckets;
 use self::receive::is_key;
-use self::serve::{SyncRequest, Waiter};
-use self::session::Session;
+use self::serve::{Response, SyncRequest, Waiter};
+use self::session::{Session, WALK_POSTPONED};
 use self::survey::Survey;
+use self::walk::Walks;
 use self::window::Window;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
@@ -42,10 +44,13 @@ use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal}
 
 mod allowance;
 mod antientropy;
+mod audit;
 mod budgets;
 mod bulk;
 mod catch_up;
+mod descent;
 mod diff;
+mod follow;
 mod inventory;
 mod live_merge;
 mod mutants;
@@ -59,7 +64,9 @@ mod session;
 mod silence;
 mod start;
 mod survey;
+mod task;
 mod transfer;
+mod walk;
 mod window;
 
 pub(crate) use self::allowance::NO_SPACE;
@@ -105,17 +112,19 @@ pub(crate) struct Shared {
     budgets: Budgets,
     allowance: Allowance,
     window: Window,
+    walks: Walks,
+    audit: Audit,
 }
 
 /// The consumer of a disk read.
 #[derive(Debug)]
 enum Reader {
-    /// A session that needs a page of local digests.
+    /// A session that needs local digests, records or journal entries.
     Ours(OpId),
     /// A session that needs records to push.
     Push(OpId),
     /// A peer's request.
-    Answer(Requester),
+    Answer(Requester, Response),
     /// Sibling sets that are compared with the local ones before they are stored.
     Reconcile(Box<reconcile::Reconcile>),
 }
@@ -186,6 +195,8 @@ impl Repair {
                 budgets: Budgets::new(settings.repair_rate, settings.transfer_rate),
                 allowance: Allowance::default(),
                 window: Window::new(settings.count),
+                walks: Walks::default(),
+                audit: Audit::default(),
             },
             sessions: BTreeMap::new(),
             waiters: Vec::new(),
@@ -274,6 +285,7 @@ impl Repair {
             }
             SyncBody::Answer(SyncAnswer::CaughtUp { age_us }) => {
                 let pair = (partition, from);
+                self.schedule.on_caught_up(pair, session);
                 self.catch_up.on_caught_up(cx, pair, session, age_us);
             }
             SyncBody::Answer(answer) => {
@@ -303,6 +315,8 @@ impl Repair {
         id: ReadId,
         result: Result<Found, StoreError>,
     ) {
+        let bytes = result.as_ref().map_or(0, Found::bytes);
+        cx.fx.event(Event::RepairRead { bytes });
         if let Some(reader) = self.shared.reads.remove(&id) {
             let push = matches!(reader, Reader::Push(_));
             match reader {
@@ -311,7 +325,9 @@ impl Repair {
                         self.report_stored(cx, then, Err(StoreError::Failed));
                     }
                 }
-                Reader::Answer(asker) => serve::on_read(cx!(self, cx), &asker, result),
+                Reader::Answer(asker, response) => {
+                    serve::on_read(cx!(self, cx), &asker, &response, result)
+                }
                 Reader::Ours(session) | Reader::Push(session) => {
                     self.drive(cx, session, |session, cx| session.on_read(cx, push, result));
                 }
@@ -320,8 +336,8 @@ impl Repair {
             return;
         }
         let surveyed = self.survey.on_read(cx, id, &result);
-        let Some(bytes) = surveyed.or_else(|| self.shared.refresher.on_read(cx, id, &result))
-        else {
+        let audited = surveyed.or_else(|| self.shared.audit.on_read(cx, id, &result));
+        let Some(bytes) = audited.or_else(|| self.shared.refresher.on_read(cx, id, &result)) else {
             return;
         };
         let budget = self.shared.budgets.reading(cx);
@@ -423,17 +439,18 @@ impl Repair {
 
     /// Applies a new config; `before` is the previous one. Aborts the sessions of older ring versions.
     pub(crate) fn on_config(&mut self, cx: &mut LocalCx<'_>, before: Option<&Arc<View>>) {
-        let ring = cx.topo.ring_version();
+        let (ring, has_begun_journals) = (cx.topo.ring_version(), cx.topo.has_begun_journals());
         let stale: Vec<OpId> = self
             .sessions
             .iter()
-            .filter(|(_, session)| session.ring < ring)
+            .filter(|(_, session)| session.ring < ring || has_begun_journals)
             .map(|(&id, _)| id)
             .collect();
         for id in stale {
             self.drive(cx, id, |_, _| Flow::Failed("ring_version"));
         }
-        self.waiters.retain(|waiter| waiter.ring() == ring);
+        self.waiters
+            .retain(|waiter| waiter.ring() == ring && !has_begun_journals);
         if ring > self.ring {
             self.coverage = None;
             self.inventories = Inventories::default();
@@ -452,8 +469,13 @@ impl Repair {
         cx.trees.retain(&cx.topo.own, |(bucket, partition)| {
             view.keeps(node, bucket, partition)
         });
-        self.shared.refresher.drop_others(cx.trees);
-        self.young.on_config(cx, &view, before);
+        if cx.topo.has_journals() {
+            cx.trees.clear();
+            (self.shared.refresher, self.young) = Default::default();
+        } else {
+            self.shared.refresher.drop_others(cx.trees);
+            self.young.on_config(cx, &view, before);
+        }
         self.schedule.rebuild(cx);
         self.catch_up.on_config(cx);
         self.moving.on_config(cx.topo);
@@ -480,6 +502,9 @@ impl Repair {
     /// Handles a manual repair request: queues all partitions for comparison.
     pub(crate) fn on_wish(&mut self, cx: &mut LocalCx<'_>) {
         self.schedule.doubt_all(cx.now);
+        if cx.topo.has_journals() {
+            self.schedule.await_peers(cx);
+        }
         self.go_on(cx);
     }
 
@@ -496,7 +521,11 @@ impl Repair {
         if let Some(coverage) = &mut self.coverage {
             coverage.report(cx, hinted, self.shared.allowance.is_paused());
         }
-        self.schedule.scrub(cx, &mut self.shared.refresher);
+        if cx.topo.has_journals() {
+            self.shared.audit.plan(cx);
+        } else {
+            self.schedule.scrub(cx, &mut self.shared.refresher);
+        }
         self.go_on(cx);
     }
 
@@ -555,6 +584,7 @@ impl Repair {
             return;
         }
         session.disarm(cx!(self, cx));
+        session.suspend(cx!(self, cx));
         self.shared
             .reads
             .retain(|_, reader| reader.session() != Some(id));
@@ -567,6 +597,10 @@ impl Repair {
             cx.floors.covering.remove(&session.partition);
         }
         match session.purpose {
+            // It stays queued, without a backoff.
+            Purpose::Compare | Purpose::CatchUp if flow == Flow::Failed(WALK_POSTPONED) => {}
+            Purpose::Audit if ok => {}
+            Purpose::Audit => self.shared.audit.on_failure(cx.now.mono),
             Purpose::Compare | Purpose::CatchUp => {
                 let is_included = |bucket| session.buckets.contains(&bucket);
                 if self.moving.of(pair).all(is_included) {
@@ -598,7 +632,7 @@ impl Repair {
             }
         }
         if let Flow::Failed(reason) = flow
-            && reason != INCOMPLETE
+            && ![INCOMPLETE, WALK_POSTPONED].contains(&reason)
         {
             cx.fx.event(Event::SyncFailed {
                 peer: session.peer,
@@ -651,7 +685,7 @@ impl Reader {
     fn session(&self) -> Option<OpId> {
         match self {
             Self::Ours(id) | Self::Push(id) => Some(*id),
-            Self::Answer(_) => None,
+            Self::Answer(..) => None,
             Self::Reconcile(page) => match page.then {
                 Continuation::Session(id) | Continuation::Filling(id) => Some(id),
                 Continuation::Answer(_) => None,

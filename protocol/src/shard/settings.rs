@@ -54,6 +54,8 @@ pub struct ShardSettings {
     pub repair_rate: u64,
     /// Rate of the scrub that rereads all data, in bytes per second; 0 disables it.
     pub scrub_rate: u64,
+    /// The operator has set `scrub_rate`, so it does not rise with the amount of data.
+    pub is_scrub_rate_set: bool,
     /// Target for the time since two replicas were last verified to agree, in microseconds.
     pub antientropy_age_target: u64,
     /// Mean interval between attempts to raise a partition's floor, in microseconds; 0 for never.
@@ -67,6 +69,8 @@ pub struct ShardSettings {
     pub kept_queue_bytes: usize,
     /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
     pub tree_bytes_max: usize,
+    /// Size in bytes up to which this shard's journals wait for a dead replica. A large node allows more.
+    pub journal_bytes_max: u64,
     /// Memory for the requests that wait for the proposer, and likewise for the acceptor and for sibling writes, in bytes.
     pub queued_bytes_max: usize,
     /// Memory for the proposer's cache of chosen ballots and their registers, in bytes.
@@ -120,12 +124,14 @@ impl ShardSettings {
             transfer_rate: 64 << 20,
             repair_rate: 16 << 20,
             scrub_rate: 1 << 20,
+            is_scrub_rate_set: false,
             antientropy_age_target: 600 * SECOND,
             floor_interval: 0,
             floor_margin: 180 * SECOND,
             rebuild_drops_max: 262_144,
             kept_queue_bytes: (8 << 20) / usize::from(count.max(1)),
             tree_bytes_max: 64 << 20,
+            journal_bytes_max: (256 << 20) / u64::from(count.max(1)),
             queued_bytes_max: 128 << 20,
             ballot_cache_bytes: (64 << 20) / usize::from(count.max(1)),
             indexed_keys_bytes: 64 << 10,

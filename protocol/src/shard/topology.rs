@@ -305,6 +305,18 @@ impl Topology {
         view.is_some_and(|view| view.config.supports(feature))
     }
 
+    /// Returns whether repair uses journals instead of Merkle trees.
+    pub(crate) fn has_journals(&self) -> bool {
+        self.supports(torc_ring::Feature::LargeNodes)
+    }
+
+    /// Returns whether the latest config has brought journals. It may have kept the ring version.
+    pub(crate) fn has_begun_journals(&self) -> bool {
+        let previous = self.previous.as_ref();
+        self.has_journals()
+            && previous.is_none_or(|it| !it.config.supports(torc_ring::Feature::LargeNodes))
+    }
+
     pub(crate) fn is_read_only(&self, bucket: BucketId) -> bool {
         let view = self.view.as_ref();
         view.is_some_and(|view| view.config.is_read_only(bucket))

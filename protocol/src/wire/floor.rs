@@ -89,6 +89,12 @@ pub enum FloorAsk {
     /// Like [`Self::Inherit`], for all buckets and the partition's whole stripe. The message's bucket is 0. Needs
     /// [`torc_ring::Feature::LargeClusters`].
     InheritStripe,
+    /// To a replica: merge now from all other replicas. It replaces [`Self::Compare`] from
+    /// [`torc_ring::Feature::LargeNodes`] on.
+    Fetch {
+        /// The timestamp up to which the replicas have closed.
+        to: Hlc,
+    },
 }
 
 /// A response to a [`FloorAsk`].
@@ -115,6 +121,8 @@ pub enum FloorAnswer {
         /// The timestamp up to which it has promised to accept no counted hint.
         promise: Hlc,
     },
+    /// Response to a repeated [`FloorAsk::Fetch`]: its sessions are still running, and each ends if it makes no progress.
+    Fetching,
 }
 
 /// The reason why a node refuses a step. The raise is aborted and retried later.

@@ -12,6 +12,7 @@ use crate::types::hlc::Hlc;
 use crate::types::partition_set::PartitionSet;
 use crate::types::record::Record;
 use crate::types::version::Digest;
+use crate::wire::journal::{Head, Page, PageRequest, RangeSum};
 use crate::wire::message::{Cursor, OpId};
 
 /// Byte limit for the records or digests in one message; the last record may exceed it.
@@ -153,6 +154,25 @@ pub enum SyncAsk {
         #[bincode(with_serde)]
         config: torc_ring::ConfigVersion,
     },
+    /// The heads of these buckets' journals. This request and the following ones need
+    /// [`torc_ring::Feature::LargeNodes`], which ends [`Self::Roots`] and [`Self::Sums`].
+    Heads {
+        /// At most [`torc_ring::config::BUCKETS_MAX`].
+        #[bincode(with_serde)]
+        buckets: Vec<BucketId>,
+        /// Also fill in [`Head::passed`].
+        with_cursors: bool,
+    },
+    /// A page of a journal.
+    Journal(PageRequest),
+    /// The sums of the next small ranges of keys.
+    Ranges {
+        /// Bucket.
+        #[bincode(with_serde)]
+        bucket: BucketId,
+        /// Only keys after this one.
+        after: Cursor,
+    },
 }
 
 impl SyncAsk {
@@ -164,8 +184,11 @@ impl SyncAsk {
             | Self::Digests { bucket, .. }
             | Self::Pull { bucket, .. }
             | Self::Push { bucket, .. }
-            | Self::Page { bucket, .. } => Some(*bucket),
+            | Self::Page { bucket, .. }
+            | Self::Journal(PageRequest { bucket, .. })
+            | Self::Ranges { bucket, .. } => Some(*bucket),
             Self::Roots { .. }
+            | Self::Heads { .. }
             | Self::Verified { .. }
             | Self::Doubt { .. }
             | Self::CatchUp { .. }
@@ -188,7 +211,7 @@ pub enum SyncAnswer {
         /// The sums.
         sums: Vec<u128>,
     },
-    /// Response to [`SyncAsk::Digests`].
+    /// Response to [`SyncAsk::Digests`], and to [`SyncAsk::Journal`] with fingerprints.
     Digests {
         /// In order of (token, key).
         entries: Vec<(Cursor, Digest)>,
@@ -221,6 +244,12 @@ pub enum SyncAnswer {
         /// The stripe's other partitions have neither in any bucket. `None` if not requested, or not known yet.
         stripe: Option<PartitionSet>,
     },
+    /// Response to [`SyncAsk::Heads`], in request order.
+    Heads(Vec<Head>),
+    /// Response to [`SyncAsk::Journal`]; `None` if the journal does not continue from the requester's cursor.
+    Journal(Option<Page>),
+    /// Response to [`SyncAsk::Ranges`], in order. There is at least one.
+    Ranges(Vec<RangeSum>),
 }
 
 /// The root of a tree.

@@ -14,7 +14,16 @@ use crate::nodes::{A, B, C, Cluster, D, Tune, put, stored};
 const KEYS: u8 = 20;
 
 /// Returns four nodes, of which A, B and C hold the buckets. Those after the first have this conflict mode.
-fn cluster(bits: u8, (buckets, conflict): (u32, ConflictMode), tune: Tune) -> Cluster {
+fn cluster(bits: u8, buckets: (u32, ConflictMode), tune: Tune) -> Cluster {
+    cluster_at(ClusterVersion::LATEST, bits, buckets, tune)
+}
+
+fn cluster_at(
+    version: ClusterVersion,
+    bits: u8,
+    (buckets, conflict): (u32, ConflictMode),
+    tune: Tune,
+) -> Cluster {
     let mut cluster = Cluster::build(4, bits, tune);
     let bucket = |id| Bucket {
         conflict: if id == 1 { ConflictMode::Lww } else { conflict },
@@ -23,7 +32,7 @@ fn cluster(bits: u8, (buckets, conflict): (u32, ConflictMode), tune: Tune) -> Cl
     let config = cluster
         .next_rings(&[A, B, C], None)
         .config
-        .finalized(ClusterVersion::LATEST);
+        .finalized(version);
     let view =
         View::new(config.with_buckets((1..=buckets).map(bucket).collect(), BucketId(buckets + 1)));
     for id in cluster.ids() {
@@ -142,9 +151,15 @@ fn transfer_finds_the_records_of_earlier_runs() {
         ),
     ];
     for (tune, is_broken) in tunes {
-        let mut cluster = single_bucket(tune);
+        // Journals would show which partitions are occupied.
+        let version = torc_ring::Feature::LargeClusters.version();
+        let mut cluster = cluster_at(version, 7, (1, ConflictMode::Lww), tune);
         for key in 0..KEYS {
             cluster.write(A, &[b'k', key], b"value");
+        }
+        let view = View::new(cluster.view(A).config.finalized(ClusterVersion::LATEST));
+        for id in cluster.ids() {
+            cluster.apply_view(id, &view);
         }
         for id in [A, B, C] {
             cluster.restart_unconfigured(id);

@@ -9,6 +9,7 @@ mod absent;
 mod config;
 mod delegation;
 mod fuzz_short;
+mod journals;
 mod regions;
 mod released;
 mod samples;

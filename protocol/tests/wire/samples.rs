@@ -884,7 +884,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::snapshots::samples())
         .chain(crate::shares::samples())
         .chain(crate::absent::samples())
-        .chain(removals_on_full_disks());
+        .chain(removals_on_full_disks())
+        .chain(crate::journals::samples());
     bodies
         .map(|(name, body)| {
             (

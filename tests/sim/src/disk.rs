@@ -170,8 +170,10 @@ impl Disk {
             };
             let is_deletion =
                 |it: &Write| matches!(it, Write::Merge { record, .. } if record.is_deletion());
+            let is_record = |it: &&Write| !matches!(it, Write::JournalPut { .. });
             let in_reserve = self.has_reserve
-                && (batch.may_use_reserve() || batch.writes.iter().all(is_deletion));
+                && (batch.may_use_reserve()
+                    || batch.writes.iter().filter(is_record).all(is_deletion));
             if refuse() || (self.full && !in_reserve && batch.writes.iter().any(needs_space)) {
                 self.refused += 1;
                 done.outcomes.push(ended(Err(StoreError::Full)));
@@ -242,6 +244,7 @@ impl Disk {
             | Query::IndexKeys { .. }
             | Query::State(_)
             | Query::Log(_)
+            | Query::Journal { .. }
             | Query::Pinned(..) => false,
         }
     }

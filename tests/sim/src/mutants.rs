@@ -136,12 +136,22 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::HolderReleasedWithHints
         | Mutant::StaleHolderReport
         | Mutant::PromiseNotInherited
+        | Mutant::RaiseFetchesOneWay
         | Mutant::FloorOverwritten => &[I::Floors],
         // Whichever of a transfer, a catch-up and a comparison comes first misses the records.
         Mutant::SurveySkipped | Mutant::OccupiedPartitionSkipped => {
             &[I::Covered, I::Lag, I::Converge]
         }
         Mutant::StripeConfirmedEarly => &[I::Lag],
+        Mutant::CopyNotJournaled
+        | Mutant::JournalClaimsOrigin
+        | Mutant::LossKeepsJournals
+        | Mutant::DropKeepsCursors
+        | Mutant::CursorUnchecked
+        | Mutant::GapIgnored
+        | Mutant::CursorPassesRefusal
+        | Mutant::ResumedWalkCountsAsNew
+        | Mutant::EntriesMatchByKey => &[I::Cursors, I::Covered],
         Mutant::TreesSavedEarly | Mutant::BlankAfterCrash | Mutant::EarlyStubKept => &[I::Converge],
         Mutant::BoundBeforeClockCheck => &[I::Mint, I::Progress],
         Mutant::OffsetNotRaised
@@ -324,6 +334,7 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::FloorAwaitsAllMembers => crate::plan::LARGE_SEEDS.start,
         // Only slow links leave time for a write between the read of a page and its arrival.
         Mutant::TransferOverwrites => crate::plan::REGION_SEEDS.start,
+        Mutant::JournalClaimsOrigin => crate::plan::UPGRADE_SEEDS.start,
         _ => 0,
     }
 }

@@ -100,10 +100,15 @@ fn feature_of(body: &PeerBody) -> Option<Feature> {
                 ..
             }
             | SyncBody::Answer(SyncAnswer::Inventory { .. }) => Feature::LargeClusters,
+            SyncBody::Ask {
+                ask: SyncAsk::Heads { .. } | SyncAsk::Journal(_) | SyncAsk::Ranges { .. },
+                ..
+            } => Feature::LargeNodes,
             _ => return None,
         },
         PeerBody::Floor(message) => match message.body {
             FloorBody::Ask(FloorAsk::InheritStripe) | FloorBody::Marks(_) => Feature::LargeClusters,
+            FloorBody::Ask(FloorAsk::Fetch { .. }) => Feature::LargeNodes,
             _ => return None,
         },
         PeerBody::Cluster(_) => return None,

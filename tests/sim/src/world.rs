@@ -40,6 +40,7 @@ use torc_protocol::message::{OpId, RecordKey};
 mod addresses;
 mod clocks;
 mod cluster;
+mod cursors;
 mod disaster;
 mod disks;
 mod index;

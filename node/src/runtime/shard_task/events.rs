@@ -53,6 +53,26 @@ impl Task {
                 handle.set_agreement(self.tools.index, (*age_us, *pairs, *doubts));
                 handle.set_verified(self.tools.index, *unverified == 0);
             }
+            Event::Upkeep {
+                audit_age_us,
+                journal_bytes,
+            } => handle.set_upkeep(self.tools.index, *audit_age_us, *journal_bytes),
+            Event::AuditFound {
+                bucket,
+                partition,
+                keys,
+            } => {
+                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
+                if let Some(left_out) = self.audit_warnings.admits(second) {
+                    warn!(
+                        bucket = bucket.0,
+                        partition = partition.0,
+                        keys,
+                        left_out,
+                        "the audit repaired records that this node had lost; check its disk"
+                    );
+                }
+            }
             Event::Lag(at, report) => handle.set_lag(self.tools.index, *at, report.clone()),
             Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
             Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),

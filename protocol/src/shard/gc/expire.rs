@@ -337,6 +337,10 @@ impl TombstoneGc {
         for key in &commit.keys {
             trees::wrote(cx, key);
         }
+        if commit.freed_bytes == 0 && cx.topo.has_siblings(commit.tree.0) {
+            // The floor may hide these deletions before they reach the replicas that still have the values.
+            cx.void_cursors(commit.tree);
+        }
         if ok && commit.freed_bytes > 0 {
             let count = commit.keys.len() as u64;
             cx.fx.event(Event::ExpiredFreed { count });

@@ -41,7 +41,7 @@ impl Requester {
     }
 }
 
-/// The comparisons of one raise with the replicas that have higher node ids.
+/// The sessions of one raise: with all other replicas, or with those of higher ids if a session works both ways.
 #[derive(Debug)]
 pub(super) struct Compare {
     asker: Requester,
@@ -227,6 +227,9 @@ impl TombstoneGc {
             .get(&asker.tree)
             .is_some_and(|c| c.asker == asker)
         {
+            if cx.topo.has_journals() {
+                asker.answer(cx, FloorAnswer::Fetching);
+            }
             return;
         }
         if let Err(refusal) = fit(cx, asker.tree, floor) {
@@ -240,7 +243,9 @@ impl TombstoneGc {
         }
         let node = cx.topo.node();
         let owners = cx.topo.steady_owners(asker.tree).unwrap_or_default();
-        let left: BTreeSet<NodeId> = owners.iter().copied().filter(|&o| o > node).collect();
+        let is_one_way = cx.topo.has_journals() && !cx.topo.has(Mutant::RaiseFetchesOneWay);
+        let is_source = |&other: &NodeId| other > node || (other < node && is_one_way);
+        let left: BTreeSet<NodeId> = owners.iter().copied().filter(is_source).collect();
         for &peer in &left {
             let wanted = GcSessionRequest {
                 why: GcSessionPurpose::Raise(asker.op, to),
@@ -344,6 +349,9 @@ impl TombstoneGc {
             return;
         }
         cx.floors.raise(asker.tree, to);
+        if cx.topo.has_journals() {
+            cx.known.journals.due_everywhere.insert(asker.tree.1);
+        }
         if self.closed.get(&asker.tree).is_some_and(|&at| at <= to) {
             self.closed.remove(&asker.tree);
         }

@@ -23,7 +23,7 @@ use crate::wire::message::OpId;
 const ASK_EVERY: u64 = SECOND;
 /// Timeout of a step, in microseconds.
 const STEP_MAX: u64 = 30 * SECOND;
-/// Timeout of the compare step, in microseconds.
+/// Timeout of the compare step with Merkle trees, which reports no progress, in microseconds.
 const COMPARE_MAX: u64 = 600 * SECOND;
 
 #[derive(Debug)]
@@ -35,6 +35,8 @@ pub(super) struct Raise {
     /// The participants of the confirm step.
     members: Vec<NodeId>,
     waiting: BTreeSet<NodeId>,
+    /// Those that have reported progress since the deadline was set.
+    fetching: BTreeSet<NodeId>,
     /// The lowest limit reported so far; after the limit step, the new floor.
     to: Hlc,
     ask_at: Mono,
@@ -166,6 +168,7 @@ impl TombstoneGc {
             owners: asked,
             members,
             waiting: BTreeSet::new(),
+            fetching: BTreeSet::new(),
             to: Hlc(u64::MAX),
             ask_at: cx.now.mono,
             deadline: cx.now.mono,
@@ -186,7 +189,7 @@ impl TombstoneGc {
             _ => &raise.owners,
         };
         raise.waiting = whom.iter().copied().collect();
-        let most = if step == Step::Compare {
+        let most = if step == Step::Compare && !cx.topo.has_journals() {
             COMPARE_MAX
         } else {
             STEP_MAX
@@ -205,6 +208,7 @@ impl TombstoneGc {
             Step::Limit => FloorAsk::Limit,
             Step::Confirm => FloorAsk::Confirm { to },
             Step::Close => FloorAsk::Close { to },
+            Step::Compare if cx.topo.has_journals() => FloorAsk::Fetch { to },
             Step::Compare => FloorAsk::Compare { to },
             Step::Raise => FloorAsk::Raise { to },
         };
@@ -238,6 +242,14 @@ impl TombstoneGc {
                     return;
                 }
                 raise.to = raise.to.min(upto);
+            }
+            (_, FloorAnswer::Fetching) => {
+                raise.fetching.insert(from);
+                if raise.waiting.is_subset(&raise.fetching) {
+                    raise.fetching.clear();
+                    raise.deadline = cx.now.mono.plus(STEP_MAX);
+                }
+                return;
             }
             (Step::Limit, _)
             | (

@@ -233,7 +233,14 @@ impl TombstoneGc {
             FloorAsk::Limit => Self::on_limit(cx, asker),
             FloorAsk::Confirm { to } => self.on_confirm(cx, asker, to),
             FloorAsk::Close { to } => self.on_close(cx, asker, floor, to),
-            FloorAsk::Compare { to } => self.on_compare(cx, asker, floor, to),
+            // Each pair must be covered in both directions, so all replicas must use the same kind of session.
+            FloorAsk::Compare { to } | FloorAsk::Fetch { to } => {
+                if matches!(ask, FloorAsk::Fetch { .. }) == cx.topo.has_journals() {
+                    self.on_compare(cx, asker, floor, to);
+                } else {
+                    asker.refuse(cx, FloorRefusal::NotReady);
+                }
+            }
             FloorAsk::Raise { to } => self.on_raise(cx, asker, floor, to),
             FloorAsk::Inherit | FloorAsk::InheritStripe => self.on_inherit(cx, asker),
         }
@@ -317,7 +324,8 @@ impl TombstoneGc {
         let Some(view) = cx.topo.view.clone() else {
             return;
         };
-        let same = before.is_some_and(|b| b.config.ring_version == view.config.ring_version);
+        let same = before.is_some_and(|b| b.config.ring_version == view.config.ring_version)
+            && !cx.topo.has_begun_journals();
         if !same {
             self.raises.clear();
             self.held.clear();

@@ -218,6 +218,7 @@ impl Floors {
                 // All of its records will be tracked, so no scan has to count them.
                 place.dying.known = true;
                 place.filling = self.is_joint.then(Box::default);
+                self.occupancy.unwritten.insert(tree);
             }
             self.occupancy.insert(tree);
         }

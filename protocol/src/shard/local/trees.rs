@@ -161,6 +161,14 @@ impl Trees {
         }
     }
 
+    /// Drops all trees, because journals have replaced them.
+    pub(crate) fn clear(&mut self) {
+        *self = Self {
+            key: self.key.take(),
+            ..Self::default()
+        };
+    }
+
     /// Drops the trees that the latest config took from this node.
     pub(crate) fn retain(&mut self, placement: &Placement, keep: impl Fn(TreeId) -> bool) {
         for id in placement.changed_keys(&self.slots) {
@@ -541,7 +549,7 @@ pub(crate) fn wrote(cx: &mut LocalCx<'_>, key: &RecordKey) {
 pub(crate) fn filled(cx: &mut LocalCx<'_>, key: &RecordKey, digest: &Digest) {
     let bits = cx.topo.partition_bits();
     let partition = key.token.partition(bits);
-    if cx.topo.has(Mutant::LeafForgotten) {
+    if cx.topo.has(Mutant::LeafForgotten) || cx.topo.has_journals() {
         return;
     }
     let Some(hash) = cx

@@ -5,7 +5,8 @@
 //! A pair is a partition and another replica of it; a session compares all buckets that the two share
 //! there. Pairs are spread over time so that a full round takes a fraction of the target age. A doubt is a
 //! reason to suspect a difference (a returning node, a restart, a repair request), and is not paced.
-//! Bounds: one entry per pair. A slow scrub also rereads all leaves, one after another.
+//! A pair whose journal has grown is not paced either, but is no doubt.
+//! Bounds: one entry per pair. Without journals, a slow scrub also rereads all leaves, one after another.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +18,9 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{Ended, Refresher};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::{TreeId, placement_groups, shard_partitions};
+use crate::shard::unconfirmed::catch_up_request;
 use crate::types::time::{MS, Mono, Now, SECOND};
+use crate::wire::message::OpId;
 
 /// Full rounds per target age, when nothing is in doubt.
 const ROUNDS: u64 = 4;
@@ -32,6 +35,8 @@ const START_PATIENCE: u64 = 5 * SECOND;
 const SEARCH_PAUSE: u64 = 50 * MS;
 /// Interval between reports of the agreement age, in microseconds.
 const REPORT_EVERY: u64 = SECOND;
+/// Maximum number of requests to awaited peers per report.
+const AWAITED_ASKS_MAX: usize = 4_096;
 /// Leaves that the scrub rereads per step.
 const SCRUB_LEAVES: usize = 16;
 /// Minimum duration of a scrub round, as a multiple of the target age, however little data there is.
@@ -45,6 +50,8 @@ pub(crate) struct Schedule {
     pairs: BTreeMap<PairId, Pair>,
     /// Doubts ordered by time, so that the newest is found quickly.
     doubts: BTreeSet<(Mono, PairId)>,
+    /// The pairs that should have a session soon, so that their journals stay short.
+    due: BTreeSet<PairId>,
     /// Each peer's partitions, ordered by [`Pair::compared`].
     by_age: BTreeMap<NodeId, BTreeSet<(Mono, PartitionId)>>,
     /// The oldest verification and the number of pairs without one, unless a pair has changed since the last report.
@@ -55,6 +62,7 @@ pub(crate) struct Schedule {
     /// No search before this time, unless a doubt arises or a session ends.
     next_search: Mono,
     reported: Mono,
+    awaited: Option<Awaited>,
     scrub: Scrub,
 }
 
@@ -67,6 +75,14 @@ struct Pair {
     doubt: Option<Mono>,
     not_before: Mono,
     failures: u32,
+}
+
+/// The peers' part of a requested repair.
+#[derive(Debug)]
+struct Awaited {
+    id: OpId,
+    since: Mono,
+    pairs: BTreeSet<PairId>,
 }
 
 #[derive(Debug)]
@@ -84,12 +100,14 @@ impl Schedule {
         Self {
             pairs: BTreeMap::new(),
             doubts: BTreeSet::new(),
+            due: BTreeSet::new(),
             by_age: BTreeMap::new(),
             summary: None,
             last_start: now.mono,
             turn: 0,
             next_search: now.mono,
             reported: now.mono,
+            awaited: None,
             scrub: Scrub {
                 budget: Budget::new(rate),
                 on: rate > 0,
@@ -130,6 +148,7 @@ impl Schedule {
         }
         let pairs = &self.pairs;
         self.doubts.retain(|(_, id)| pairs.contains_key(id));
+        self.due.retain(|id| pairs.contains_key(id));
         let mut by_peer: BTreeMap<NodeId, Vec<_>> = BTreeMap::new();
         for (&(partition, peer), pair) in pairs {
             by_peer
@@ -173,13 +192,51 @@ impl Schedule {
 
     /// Marks all pairs as in doubt at startup: a crash loses writes in flight, and the hints that would
     /// have repaired them. Peers that saw this node down compare at once. If all nodes went down together,
-    /// none saw another down, so after a delay one node of each pair starts.
+    /// none saw another down, so after a delay one node of each pair starts. With journals, each side merges for itself.
     pub(crate) fn doubt_at_start(&mut self, cx: &LocalCx<'_>) {
         self.doubt_where(cx.now, |(_, peer)| is_doubted(cx, peer));
+        if cx.topo.has_journals() {
+            return;
+        }
         for ((_, peer), pair) in &mut self.pairs {
             let patience = if cx.topo.node() < *peer { 1 } else { 2 };
             pair.not_before = cx.now.mono.plus(patience * START_PATIENCE);
         }
+    }
+
+    /// Counts each pair as in doubt until its peer has merged from this node too, which no local session achieves.
+    pub(crate) fn await_peers(&mut self, cx: &mut LocalCx<'_>) {
+        self.awaited = Some(Awaited {
+            id: cx.fx.new_op(),
+            since: cx.now.mono,
+            pairs: self.pairs.keys().copied().collect(),
+        });
+    }
+
+    /// Handles a peer's confirmation that it has caught up.
+    pub(crate) fn on_caught_up(&mut self, pair: PairId, id: OpId) {
+        if let Some(awaited) = self.awaited.as_mut().filter(|it| it.id == id) {
+            awaited.pairs.remove(&pair);
+        }
+    }
+
+    /// Repeats the requests to the awaited peers. Returns the number of their pairs that are not in doubt anyway.
+    fn ask_awaited(&mut self, cx: &mut LocalCx<'_>) -> usize {
+        let (Some(awaited), Some(view)) = (&mut self.awaited, &cx.topo.view) else {
+            return 0;
+        };
+        let is_trusted = |id: &&PairId| self.pairs[id].doubt.is_none();
+        awaited.pairs.retain(|id| self.pairs.contains_key(id));
+        let age_us = cx.now.mono.since(awaited.since);
+        let live = awaited
+            .pairs
+            .iter()
+            .filter(|it| !cx.topo.dead.contains(&it.1));
+        for &(partition, peer) in live.take(AWAITED_ASKS_MAX) {
+            let request = catch_up_request(view, awaited.id, partition, age_us);
+            cx.fx.send(peer, request);
+        }
+        awaited.pairs.iter().filter(is_trusted).count()
     }
 
     fn doubt_where(&mut self, now: Now, which: impl Fn(PairId) -> bool) {
@@ -232,7 +289,9 @@ impl Schedule {
         cx: &LocalCx<'_>,
         busy: &BTreeSet<PartitionId>,
     ) -> Option<PairId> {
-        if cx.now.mono < self.next_search {
+        // During the survey, every session would name all buckets.
+        let is_early = cx.topo.has_journals() && cx.floors.occupancy.unsurveyed().next().is_some();
+        if cx.now.mono < self.next_search || is_early {
             return None;
         }
         let found = self.next(cx, busy);
@@ -256,11 +315,14 @@ impl Schedule {
         let free = |&(_, id): &(Mono, PairId)| may(id).then_some(id);
         let id = if self.turn % TURNS == TURNS - 1 {
             let longest = self.longest_unverified(cx, 0, may);
-            longest.or_else(|| self.doubts.iter().find_map(free))?
+            let oldest = longest.or_else(|| self.doubts.iter().find_map(free));
+            oldest.or_else(|| self.due.iter().copied().rfind(|&id| may(id)))?
         } else {
             let newest = self.doubts.iter().rev().find_map(free);
-            newest.or_else(|| self.longest_unverified(cx, self.pace(cx), may))?
+            let due = newest.or_else(|| self.due.iter().copied().find(|&id| may(id)));
+            due.or_else(|| self.longest_unverified(cx, self.pace(cx), may))?
         };
+        self.due.remove(&id);
         self.turn = self.turn.wrapping_add(1);
         self.last_start = now;
         Some(id)
@@ -285,7 +347,8 @@ impl Schedule {
         let live = self.by_age.iter().filter(|it| !cx.topo.dead.contains(it.0));
         let oldest = live.filter_map(|(&peer, by_age)| {
             // The node with the higher id waits longer, so it starts only if the other has not.
-            let patience = if cx.topo.node() < peer { 4 } else { 2 };
+            let is_first = cx.topo.node() < peer || cx.topo.has_journals();
+            let patience = if is_first { 4 } else { 2 };
             let due = by_age
                 .iter()
                 .take_while(|it| now.since(it.0) >= target / patience);
@@ -314,6 +377,13 @@ impl Schedule {
     // ---- periodic work
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        let everywhere = std::mem::take(&mut cx.known.journals.due_everywhere);
+        for &partition in std::mem::take(&mut cx.known.journals.due).union(&everywhere) {
+            let pairs = (partition, NodeId(0))..=(partition, NodeId(u64::MAX));
+            let pairs = self.pairs.range(pairs).map(|(&id, _)| id);
+            let is_due = |id: &PairId| everywhere.contains(&id.0) || is_doubted(cx, id.1);
+            self.due.extend(pairs.filter(is_due));
+        }
         let now = cx.now.mono;
         if now.since(self.reported) < REPORT_EVERY || cx.topo.view.is_none() {
             return;
@@ -329,10 +399,11 @@ impl Schedule {
                 pairs.filter(|pair| pair.verified.is_none()).count() as u64,
             )
         });
+        let awaited = self.ask_awaited(cx);
         cx.fx.event(Event::Agreement {
             age_us: oldest.map_or(0, |verified| now.since(verified)),
             pairs: self.pairs.len() as u64,
-            doubts: self.doubts.len() as u64,
+            doubts: (self.doubts.len() + awaited) as u64,
             unverified,
         });
     }

@@ -53,7 +53,9 @@ impl Budgets {
     /// Returns the budget for the data that a local session requests and sends.
     pub(super) fn of(&mut self, purpose: Purpose) -> &mut Budget {
         match purpose {
-            Purpose::Compare | Purpose::CatchUp | Purpose::Floor(_) => &mut self.repair,
+            Purpose::Compare | Purpose::CatchUp | Purpose::Audit | Purpose::Floor(_) => {
+                &mut self.repair
+            }
             Purpose::Cover => &mut self.taken,
         }
     }

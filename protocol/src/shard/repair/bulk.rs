@@ -4,6 +4,7 @@ use torc_ring::BucketId;
 
 use super::SessionCx;
 use super::session::{Flow, Session, Stage};
+use super::task::Step;
 use crate::types::hlc::Hlc;
 use crate::wire::message::Cursor;
 use crate::wire::sync::{SyncAsk, SyncEntry};
@@ -11,7 +12,8 @@ use crate::wire::sync::{SyncAsk, SyncEntry};
 #[derive(Debug)]
 pub(super) struct Bulk {
     pub(super) bucket: BucketId,
-    /// Whether this is the partition's first session: each record arrives once, and is added to the tree directly.
+    /// Whether this is the partition's first copy. Its records get no journal entries, or else are added to the Merkle
+    /// tree directly.
     pub(super) counts: bool,
     storing: bool,
     held: Option<(Hlc, Vec<SyncEntry>)>,
@@ -33,15 +35,15 @@ impl Session {
         cx: &mut SessionCx<'_, '_>,
         bucket: BucketId,
         counts: bool,
+        after: Option<Cursor>,
     ) -> Flow {
         self.stage = Stage::Bulk(Bulk {
             bucket,
             counts,
             storing: false,
             held: None,
-            after: None,
+            after: after.clone(),
         });
-        let after = None;
         self.ask(cx, SyncAsk::Page { bucket, after })
     }
 
@@ -82,6 +84,9 @@ impl Session {
         };
         bulk.storing = true;
         let (bucket, after) = (bulk.bucket, bulk.after.clone());
+        if let Some(task) = &mut self.task {
+            task.step = Some(Step::Keys(after.clone()));
+        }
         let stored = self.store(cx, floor, entries);
         match after {
             Some(_) if stored == Flow::Going => self.ask(cx, SyncAsk::Page { bucket, after }),
@@ -90,12 +95,14 @@ impl Session {
     }
 
     pub(super) fn on_page_stored(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+        self.complete_step(cx);
         let Stage::Bulk(bulk) = &mut self.stage else {
             return Flow::Failed("peer");
         };
         bulk.storing = false;
         match bulk.held.take() {
             Some((floor, entries)) => self.store_page(cx, floor, entries),
+            None if bulk.after.is_none() && self.task.is_some() => self.advance(cx),
             None if bulk.after.is_none() => {
                 // Records that arrive from now on may already be stored.
                 let tree = (bulk.bucket, self.partition);

@@ -30,14 +30,42 @@ pub(super) enum Next {
     Done,
 }
 
+/// The keys between two tokens, both included, and within optional bounds among those.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct KeySpan {
+    pub(super) tokens: (Token, Token),
+    pub(super) after: Option<Cursor>,
+    pub(super) upto: Option<Cursor>,
+}
+
+impl KeySpan {
+    pub(super) fn of_tokens(tokens: (Token, Token)) -> Self {
+        Self {
+            tokens,
+            after: None,
+            upto: None,
+        }
+    }
+}
+
+/// Which records a comparison moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Exchange {
+    /// Those that either side lacks.
+    Both,
+    /// Those that this side lacks.
+    Pull,
+    /// Like `Pull`, and also those that a raise could do without, so that a cursor can pass them.
+    PullAll,
+}
+
 #[derive(Debug)]
 pub(super) struct Diff {
     pub(super) bucket: BucketId,
-    ranges: VecDeque<(Token, Token)>,
+    ranges: VecDeque<KeySpan>,
     /// Where states differ, each side may hold part of the merged state (siblings).
     both: bool,
-    /// Whether records that the peer lacks are pushed to it.
-    push_too: bool,
+    exchange: Exchange,
     ours: Side,
     theirs: Side,
     /// Differences that must be repaired.
@@ -51,6 +79,9 @@ pub(super) struct Diff {
     /// In a rebuild: the local records that the peer does not hold.
     pub(super) doom: DropSet,
     doomed_max: usize,
+    /// The number of keys in which this side lacks a version before `lacked_before`.
+    pub(super) lacked: u64,
+    pub(super) lacked_before: Hlc,
 }
 
 /// The floors of the two sides.
@@ -123,6 +154,8 @@ enum Moving {
 struct Side {
     entries: VecDeque<(Cursor, Digest, Lifetime)>,
     after: Option<Cursor>,
+    /// The last key of the range, if that is not the last one of its token.
+    upto: Option<Cursor>,
     /// The range was read to its end.
     ended: bool,
     /// A page is being read.
@@ -138,13 +171,23 @@ struct Lifetime {
 }
 
 impl Side {
+    fn of(range: Option<&KeySpan>) -> Self {
+        Self {
+            after: range.and_then(|it| it.after.clone()),
+            upto: range.and_then(|it| it.upto.clone()),
+            ..Self::default()
+        }
+    }
+
     fn take(
         &mut self,
         entries: impl Iterator<Item = (Cursor, Digest, Lifetime)>,
         reached: Option<Cursor>,
     ) {
-        self.entries.extend(entries);
-        self.ended = reached.is_none();
+        let upto = self.upto.as_ref();
+        self.entries
+            .extend(entries.filter(|(at, ..)| upto.is_none_or(|upto| at <= upto)));
+        self.ended = reached.is_none() || (upto.is_some() && reached.as_ref() >= upto);
         self.after = reached;
         self.reading = false;
     }
@@ -153,19 +196,19 @@ impl Side {
 impl Diff {
     pub(super) fn new(
         bucket: BucketId,
-        ranges: VecDeque<(Token, Token)>,
+        ranges: VecDeque<KeySpan>,
         both: bool,
-        push_too: bool,
+        exchange: Exchange,
         floors: Floors,
         doomed_max: usize,
     ) -> Self {
         Self {
             bucket,
+            ours: Side::of(ranges.front()),
+            theirs: Side::of(ranges.front()),
             ranges,
             both,
-            push_too,
-            ours: Side::default(),
-            theirs: Side::default(),
+            exchange,
             needed: MissingKeys::default(),
             extra: MissingKeys::default(),
             full: Vec::new(),
@@ -173,7 +216,25 @@ impl Diff {
             floors,
             doom: DropSet::default(),
             doomed_max,
+            lacked: 0,
+            lacked_before: Hlc(0),
         }
+    }
+
+    /// Compares only these keys, in order, each with the local digest and the peer's.
+    pub(super) fn preload(&mut self, keys: impl Iterator<Item = (Cursor, Option<Digest>, Digest)>) {
+        self.ranges = [KeySpan::of_tokens((Token(0), Token(u64::MAX)))].into();
+        (self.ours.ended, self.theirs.ended) = (true, true);
+        for (at, ours, theirs) in keys {
+            let entry = |digest| (at.clone(), digest, Lifetime::default());
+            self.ours.entries.extend(ours.map(entry));
+            self.theirs.entries.push_back(entry(theirs));
+        }
+    }
+
+    /// Returns whether no record was skipped for a full disk.
+    pub(super) fn is_complete(&self) -> bool {
+        self.full.is_empty()
     }
 
     /// Whether the local floor was `floor` when the comparison began.
@@ -249,8 +310,14 @@ impl Diff {
             });
             if let Some((at, digest, _)) = &theirs
                 && (right > left || merge || doomed)
-                && floors.takes(digest.version.hlc, left.is_some())
+                && floors.takes(
+                    digest.version.hlc,
+                    left.is_some() || self.exchange == Exchange::PullAll,
+                )
             {
+                // Two sibling sets with the same newest write do not show which one lacks a value.
+                let is_newer = !merge || left.map(|it| it.version) < Some(digest.version);
+                self.lacked += u64::from(is_newer && digest.version.hlc < self.lacked_before);
                 self.want(Direction::Pull, digest.version.hlc, at.clone());
             }
             let Some((at, digest, _)) = ours else {
@@ -269,7 +336,7 @@ impl Diff {
                     self.doom.records.insert(at, record);
                 }
             } else if (left > right || merge)
-                && self.push_too
+                && self.exchange == Exchange::Both
                 && floors.gives(digest.version.hlc, right.is_some())
             {
                 self.want(Direction::Push, digest.version.hlc, at);
@@ -307,7 +374,8 @@ impl Diff {
             if self.ranges.is_empty() {
                 return Next::Done;
             }
-            (self.ours, self.theirs) = (Side::default(), Side::default());
+            (self.ours, self.theirs) =
+                (Side::of(self.ranges.front()), Side::of(self.ranges.front()));
         }
     }
 
@@ -351,7 +419,7 @@ impl Diff {
 
     /// Requests the next page for each side that has run out of keys.
     fn read_on(&mut self, cx: &mut SessionCx<'_, '_>, session: OpId) -> Next {
-        let Some(&(first, last)) = self.ranges.front() else {
+        let Some((first, last)) = self.ranges.front().map(|it| it.tokens) else {
             return Next::Done;
         };
         let wanted = |side: &Side| side.entries.is_empty() && !side.ended && !side.reading;
@@ -436,6 +504,21 @@ impl Diff {
             }
             _ => true,
         });
+        entries
+    }
+
+    /// Takes the records above a raise's target out of a batch that must be stored, because a full disk would refuse it
+    /// as a whole. They are pulled again later. A journal may name an older version than the one that arrives.
+    pub(super) fn postpone_newer(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
+        if self.exchange == Exchange::PullAll
+            && matches!(self.moving, Moving::Keys { extra: false, .. })
+        {
+            let upto = self.floors.upto;
+            for entry in entries.extract_if(.., |it| it.record.version().hlc > upto) {
+                self.want(Direction::Pull, entry.record.version().hlc, entry.at);
+            }
+            self.extra.pull.make_contiguous().sort_unstable();
+        }
         entries
     }
 

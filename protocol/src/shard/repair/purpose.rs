@@ -6,13 +6,15 @@ use crate::types::hlc::Hlc;
 /// The purpose of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Purpose {
-    /// Anti-entropy: both sides get the records that they lack.
+    /// Anti-entropy: this side gets the records that it lacks, and without journals the peer too.
     Compare,
     /// This side gets the records that it lacks, because it has missed writes.
     CatchUp,
     /// A transfer: this side gets the records that it lacks.
     Cover,
-    /// Tombstone GC: a raise, in which both sides get the records that they lack, or a rebuild of this side.
+    /// A part of the audit, which compares all records.
+    Audit,
+    /// Tombstone GC: the compare step of a raise, or a rebuild of this side.
     Floor(GcSessionPurpose),
 }
 
@@ -24,6 +26,7 @@ impl Purpose {
             Self::Compare
             | Self::CatchUp
             | Self::Cover
+            | Self::Audit
             | Self::Floor(GcSessionPurpose::Rebuild(_)) => Hlc(u64::MAX),
         }
     }
@@ -34,6 +37,7 @@ impl Purpose {
             Self::Compare
             | Self::CatchUp
             | Self::Cover
+            | Self::Audit
             | Self::Floor(GcSessionPurpose::Raise(..)) => None,
         }
     }

@@ -2,12 +2,11 @@
 
 use std::collections::VecDeque;
 
-use torc_ring::Token;
-
+use super::diff::KeySpan;
 use crate::types::merkle::Span;
 
 /// Returns the token ranges of sorted tree nodes, with adjacent ones merged.
-pub(super) fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<(Token, Token)> {
+pub(super) fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<KeySpan> {
     let mut rows: Vec<(u16, u16)> = Vec::new();
     for &node in nodes {
         match rows.last_mut() {
@@ -17,6 +16,7 @@ pub(super) fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<(Token, T
     }
     rows.into_iter()
         .map(|(first, last)| span.tokens(level, usize::from(first), usize::from(last)))
+        .map(KeySpan::of_tokens)
         .collect()
 }
 

@@ -11,6 +11,7 @@ use crate::shard::effects::{Owner, Step};
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::record::{KEY_LEN_MAX, Record};
+use crate::wire::journal::Entry;
 use crate::wire::message::RecordKey;
 use crate::wire::sync::{Root, SyncEntry};
 
@@ -29,11 +30,14 @@ impl SessionCx<'_, '_> {
     /// Returns a tree's root, with the local floor and whether the replica is complete.
     pub(super) fn root(&self, tree: TreeId) -> Option<Root> {
         let mut root = self.local.trees.root(tree)?;
-        let place = self.local.floors.place(tree);
-        root.floor = place.map_or(Hlc(0), |it| it.mark.floor);
-        let in_transfer = self.coverage.is_some_and(|coverage| coverage.is_open(tree));
-        root.whole = !in_transfer && !place.is_some_and(|it| it.rebuilding);
+        (root.floor, root.whole) = (self.local.floors.floor(tree), self.is_whole(tree));
         Some(root)
+    }
+
+    /// Returns whether the replica is neither receiving the partition in a transfer nor rebuilding it.
+    pub(super) fn is_whole(&self, tree: TreeId) -> bool {
+        let in_transfer = self.coverage.is_some_and(|coverage| coverage.is_open(tree));
+        !in_transfer && !self.local.floors.is_rebuilding(tree)
     }
 
     /// Converts records to sync entries, leaving out those collected at the current floor.
@@ -123,6 +127,10 @@ impl SessionCx<'_, '_> {
                 record,
                 newest,
             });
+        }
+        if matches!(then, Continuation::Filling(_)) && self.local.topo.has_journals() {
+            // Peers compare so many records faster in a walk.
+            writes.push(self.local.known.journals.append(tree, Entry::Gap));
         }
         let sync = if transfer { Sync::Policy } else { Sync::Fsync };
         let mutant = if transfer {

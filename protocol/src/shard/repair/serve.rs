@@ -5,20 +5,22 @@ use std::collections::BTreeMap;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
 
 use super::diff::{cursor, record_key};
-use super::{Continuation, Reader, Requester, SessionCx};
+use super::{Continuation, Reader, Requester, SessionCx, walk};
 use crate::io::store::{DigestEntry, Found, Query, StoreError};
 use crate::shard::effects::{Owner, Step};
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
 use crate::types::partition_set::Stripe;
-use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
-use crate::wire::message::{Cursor, OpId, PeerBody, RecordKey};
+use crate::wire::journal::{ENTRIES_MAX, PageRequest};
+use crate::wire::message::{Cursor, OpId, PeerBody};
 use crate::wire::sync::{
     DIGEST_BYTES, DIGESTS_MAX, KEYS_MAX, Root, SUMS_MAX, SYNC_BYTES_MAX, SyncAnswer, SyncAsk,
     SyncBody, SyncEntry, SyncMessage, SyncRefusal,
 };
+
+mod journal;
 
 /// Maximum number of requests that wait for tree refreshes. Further ones get `Busy`.
 const WAITERS_MAX: usize = 256;
@@ -39,6 +41,15 @@ impl Waiter {
     pub(super) fn ring(&self) -> RingVersion {
         self.asker.ring
     }
+}
+
+/// The response that a disk read becomes.
+#[derive(Debug)]
+pub(super) enum Response {
+    /// Its digests or records.
+    Plain,
+    Sums,
+    Journal(PageRequest),
 }
 
 /// A peer's sync request.
@@ -167,14 +178,39 @@ pub(super) fn on_question(
                 after: after.map(|at| (at.token, at.key.0)),
                 limit: DIGESTS_MAX,
             };
-            read(cx, asker, query);
+            read(cx, asker, query, Response::Plain);
+        }
+        SyncAsk::Heads {
+            buckets,
+            with_cursors,
+        } => {
+            let answer = journal::heads(cx, &asker, &buckets, with_cursors);
+            asker.answer(cx.local, answer);
+        }
+        SyncAsk::Journal(request) => {
+            let query = Query::Journal {
+                bucket: request.bucket,
+                partition,
+                first: request.after.number,
+            };
+            read(cx, asker, query, Response::Journal(request));
+        }
+        SyncAsk::Ranges { bucket, after } => {
+            let query = Query::Digests {
+                bucket,
+                first: after.token,
+                last: partition.last_token(cx.local.topo.partition_bits()),
+                after: Some((after.token, after.key.0)),
+                limit: DIGESTS_MAX,
+            };
+            read(cx, asker, query, Response::Sums);
         }
         SyncAsk::Pull { bucket, keys } => {
             let query = Query::Keys {
                 keys: keys.iter().map(|at| record_key(bucket, at)).collect(),
                 bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
             };
-            read(cx, asker, query);
+            read(cx, asker, query, Response::Plain);
         }
         SyncAsk::Page { bucket, after } => {
             let bits = cx.local.topo.partition_bits();
@@ -185,7 +221,7 @@ pub(super) fn on_question(
                 after: after.map(|at| (at.token, at.key.0)),
                 bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
             };
-            read(cx, asker, query);
+            read(cx, asker, query, Response::Plain);
         }
         SyncAsk::Push { bucket, entries } => {
             let (tree, then) = ((bucket, partition), Continuation::Answer(asker.clone()));
@@ -219,13 +255,13 @@ fn busy(after: u64) -> SyncAnswer {
     })
 }
 
-fn read(cx: &mut SessionCx<'_, '_>, mut asker: Requester, query: Query) {
+fn read(cx: &mut SessionCx<'_, '_>, mut asker: Requester, query: Query, response: Response) {
     let budget = cx.shared.budgets.handing_out(cx.local);
     asker.reckoned = budget.piece();
     budget.take(asker.reckoned, cx.local.now.mono);
     asker.floor = asker.floor_now(cx.local);
     let id = cx.local.fx.read(Owner::Repair, query);
-    cx.shared.reads.insert(id, Reader::Answer(asker));
+    cx.shared.reads.insert(id, Reader::Answer(asker, response));
 }
 
 /// Checks that a request is valid, has this ring version, concerns a local replica, and can be served now.
@@ -234,8 +270,15 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         return Ok(());
     }
 
-    let lacks_config = matches!(question.ask, SyncAsk::Inventory { config, .. } if cx.local.topo.is_behind(config));
-    if question.ring != cx.local.topo.ring_version() || lacks_config {
+    let has_other_config = match question.ask {
+        SyncAsk::Inventory { config, .. } => cx.local.topo.is_behind(config),
+        SyncAsk::Roots { .. } | SyncAsk::Sums { .. } => cx.local.topo.has_journals(),
+        SyncAsk::Heads { .. } | SyncAsk::Journal(_) | SyncAsk::Ranges { .. } => {
+            !cx.local.topo.has_journals()
+        }
+        _ => false,
+    };
+    if question.ring != cx.local.topo.ring_version() || has_other_config {
         let config = cx
             .local
             .topo
@@ -257,11 +300,15 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
     let partition = question.partition;
     let owns = |bucket: BucketId| cx.owns(bucket, partition);
     let owned = match &question.ask {
-        SyncAsk::Roots { buckets } => buckets.iter().all(|&bucket| owns(bucket)),
+        SyncAsk::Roots { buckets } | SyncAsk::Heads { buckets, .. } => {
+            buckets.iter().all(|&bucket| owns(bucket))
+        }
         SyncAsk::Sums { bucket, .. }
         | SyncAsk::Digests { bucket, .. }
         | SyncAsk::Pull { bucket, .. }
         | SyncAsk::Push { bucket, .. }
+        | SyncAsk::Journal(PageRequest { bucket, .. })
+        | SyncAsk::Ranges { bucket, .. }
         | SyncAsk::Page { bucket, .. } => owns(*bucket),
         SyncAsk::Verified { .. }
         | SyncAsk::Doubt { .. }
@@ -277,6 +324,8 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
     let sound = match &question.ask {
         SyncAsk::Sums { nodes, .. } => nodes.len() <= SUMS_MAX,
         SyncAsk::Digests { range, .. } => range.0 <= range.1 && inside(range.0) && inside(range.1),
+        SyncAsk::Journal(request) => request.fingerprints.len() <= ENTRIES_MAX,
+        SyncAsk::Ranges { after, .. } => inside(after.token),
         SyncAsk::Pull { keys, .. } => {
             keys.len() <= KEYS_MAX
                 && keys
@@ -294,6 +343,8 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
             | SyncAsk::Pull { .. }
             | SyncAsk::Page { .. }
             | SyncAsk::Push { .. }
+            | SyncAsk::Journal(_)
+            | SyncAsk::Ranges { .. }
     );
     if costs {
         if cx.shared.reads.len() + cx.shared.commits.len() >= ANSWERS_MAX {
@@ -351,6 +402,7 @@ pub(super) fn on_tree(cx: &mut SessionCx<'_, '_>, waiters: &mut Vec<Waiter>, end
 pub(super) fn on_read(
     cx: &mut SessionCx<'_, '_>,
     asker: &Requester,
+    response: &Response,
     result: Result<Found, StoreError>,
 ) {
     let used = match &result {
@@ -361,12 +413,8 @@ pub(super) fn on_read(
                 .take(*bytes, cx.local.now.mono);
             DIGEST_BYTES * entries.len() as u64
         }
-        Ok(Found::Digests { bytes, .. }) => *bytes,
-        Ok(Found::Records { entries, .. }) => {
-            let bytes = |(key, record): &(RecordKey, Record)| key.key.len() + record.len();
-            entries.iter().map(bytes).sum::<usize>() as u64
-        }
-        _ => 0,
+        Ok(found) => found.bytes(),
+        Err(_) => 0,
     };
     let budget = cx.shared.budgets.handing_out(cx.local);
     budget.correct(asker.reckoned, used, cx.local.now.mono);
@@ -379,15 +427,33 @@ pub(super) fn on_read(
         return;
     }
     let tree = asker.bucket.map(|bucket| (bucket, asker.partition));
-    let answer = match result {
-        Ok(Found::Digests {
-            entries, reached, ..
-        }) => {
+    let answer = match (result, response) {
+        (Ok(Found::Journal(entries)), Response::Journal(request)) => {
+            journal::page(cx.local, request, &entries)
+        }
+        // A walk takes the cursor past the damage.
+        (Err(StoreError::Corrupt), Response::Journal(_)) => SyncAnswer::Journal(None),
+        (
+            Ok(Found::Digests {
+                entries, reached, ..
+            }),
+            Response::Sums,
+        ) => {
+            let reached = reached.map(|(token, key)| cursor(token, key));
+            let sums = tree.map(|tree| walk::sums(cx.local, tree, &entries, reached));
+            SyncAnswer::Ranges(sums.unwrap_or_default())
+        }
+        (
+            Ok(Found::Digests {
+                entries, reached, ..
+            }),
+            _,
+        ) => {
             let floor = tree.map_or(Hlc(0), |tree| cx.local.floors.floor(tree));
             let alive = |entry: &DigestEntry| entry.dead_at.is_none_or(|at| at > floor);
             digests(entries.into_iter().filter(alive).collect(), reached)
         }
-        Ok(Found::Records { entries, reached }) => {
+        (Ok(Found::Records { entries, reached }), _) => {
             let entries: Vec<SyncEntry> = match tree {
                 Some(tree) => cx.entries(tree, entries),
                 None => Vec::new(),
@@ -397,7 +463,7 @@ pub(super) fn on_read(
                 reached: reached.map(|(token, key)| cursor(token, key)),
             }
         }
-        Ok(_) | Err(_) => SyncAnswer::Refused(SyncRefusal::Failed),
+        (Ok(_) | Err(_), _) => SyncAnswer::Refused(SyncRefusal::Failed),
     };
     asker.answer(cx.local, answer);
 }

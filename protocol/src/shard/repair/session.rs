@@ -1,51 +1,49 @@
-//! The initiator side of a repair session: compares the local replica of a partition with a peer's, and
-//! transfers the differences.
+//! The initiator side of a repair session, in which this replica of a partition merges from a peer's.
 //!
-//! It compares the roots, then the differing nodes level by level, then the keys and digests of the
-//! differing leaves, and then exchanges records. Everything that either side held at the start is on this
-//! side at the end, fsynced (for a transfer: once the whole transfer is complete), and for anti-entropy on
-//! the peer too; concurrent writes only add comparisons. In a floor raise this holds for versions up to the
-//! new floor; newer ones may be refused by a full disk. One request is in flight at a time, so both sides
-//! need little memory. Any failure ends the session, and a later one finds the remaining differences.
+//! Everything that the peer held at the start is on this side at the end, fsynced (for a transfer: once the whole transfer
+//! is complete). In a floor raise this holds for versions up to the new floor; newer ones may be refused by a full disk.
+//! Journals tell what is missing (`task.rs`). A cluster without them compares Merkle trees (`descent.rs`), and there
+//! anti-entropy and raises also push what the peer lacks. One request is in flight at a time, so both sides need little
+//! memory. Only a request times out, never the session. Any failure ends it, and a later one continues.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 
 use super::bulk::Bulk;
-use super::diff::{self, Diff, Direction};
-use super::ranges::ranges;
+use super::descent::Descent;
+use super::diff::{self, Diff, Direction, KeySpan};
+use super::follow::Follow;
+use super::task::Task;
 use super::transfer::is_seed;
-use super::{Continuation, Purpose, SessionCx};
+use super::walk::Ranges;
+use super::{Continuation, Purpose, Reader, SessionCx};
 use crate::conflict;
-use crate::io::store::{DigestEntry, Found, StoreError};
+use crate::io::store::{DigestEntry, Found, Query, StoreError};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Owner, Step};
 use crate::shard::local::floors::{DropSet, GcSessionPurpose};
-use crate::shard::local::trees::Ended;
 use crate::types::hlc::Hlc;
-use crate::types::merkle::Span;
 use crate::types::partition_set::PartitionSet;
 use crate::types::time::{Mono, SECOND};
+use crate::wire::journal::Head;
 use crate::wire::message::{OpId, PeerBody};
 use crate::wire::sync::{
     DIGEST_BYTES, Root, SyncAnswer, SyncAsk, SyncBody, SyncEntry, SyncMessage, SyncRefusal,
 };
 
-/// Request timeout, in microseconds. The peer may have to read a whole tree.
+/// Request timeout, in microseconds.
 const ASK_DEADLINE: u64 = 15 * SECOND;
-/// Timeout for refreshing the local trees, in microseconds. The refresh continues in the background afterwards.
-const TREES_DEADLINE: u64 = 60 * SECOND;
 /// Maximum number of consecutive `Busy` responses.
 const PATIENCE: u32 = 100;
-/// Tree levels descended per request.
-const LEVELS: u8 = 5;
 
 /// Failure reason: the peer has a higher floor, which this replica must adopt first.
 pub(crate) const HIGHER_FLOOR: &str = "higher_floor";
 
 /// Failure reason: the peer is a new replica that has not completed its own transfer.
 pub(crate) const INCOMPLETE: &str = "incomplete";
+/// Failure reason: the session needs a walk, and too many are running.
+pub(super) const WALK_POSTPONED: &str = "walk_postponed";
 /// Failure reason: the local disk is full.
 pub(crate) const FULL: &str = "disk_full";
 
@@ -66,11 +64,20 @@ pub(crate) struct Session {
     pub(super) purpose: Purpose,
     pub(super) started: Mono,
     pub(super) buckets: Vec<BucketId>,
-    /// The buckets whose trees are compared first.
-    compared: Vec<BucketId>,
+    /// The buckets whose heads or roots are compared first.
+    pub(super) compared: Vec<BucketId>,
     pub(super) stage: Stage,
     /// Buckets that differ, each with the peer's root; `None` for a bulk transfer.
-    todo: VecDeque<(BucketId, Option<Root>)>,
+    pub(super) todo: VecDeque<(BucketId, Option<Root>)>,
+    /// The buckets that have yet to be merged from the peer's journals, and the current one.
+    pub(super) heads: VecDeque<(BucketId, Head)>,
+    pub(super) task: Option<Box<Task>>,
+    /// Whether it counts as a running walk.
+    pub(super) is_walking: bool,
+    /// The number of steps that its audit has begun; `None` if it is to take no further one.
+    pub(super) audit: Option<u32>,
+    /// A local read that waits for its budget.
+    delayed: Option<Query>,
     number: u32,
     /// The request that is in flight or waiting to be sent.
     open: Option<SyncAsk>,
@@ -87,7 +94,7 @@ pub(crate) struct Session {
     /// The two sides have different floors in some bucket, so they may still differ at the end.
     uneven: bool,
     /// The peer's highest floor in each bucket during the session.
-    heard: BTreeMap<BucketId, Hlc>,
+    pub(super) heard: BTreeMap<BucketId, Hlc>,
     /// The peer's occupied partitions in this stripe, until the schedules have taken them.
     pub(super) stripe_inventory: Option<PartitionSet>,
 }
@@ -95,6 +102,9 @@ pub(crate) struct Session {
 #[derive(Debug)]
 pub(super) enum Stage {
     Inventory,
+    Heads,
+    Follow(Follow),
+    Walk(Ranges),
     /// The local trees are being refreshed.
     Trees(BTreeMap<BucketId, u64>),
     Roots,
@@ -102,17 +112,6 @@ pub(super) enum Stage {
     Diff(Box<Diff>),
     Bulk(Bulk),
     Closing,
-}
-
-/// The position of a descent through a tree.
-#[derive(Debug)]
-pub(super) struct Descent {
-    bucket: BucketId,
-    /// The maximum depth that both trees have.
-    deepest: u8,
-    /// The level that is being compared, and its nodes.
-    level: u8,
-    nodes: Vec<u16>,
 }
 
 impl Session {
@@ -142,6 +141,11 @@ impl Session {
             buckets,
             stage: Stage::Inventory,
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
+            heads: VecDeque::new(),
+            task: None,
+            is_walking: false,
+            audit: (purpose == Purpose::Audit).then_some(0),
+            delayed: None,
             number: 0,
             open: None,
             sent: cx.local.now.mono,
@@ -165,7 +169,15 @@ impl Session {
     pub(super) fn begin(&mut self, cx: &mut SessionCx<'_, '_>, inventory: Option<SyncAsk>) -> Flow {
         match inventory {
             Some(request) => self.ask(cx, request),
-            None => self.refresh_trees(cx),
+            None => self.compare(cx),
+        }
+    }
+
+    fn compare(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+        if cx.local.topo.has_journals() {
+            self.ask_for_heads(cx)
+        } else {
+            self.refresh_trees(cx)
         }
     }
 
@@ -179,55 +191,7 @@ impl Session {
         needed.extend(groups.filter(|&&it| is_seed(topo, (it, self.partition), self.peer)));
         self.compared.retain(|bucket| needed.contains(bucket));
         self.todo.retain(|(bucket, _)| needed.contains(bucket));
-        self.refresh_trees(cx)
-    }
-
-    fn refresh_trees(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
-        let mut missing = BTreeMap::new();
-        for &bucket in &self.compared {
-            if let Some(round) = cx
-                .shared
-                .refresher
-                .refresh(cx.local, (bucket, self.partition))
-            {
-                missing.insert(bucket, round);
-            }
-        }
-        self.stage = Stage::Trees(missing);
-        self.arm(cx, Some(cx.local.now.mono.plus(TREES_DEADLINE)));
-        self.compare_roots(cx)
-    }
-
-    /// Starts the comparison if all local trees are refreshed.
-    fn compare_roots(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
-        match &self.stage {
-            Stage::Trees(_) if self.compared.is_empty() => self.next_bucket(cx),
-            Stage::Trees(missing) if missing.is_empty() => {
-                self.stage = Stage::Roots;
-                let buckets = self.compared.clone();
-                self.ask(cx, SyncAsk::Roots { buckets })
-            }
-            _ => Flow::Going,
-        }
-    }
-
-    /// Handles a finished refresh of a local tree.
-    pub(super) fn on_tree(&mut self, cx: &mut SessionCx<'_, '_>, ended: &Ended) -> Flow {
-        let Stage::Trees(missing) = &mut self.stage else {
-            return Flow::Going;
-        };
-        let awaited = ended.id.1 == self.partition
-            && missing
-                .get(&ended.id.0)
-                .is_some_and(|&round| round <= ended.round);
-        if !awaited {
-            return Flow::Going;
-        }
-        if !ended.ok {
-            return Flow::Failed("storage");
-        }
-        missing.remove(&ended.id.0);
-        self.compare_roots(cx)
+        self.compare(cx)
     }
 
     pub(super) fn on_answer(
@@ -265,12 +229,16 @@ impl Session {
             }
             (SyncAnswer::Roots(roots), Stage::Roots) => self.on_roots(cx, &roots),
             (SyncAnswer::Sums { depth, sums }, Stage::Sums(_)) => self.on_sums(cx, depth, &sums),
+            (SyncAnswer::Heads(heads), Stage::Heads) => self.on_heads(cx, heads),
+            (SyncAnswer::Journal(Some(page)), Stage::Follow(_)) => self.on_entries(cx, page),
+            (SyncAnswer::Journal(None), Stage::Follow(_)) => self.on_unusable_cursor(cx),
+            (SyncAnswer::Digests { entries, .. }, Stage::Follow(_)) => self.on_names(cx, entries),
             // A rebuild can use only responses read at its target floor.
-            (SyncAnswer::Digests { .. } | SyncAnswer::Records { .. }, _)
-                if self.purpose.rebuilds().is_some_and(|at| at != floor) =>
-            {
-                Flow::Failed("floor")
-            }
+            (
+                SyncAnswer::Digests { .. } | SyncAnswer::Records { .. } | SyncAnswer::Ranges(_),
+                _,
+            ) if self.purpose.rebuilds().is_some_and(|at| at != floor) => Flow::Failed("floor"),
+            (SyncAnswer::Ranges(sums), Stage::Walk(_)) => self.on_ranges(cx, sums),
             (SyncAnswer::Digests { entries, reached }, Stage::Diff(diff)) => {
                 diff.hear(floor);
                 cx.shared
@@ -291,6 +259,7 @@ impl Session {
                     return Flow::Going;
                 }
                 let entries = diff.keep_replacements(entries);
+                let entries = diff.postpone_newer(entries);
                 self.store(cx, floor, entries)
             }
             (SyncAnswer::Stored, Stage::Diff(diff)) => {
@@ -329,41 +298,28 @@ impl Session {
         }
     }
 
-    fn on_roots(&mut self, cx: &mut SessionCx<'_, '_>, roots: &[Root]) -> Flow {
-        if roots.len() != self.compared.len() {
-            return Flow::Failed("peer");
+    /// Checks that a peer with this floor is of use to the session. `is_whole` tells that its replica is complete.
+    pub(super) fn check_source(
+        &mut self,
+        cx: &mut SessionCx<'_, '_>,
+        bucket: BucketId,
+        theirs: Hlc,
+        is_whole: bool,
+    ) -> Result<(), &'static str> {
+        let tree = (bucket, self.partition);
+        if self.purpose == Purpose::Cover && !is_whole && is_seed(cx.local.topo, tree, self.peer) {
+            return Err(INCOMPLETE);
         }
-        for (bucket, theirs) in self.compared.clone().into_iter().zip(roots) {
-            let Some(ours) = cx.root((bucket, self.partition)) else {
-                return Flow::Failed("tree");
-            };
-            if self.purpose == Purpose::Cover
-                && !theirs.whole
-                && is_seed(cx.local.topo, (bucket, self.partition), self.peer)
-            {
-                return Flow::Failed(INCOMPLETE);
-            }
-            if theirs.floor > ours.floor {
-                let tree = (bucket, self.partition);
-                cx.local.floors.hear(tree, self.peer, theirs.floor);
-            }
-            self.hear(bucket, theirs.floor);
-            self.uneven |= theirs.floor != ours.floor;
-            let of_use = match self.purpose {
-                Purpose::Floor(GcSessionPurpose::Raise(..)) => theirs.floor == ours.floor,
-                Purpose::Floor(GcSessionPurpose::Rebuild(floor)) => {
-                    theirs.whole && theirs.floor == floor
-                }
-                Purpose::Compare | Purpose::CatchUp | Purpose::Cover => true,
-            };
-            if !of_use {
-                return Flow::Failed("floor");
-            }
-            if ours.sum != theirs.sum {
-                self.todo.push_back((bucket, Some(*theirs)));
-            }
-        }
-        self.next_bucket(cx)
+        let ours = cx.local.floors.floor(tree);
+        cx.local.floors.hear(tree, self.peer, theirs);
+        self.hear(bucket, theirs);
+        self.uneven |= theirs != ours;
+        let is_of_use = match self.purpose {
+            Purpose::Floor(GcSessionPurpose::Raise(..)) | Purpose::Audit => theirs == ours,
+            Purpose::Floor(GcSessionPurpose::Rebuild(floor)) => is_whole && theirs == floor,
+            Purpose::Compare | Purpose::CatchUp | Purpose::Cover => true,
+        };
+        is_of_use.then_some(()).ok_or("floor")
     }
 
     fn hear(&mut self, bucket: BucketId, floor: Hlc) {
@@ -381,128 +337,73 @@ impl Session {
         self.heard.iter().any(lower) && !cx.local.topo.has(Mutant::CoveredAtLowerFloor)
     }
 
-    pub(super) fn next_bucket(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
-        let Some((bucket, theirs)) = self.todo.pop_front() else {
-            self.stage = Stage::Closing;
-            match self.purpose {
-                Purpose::CatchUp | Purpose::Cover if self.is_lower(cx) => {
-                    return Flow::Failed(HIGHER_FLOOR);
-                }
-                Purpose::CatchUp | Purpose::Cover | Purpose::Floor(_) => {
-                    return Flow::Done;
-                }
-                // They agree only up to the lower floor; the side that has it will rebuild.
-                Purpose::Compare if self.uneven => return Flow::Failed("floor"),
-                Purpose::Compare => {}
+    /// Ends the session after its last bucket.
+    pub(super) fn close(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+        self.stage = Stage::Closing;
+        match self.purpose {
+            Purpose::CatchUp | Purpose::Cover if self.is_lower(cx) => Flow::Failed(HIGHER_FLOOR),
+            // They agree only up to the lower floor; the side that has it will rebuild.
+            Purpose::Compare if self.uneven => Flow::Failed("floor"),
+            Purpose::Compare if !cx.local.topo.has_journals() => {
+                let age_us = cx.local.now.mono.since(self.started);
+                self.ask(cx, SyncAsk::Verified { age_us })
             }
-            let age_us = cx.local.now.mono.since(self.started);
-            return self.ask(cx, SyncAsk::Verified { age_us });
-        };
-        let Some(theirs) = theirs else {
-            return self.take_all(cx, bucket, true);
-        };
-        let Some(ours) = cx.local.trees.root((bucket, self.partition)) else {
-            return Flow::Failed("tree");
-        };
-        if ours.keys == 0 && cx.local.trees.is_fresh((bucket, self.partition)) {
-            return self.take_all(cx, bucket, false);
+            _ => Flow::Done,
         }
-        self.descend(
-            cx,
-            Descent {
-                bucket,
-                deepest: ours.depth.min(theirs.depth),
-                level: 0,
-                nodes: vec![0],
-            },
-        )
     }
 
-    /// Requests the children of the differing nodes, or compares keys if those nodes are leaves.
-    fn descend(&mut self, cx: &mut SessionCx<'_, '_>, differing: Descent) -> Flow {
-        let Descent {
-            bucket,
-            deepest,
-            level,
-            nodes,
-        } = differing;
-        if nodes.is_empty() {
-            return self.next_bucket(cx);
-        }
-        if level >= deepest {
-            let span = Span {
-                partition: self.partition,
-                bits: cx.local.topo.partition_bits(),
-            };
-            let ranges = ranges(span, level, &nodes);
-            let both = cx.mode(bucket).is_some_and(conflict::needs_both_states);
-            let tree = (bucket, self.partition);
-            let push_too = !matches!(self.purpose, Purpose::CatchUp | Purpose::Cover);
-            let floors = diff::Floors {
-                intake: cx.local.intake(tree),
-                // Unknown until the peer reports it.
-                theirs: Hlc(u64::MAX),
-                ours: cx.local.floors.floor(tree),
-                rebuild: self.purpose.rebuilds(),
-                // A set's version is that of its newest write; it may hold older values.
-                upto: if both {
-                    Hlc(u64::MAX)
-                } else {
-                    self.purpose.upto()
-                },
-            };
-            let doomed_max = cx.local.topo.settings.rebuild_drops_max;
-            let diff = Diff::new(bucket, ranges, both, push_too, floors, doomed_max);
-            self.stage = Stage::Diff(Box::new(diff));
-            return self.go_on(cx);
-        }
-        let next = (level + LEVELS).min(deepest);
-        let width = 1_u16 << (next - level);
-        let children: Vec<u16> = nodes
-            .iter()
-            .flat_map(|&node| node * width..(node + 1) * width)
-            .collect();
-        self.stage = Stage::Sums(Descent {
-            bucket,
-            deepest,
-            level: next,
-            nodes: children.clone(),
-        });
-        self.ask(
-            cx,
-            SyncAsk::Sums {
-                bucket,
-                depth: next,
-                nodes: children,
+    /// Returns a comparison of the keys in `ranges`.
+    pub(super) fn new_diff(
+        &mut self,
+        cx: &SessionCx<'_, '_>,
+        bucket: BucketId,
+        ranges: VecDeque<KeySpan>,
+    ) -> Box<Diff> {
+        self.note_intake(cx);
+        let (tree, topo) = ((bucket, self.partition), cx.local.topo);
+        let both = cx.mode(bucket).is_some_and(conflict::needs_both_states);
+        let exchange = match self.purpose {
+            _ if topo.has_journals() => diff::Exchange::PullAll,
+            Purpose::CatchUp | Purpose::Cover => diff::Exchange::Pull,
+            _ => diff::Exchange::Both,
+        };
+        let floors = diff::Floors {
+            intake: cx.local.intake(tree),
+            // Unknown until the peer reports it.
+            theirs: Hlc(u64::MAX),
+            ours: cx.local.floors.floor(tree),
+            rebuild: self.purpose.rebuilds(),
+            // A set's version is that of its newest write; it may hold older values.
+            upto: if both {
+                Hlc(u64::MAX)
+            } else {
+                self.purpose.upto()
             },
-        )
+        };
+        let doomed_max = topo.settings.rebuild_drops_max;
+        // Each step of a walk has a comparison of its own, and all of them share the limit.
+        let doomed_max = doomed_max.saturating_sub(self.doom.records.len());
+        Box::new(Diff::new(
+            bucket, ranges, both, exchange, floors, doomed_max,
+        ))
     }
 
-    fn on_sums(&mut self, cx: &mut SessionCx<'_, '_>, depth: u8, sums: &[u128]) -> Flow {
-        let Stage::Sums(descent) = &mut self.stage else {
-            return Flow::Failed("peer");
-        };
-        let id = (descent.bucket, self.partition);
-        if depth < descent.level || sums.len() != descent.nodes.len() {
-            return Flow::Failed("tree");
+    /// Reads from the local disk, now or as soon as the budget allows.
+    pub(super) fn read(&mut self, cx: &mut SessionCx<'_, '_>, query: Query) -> Flow {
+        let (now, budget) = (cx.local.now.mono, cx.shared.budgets.reading(cx.local));
+        if budget.is_free(now) {
+            let read = cx.local.fx.read(Owner::Repair, query);
+            cx.shared.reads.insert(read, Reader::Ours(self.id));
+        } else {
+            let due = now.plus(budget.appoint(now));
+            self.delayed = Some(query);
+            self.arm(cx, Some(due));
         }
-        let mut differing = Vec::new();
-        for (&node, &theirs) in descent.nodes.iter().zip(sums) {
-            match cx.local.trees.sum(id, descent.level, usize::from(node)) {
-                None => return Flow::Failed("tree"),
-                Some(ours) if ours != theirs => differing.push(node),
-                Some(_) => {}
-            }
-        }
-        let next = Descent {
-            nodes: differing,
-            ..*descent
-        };
-        self.descend(cx, next)
+        Flow::Going
     }
 
     /// Runs the next step of a key comparison.
-    fn go_on(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+    pub(super) fn go_on(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Stage::Diff(diff) = &mut self.stage else {
             return Flow::Failed("peer");
         };
@@ -518,7 +419,10 @@ impl Session {
                     "bucket {} has a request in flight",
                     bucket.0
                 );
-                self.next_bucket(cx)
+                match std::mem::replace(&mut self.stage, Stage::Closing) {
+                    Stage::Diff(diff) if self.task.is_some() => self.on_compared(cx, &diff),
+                    _ => self.next_bucket(cx),
+                }
             }
         }
     }
@@ -530,17 +434,20 @@ impl Session {
         push: bool,
         result: Result<Found, StoreError>,
     ) -> Flow {
-        let Stage::Diff(diff) = &mut self.stage else {
-            return Flow::Going;
+        if !push && let Ok(found) = &result {
+            let now = cx.local.now.mono;
+            cx.shared.budgets.reading(cx.local).take(found.bytes(), now);
+        }
+        let diff = match &mut self.stage {
+            Stage::Diff(diff) => diff,
+            Stage::Follow(_) => return self.on_follow_read(cx, result),
+            Stage::Walk(_) => return self.on_walk_read(cx, result),
+            _ => return Flow::Going,
         };
         match result {
             Ok(Found::Digests {
-                entries,
-                reached,
-                bytes,
+                entries, reached, ..
             }) if !push => {
-                let now = cx.local.now.mono;
-                cx.shared.budgets.reading(cx.local).take(bytes, now);
                 let floor = cx.local.floors.floor((diff.bucket, self.partition));
                 let alive = |entry: &DigestEntry| entry.dead_at.is_none_or(|at| at > floor);
                 diff.on_ours(entries.into_iter().filter(alive).collect(), reached);
@@ -581,6 +488,7 @@ impl Session {
         if entries.is_empty() {
             return self.on_stored(cx, Ok(()));
         }
+        self.note_intake(cx);
         let tree = (bucket, self.partition);
         let transfer = self.purpose == Purpose::Cover;
         let early = self.counts_early(cx.local.topo);
@@ -637,7 +545,10 @@ impl Session {
                 self.observe(cx, ASK_DEADLINE);
                 Flow::Failed("timeout")
             }
-            None => Flow::Failed("tree"),
+            None => match self.delayed.take() {
+                Some(query) => self.read(cx, query),
+                None => Flow::Failed("timeout"),
+            },
         }
     }
 

@@ -13,8 +13,12 @@ const RESEND_AFTER: u64 = 2 * SECOND;
 impl Repair {
     fn comparisons(&self) -> Vec<OpId> {
         let sessions = self.sessions.values();
-        let compares =
-            sessions.filter(|it| matches!(it.purpose, Purpose::Compare | Purpose::CatchUp));
+        let compares = sessions.filter(|it| {
+            matches!(
+                it.purpose,
+                Purpose::Compare | Purpose::CatchUp | Purpose::Audit
+            )
+        });
         compares.map(|it| it.id).collect()
     }
 

@@ -46,11 +46,27 @@ impl Repair {
                 .sessions
                 .values()
                 .filter(|session| matches!(session.purpose, Purpose::Floor(_)));
+            // Two sessions with one cursor would do the same work twice.
+            let is_free = |wanted: &GcSessionRequest| {
+                let mut sessions = self.sessions.values();
+                !sessions.any(|it| {
+                    (it.partition, it.peer) == (wanted.tree.1, wanted.peer)
+                        && it.task_bucket() == Some(wanted.tree.0)
+                })
+            };
             if floors.count() < FLOORS_MAX
-                && let Some(GcSessionRequest { why, tree, peer }) = cx.floors.wanted.pop_front()
+                && let Some(at) = cx.floors.wanted.iter().position(is_free)
+                && let Some(GcSessionRequest { why, tree, peer }) = cx.floors.wanted.remove(at)
             {
                 let pair = (tree.1, peer);
                 self.begin(cx, Purpose::Floor(why), pair, vec![tree.0]);
+                continue;
+            }
+            if cx.topo.has_journals()
+                && running(Purpose::Audit).next().is_none()
+                && let Some((tree, peer)) = self.shared.audit.next(cx)
+            {
+                self.begin(cx, Purpose::Audit, (tree.1, peer), vec![tree.0]);
                 continue;
             }
             let Some((purpose, pair)) = self.next_comparison(cx) else {
@@ -69,7 +85,7 @@ impl Repair {
     pub(super) fn postpones(&self, cx: &LocalCx<'_>, request: &SyncRequest) -> bool {
         let is_first = matches!(
             request.ask,
-            SyncAsk::Roots { .. } | SyncAsk::Inventory { .. }
+            SyncAsk::Roots { .. } | SyncAsk::Heads { .. } | SyncAsk::Inventory { .. }
         );
         if !is_first || cx.topo.is_remote(request.from) {
             return false;
@@ -92,11 +108,12 @@ impl Repair {
                 .filter(move |it| it.purpose == purpose)
         };
         let all = running(Purpose::Compare).chain(running(Purpose::CatchUp));
-        let busy: BTreeSet<PartitionId> = all.map(|it| it.partition).collect();
+        let mut busy: BTreeSet<PartitionId> = all.map(|it| it.partition).collect();
         let limit = self.shared.window.scale(COMPARES_MAX);
         if busy.len() >= limit {
             return None;
         }
+        busy.extend(self.shared.walks.blocked());
         let catch_ups = running(Purpose::CatchUp).count();
         let catch_up = self.catch_up.next(cx, &busy);
         let catch_up = catch_up.map(|pair| (Purpose::CatchUp, pair));
@@ -126,7 +143,7 @@ impl Repair {
             young.clear();
         }
         let inventory = match purpose {
-            Purpose::Floor(_) => None,
+            Purpose::Floor(_) | Purpose::Audit => None,
             Purpose::Compare | Purpose::CatchUp | Purpose::Cover => {
                 self.inventories.request(cx, pair, &buckets)
             }

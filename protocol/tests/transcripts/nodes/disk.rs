@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use torc_protocol::hlc::Hlc;
-use torc_protocol::io::memory_store::PageLimits;
+use torc_protocol::io::journal::Progress;
+use torc_protocol::io::memory_store::{PageLimits, Tables};
 use torc_protocol::message::{OpId, WritePurpose};
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::shard_io::{Event, Input};
@@ -13,7 +14,8 @@ use torc_protocol::store::{
 };
 use torc_protocol::time::SECOND;
 use torc_protocol::version::Version;
-use torc_ring::NodeId;
+use torc_protocol::wire::journal::Entry;
+use torc_ring::{NodeId, PartitionId};
 
 use super::network::{request_message, write_kind};
 use super::{Cluster, Node, record_key};
@@ -133,6 +135,50 @@ impl Cluster {
         id: NodeId,
     ) -> &mut BTreeMap<torc_ring::BucketId, torc_protocol::io::change_log::MemoryLog> {
         &mut self.node(id).tables.logs
+    }
+
+    /// Counts the node's journal entries that name a key.
+    pub fn journal_names(&self, id: NodeId) -> usize {
+        let journals = self.peek(id).tables.journals.values();
+        let entries = journals.flat_map(BTreeMap::values);
+        entries
+            .filter(|it| matches!(it.1, Entry::Record(..)))
+            .count()
+    }
+
+    fn progress(&self, id: NodeId) -> impl Iterator<Item = (PartitionId, Progress)> {
+        let states = self.peek(id).tables.states.iter();
+        states.filter_map(|(key, value)| match key {
+            StateKey::Progress(_, partition) => Some((*partition, Progress::decode(value)?)),
+            _ => None,
+        })
+    }
+
+    /// Counts the node's stored cursors.
+    pub fn cursors(&self, id: NodeId) -> usize {
+        self.progress(id).map(|it| it.1.cursors.len()).sum()
+    }
+
+    /// Returns the partitions in which the node needs no walk to merge from `peer`.
+    pub fn followed_partitions(&self, id: NodeId, peer: NodeId) -> Vec<PartitionId> {
+        let follows = |it: &Progress| it.cursors.get(&peer).is_some_and(|it| it.walk.is_none());
+        let followed = self.progress(id).filter(|it| follows(&it.1));
+        followed.map(|it| it.0).collect()
+    }
+
+    pub fn partition(&self, key: &[u8]) -> PartitionId {
+        let bits = self.nodes[0].view.config.partition_bits;
+        record_key(key).token.partition(bits)
+    }
+
+    pub fn image(&self, id: NodeId) -> Tables {
+        self.peek(id).tables.clone()
+    }
+
+    /// Restarts the node from an earlier image of its disk.
+    pub fn roll_back(&mut self, id: NodeId, image: Tables) {
+        self.node(id).tables = image;
+        self.restart(id);
     }
 
     pub fn index_len(&self, id: NodeId) -> usize {

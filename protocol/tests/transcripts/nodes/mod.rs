@@ -335,8 +335,14 @@ impl Cluster {
                     node.shard.restore_floor(bucket, partition, mark);
                 }
                 StateKey::Unsettled(bucket, token) => node.shard.restore_unsettled(bucket, token),
+                StateKey::Progress(bucket, partition) => {
+                    node.shard.restore_progress(bucket, partition, mark);
+                }
                 _ => {}
             }
+        }
+        for extent in node.tables.journal_extents() {
+            node.shard.restore_journal(extent);
         }
     }
 

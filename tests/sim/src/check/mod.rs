@@ -88,6 +88,8 @@ pub enum Invariant {
     Compatible,
     /// Collections behave like their model, and the collector deletes exactly their dead pages.
     Collections,
+    /// An early check of I2 and I3: a replica has all that its peer stored up to its cursor.
+    Cursors,
 }
 
 /// A broken invariant.

@@ -10,12 +10,13 @@ use crate::rng::Rng;
 /// Each of these seeds draws the world of its offset in the range, with an upgrade.
 pub const UPGRADE_SEEDS: Range<u64> = 100_000_000_000_000..200_000_000_000_000;
 
-/// The cluster versions of 0.1.0 to 0.4.0.
-pub const RELEASED_VERSIONS: [ClusterVersion; 4] = [
+/// The cluster versions of 0.1.0 to 0.5.0.
+pub const RELEASED_VERSIONS: [ClusterVersion; 5] = [
     ClusterVersion(1),
     ClusterVersion(8),
     ClusterVersion(16),
     ClusterVersion(30),
+    ClusterVersion(35),
 ];
 
 /// The upgrade of one world.

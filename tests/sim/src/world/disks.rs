@@ -163,6 +163,7 @@ impl World {
     fn on_state(&mut self, node: usize, write: &Write) {
         self.check_applied(node, write);
         self.note_mark(node, write);
+        self.check_cursors(node, write);
         let Write::StatePut {
             key: StateKey::Decided(_),
             value,
@@ -335,7 +336,7 @@ impl World {
 }
 
 /// Returns whether a stored state has seen the newest write in `record`.
-fn includes(stored: &Record, record: &Record) -> bool {
+pub(super) fn includes(stored: &Record, record: &Record) -> bool {
     match (Siblings::read(stored), Siblings::read(record)) {
         (Ok(stored), Ok(set)) => set
             .context()

@@ -409,6 +409,10 @@ impl World {
             // Holds a few ballots, and no register.
             settings.ballot_cache_bytes = 1 << 10;
         }
+        if plan.seed % 5 == 3 {
+            // A few entries, so that a replica which was down has to walk.
+            settings.journal_bytes_max = 1 << 10;
+        }
         // Opening a store syncs what it replays.
         this.disk.sync();
         settings.seed = seed.wrapping_add(u64::from(index) << 32);
@@ -434,10 +438,17 @@ impl World {
         for (bucket, partition, mark) in this.disk.visible.floors() {
             shard.restore_floor(bucket, partition, mark);
         }
-        for key in this.disk.visible.states.keys() {
-            if let StateKey::Unsettled(bucket, token) = *key {
-                shard.restore_unsettled(bucket, token);
+        for (key, value) in &this.disk.visible.states {
+            match *key {
+                StateKey::Unsettled(bucket, token) => shard.restore_unsettled(bucket, token),
+                StateKey::Progress(bucket, partition) => {
+                    shard.restore_progress(bucket, partition, value);
+                }
+                _ => {}
             }
+        }
+        for extent in this.disk.visible.journal_extents() {
+            shard.restore_journal(extent);
         }
         this.slots.push(Slot {
             shard,

@@ -20,6 +20,8 @@ pub(crate) struct Occupancy {
     partitions: PartitionSet,
     /// The trees that have become occupied since [`Self::take_new`].
     new: TreeSet,
+    /// The trees that were vacant until they became occupied, and have not had a record in a commit yet.
+    pub(crate) unwritten: BTreeSet<TreeId>,
     /// The buckets of the latest config.
     buckets: BTreeSet<BucketId>,
     /// The first partition that the survey has not passed, for the buckets in which it is incomplete.
@@ -42,6 +44,7 @@ impl Occupancy {
         if self.buckets.len() > view.config.buckets.len() {
             self.buckets.retain(|&it| view.bucket(it).is_some());
             self.unsurveyed.retain(|it, _| self.buckets.contains(it));
+            self.unwritten.retain(|it| self.buckets.contains(&it.0));
             self.trees.retain_existing(view);
             self.partitions = PartitionSet::default();
             for (_, partitions) in self.trees.buckets() {

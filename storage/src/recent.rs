@@ -164,6 +164,8 @@ impl RecordCache {
             | Write::IndexDrop { .. }
             | Write::LogAppend(_)
             | Write::LogTrim { .. }
+            | Write::JournalPut { .. }
+            | Write::JournalTrim { .. }
             | Write::Garbage { .. }
             | Write::StatePut { .. }
             | Write::StateDelete { .. } => {}

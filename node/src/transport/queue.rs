@@ -291,7 +291,9 @@ pub(crate) fn payload_len(message: &PeerMessage) -> usize {
             | SyncBody::Answer(SyncAnswer::Records { entries, .. }) => {
                 entries.iter().map(SyncEntry::weight).sum()
             }
-            SyncBody::Answer(SyncAnswer::Digests { entries, .. }) => 48 * entries.len(),
+            SyncBody::Answer(
+                SyncAnswer::Digests { entries, .. } | SyncAnswer::Names { entries, .. },
+            ) => 48 * entries.len(),
             SyncBody::Answer(SyncAnswer::Journal(Some(page))) => 8 * page.fingerprints.len(),
             SyncBody::Answer(SyncAnswer::Sums { sums, .. }) => 16 * sums.len(),
             _ => 0,

@@ -32,6 +32,8 @@ pub(crate) struct Budget {
     paid: Mono,
     /// The end of the last retry slot handed out.
     promised: Mono,
+    /// Urgent work need not wait until `paid` reaches this time.
+    lent: Mono,
 }
 
 impl Budget {
@@ -47,6 +49,7 @@ impl Budget {
             least,
             paid: Mono(0),
             promised: Mono(0),
+            lent: Mono(0),
         }
     }
 
@@ -107,6 +110,16 @@ impl Budget {
     /// Whether the next chunk may start. Allows one chunk of slack, because timers are imprecise.
     pub(crate) fn is_free(&self, now: Mono) -> bool {
         self.wait(now) < PIECE
+    }
+
+    /// Lets urgent work double the debt that a large chunk has just left. The next such chunk waits for both.
+    pub(crate) fn lend(&mut self, now: Mono) {
+        self.lent = self.paid.plus(self.wait(now));
+    }
+
+    /// Like [`Self::is_free`], but an urgent chunk need not wait behind a large one.
+    pub(crate) fn admits(&self, now: Mono, is_urgent: bool) -> bool {
+        self.is_free(now) || (is_urgent && self.paid < self.lent)
     }
 
     /// Returns a retry delay in microseconds. Each caller gets its own slot, to avoid a thundering herd.

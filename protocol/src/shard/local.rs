@@ -26,6 +26,7 @@ use crate::wire::register::PROMISE_KEY;
 mod change_log;
 pub(crate) mod copies;
 mod feed;
+mod fingerprints;
 pub(crate) mod floors;
 mod index;
 mod journals;

@@ -326,7 +326,7 @@ impl Repair {
                     }
                 }
                 Reader::Answer(asker, response) => {
-                    serve::on_read(cx!(self, cx), &asker, &response, result)
+                    serve::on_read(cx!(self, cx), &asker, &response, result);
                 }
                 Reader::Ours(session) | Reader::Push(session) => {
                     self.drive(cx, session, |session, cx| session.on_read(cx, push, result));

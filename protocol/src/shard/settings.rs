@@ -67,7 +67,7 @@ pub struct ShardSettings {
     pub rebuild_drops_max: usize,
     /// Memory for remembering the registers whose receipts keep values, in bytes. Further ones are found by a scan.
     pub kept_queue_bytes: usize,
-    /// Memory budget of all Merkle trees, in bytes. As it fills up, new trees get fewer leaves.
+    /// Memory budget of the journals' fingerprints, or else of all Merkle trees, in bytes.
     pub tree_bytes_max: usize,
     /// Size in bytes up to which this shard's journals wait for a dead replica. A large node allows more.
     pub journal_bytes_max: u64,

@@ -12,7 +12,7 @@ use crate::types::hlc::Hlc;
 use crate::types::partition_set::PartitionSet;
 use crate::types::record::Record;
 use crate::types::version::Digest;
-use crate::wire::journal::{Head, Page, PageRequest, RangeSum};
+use crate::wire::journal::{Head, Page, PageRequest, Position, RangeSum};
 use crate::wire::message::{Cursor, OpId};
 
 /// Byte limit for the records or digests in one message; the last record may exceed it.
@@ -211,7 +211,7 @@ pub enum SyncAnswer {
         /// The sums.
         sums: Vec<u128>,
     },
-    /// Response to [`SyncAsk::Digests`], and to [`SyncAsk::Journal`] with fingerprints.
+    /// Response to [`SyncAsk::Digests`].
     Digests {
         /// In order of (token, key).
         entries: Vec<(Cursor, Digest)>,
@@ -250,6 +250,13 @@ pub enum SyncAnswer {
     Journal(Option<Page>),
     /// Response to [`SyncAsk::Ranges`], in order. There is at least one.
     Ranges(Vec<RangeSum>),
+    /// Response to [`SyncAsk::Journal`] with fingerprints.
+    Names {
+        /// The entries that have those fingerprints.
+        entries: Vec<(Cursor, Digest)>,
+        /// The last entry that was examined.
+        reached: Position,
+    },
 }
 
 /// The root of a tree.

@@ -1,6 +1,7 @@
 //! Journal transcripts: repair reads what was missed, and a walk covers whatever a journal cannot.
 
 use torc_protocol::hlc::Hlc;
+use torc_protocol::mutant::Mutant;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::shard::ShardSettings;
 use torc_protocol::shard_io::{Event, Input, View};
@@ -119,14 +120,27 @@ fn assert_equal(cluster: &Cluster, ids: &[NodeId]) {
 }
 
 #[test]
-fn without_faults_only_journals_are_read_and_then_trimmed() {
-    let cluster = loaded(2, without_hints_or_audit);
+fn without_faults_nothing_is_read_and_journals_are_trimmed() {
+    let mut cluster = loaded(2, without_hints_or_audit);
     assert_eq!(walks(&cluster), 0);
-    let (read, written) = (bytes_read(&cluster), 3 * STORED * VALUE.len());
-    assert!(read < written / 2, "{read} bytes read, {written} written");
+    let before = bytes_read(&cluster);
+    write(&mut cluster, 0..STORED);
+    cluster.advance(2 * ROUND);
+    assert_eq!(bytes_read(&cluster), before);
     for id in [A, B, C] {
         assert_eq!(cluster.journal_names(id), 0);
     }
+}
+
+#[test]
+fn fingerprints_that_do_not_fit_into_memory_are_read_from_the_journal() {
+    let cluster = loaded(2, |node, settings| {
+        without_hints_or_audit(node, settings);
+        settings.tree_bytes_max = 1 << 10;
+    });
+    let (read, written) = (bytes_read(&cluster), 3 * STORED * VALUE.len());
+    assert!(read < written / 2, "{read} bytes read, {written} written");
+    assert_eq!((walks(&cluster), cluster.journal_names(A)), (0, 0));
 }
 
 #[test]
@@ -320,6 +334,81 @@ fn new_replica_inherits_the_cursors_of_its_first_source() {
     assert!(cluster.value(D, b"c").is_some());
     let read = bytes_read(&cluster) - before;
     assert!(read < STORED * VALUE.len() * 5 / 4, "{read} bytes");
+}
+
+/// Returns a tuning without and with a mutant, and whether each is broken.
+macro_rules! correct_and_broken {
+    ($mutant:expr, $tune:expr) => {{
+        let broken: Tune = |node, settings| {
+            $tune(node, settings);
+            settings.mutant = Some($mutant);
+        };
+        [($tune as Tune, false), (broken, true)]
+    }};
+}
+
+#[test]
+fn replica_that_may_have_lost_records_trusts_no_cursor() {
+    fn tune(node: NodeId, settings: &mut ShardSettings) {
+        without_hints_or_audit(node, settings);
+        settings.lost = node == B;
+    }
+    for (tune, is_broken) in correct_and_broken!(Mutant::LossKeepsJournals, tune) {
+        let mut cluster = loaded(0, tune);
+        cluster.lose(B, &name(9));
+        cluster.restart(B);
+        cluster.advance(10 * SECOND);
+        assert_eq!(cluster.stored(B, &name(9)).is_none(), is_broken);
+    }
+}
+
+#[test]
+fn no_cursor_passes_a_bulk_copy() {
+    for (tune, is_broken) in correct_and_broken!(Mutant::GapIgnored, without_hints_or_audit) {
+        let mut cluster = Cluster::build(4, 0, tune);
+        cluster.rings(&[A, B, C], None);
+        finalize(&mut cluster, ClusterVersion::LATEST);
+        cluster.plant_behind_the_back(A, b"copied", old_record(b"v"));
+        for id in [B, C] {
+            cluster.cut(A, id);
+        }
+        cluster.hold_reads(A);
+        cluster.rings(&[A, B, C], Some(&[B, C, D]));
+        // The new replica's journal begins before the copy arrives.
+        cluster.plant_behind_the_back(D, b"written", cluster.record(1, b"v"));
+        cluster.release_reads(A);
+        cluster.advance(10 * SECOND);
+        assert!(cluster.stored(D, b"copied").is_some());
+        cluster.rings(&[B, C, D], None);
+        cluster.advance(2 * ROUND);
+        assert_eq!(cluster.stored(B, b"copied").is_none(), is_broken);
+    }
+}
+
+#[test]
+fn resumed_walk_is_followed_by_the_journal_from_its_start() {
+    fn tune(node: NodeId, settings: &mut ShardSettings) {
+        without_hints_or_audit(node, settings);
+        settings.repair_rate = 100_000;
+    }
+    for (tune, is_broken) in correct_and_broken!(Mutant::ResumedWalkCountsAsNew, tune) {
+        let mut cluster = released(0, tune);
+        cluster.isolate(B);
+        for id in [A, C] {
+            cluster.believe_dead(id, &[B]);
+        }
+        finalize(&mut cluster, ClusterVersion::LATEST);
+        cluster.restart(C);
+        cluster.advance(60 * SECOND);
+        assert!(cluster.followed_partitions(C, A).is_empty());
+        for number in STORED..STORED + 20 {
+            cluster.plant_behind_the_back(A, &name(number), old_record(b"v"));
+        }
+        cluster.restart(C);
+        cluster.believe_dead(C, &[B]);
+        cluster.advance(2 * ROUND);
+        assert_eq!(cluster.records(C).len() < STORED + 20, is_broken);
+    }
 }
 
 #[test]

@@ -19,6 +19,7 @@ mod floor;
 mod floor_moves;
 mod formation;
 mod joint;
+#[cfg(feature = "mutants")]
 mod journals;
 mod live_merge;
 mod many_buckets;

@@ -7,7 +7,7 @@ use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody};
 use torc_protocol::wire::journal::{Head, Page, PageRequest, Passed, Position, RangeSum};
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
 
-use super::samples::{blob, sync};
+use super::samples::{blob, digest, sync};
 
 pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
     let (bucket, remaining_us) = (BucketId(1), 9);
@@ -49,6 +49,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         reached: position,
     };
     let sums = [Some(after.clone()), None].map(|last| RangeSum { last, sum: 6 });
+    let (entries, reached) = (vec![(after.clone(), digest())], position);
     let (buckets, to) = (vec![bucket], Hlc(9));
     vec![
         (
@@ -73,6 +74,10 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         (
             "floor fetching",
             floor(FloorBody::Answer(FloorAnswer::Fetching)),
+        ),
+        (
+            "sync journal names",
+            response(SyncAnswer::Names { entries, reached }),
         ),
     ]
 }

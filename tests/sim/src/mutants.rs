@@ -342,6 +342,9 @@ pub fn first_seed(mutant: Mutant) -> u64 {
 /// Mutants that need a longer chain of events than random faults produce, or that only fail or delay single requests.
 /// Each has a transcript that fails with it, in `protocol/tests/transcripts/`.
 pub const TRANSCRIPT_ONLY: &[Mutant] = &[
+    Mutant::LossKeepsJournals,
+    Mutant::GapIgnored,
+    Mutant::ResumedWalkCountsAsNew,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

@@ -10,16 +10,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use torc_ring::{NodeId, PartitionId};
 
 use super::LocalCx;
+use super::fingerprints::{self, Fingerprints};
 use crate::io::journal::Extent;
 use crate::io::store::{Batch, CommitId, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::{Topology, TreeId};
+use crate::types::hlc::Hlc;
 use crate::types::rng::Rng;
 use crate::types::time::{Mono, SECOND};
 use crate::wire::Blob;
-use crate::wire::journal::{ENTRIES_MAX, Entry, Position};
+use crate::wire::journal::{ENTRIES_MAX, Entry, Page, Position};
 use crate::wire::message::Cursor;
 
 /// Journals may always take one part in this many of the stored bytes.
@@ -45,6 +47,9 @@ pub(crate) struct Journals {
     pub(crate) due_everywhere: BTreeSet<PartitionId>,
     /// The number of entries in all journals.
     entries: u64,
+    /// The number of fingerprints in memory, and its limit.
+    remembered: usize,
+    remembered_max: usize,
     /// The number and the size of the entries that this run has written.
     written: (u64, u64),
     /// This shard's part of the node's stored bytes, and of its spare disk space.
@@ -64,9 +69,17 @@ struct Journal {
     head: Option<Position>,
     /// Each peer's cursor into this journal, as of the last complete session with that peer.
     readers: Vec<(NodeId, Position)>,
+    recent: Fingerprints,
 }
 
 impl Journal {
+    /// Changes the fingerprints in memory, and their total in `remembered`.
+    fn remember(&mut self, remembered: &mut usize, change: impl FnOnce(&mut Fingerprints)) {
+        *remembered -= self.recent.len();
+        change(&mut self.recent);
+        *remembered += self.recent.len();
+    }
+
     /// Returns whether this run has seen the entry, so that a marker in its place proves nothing new.
     fn has(&self, position: Position) -> bool {
         self.head.is_some_and(|head| {
@@ -84,6 +97,8 @@ impl Journals {
             due: BTreeSet::new(),
             due_everywhere: BTreeSet::new(),
             entries: 0,
+            remembered: 0,
+            remembered_max: settings.tree_bytes_max / fingerprints::BYTES_EACH,
             written: (1, 96),
             stored_bytes: 0,
             spare_bytes: u64::MAX,
@@ -112,6 +127,7 @@ impl Journals {
             next: 1,
             head: None,
             readers: Vec::new(),
+            recent: Fingerprints::default(),
         }
     }
 
@@ -135,17 +151,41 @@ impl Journals {
         self.trees.get(&tree).map_or(0, |journal| journal.first)
     }
 
-    /// Returns the write of the tree's next entry, or `None` if the tree has no journal.
-    fn next(&mut self, tree: TreeId, entry: impl FnOnce() -> Entry) -> Option<Write> {
-        let journal = self.trees.get_mut(&tree)?;
-        let (number, epoch, entry) = (journal.next, journal.epoch, entry());
+    /// Returns the highest version and the fingerprints of the committed entries from `first` on, if memory has them.
+    pub(crate) fn recent(&self, tree: TreeId, first: u64) -> Option<(Hlc, Vec<u64>)> {
+        let journal = self.trees.get(&tree)?;
+        journal.recent.page(first, journal.head?.number)
+    }
+
+    /// Returns the page after a peer's cursor, if memory has it.
+    pub(crate) fn recent_page(&self, tree: TreeId, after: Position) -> Option<Page> {
+        let journal = self.trees.get(&tree).filter(|it| it.has(after))?;
+        let (newest, fingerprints) = self.recent(tree, after.number + 1)?;
+        let (number, epoch) = (after.number + fingerprints.len() as u64, journal.epoch);
+        Some(Page {
+            fingerprints,
+            newest,
+            reached: Position { number, epoch },
+        })
+    }
+
+    /// Returns the write of the next entry of a tree that has a journal. A record's entry comes with its fingerprint.
+    fn next(&mut self, tree: TreeId, entry: Entry, fingerprint: u64) -> Write {
+        let journal = self.trees.get_mut(&tree).expect("the journal has begun");
+        let (number, epoch) = (journal.next, journal.epoch);
+        if let Entry::Record(_, digest) = &entry
+            && self.remembered < self.remembered_max
+        {
+            let push = |it: &mut Fingerprints| it.push(number, fingerprint, digest.version.hlc);
+            journal.remember(&mut self.remembered, push);
+        }
         journal.next += 1;
         self.entries += 1;
         self.written = (self.written.0 + 1, self.written.1 + entry.weight() as u64);
         if number % ENTRIES_MAX as u64 == 0 {
             self.due.insert(tree.1);
         }
-        Some(put(tree, Position { number, epoch }, entry))
+        put(tree, Position { number, epoch }, entry)
     }
 
     /// Returns the write of an entry without a record. Begins the tree's journal if necessary.
@@ -153,7 +193,7 @@ impl Journals {
         if !self.trees.contains_key(&tree) {
             self.begin(tree);
         }
-        self.next(tree, || entry).expect("the journal exists")
+        self.next(tree, entry, 0)
     }
 
     pub(crate) fn on_committed(&mut self, id: CommitId, ok: bool) {
@@ -166,10 +206,13 @@ impl Journals {
         let at = self.open.partition_point(|it| it.0 < id);
         while let Some(&(_, tree, position)) = self.open.get(at).filter(|it| it.0 == id) {
             self.open.remove(at);
-            if let Some(journal) = self.trees.get_mut(&tree).filter(|_| ok)
-                && position.epoch == journal.epoch
-                && journal.head.is_none_or(|it| it.number < position.number)
-            {
+            let journal = self.trees.get_mut(&tree);
+            let Some(journal) = journal.filter(|it| it.epoch == position.epoch) else {
+                continue;
+            };
+            if !ok {
+                journal.remember(&mut self.remembered, |it| it.forget(position.number));
+            } else if journal.head.is_none_or(|it| it.number < position.number) {
                 journal.head = Some(position);
             }
         }
@@ -188,6 +231,7 @@ impl Journals {
                 && let Some(journal) = self.trees.remove(&tree)
             {
                 self.entries -= journal.next - journal.first;
+                self.remembered -= journal.recent.len();
                 writes.push(trim(tree, 0..u64::MAX));
             }
         }
@@ -242,7 +286,7 @@ fn has_peers(topo: &Topology, tree: TreeId) -> bool {
 impl LocalCx<'_> {
     /// Appends an entry for each record of a commit, unless the commit has a gap instead.
     pub(super) fn journal(&mut self, (owner, id): (Owner, CommitId), writes: &mut Vec<Write>) {
-        let (topo, journals) = (self.topo, &mut self.known.journals);
+        let topo = self.topo;
         let has_gap = writes
             .iter()
             .any(|it| matches!(it, Write::JournalPut { .. }));
@@ -253,23 +297,23 @@ impl LocalCx<'_> {
             };
             let tree = topo.tree_of(key);
             let is_first = self.floors.occupancy.unwritten.remove(&tree);
-            if is_skipped {
+            let has_begun = self.known.journals.trees.contains_key(&tree);
+            if is_skipped || !(has_begun || (topo.has_journals() && has_peers(topo, tree))) {
                 continue;
             }
-            let entry = || {
-                let (token, key) = (key.token, Blob(key.key.clone()));
-                Entry::Record(Cursor { token, key }, record.digest())
-            };
-            if let Some(write) = journals.next(tree, entry) {
-                writes.push(write);
-            } else if topo.has_journals() && has_peers(topo, tree) {
-                let write = journals.append(tree, entry());
+            let (token, key, digest) = (key.token, Blob(key.key.clone()), record.digest());
+            let fingerprint = self.fingerprint(token, &key.0, &digest);
+            let journals = &mut self.known.journals;
+            if !has_begun {
+                journals.begin(tree);
                 if is_first || topo.has(Mutant::JournalClaimsOrigin) {
                     writes.push(put(tree, Position::ORIGIN, Entry::Marker));
                 }
-                writes.push(write);
             }
+            let entry = Entry::Record(Cursor { token, key }, digest);
+            writes.push(journals.next(tree, entry, fingerprint));
         }
+        let journals = &mut self.known.journals;
         for write in writes {
             if let &mut Write::JournalPut {
                 bucket,
@@ -322,6 +366,7 @@ impl LocalCx<'_> {
         if last.number > journal.first && !self.topo.closing {
             let first = std::mem::replace(&mut journal.first, last.number);
             journals.entries -= last.number - first;
+            journal.remember(&mut journals.remembered, |it| it.forget(last.number));
             let writes = vec![
                 trim(tree, first..last.number),
                 put(tree, last, Entry::Marker),

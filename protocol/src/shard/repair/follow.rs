@@ -13,10 +13,9 @@ use super::task::Step;
 use crate::conflict;
 use crate::io::memory_store::QUERY_BYTES_MAX;
 use crate::io::store::{Found, Query, StoreError};
-use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::types::hlc::Hlc;
-use crate::types::version::{Digest, Version};
+use crate::types::version::Digest;
 use crate::wire::journal::{ENTRIES_MAX, Entry, Page, PageRequest, Position};
 use crate::wire::message::{Cursor, RecordKey};
 use crate::wire::sync::SyncAsk;
@@ -39,6 +38,16 @@ impl OwnEntries {
         }
     }
 
+    /// Adds a page that ends before the number `next`.
+    fn push(&mut self, (newest, mut fingerprints): (Hlc, Vec<u64>), next: u64) {
+        fingerprints.sort_unstable();
+        if self.pages.len() == OWN_PAGES_MAX {
+            self.pages.pop_front();
+        }
+        self.pages.push_back((newest, fingerprints));
+        self.next = next;
+    }
+
     fn contains(&self, fingerprint: u64) -> bool {
         let mut pages = self.pages.iter();
         pages.any(|(_, page)| page.binary_search(&fingerprint).is_ok())
@@ -58,8 +67,8 @@ pub(super) enum Follow {
     Requested,
     /// The page's highest version, and the sorted fingerprints that the local journal has not shown so far.
     Matching(Hlc, Vec<u64>),
-    /// The keys of these fingerprints were requested.
-    Naming(Vec<u64>),
+    /// The keys of the unmatched entries were requested.
+    Naming,
     /// The local records of these keys are being read.
     Reading(Box<Lookup>),
 }
@@ -69,20 +78,6 @@ pub(super) struct Lookup {
     /// The digests of each key's entries.
     theirs: BTreeMap<Cursor, BTreeSet<Digest>>,
     ours: BTreeMap<Cursor, Digest>,
-}
-
-/// Returns the keyed hash of a record. Internal records share their names, so it includes the token.
-pub(super) fn hash(cx: &LocalCx<'_>, at: (torc_ring::Token, &[u8]), digest: &Digest) -> u128 {
-    let key = cx.trees.key.as_ref().expect("the first config sets it");
-    key.hash(at.1, digest) ^ u128::from(at.0.0)
-}
-
-pub(super) fn fingerprint(cx: &LocalCx<'_>, at: &Cursor, mut digest: Digest) -> u64 {
-    if cx.topo.has(Mutant::EntriesMatchByKey) {
-        let (hlc, node) = (Hlc(0), torc_ring::NodeId(0));
-        (digest.version, digest.hash) = (Version { hlc, node }, 0);
-    }
-    hash(cx, (at.token, &at.key.0), &digest) as u64
 }
 
 /// Returns the records among a journal's entries.
@@ -96,7 +91,8 @@ pub(super) fn records(entries: &[(Position, Entry)]) -> impl Iterator<Item = (&C
 /// Returns the highest version among the entries, and their fingerprints.
 pub(super) fn summarize(cx: &LocalCx<'_>, entries: &[(Position, Entry)]) -> (Hlc, Vec<u64>) {
     let newest = records(entries).map(|(_, digest)| digest.version.hlc).max();
-    let fingerprints = records(entries).map(|(at, digest)| fingerprint(cx, at, digest));
+    let fingerprints =
+        records(entries).map(|(at, digest)| cx.fingerprint(at.token, &at.key.0, &digest));
     (newest.unwrap_or_default(), fingerprints.collect())
 }
 
@@ -146,43 +142,56 @@ impl Session {
         else {
             return Flow::Failed("peer");
         };
-        unmatched.retain(|&it| !task.own.contains(it));
-        if unmatched.is_empty() {
-            self.complete_step(cx);
-            return self.advance(cx);
-        }
-        let journals = &cx.local.known.journals;
-        let first = task.own.next.max(journals.first(task.tree));
-        let has_more = journals
-            .head(task.tree)
-            .is_some_and(|it| it.number >= first);
-        if has_more && !task.own.has_passed(*newest) {
-            let (bucket, partition) = task.tree;
-            let query = Query::Journal {
-                bucket,
-                partition,
-                first,
+        loop {
+            unmatched.retain(|&it| !task.own.contains(it));
+            if unmatched.is_empty() {
+                self.complete_step(cx);
+                return self.advance(cx);
+            }
+            let journals = &cx.local.known.journals;
+            // Trimming has left only a marker at the first number.
+            let first = task.own.next.max(journals.first(task.tree) + 1);
+            let has_more = journals
+                .head(task.tree)
+                .is_some_and(|it| it.number >= first);
+            if !has_more || task.own.has_passed(*newest) {
+                break;
+            }
+            let Some(page) = journals.recent(task.tree, first) else {
+                let (bucket, partition) = task.tree;
+                let query = Query::Journal {
+                    bucket,
+                    partition,
+                    first,
+                };
+                return self.read(cx, query);
             };
-            return self.read(cx, query);
+            let next = first + page.1.len() as u64;
+            task.own.push(page, next);
         }
         let unmatched = std::mem::take(unmatched);
-        self.stage = Stage::Follow(Follow::Naming(unmatched.clone()));
+        self.stage = Stage::Follow(Follow::Naming);
         self.ask_for_page(cx, unmatched)
     }
 
-    /// Handles the keys and digests of the unmatched entries.
+    /// Handles the keys and digests of the unmatched entries up to `named`.
     pub(super) fn on_names(
         &mut self,
         cx: &mut SessionCx<'_, '_>,
         entries: Vec<(Cursor, Digest)>,
+        named: Position,
     ) -> Flow {
-        let Stage::Follow(Follow::Naming(wanted)) = &self.stage else {
+        let step = self.task.as_mut().and_then(|it| it.step.as_mut());
+        let (Some(Step::Entries(reached)), Stage::Follow(Follow::Naming)) = (step, &self.stage)
+        else {
             return Flow::Failed("peer");
         };
-        let named = entries.iter();
-        let named = named.map(|(at, digest)| fingerprint(cx.local, at, *digest));
-        if !named.collect::<BTreeSet<_>>().iter().eq(wanted) {
-            return Flow::Failed("peer");
+        if named.number < reached.number {
+            // A peer whose disk was rolled back meanwhile has other entries than those that were matched.
+            if named.epoch != reached.epoch {
+                return Flow::Failed("peer");
+            }
+            *reached = named;
         }
         let mut theirs: BTreeMap<Cursor, BTreeSet<Digest>> = BTreeMap::new();
         for (at, digest) in entries {
@@ -231,13 +240,8 @@ impl Session {
             }
             (_, Follow::Reading(_)) => Flow::Failed("storage"),
             (Ok(Found::Journal(entries)), _) => {
-                task.own.next = entries.last().map_or(u64::MAX, |it| it.0.number + 1);
-                let (newest, mut fingerprints) = summarize(cx.local, &entries);
-                fingerprints.sort_unstable();
-                if task.own.pages.len() == OWN_PAGES_MAX {
-                    task.own.pages.pop_front();
-                }
-                task.own.pages.push_back((newest, fingerprints));
+                let next = entries.last().map_or(u64::MAX, |it| it.0.number + 1);
+                task.own.push(summarize(cx.local, &entries), next);
                 self.match_entries(cx)
             }
             // The records themselves tell as much as an unreadable journal.

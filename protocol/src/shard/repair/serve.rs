@@ -188,6 +188,17 @@ pub(super) fn on_question(
             asker.answer(cx.local, answer);
         }
         SyncAsk::Journal(request) => {
+            let journals = &cx.local.known.journals;
+            if request.fingerprints.is_empty()
+                && let Some(page) = journals.recent_page((request.bucket, partition), request.after)
+            {
+                let (bytes, now) = (size_of_val(&page.fingerprints[..]), cx.local.now.mono);
+                cx.shared
+                    .budgets
+                    .handing_out(cx.local)
+                    .take(bytes as u64, now);
+                return asker.answer(cx.local, SyncAnswer::Journal(Some(page)));
+            }
             let query = Query::Journal {
                 bucket: request.bucket,
                 partition,
@@ -355,7 +366,8 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         }
         let now = cx.local.now.mono;
         let budget = cx.shared.budgets.handing_out(cx.local);
-        if !budget.is_free(now) {
+        let is_urgent = matches!(question.ask, SyncAsk::Journal(_) | SyncAsk::Pull { .. });
+        if !budget.admits(now, is_urgent) {
             return Err(later(budget.appoint(now)));
         }
     }
@@ -418,6 +430,9 @@ pub(super) fn on_read(
     };
     let budget = cx.shared.budgets.handing_out(cx.local);
     budget.correct(asker.reckoned, used, cx.local.now.mono);
+    if matches!(response, Response::Sums) {
+        budget.lend(cx.local.now.mono);
+    }
     if !asker.is_waiting(cx) {
         return;
     }

@@ -232,7 +232,9 @@ impl Session {
             (SyncAnswer::Heads(heads), Stage::Heads) => self.on_heads(cx, heads),
             (SyncAnswer::Journal(Some(page)), Stage::Follow(_)) => self.on_entries(cx, page),
             (SyncAnswer::Journal(None), Stage::Follow(_)) => self.on_unusable_cursor(cx),
-            (SyncAnswer::Digests { entries, .. }, Stage::Follow(_)) => self.on_names(cx, entries),
+            (SyncAnswer::Names { entries, reached }, Stage::Follow(_)) => {
+                self.on_names(cx, entries, reached)
+            }
             // A rebuild can use only responses read at its target floor.
             (
                 SyncAnswer::Digests { .. } | SyncAnswer::Records { .. } | SyncAnswer::Ranges(_),
@@ -391,7 +393,7 @@ impl Session {
     /// Reads from the local disk, now or as soon as the budget allows.
     pub(super) fn read(&mut self, cx: &mut SessionCx<'_, '_>, query: Query) -> Flow {
         let (now, budget) = (cx.local.now.mono, cx.shared.budgets.reading(cx.local));
-        if budget.is_free(now) {
+        if budget.admits(now, !matches!(query, Query::Digests { .. })) {
             let read = cx.local.fx.read(Owner::Repair, query);
             cx.shared.reads.insert(read, Reader::Ours(self.id));
         } else {
@@ -436,7 +438,11 @@ impl Session {
     ) -> Flow {
         if !push && let Ok(found) = &result {
             let now = cx.local.now.mono;
-            cx.shared.budgets.reading(cx.local).take(found.bytes(), now);
+            let budget = cx.shared.budgets.reading(cx.local);
+            budget.take(found.bytes(), now);
+            if matches!(self.stage, Stage::Walk(_)) {
+                budget.lend(now);
+            }
         }
         let diff = match &mut self.stage {
             Stage::Diff(diff) => diff,
@@ -563,7 +569,7 @@ impl Session {
         let now = cx.local.now.mono;
         let costs = matches!(ask, SyncAsk::Page { .. } | SyncAsk::Pull { .. });
         let budget = cx.shared.budgets.of(self.purpose);
-        if costs && !budget.is_free(now) {
+        if costs && !budget.admits(now, true) {
             let wait = budget.appoint(now);
             self.waits = true;
             self.open = Some(ask);

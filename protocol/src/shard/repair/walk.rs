@@ -8,7 +8,6 @@ use std::collections::{BTreeSet, VecDeque};
 use torc_ring::{BucketId, PartitionId};
 
 use super::diff::{KeySpan, cursor};
-use super::follow::hash;
 use super::session::{Flow, Session, Stage};
 use super::task::Step;
 use super::{Purpose, SessionCx};
@@ -77,7 +76,7 @@ fn alive_hash(cx: &LocalCx<'_>, tree: TreeId, entry: &DigestEntry) -> u128 {
     if cx.floors.is_dead(tree, entry.dead_at) {
         return 0;
     }
-    hash(cx, (entry.token, &entry.key), &entry.digest)
+    cx.hash(entry.token, &entry.key, &entry.digest)
 }
 
 /// Returns the sums of a page that ends at `reached`, or else with its partition.

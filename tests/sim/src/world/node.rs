@@ -409,6 +409,10 @@ impl World {
             // Holds a few ballots, and no register.
             settings.ballot_cache_bytes = 1 << 10;
         }
+        if plan.seed % 7 == 3 && plan.upgrade.is_none() && plan.seed % 2 == 1 {
+            // A few fingerprints, so that sessions read the journals from disk.
+            settings.tree_bytes_max = 256;
+        }
         if plan.seed % 5 == 3 {
             // A few entries, so that a replica which was down has to walk.
             settings.journal_bytes_max = 1 << 10;

@@ -2,7 +2,7 @@
 
 use torc_ring::BucketId;
 
-use super::super::follow::{fingerprint, records, summarize};
+use super::super::follow::{records, summarize};
 use super::super::{Requester, SessionCx};
 use super::busy;
 use crate::io::store::Sync;
@@ -68,20 +68,21 @@ pub(super) fn page(
         [(first, _), later @ ..] if is_cursor(*first) && !later.iter().any(is_gap) => later,
         _ => return SyncAnswer::Journal(None),
     };
+    let reached = later.last().map_or(request.after, |it| it.0);
     if request.fingerprints.is_empty() {
         let (newest, fingerprints) = summarize(cx, later);
         return SyncAnswer::Journal(Some(Page {
             fingerprints,
             newest,
-            reached: later.last().map_or(request.after, |it| it.0),
+            reached,
         }));
     }
     let wanted = records(later).filter(|&(at, digest)| {
-        let fingerprint = fingerprint(cx, at, digest);
+        let fingerprint = cx.fingerprint(at.token, &at.key.0, &digest);
         request.fingerprints.binary_search(&fingerprint).is_ok()
     });
-    SyncAnswer::Digests {
+    SyncAnswer::Names {
         entries: wanted.map(|(at, digest)| (at.clone(), digest)).collect(),
-        reached: None,
+        reached,
     }
 }

@@ -177,6 +177,8 @@ async fn run_with(
     // Do not start without floors and closes: the node could accept data that all others have already collected.
     let mut marks = store.states(States::Floor)?;
     marks.extend(store.states(States::Unsettled)?);
+    // Without estimates, the partitions are counted again.
+    marks.extend(store.states(States::Estimate).unwrap_or_default());
     marks.extend(store.states(States::Progress)?);
     let journals = store.journals()?;
     let trees = take_trees(&store, &settings, &committer, &mut cluster_mail_rx).await?;

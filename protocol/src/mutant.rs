@@ -445,6 +445,10 @@ mutants! {
     TrimmedPageKeepsPosition = 380,
     /// A refill replaces a node's page instead of extending it.
     RefillReplacesPage = 381,
+    /// A garbage estimate counts as complete although the node has crashed since it was saved.
+    CrashedEstimateTrusted = 385,
+    /// A rebuild drops a key of which it does not know whether it was written meanwhile.
+    RebuildDropsUnwatched = 386,
     /// A record that repair has copied gets no journal entry.
     CopyNotJournaled = 400,
     /// A journal claims to be complete although records were stored before it began.

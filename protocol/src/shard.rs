@@ -9,7 +9,7 @@ use bytes::Bytes;
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use crate::io::client::{ClientOp, ClientRequest, RequestId, StepId};
-use crate::io::gc::FloorStatus;
+use crate::io::gc::{CollectProgress, FloorStatus};
 use crate::io::journal::{Extent, Progress};
 use crate::io::shard::{Input, Merge, MergeProgress, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
@@ -22,7 +22,7 @@ use crate::shard::gc::TombstoneGc;
 use crate::shard::handoff::Hints;
 use crate::shard::indexer::Indexer;
 use crate::shard::local::Known;
-use crate::shard::local::floors::{Floors, Mark};
+use crate::shard::local::floors::{Estimate, Floors, Mark};
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
 use crate::shard::local::unsettled::Unsettled;
@@ -199,6 +199,17 @@ impl Shard {
         }
     }
 
+    /// Restores the state persisted under [`crate::io::store::StateKey::Estimate`]. Call this before the first input.
+    pub fn restore_estimate(&mut self, bucket: BucketId, partition: PartitionId, bytes: &[u8]) {
+        if self.topo.is_in_shard(partition) {
+            let mut estimate = Estimate::decode(bytes);
+            if let Some(estimate) = &mut estimate {
+                estimate.counts.is_incomplete &= !self.topo.has(Mutant::CrashedEstimateTrusted);
+            }
+            self.floors.restore_estimate((bucket, partition), estimate);
+        }
+    }
+
     /// Restores a journal that is on disk. Call this before the first input.
     pub fn restore_journal(&mut self, extent: Extent) {
         if self.topo.is_in_shard(extent.partition) {
@@ -287,10 +298,12 @@ impl Shard {
             Input::CheckFloors => {
                 self.gc.lead_new(local!(self));
                 self.gc.make_all_due(now.mono);
-                self.gc.hurry_expiry();
+                self.gc.on_disk_full(now.mono);
             }
+            Input::Collect(bucket) => self.gc.collect_all(local!(self), bucket),
             Input::Save => {
                 self.topo_mut().closing = true;
+                self.floors.mark_all_changed();
                 self.repair.save();
             }
             Input::Stop => {
@@ -439,6 +452,12 @@ impl Shard {
     #[must_use]
     pub fn floor_status(&self) -> FloorStatus {
         self.gc.status(&self.floors, &self.topo, self.now)
+    }
+
+    /// Returns how far [`Input::Collect`] has come.
+    #[must_use]
+    pub fn collect_progress(&self) -> CollectProgress {
+        self.gc.collect_progress()
     }
 
     fn on_client(&mut self, id: RequestId, request: ClientRequest) {

@@ -61,6 +61,7 @@ impl Digests {
         self.entries.push(DigestEntry {
             token: key.token,
             key: key.key,
+            len: value.len(),
             digest,
             dead_at: record::dead_at(value),
             last_expiry: record::last_expiry(value),

@@ -49,6 +49,8 @@ const FLOOR: u8 = 5;
 const NEWEST_BOUND: u8 = 6;
 const INDEX_STATE: u8 = 7;
 const UNSETTLED: u8 = 8;
+const ESTIMATE: u8 = 9;
+const INDEX_SWEEP: u8 = 10;
 const PROGRESS: u8 = 11;
 
 /// A group of [`StateKey`]s that can be read together.
@@ -70,6 +72,8 @@ pub enum States {
     Floor,
     /// Every [`StateKey::Unsettled`], by bucket and token.
     Unsettled,
+    /// Every [`StateKey::Estimate`], by bucket and partition.
+    Estimate,
     /// Every [`StateKey::Progress`], by bucket and partition.
     Progress,
 }
@@ -85,6 +89,7 @@ impl States {
             Self::Tree => (STATE, TREE),
             Self::Floor => (STATE, FLOOR),
             Self::Unsettled => (STATE, UNSETTLED),
+            Self::Estimate => (STATE, ESTIMATE),
             Self::Progress => (STATE, PROGRESS),
         }
     }
@@ -100,6 +105,7 @@ impl States {
                 | (Self::Tree, StateKey::Tree(..))
                 | (Self::Floor, StateKey::Floor(..))
                 | (Self::Unsettled, StateKey::Unsettled(..))
+                | (Self::Estimate, StateKey::Estimate(..))
                 | (Self::Progress, StateKey::Progress(..))
         )
     }
@@ -290,6 +296,8 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, SmallVec<[u8; 16]>) {
         StateKey::Applied => (AGREEMENT, tagged(APPLIED, &[])),
         StateKey::Identity => (STATE, tagged(IDENTITY, &[])),
         StateKey::Index => (STATE, tagged(INDEX_STATE, &[])),
+        StateKey::IndexSweep => (STATE, tagged(INDEX_SWEEP, &[])),
+        StateKey::Estimate(bucket, partition) => (STATE, of_partition(ESTIMATE, bucket, partition)),
         StateKey::HlcBound(shard) => (STATE, tagged(HLC_BOUND, &[&[shard]])),
         StateKey::NewestBound(shard) => (STATE, tagged(NEWEST_BOUND, &[&[shard]])),
         StateKey::PeerBound(node) => (STATE, with_u64(PEER_BOUND, node.0)),
@@ -321,6 +329,7 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
         (AGREEMENT, APPLIED, 0) => Some(StateKey::Applied),
         (STATE, IDENTITY, 0) => Some(StateKey::Identity),
         (STATE, INDEX_STATE, 0) => Some(StateKey::Index),
+        (STATE, INDEX_SWEEP, 0) => Some(StateKey::IndexSweep),
         (STATE, HLC_BOUND, 1) => Some(StateKey::HlcBound(rest[0])),
         (STATE, NEWEST_BOUND, 1) => Some(StateKey::NewestBound(rest[0])),
         (STATE, PEER_BOUND, 8) => Some(StateKey::PeerBound(NodeId(number?))),
@@ -330,11 +339,12 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
             BucketId(u32_at(rest, 0)?),
             Token(u64_at(rest, 4)?),
         )),
-        (STATE, TREE | FLOOR | PROGRESS, 6) => {
+        (STATE, TREE | FLOOR | ESTIMATE | PROGRESS, 6) => {
             let bucket = BucketId(u32_at(rest, 0)?);
             let partition = PartitionId(u16::from_be_bytes([rest[4], rest[5]]));
             Some(match tag {
                 TREE => StateKey::Tree(bucket, partition),
+                ESTIMATE => StateKey::Estimate(bucket, partition),
                 PROGRESS => StateKey::Progress(bucket, partition),
                 _ => StateKey::Floor(bucket, partition),
             })
@@ -381,6 +391,8 @@ mod tests {
             Just(StateKey::Identity),
             Just(StateKey::Applied),
             Just(StateKey::Index),
+            Just(StateKey::IndexSweep),
+            any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Estimate(BucketId(b), PartitionId(p))),
             any::<u8>().prop_map(StateKey::HlcBound),
             any::<u8>().prop_map(StateKey::NewestBound),
             any::<u64>().prop_map(|n| StateKey::PeerBound(NodeId(n))),

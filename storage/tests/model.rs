@@ -269,6 +269,7 @@ fn check_all(disk: &impl Disk, model: &Model, opened: &Opened) {
                 States::PeerBound => matches!(key, StateKey::PeerBound(_)),
                 States::Tree => matches!(key, StateKey::Tree(..)),
                 States::Floor => matches!(key, StateKey::Floor(..)),
+                States::Estimate => matches!(key, StateKey::Estimate(..)),
                 States::Unsettled => matches!(key, StateKey::Unsettled(..)),
             })
             .map(|(key, value)| (*key, value.clone()))

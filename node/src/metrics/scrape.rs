@@ -282,7 +282,7 @@ impl Scrape {
         )?;
         out.gauge(
             "torc_floor_partitions_uncounted",
-            "Bucket partitions whose tombstones have not been counted since startup",
+            "Bucket partitions whose tombstones have not been counted yet",
             floors.uncounted as f64,
         )?;
         let help =

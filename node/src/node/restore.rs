@@ -58,7 +58,7 @@ pub(super) async fn take_trees(
     Ok(trees.collect())
 }
 
-/// Loads the trees, the journals, the cursors, the floors and the markers of unfinished transactions into a shard, before its first input.
+/// Loads the state of the previous run into a shard, before its first input.
 pub(super) fn restore(
     shard: &mut Shard,
     trees: &[(BucketId, PartitionId, Bytes)],
@@ -68,9 +68,12 @@ pub(super) fn restore(
     for (key, mark) in marks {
         match *key {
             StateKey::Floor(bucket, partition) => shard.restore_floor(bucket, partition, mark),
+            StateKey::Estimate(bucket, partition) => {
+                shard.restore_estimate(bucket, partition, mark);
+            }
             StateKey::Unsettled(bucket, token) => shard.restore_unsettled(bucket, token),
             StateKey::Progress(bucket, partition) => {
-                shard.restore_progress(bucket, partition, mark)
+                shard.restore_progress(bucket, partition, mark);
             }
             _ => {}
         }

@@ -184,6 +184,14 @@ impl RuntimeHandle {
         }
     }
 
+    /// Makes the shards delete all records that floors hide, in one bucket or in all.
+    pub(crate) fn collect(&self, bucket: Option<BucketId>) {
+        for inlet in &self.0.mailboxes.shard_control {
+            // A shard exits only when the node stops.
+            let _ = inlet.send(Mail::Control(Input::Collect(bucket)));
+        }
+    }
+
     /// Sends a question to every shard, and returns the replies; `None` if the node is stopping. The caller sets the
     /// deadline.
     pub(crate) async fn ask_shards<T>(

@@ -16,6 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, RequestId};
 use torc_protocol::cluster_admin::{Obstacles, Progress};
+use torc_protocol::floor::CollectProgress;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::io::program::Evaluation;
 use torc_protocol::io::refusals::Refusals;
@@ -73,6 +74,8 @@ pub(crate) enum Mail {
     Control(Input),
     /// Merge a bucket from its live replicas, and reply with the progress.
     MergeFromLive(Merge, oneshot::Sender<MergeProgress>),
+    /// Reply with the progress of [`Input::Collect`].
+    CollectProgress(oneshot::Sender<CollectProgress>),
     /// Reply whether the intents that the bucket held at this time are settled.
     IsSettled(BucketId, Mono, oneshot::Sender<bool>),
     /// The node is stopping: signal once no client request is in flight.
@@ -343,6 +346,7 @@ impl Task {
                 self.handle(now, Input::MergeFromLive(merge.clone()));
                 let _ = reply.send(self.shard.merge_progress(&merge));
             }
+            Mail::CollectProgress(reply) => _ = reply.send(self.shard.collect_progress()),
             Mail::IsSettled(bucket, time, reply) => {
                 let _ = reply.send(!self.shard.has_unsettled_from(bucket, time));
             }

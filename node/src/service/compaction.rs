@@ -1,10 +1,11 @@
-//! A requested compaction: erases removed items from the pages of collections, and then compacts this node's store.
+//! A requested compaction: erases removed items from the pages of collections, collects the records that floors hide,
+//! and then compacts this node's store.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use torc_client::api::{self, CompactionState};
 use torc_protocol::io::lag::Lag;
 use torc_protocol::shard_io::{Merge, View};
@@ -39,6 +40,7 @@ pub(super) struct Erasure(Mutex<Step>);
 #[derive(Debug, Default)]
 struct Step {
     is_running: bool,
+    /// What the store may still hold, and why.
     error: Option<String>,
 }
 
@@ -52,7 +54,12 @@ pub(crate) fn start(handle: &Handle, store: &Store, bucket: Option<BucketId>) ->
     let handle = handle.clone();
     tokio::spawn(async move {
         // Even after a failure, compacting frees space.
-        let error = erase(&handle, bucket).await.err();
+        let erased = erase(&handle, bucket).await;
+        let erased = erased.map_err(|cause| format!("removed items of collections ({cause})"));
+        let collected = collect(&handle, bucket).await;
+        let collected =
+            collected.map_err(|cause| format!("tombstones and expired values ({cause})"));
+        let error = erased.and(collected).err();
         if let Some(store) = storage::store(&handle) {
             handle.keys().runtime().end_snapshots();
             store.compact(bucket);
@@ -63,6 +70,27 @@ pub(crate) fn start(handle: &Handle, store: &Store, bucket: Option<BucketId>) ->
         };
     });
     true
+}
+
+/// Deletes the records that floors hide, which a large partition otherwise keeps until they are worth a scan.
+async fn collect(handle: &Handle, only: Option<BucketId>) -> Result<(), &'static str> {
+    const STALLED: &str =
+        "their collection is not advancing; see this node's log, and compact again";
+    let runtime = handle.runtime();
+    runtime.collect(only);
+    let (mut before, mut progressed_at) = (Vec::new(), Instant::now());
+    loop {
+        let shards = timeout(STALL_TIMEOUT, runtime.ask_shards(Mail::CollectProgress)).await;
+        let shards = shards.map_err(|_| STALLED)?.ok_or(STOPPING)?;
+        if shards.iter().all(|it| it.partitions_left == 0) {
+            return Ok(());
+        } else if shards != before {
+            (before, progressed_at) = (shards, Instant::now());
+        } else if progressed_at.elapsed() > STALL_TIMEOUT {
+            return Err(STALLED);
+        }
+        sleep(SYNC_POLL).await;
+    }
 }
 
 async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
@@ -219,10 +247,8 @@ pub(crate) fn status(handle: &Handle, store: &Store) -> api::Compaction {
         (Compaction::Idle, _) => (CompactionState::Idle, None),
         (Compaction::Running, _) => (CompactionState::Running, None),
         (Compaction::Done, None) => (CompactionState::Done, None),
-        (Compaction::Done, Some(cause)) => {
-            let error = format!(
-                "the store is compacted, but may still hold removed items of collections ({cause})"
-            );
+        (Compaction::Done, Some(left)) => {
+            let error = format!("the store is compacted, but may still hold {left}");
             (CompactionState::Failed, Some(error))
         }
         (Compaction::Failed(error), _) => (CompactionState::Failed, Some(error)),

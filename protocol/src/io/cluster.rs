@@ -183,6 +183,8 @@ impl Persisted {
                 | StateKey::Change(..)
                 | StateKey::Tree(..)
                 | StateKey::Index
+                | StateKey::IndexSweep
+                | StateKey::Estimate(..)
                 | StateKey::Unsettled(..)
                 | StateKey::Progress(..)
                 | StateKey::Floor(..) => {}

@@ -17,8 +17,8 @@ pub struct FloorStatus {
     pub collecting: u64,
     /// Bucket partitions with records that are due.
     pub partitions_due: u64,
-    /// Bucket partitions not scanned since startup, in which only new writes are counted. The first
-    /// replica scans a partition on its own initiative, the others after its floor rises.
+    /// Bucket partitions without a stored estimate or a scan since startup, in which only new writes are counted.
+    /// The first replica scans a partition on its own initiative, the others after its floor rises.
     pub uncounted: u64,
     /// Bucket partitions that need a rebuild because another replica has a higher floor.
     pub behind: u64,
@@ -27,6 +27,15 @@ pub struct FloorStatus {
     /// Reasons why floors with due records are blocked, most partitions first; at most
     /// [`HELD_MAX`]. Covers only partitions that this shard leads as their first replica.
     pub held: Vec<FloorHeld>,
+}
+
+/// The progress of the scans that [`crate::io::shard::Input::Collect`] has requested.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CollectProgress {
+    /// Bucket partitions whose scan has not ended.
+    pub partitions_left: usize,
+    /// Rises while the scans advance.
+    pub pages_read: u64,
 }
 
 /// The reason why some floors are blocked, and the node that blocks them.

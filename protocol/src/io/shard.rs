@@ -205,8 +205,11 @@ pub enum Input {
     /// is left.
     MergeFromLive(Merge),
     /// Disk space is short: check now, instead of at their next interval, whether the floors that this
-    /// shard leads can be raised.
+    /// shard leads can be raised, and collect all garbage below floors.
     CheckFloors,
+    /// Delete the records that floors hide, in one bucket or in all, however few they are.
+    /// [`crate::shard::Shard::collect_progress`] reports completion.
+    Collect(Option<BucketId>),
     /// No more input follows: persist the Merkle trees for the next start.
     /// [`crate::shard::Shard::is_idle`] reports completion.
     Save,

@@ -322,6 +322,10 @@ pub enum StateKey {
     Index,
     /// A register with this token may hold an intent or a commit record. The value is empty.
     Unsettled(BucketId, Token),
+    /// The estimated size and garbage of a bucket's partition, and the position of its collection scan.
+    Estimate(BucketId, PartitionId),
+    /// The position of an unfinished index sweep.
+    IndexSweep,
     /// The cursors and the audit of a bucket's partition, see [`crate::io::journal::Progress`].
     Progress(BucketId, PartitionId),
 }
@@ -531,6 +535,7 @@ impl Found {
                 .map(|(key, record)| DigestEntry {
                     token: key.token,
                     key: key.key,
+                    len: record.len(),
                     digest: record.digest(),
                     dead_at: record.dead_at(),
                     last_expiry: crate::conflict::last_expiry(record.as_bytes()),
@@ -581,6 +586,8 @@ pub struct DigestEntry {
     pub token: Token,
     /// Key.
     pub key: Bytes,
+    /// The length of its record.
+    pub len: usize,
     /// Version and hash of its state.
     pub digest: Digest,
     /// The lowest floor at which it can be collected ([`Record::dead_at`]); `None` for never.

@@ -15,12 +15,14 @@ mod kept;
 mod owner;
 mod raise;
 mod rebuild;
+mod save;
 mod state;
 mod status;
 mod stripes;
+mod threshold;
 
 pub(crate) use self::state::TombstoneGc;
-pub use crate::io::gc::{FloorHeld, FloorStatus, HELD_MAX};
+pub use crate::io::gc::{CollectProgress, FloorHeld, FloorStatus, HELD_MAX};
 pub use crate::shard::local::floors::Mark;
 
 /// Returns the minimum tombstone retention at which raising a floor rejects no valid write, in

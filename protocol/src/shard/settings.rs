@@ -63,8 +63,14 @@ pub struct ShardSettings {
     /// Only versions older than this, in microseconds by each replica's own clock, are collected. It should
     /// exceed the time that a client write can be in flight ([`crate::shard::gc::margin`]).
     pub floor_margin: u64,
-    /// Maximum number of keys that one rebuild of a partition drops.
+    /// Maximum number of keys that one attempt to rebuild a partition drops.
     pub rebuild_drops_max: usize,
+    /// Maximum number of written keys that a collection or a rebuild tracks.
+    pub watched_keys_max: usize,
+    /// A partition of at most this many bytes is scanned for any garbage, and its estimate is not stored.
+    pub small_partition_bytes: u64,
+    /// Garbage that is not worth a scan gets one after this many microseconds.
+    pub collect_wait_max: u64,
     /// Memory for remembering the registers whose receipts keep values, in bytes. Further ones are found by a scan.
     pub kept_queue_bytes: usize,
     /// Memory budget of the journals' fingerprints, or else of all Merkle trees, in bytes.
@@ -129,6 +135,9 @@ impl ShardSettings {
             floor_interval: 0,
             floor_margin: 180 * SECOND,
             rebuild_drops_max: 262_144,
+            watched_keys_max: 65_536,
+            small_partition_bytes: 16 << 10,
+            collect_wait_max: 7 * 86_400 * SECOND,
             kept_queue_bytes: (8 << 20) / usize::from(count.max(1)),
             tree_bytes_max: 64 << 20,
             journal_bytes_max: (256 << 20) / u64::from(count.max(1)),

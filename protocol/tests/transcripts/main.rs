@@ -13,6 +13,7 @@ mod absent;
 mod antientropy;
 mod changes;
 mod clock_trust;
+mod collection;
 mod configs;
 mod expiry;
 mod floor;

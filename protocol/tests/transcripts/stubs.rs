@@ -155,6 +155,9 @@ fn expired_values_leave_the_live_replicas_and_are_collected_after_the_return() {
         heal(&mut cluster);
         pass(&mut cluster, 60);
         for node in cluster.ids() {
+            // The stubs are too small beside the two values to be worth a scan.
+            cluster.input(node, Input::Collect(None));
+            pass(&mut cluster, 1);
             assert_eq!(cluster.records(node).len(), 2, "{mode:?}");
             assert!(read(&mut cluster, node, get(b"later")).is_some());
         }

@@ -106,6 +106,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::AmendmentKeepsReports
         | Mutant::SingleSource => &[I::Covered],
         Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
+        Mutant::CrashedEstimateTrusted => &[I::Progress],
+        Mutant::RebuildDropsUnwatched => &[I::Durable],
         Mutant::LeftoversKept | Mutant::StubAcrossRings => &[I::Cleaned],
         Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {
             &[I::Progress]
@@ -372,4 +374,6 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::StopIgnoresProbes,
     Mutant::SlowMinterChosen,
     Mutant::CrowdedZoneSkippedOnce,
+    Mutant::CrashedEstimateTrusted,
+    Mutant::RebuildDropsUnwatched,
 ];

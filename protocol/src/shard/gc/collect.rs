@@ -1,4 +1,5 @@
 //! Deletes dead records up to the floor from disk, page by page, and counts those that can be collected later.
+//! `threshold.rs` decides when.
 //! The same scan finds the expired values that the floor has left too long (`expire.rs`).
 //!
 //! Invariant: a key is deleted only if it has not been written since a barrier that precedes the read that
@@ -16,10 +17,9 @@ use crate::io::shard::Event;
 use crate::io::store::{Found, Query, ReadId, StoreError, Sync, Write};
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::Ages;
+use crate::shard::local::floors::{Size, Touched, Watch};
 use crate::shard::local::trees::{self};
 use crate::shard::topology::TreeId;
-use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, RecordKey};
 use crate::wire::sync::DIGESTS_MAX;
@@ -29,18 +29,19 @@ const WAITING_MAX: usize = 4_096;
 /// Fixed budget cost of scanning a partition, in bytes, on top of the bytes read. Each scan starts with a
 /// durable write, however few records it finds.
 const LOOK: u64 = 16 << 10;
+/// The approximate size of what remains of a freed value, without its key, in bytes.
+const STUB_BYTES: usize = 64;
 
 /// The collection scan of one partition.
 #[derive(Debug)]
 pub(super) struct Collect {
     pub(super) tree: TreeId,
     reading: Option<ReadId>,
+    first: Token,
     after: Option<(Token, Bytes)>,
     ended: bool,
-    earliest: Option<Hlc>,
-    ages: Ages,
-    /// Whether it frees expired values above the floor too.
-    frees_expired: bool,
+    /// If set, it also frees the values that have expired by then, and that the floor does not hide.
+    frees_upto: Option<u64>,
     pub(super) expiring: Expiring,
 }
 
@@ -64,6 +65,15 @@ impl CollectQueue {
         }
     }
 
+    /// Puts these partitions first, also beyond [`WAITING_MAX`].
+    pub(super) fn prefer(&mut self, trees: &BTreeSet<TreeId>) {
+        self.order.retain(|tree| !trees.contains(tree));
+        for &tree in trees {
+            self.members.insert(tree);
+            self.order.push_front(tree);
+        }
+    }
+
     fn pop(&mut self) -> Option<TreeId> {
         let tree = self.order.pop_front()?;
         self.members.remove(&tree);
@@ -76,17 +86,16 @@ impl TombstoneGc {
         self.uncollected.push(tree);
     }
 
-    /// Whether the partition is being scanned. Its count is unknown until the scan ends.
+    /// Whether the partition is being scanned.
     pub(super) fn is_collecting(&self, tree: TreeId) -> bool {
         self.collect.as_ref().is_some_and(|c| c.tree == tree)
     }
 
-    /// Aborts the partition's collection, and queues it again.
+    /// Interrupts the partition's collection, and queues it again.
     pub(super) fn drop_collection(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         if self.is_collecting(tree) {
             self.collect = None;
             cx.floors.unwatch(tree);
-            cx.floors.uncounted(tree);
             self.want_collection(tree);
         }
     }
@@ -103,17 +112,17 @@ impl TombstoneGc {
             return;
         };
         self.budget.take(LOOK, cx.now.mono);
-        cx.floors.watch(tree);
-        let frees_expired = cx.floors.expiry_mut(tree).is_due;
-        cx.floors.begin_count(tree);
+        cx.floors
+            .watch(tree, Watch::all(cx.topo.settings.watched_keys_max));
+        let frees_upto = std::mem::take(cx.floors.expiry_mut(tree)).due_upto;
+        let first = tree.1.first_token(cx.topo.partition_bits());
         self.collect = Some(Collect {
             tree,
             reading: None,
+            first: cx.floors.estimate_mut(tree).begin_scan(first),
             after: None,
             ended: false,
-            earliest: None,
-            ages: Ages::default(),
-            frees_expired,
+            frees_upto,
             expiring: Expiring::default(),
         });
         // Write barrier: once the mark is on disk, so are all earlier writes.
@@ -160,7 +169,7 @@ impl TombstoneGc {
             Owner::Gc,
             Query::Digests {
                 bucket,
-                first: partition.first_token(bits),
+                first: collect.first,
                 last: partition.last_token(bits),
                 after: collect.after.clone(),
                 limit: DIGESTS_MAX,
@@ -186,49 +195,53 @@ impl TombstoneGc {
             self.drop_collection(cx, tree);
             return;
         };
-        let Some(touched) = cx.floors.touched(tree) else {
+        let Some(watch) = cx.floors.watched(tree).filter(|it| !it.has_overflowed()) else {
             self.watch_anew(cx, tree);
             return;
         };
         self.budget.take(bytes, cx.now.mono);
-        let clock = clock.filter(|_| collect.frees_expired);
-        let (mut keys, mut kept) = (Vec::new(), Vec::new());
+        self.requested_pages += u64::from(self.requested.contains(&tree));
+        let clock = clock
+            .zip(collect.frees_upto)
+            .map(|(it, upto)| it.upto(upto));
+        let (mut keys, mut left) = (Vec::new(), Vec::new());
         collect.expiring = Expiring::default();
-        for entry in entries {
-            if entry.expiry_times != ExpiryTimes::default()
-                && !cx.floors.is_dead(tree, entry.dead_at)
-                && !collect.expiring.add(tree, clock, &entry)
-            {
-                let key = RecordKey {
-                    bucket: tree.0,
-                    token: entry.token,
-                    key: entry.key.clone(),
-                };
-                kept.push((key, entry.expiry_times));
-            }
-            let Some(dead_at) = entry.dead_at else {
-                continue;
-            };
-            let at = Cursor {
+        for mut entry in entries {
+            let key = RecordKey {
+                bucket: tree.0,
                 token: entry.token,
-                key: Blob(entry.key.clone()),
+                key: entry.key.clone(),
             };
-            if cx.floors.is_dead(tree, Some(dead_at)) && !touched.contains_key(&at) {
-                keys.push(RecordKey {
-                    bucket: tree.0,
+            if cx.floors.is_dead(tree, entry.dead_at) {
+                let at = Cursor {
                     token: entry.token,
-                    key: entry.key,
-                });
-            } else {
-                collect.ages.add(dead_at, 1);
-                let earliest = collect.earliest.unwrap_or(dead_at);
-                collect.earliest = Some(earliest.min(dead_at));
+                    key: Blob(entry.key.clone()),
+                };
+                if watch.touched(&at) == Touched::No {
+                    keys.push(key);
+                    continue;
+                }
+                entry.expiry_times = ExpiryTimes::default();
+            } else if collect.expiring.add(tree, clock, &entry) {
+                if entry.dead_at.is_some() {
+                    entry.len = entry.len.min(STUB_BYTES);
+                }
+                entry.expiry_times = ExpiryTimes::default();
             }
+            left.push((key, entry));
         }
         collect.ended = reached.is_none();
         collect.after = reached;
-        for (key, times) in kept {
-            cx.floors.track_expiry(tree, &key, times);
+        for (key, entry) in left {
+            cx.floors.track_expiry(tree, &key, entry.expiry_times);
+            if let Some(recount) = &mut cx.floors.estimate_mut(tree).recount {
+                let (counts, size) = (
+                    &mut recount.counts,
+                    Size::of_record(key.key.len() + entry.len),
+                );
+                counts.scanned.add(size);
+                counts.add_garbage(size, entry.dead_at, entry.expiry_times);
+            }
         }
         self.charge_deletions(cx);
         if keys.is_empty() {
@@ -246,7 +259,8 @@ impl TombstoneGc {
             self.drop_collection(cx, tree);
             return;
         }
-        cx.floors.watch(tree);
+        cx.floors
+            .watch(tree, Watch::all(cx.topo.settings.watched_keys_max));
         let id = cx.store_mark(tree);
         self.pending.insert(id, Pending::CollectBarrier(tree));
     }
@@ -294,23 +308,26 @@ impl TombstoneGc {
             self.expire_next(cx);
         } else if collect.ended {
             self.end_collection(cx);
-        } else if self.budget.wait(cx.now.mono) == 0 {
-            self.read_page(cx);
+        } else {
+            if let Some((token, _)) = collect.after
+                && let Some(recount) = &mut cx.floors.estimate_mut(collect.tree).recount
+            {
+                recount.next = token;
+            }
+            if self.budget.wait(cx.now.mono) == 0 {
+                self.read_page(cx);
+            }
         }
     }
 
     fn end_collection(&mut self, cx: &mut LocalCx<'_>) {
-        let Some(collect) = self.collect.take() else {
+        let Some(Collect { tree, .. }) = self.collect.take() else {
             return;
         };
-        let Collect {
-            tree,
-            earliest,
-            ages,
-            ..
-        } = collect;
         cx.floors.unwatch(tree);
-        cx.floors.counted(tree, earliest, &ages);
+        let small_bytes = cx.topo.settings.small_partition_bytes;
+        cx.floors.estimate_mut(tree).end_scan(small_bytes);
+        self.requested.remove(&tree);
         // Continue at once: with many buckets, one partition per housekeeping tick would be too slow.
         if cx.topo.may_tend() {
             self.begin_collection(cx);

@@ -17,8 +17,10 @@ use crate::io::shard::Event;
 use crate::io::store::{DigestEntry, Found, Query, ReadId, StoreError, Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Notice, Owner};
+use crate::shard::local::floors::Size;
 use crate::shard::local::{LocalCx, trees};
 use crate::shard::topology::{GRACE_INTERVALS, Topology, TreeId, TreeSet};
+use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::SYNC_BYTES_MAX;
@@ -60,6 +62,12 @@ impl ExpiryClock {
         })
     }
 
+    /// Returns the clock with a horizon of at most `time`.
+    pub(super) fn upto(self, time: u64) -> Self {
+        let horizon = self.horizon.min(time);
+        Self { horizon, ..self }
+    }
+
     fn is_due(self, times: ExpiryTimes) -> bool {
         let ordering_horizon = self.horizon.saturating_add(self.offset);
         times.has_expired_value(self.horizon)
@@ -75,8 +83,9 @@ impl ExpiryClock {
 pub(super) struct Expiring {
     /// The keys that have yet to be handled, in order.
     keys: VecDeque<RecordKey>,
-    /// The times of all keys that the page has queued. They count again after a failure.
+    /// The times and the size of all records that the page has queued. They count again after a failure.
     times: ExpiryTimes,
+    size: Size,
     reading: Option<(ReadId, RingVersion)>,
     deletions: BTreeSet<OpId>,
 }
@@ -100,6 +109,7 @@ impl Expiring {
         let is_due = clock.is_some_and(|clock| clock.is_due(entry.expiry_times));
         if is_due {
             self.times.add(entry.expiry_times);
+            self.size.add(Size::of_record(entry.key.len() + entry.len));
             self.keys.push_back(RecordKey {
                 bucket: tree.0,
                 token: entry.token,
@@ -112,6 +122,10 @@ impl Expiring {
     /// Leaves the page's keys to a later scan.
     fn postpone(&mut self, cx: &mut LocalCx<'_>, tree: TreeId) {
         cx.floors.add_expiry_times(tree, self.times);
+        if let Some(recount) = &mut cx.floors.estimate_mut(tree).recount {
+            let size = std::mem::take(&mut self.size);
+            recount.counts.add_garbage(size, None, self.times);
+        }
         let retry_at = cx.now.mono.plus(cx.topo.settings.floor_interval);
         cx.floors.expiry_mut(tree).retry_at = retry_at;
     }
@@ -148,11 +162,6 @@ fn grace(topo: &Topology, tree: TreeId) -> u64 {
 }
 
 impl TombstoneGc {
-    /// Lets the next check skip the grace period, because a disk is full.
-    pub(crate) fn hurry_expiry(&mut self) {
-        self.is_expiry_urgent = true;
-    }
-
     /// Queues a scan of the partitions that hold overdue values or early stubs. It runs every `period` microseconds.
     pub(super) fn find_overdue(&mut self, cx: &mut LocalCx<'_>, trees: &TreeSet, period: u64) {
         let topo = cx.topo;
@@ -173,27 +182,59 @@ impl TombstoneGc {
             }
             let is_urgent =
                 is_any_disk_full && (may_block_floors(topo) || cx.is_limited_by_full_disk(tree));
-            if !cx.floors.dying(tree).known {
+            let Some(counts) = cx.floors.known_counts(tree) else {
                 // Otherwise the floor collects all expired values, and no stub is early.
                 if is_urgent || is_blocked || topo.clock_offset() > 0 || topo.has_siblings(tree.0) {
                     self.want_collection(tree);
                 }
                 continue;
+            };
+            let times = counts.times;
+            // A stub that was not counted before a crash may be early.
+            if counts.is_incomplete && topo.clock_offset() > 0 {
+                self.want_collection(tree);
             }
             let state = cx.floors.expiry_mut(tree);
-            if !state.is_due && clock.is_due(state.times) {
-                let lasting = topo.lasting_expiry_horizon(cx.now.mono, grace(topo, tree));
-                let horizon = lasting.unwrap_or(0);
-                let is_overdue = ExpiryClock { horizon, ..clock }.is_due(state.times);
-                state.is_due = is_urgent
-                    || (is_overdue && state.retry_at <= cx.now.mono)
+            if state.due_upto.is_none() && clock.is_due(times) {
+                if is_urgent
                     || topo.has(Mutant::StubWithoutGrace)
-                    || topo.has(Mutant::StubByOwnClock);
+                    || topo.has(Mutant::StubByOwnClock)
+                {
+                    state.due_upto = Some(u64::MAX);
+                } else if state.retry_at <= cx.now.mono {
+                    cx.floors.expiry_mut(tree).due_upto = self.overdue_upto(cx, tree, clock);
+                }
             }
-            if state.is_due {
+            if cx.floors.expiry_mut(tree).due_upto.is_some() {
                 self.want_collection(tree);
             }
         }
+    }
+
+    /// Returns the latest expiry that a scan should free, or `None` if nothing overdue calls for a scan.
+    fn overdue_upto(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        tree: TreeId,
+        clock: ExpiryClock,
+    ) -> Option<u64> {
+        let lasting = (cx.topo).lasting_expiry_horizon(cx.now.mono, grace(cx.topo, tree));
+        let overdue = clock.upto(lasting.unwrap_or(0));
+        let counts = cx.floors.known_counts(tree)?;
+        // Early stubs and the values of receipts cannot wait until a scan is worth its reads.
+        let mut times = counts.times;
+        let first = times.first_value.take();
+        if overdue.is_due(times) {
+            return Some(u64::MAX);
+        }
+        let first = first.filter(|&at| at <= overdue.horizon)?;
+        // A floor that has passed the overdue values keeps up, and will hide the later ones without stubs.
+        let floor = cx.floors.floor(tree).micros().saturating_sub(clock.offset);
+        let next = counts.expiring.first_above(Hlc::from_micros(floor));
+        let keeps_up = first <= floor && next.is_none_or(|at| at.micros() > overdue.horizon);
+        let upto = if keeps_up { floor } else { u64::MAX };
+        let expired = (counts.expiring).upto(Hlc::from_micros(clock.upto(upto).horizon));
+        self.is_scan_due(cx, tree, expired).then_some(upto)
     }
 
     /// Starts the next work on the current page. Returns without any while this node is not settled in its ring.

@@ -14,6 +14,7 @@ use crate::conflict::stubs::ExpiryTimes;
 use crate::io::store::{Found, Query, ReadId, StoreError};
 use crate::shard::effects::{Notice, Owner};
 use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::time::SECOND;
 use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::DIGESTS_MAX;
@@ -38,6 +39,13 @@ fn cutoff(cx: &LocalCx<'_>) -> Option<u64> {
 }
 
 impl KeptValues {
+    /// Returns whether a register of the tree is queued, or is being checked.
+    pub(super) fn has_registers_of(&self, cx: &LocalCx<'_>, tree: TreeId) -> bool {
+        let bits = cx.topo.partition_bits();
+        cx.floors.kept.has_registers_of(tree, bits)
+            || self.reads.values().any(|key| cx.topo.tree_of(key) == tree)
+    }
+
     /// Reads the registers that are due.
     pub(super) fn begin_checks(&mut self, cx: &mut LocalCx<'_>) {
         let Some(cutoff) = cutoff(cx).filter(|_| cx.topo.may_tend()) else {

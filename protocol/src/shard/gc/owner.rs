@@ -359,7 +359,7 @@ impl TombstoneGc {
             partition: asker.tree.1,
             floor_micros: to.micros(),
         });
-        self.want_collection(asker.tree);
+        self.collect_after_raise(cx, asker.tree);
         asker.answer(cx, FloorAnswer::Done);
     }
 }

@@ -26,6 +26,9 @@ const STEP_MAX: u64 = 30 * SECOND;
 /// Timeout of the compare step with Merkle trees, which reports no progress, in microseconds.
 const COMPARE_MAX: u64 = 600 * SECOND;
 
+/// A floor that only other replicas may wait for rises after this many floor intervals.
+const BLIND_RAISE_INTERVALS: u64 = 4;
+
 #[derive(Debug)]
 pub(super) struct Raise {
     /// The id of the current step.
@@ -108,8 +111,16 @@ impl TombstoneGc {
     fn is_worth_raising(&self, cx: &LocalCx<'_>, tree: TreeId, to: Hlc) -> bool {
         let newest = cx.floors.place(tree).map_or(Hlc(0), |place| place.newest);
         let started = Hlc::from_micros(self.started.micros() + cx.topo.clock_offset());
-        cx.floors.dying(tree).earliest.is_some_and(|at| at <= to)
-            || (cx.topo.has_change_log(tree.0) && newest.max(started) > cx.floors.floor(tree))
+        let floor = cx.floors.floor(tree);
+        let may_collect = cx.floors.estimate(tree).is_some_and(|estimate| {
+            // The other replicas may count records that this one has scanned away, or has not counted before a crash.
+            let others_may_wait =
+                estimate.counts.is_incomplete || estimate.others_count_until > floor;
+            let pause = BLIND_RAISE_INTERVALS * cx.topo.settings.floor_interval;
+            estimate.counts.dead.may_have_between(floor, to)
+                || (others_may_wait && to >= floor.after(pause))
+        });
+        may_collect || (cx.topo.has_change_log(tree.0) && newest.max(started) > floor)
     }
 
     /// Starts the raises that are due and worthwhile.
@@ -121,9 +132,10 @@ impl TombstoneGc {
         {
             self.due.pop_first();
             self.look_again(cx, tree);
-            let dying = cx.floors.dying(tree);
-            if !dying.known {
-                self.want_collection(tree);
+            if cx.floors.known_counts(tree).is_none() {
+                if !self.is_collecting(tree) {
+                    self.want_collection(tree);
+                }
                 continue;
             }
             if !self.is_worth_raising(cx, tree, cx.limit(tree)) {

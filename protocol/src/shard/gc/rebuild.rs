@@ -4,8 +4,12 @@
 //!
 //! Until that commit it reports its old floor, and accepts versions up to the new one only from replicas
 //! that have the new floor. Keys that are written meanwhile with later versions are kept.
-//! Bound: `rebuild_drops_max` keys to drop. With more, the rebuild keeps its floor and reports a failure. It still drops
-//! the expired values among them, which no reader sees, so that a later attempt has fewer keys.
+//! An attempt that cannot drop everything keeps its floor, but drops what it can, so that the next has less to do.
+//! Invariant: a key is dropped only if it is known not to have been written since the attempt began.
+//! Bounds: an attempt drops `rebuild_drops_max` keys, and tracks `watched_keys_max` written keys. After more writes,
+//! the next attempt tracks only the keys to drop.
+
+use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
@@ -15,12 +19,12 @@ use crate::io::store::{Sync, Write};
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
-use crate::shard::local::floors::{DropSet, GcSessionPurpose, GcSessionRequest};
+use crate::shard::local::floors::{DropSet, GcSessionPurpose, GcSessionRequest, Touched, Watch};
 use crate::shard::local::trees::{self};
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::types::time::SECOND;
-use crate::wire::message::RecordKey;
+use crate::types::time::{Mono, SECOND};
+use crate::wire::message::{Cursor, RecordKey};
 
 /// Minimum delay before a failed rebuild is retried, in microseconds.
 const PAUSE: u64 = SECOND;
@@ -31,16 +35,32 @@ pub(super) struct Rebuild {
     peer: NodeId,
 }
 
+/// The wait after a failed attempt.
+#[derive(Debug)]
+pub(super) struct Pause {
+    until: Mono,
+    /// The keys to drop of which it did not know whether they were written.
+    unwatched: BTreeSet<Cursor>,
+}
+
 impl TombstoneGc {
     pub(super) fn begin_rebuilds(&mut self, cx: &mut LocalCx<'_>) {
         let now = cx.now.mono;
-        self.pauses.retain(|_, until| *until > now);
-        for (tree, (floor, peer)) in cx.floors.behind() {
+        let behind = cx.floors.behind();
+        let is_behind = |tree| behind.binary_search_by_key(&tree, |it| it.0).is_ok();
+        self.pauses
+            .retain(|&tree, pause| pause.until > now || is_behind(tree));
+        // A pause with keys takes as much memory as a rebuild, so it counts as one.
+        let has_keys = |pause: &Pause| !pause.unwatched.is_empty();
+        let mut waiting = self.pauses.values().filter(|it| has_keys(it)).count();
+        for (tree, (floor, peer)) in behind {
             if self.rebuilds.len() >= REBUILDS_MAX {
                 return;
             }
+            let is_waiting = self.pauses.get(&tree).is_some_and(has_keys);
             let busy = self.rebuilds.contains_key(&tree)
-                || self.pauses.contains_key(&tree)
+                || self.pauses.get(&tree).is_some_and(|it| it.until > now)
+                || (!is_waiting && self.rebuilds.len() + waiting >= REBUILDS_MAX)
                 || self.inherits.contains_key(&tree)
                 || cx.floors.inheriting.contains(tree)
                 || cx.floors.covering.contains(&tree.1)
@@ -58,16 +78,25 @@ impl TombstoneGc {
                 cx.floors.unhear(tree);
                 continue;
             }
-            if busy || cx.topo.dead.contains(&peer) {
+            if cx.topo.dead.contains(&peer) {
+                self.pauses.remove(&tree);
                 continue;
             }
+            if busy {
+                continue;
+            }
+            waiting -= usize::from(is_waiting);
             self.begin_rebuild(cx, tree, floor, peer);
         }
     }
 
     fn begin_rebuild(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, floor: Hlc, peer: NodeId) {
         self.drop_collection(cx, tree);
-        cx.floors.begin_rebuild(tree, floor);
+        let watch = match self.pauses.remove(&tree) {
+            Some(pause) if !pause.unwatched.is_empty() => Watch::only(pause.unwatched),
+            _ => Watch::all(cx.topo.settings.watched_keys_max),
+        };
+        cx.floors.begin_rebuild(tree, floor, watch);
         if cx.topo.has(Mutant::RebuildRaisesFirst) {
             cx.floors.raise(tree, floor);
         }
@@ -102,29 +131,28 @@ impl TombstoneGc {
         if cx.topo.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
             return;
         }
-        let Some(mut doom) = found else {
+        let Some(doom) = found else {
             // The peer may have lost that floor since. Any replica that has it will report it again.
             cx.floors.unhear(tree);
             self.fail_rebuild(cx, tree, "session");
             return;
         };
-        let Some(touched) = cx.floors.touched(tree) else {
-            self.fail_rebuild(cx, tree, "busy");
-            return;
-        };
-        if doom.overflowed {
-            doom.records.retain(|_, record| record.is_expired);
-        }
         let (mut writes, mut keys) = (Vec::new(), Vec::new());
+        let (mut unwatched, mut is_busy) = (BTreeSet::new(), false);
+        let watch = cx.floors.watched(tree);
         for (at, doomed) in doom.records {
-            match touched.get(&at) {
+            match watch.map_or(Touched::Unknown, |it| it.touched(&at)) {
                 // A newer version has replaced it.
-                Some(&version) if version > floor => continue,
-                Some(_) => {
-                    self.fail_rebuild(cx, tree, "busy");
-                    return;
+                Touched::Yes(version) if version > floor => continue,
+                Touched::Yes(_) => {
+                    is_busy = true;
+                    continue;
                 }
-                None => {}
+                Touched::Unknown if !cx.topo.has(Mutant::RebuildDropsUnwatched) => {
+                    unwatched.insert(at);
+                    continue;
+                }
+                Touched::Unknown | Touched::No => {}
             }
             let key = RecordKey {
                 bucket: tree.0,
@@ -137,18 +165,21 @@ impl TombstoneGc {
                 writes.push(Write::merge(key, record));
             }
         }
-        if doom.overflowed {
-            if !writes.is_empty() {
-                let id = cx.commit(Owner::Gc, writes, Sync::Policy);
-                self.pending.insert(id, Pending::Remove(tree, keys));
-            }
-            self.fail_rebuild(cx, tree, "session");
-            return;
-        }
         for write in &writes {
             if let Write::Merge { key, record, .. } = write {
                 cx.floors.touch(tree, key, record);
             }
+        }
+        if doom.overflowed || is_busy || !unwatched.is_empty() {
+            if !writes.is_empty() {
+                let id = cx.commit_copies(Owner::Gc, writes, Sync::Policy, floor);
+                self.pending.insert(id, Pending::Drop(tree, keys));
+            }
+            self.fail_rebuild(cx, tree, if doom.overflowed { "session" } else { "busy" });
+            if let Some(pause) = self.pauses.get_mut(&tree) {
+                pause.unwatched = unwatched;
+            }
+            return;
         }
         let mut mark = cx.floors.mark(tree);
         mark.floor = mark.floor.max(floor);
@@ -186,7 +217,7 @@ impl TombstoneGc {
             partition: tree.1,
             dropped: keys.len() as u64,
         });
-        self.want_collection(tree);
+        self.collect_after_raise(cx, tree);
         // Every partition gained in a ring change needs a rebuild. Start them in batches: that visits all partitions.
         if cx.topo.may_tend() && self.rebuilds.len() <= REBUILDS_MAX / 2 {
             self.begin_rebuilds(cx);
@@ -196,7 +227,8 @@ impl TombstoneGc {
     fn fail_rebuild(&mut self, cx: &mut LocalCx<'_>, tree: TreeId, reason: &'static str) {
         self.end_rebuild(cx, tree);
         let wait = PAUSE + self.rng.between(0, PAUSE);
-        self.pauses.insert(tree, cx.now.mono.plus(wait));
+        let (until, unwatched) = (cx.now.mono.plus(wait), BTreeSet::new());
+        self.pauses.insert(tree, Pause { until, unwatched });
         cx.fx.event(Event::RebuildFailed {
             partition: tree.1,
             reason,

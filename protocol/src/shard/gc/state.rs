@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use torc_ring::NodeId;
+use torc_ring::{Feature, NodeId};
 
 use super::collect::{Collect, CollectQueue};
 use super::expire::StubCommit;
@@ -14,7 +14,7 @@ use super::inherit::{Inherit, InheritWindow};
 use super::kept::KeptValues;
 use super::owner::{Compare, Requester, Scan};
 use super::raise::Raise;
-use super::rebuild::Rebuild;
+use super::rebuild::{Pause, Rebuild};
 use super::status::Blocker;
 use super::stripes::StripeInherit;
 use crate::io::shard::{Event, View};
@@ -22,8 +22,8 @@ use crate::io::store::{CommitId, Found, ReadId, StateKey, StoreError, Sync, Writ
 use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::handoff::Hints;
-use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{ALL_BUCKETS, GcSessionPurpose, GcSessionResult};
+use crate::shard::local::{LocalCx, trees};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::{TreeId, TreeSet};
 use crate::types::hlc::Hlc;
@@ -55,8 +55,8 @@ pub(crate) struct TombstoneGc {
     pub(super) compares: BTreeMap<TreeId, Compare>,
     pub(super) scans: BTreeMap<ReadId, Scan>,
     pub(super) rebuilds: BTreeMap<TreeId, Rebuild>,
-    /// Retry times of failed rebuilds.
-    pub(super) pauses: BTreeMap<TreeId, Mono>,
+    /// Failed rebuilds, until their next attempt.
+    pub(super) pauses: BTreeMap<TreeId, Pause>,
     pub(super) inherits: BTreeMap<TreeId, Inherit>,
     pub(super) inherit_window: InheritWindow,
     pub(super) stripes: BTreeMap<Stripe, StripeInherit>,
@@ -64,6 +64,15 @@ pub(crate) struct TombstoneGc {
     pub(super) early: Vec<Requester>,
     pub(super) collect: Option<Collect>,
     pub(super) uncollected: CollectQueue,
+    /// Partitions that a compaction waits for, and the pages that have been read for such partitions.
+    pub(super) requested: BTreeSet<TreeId>,
+    pub(super) requested_pages: u64,
+    pub(super) probes: BTreeMap<ReadId, TreeId>,
+    /// Until then, any garbage is worth a scan.
+    pub(super) disk_full_until: Mono,
+    /// Commits of estimates, with their partitions.
+    pub(super) saving: BTreeMap<CommitId, Vec<TreeId>>,
+    pub(super) next_save: Mono,
     pub(super) kept: KeptValues,
     /// A disk is full, so expired values are not left to floors that may be blocked.
     pub(super) is_expiry_urgent: bool,
@@ -92,6 +101,8 @@ pub(super) enum Pending {
     Role(TreeId),
     Barrier(TreeId),
     Rebuild(TreeId, Hlc, Vec<crate::wire::message::RecordKey>),
+    /// The drops of a rebuild that needs another attempt.
+    Drop(TreeId, Vec<crate::wire::message::RecordKey>),
     CollectBarrier(TreeId),
     Remove(TreeId, Vec<crate::wire::message::RecordKey>),
     Stubs(StubCommit),
@@ -107,6 +118,7 @@ impl Pending {
             | Self::Barrier(tree)
             | Self::CollectBarrier(tree)
             | Self::Rebuild(tree, ..)
+            | Self::Drop(tree, _)
             | Self::Remove(tree, _) => *tree,
             Self::Stripe(stripe, _) => (ALL_BUCKETS, stripe.first()),
             Self::Stubs(commit) => commit.tree,
@@ -116,6 +128,11 @@ impl Pending {
     /// Whether it raises a floor.
     fn raises(&self, tree: TreeId) -> bool {
         matches!(self, Self::Raise(..) | Self::Rebuild(..)) && self.tree() == tree
+    }
+
+    /// Whether it may leave a floor or a record in a partition that this node loses.
+    fn must_drain(&self, tree: TreeId) -> bool {
+        self.raises(tree) || (matches!(self, Self::Drop(..)) && self.tree() == tree)
     }
 }
 
@@ -136,6 +153,12 @@ impl TombstoneGc {
             early: Vec::new(),
             collect: None,
             uncollected: CollectQueue::default(),
+            requested: BTreeSet::new(),
+            requested_pages: 0,
+            probes: BTreeMap::new(),
+            disk_full_until: Mono(0),
+            saving: BTreeMap::new(),
+            next_save: now.mono,
             kept: KeptValues::default(),
             is_expiry_urgent: false,
             blocked_for: 0,
@@ -279,6 +302,9 @@ impl TombstoneGc {
     ) {
         // If this commit failed, the floor is still correct in memory, and is persisted with the next mark.
         self.falling.remove(&id);
+        if let Some(trees) = self.saving.remove(&id).filter(|_| !ok) {
+            self.on_save_failed(cx, trees);
+        }
         let Some(pending) = self.pending.remove(&id) else {
             return;
         };
@@ -295,6 +321,7 @@ impl TombstoneGc {
             Pending::Role(_) => {}
             Pending::Barrier(tree) => self.on_barrier(cx, tree, ok),
             Pending::Rebuild(tree, floor, keys) => self.on_rebuilt(cx, tree, floor, &keys, ok),
+            Pending::Drop(_, keys) => keys.iter().for_each(|key| trees::wrote(cx, key)),
             Pending::CollectBarrier(tree) => self.collect_on(cx, tree, ok),
             Pending::Remove(tree, keys) => self.on_removed(cx, tree, &keys, ok),
             Pending::Stubs(commit) => self.on_stubs_stored(cx, &commit, ok),
@@ -311,6 +338,9 @@ impl TombstoneGc {
         if let Some(scan) = self.scans.remove(&id) {
             self.on_scanned(cx, scan, &result);
             return;
+        }
+        if let Some(tree) = self.probes.remove(&id) {
+            return Self::on_probed(cx, tree, &result);
         }
         match &self.collect {
             Some(collect) if collect.reads(id) => self.on_collected(cx, result),
@@ -353,6 +383,15 @@ impl TombstoneGc {
             self.forget_deleted(&view);
         }
         self.clear_lost(cx, &view);
+        self.requested
+            .retain(|tree| view.keeps(cx.topo.node(), tree.0, tree.1));
+        let saves = |view: &Arc<View>| view.config.supports(Feature::LargeNodes);
+        if saves(&view) && !before.is_some_and(saves) {
+            cx.floors.mark_all_changed();
+        }
+        if deleted || !same {
+            self.save_changed(cx);
+        }
         if !same {
             self.begin_inheriting(cx);
             for asker in std::mem::take(&mut self.early) {
@@ -427,7 +466,7 @@ impl TombstoneGc {
                     .commit(Owner::Gc, Write::StateDelete { key }, Sync::Fsync);
                 self.falling.insert(id);
             } else if (lost || !view.keeps(node, tree.0, tree.1))
-                && (cx.floors.fall(tree) || self.pending.values().any(|p| p.raises(tree)))
+                && (cx.floors.fall(tree) || self.pending.values().any(|p| p.must_drain(tree)))
             {
                 let id = cx.store_mark(tree);
                 self.falling.insert(id);
@@ -450,7 +489,7 @@ impl TombstoneGc {
 
     /// Whether any GC commit is in flight.
     pub(crate) fn has_writes(&self) -> bool {
-        !self.pending.is_empty() || self.has_falling()
+        !self.pending.is_empty() || !self.saving.is_empty() || self.has_falling()
     }
 
     /// Handles finished repair sessions. Called after every input.
@@ -461,12 +500,14 @@ impl TombstoneGc {
                 GcSessionPurpose::Rebuild(floor) => self.on_session(cx, wanted.tree, floor, found),
             }
         }
+        self.save_urgent(cx);
     }
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
         self.lead_new(cx);
         self.ask_for_stripes(cx);
         self.go_on_inheriting(cx);
+        self.save_periodically(cx);
         if cx.topo.clock_fit {
             let wall = cx.now.wall.0;
             let latest = Hlc::from_micros(wall.saturating_add(cx.topo.settings.drift_max));
@@ -494,16 +535,7 @@ impl TombstoneGc {
         let every = REPORT_EVERY * (1 + (trees.iter().count() / REPORT_TREES) as u64);
         self.next_report = cx.now.mono.plus(every);
         for tree in trees.iter() {
-            // Dead records remain after a write during collection, or a crash between raise and collection.
-            let floor = cx.floors.floor(tree);
-            if floor == Hlc(0) || self.is_collecting(tree) {
-                continue;
-            }
-            let dying = cx.floors.dying(tree);
-            let left = !dying.known || dying.earliest.is_some_and(|at| at <= floor);
-            if left {
-                self.want_collection(tree);
-            }
+            self.collect_if_due(cx, tree);
         }
         self.find_overdue(cx, &trees, every);
         let status = self.status(cx.floors, cx.topo, cx.now);

@@ -52,25 +52,19 @@ impl TombstoneGc {
             status.uncounted += (topo.own.len_of(bucket) - counted_below) as u64;
         }
         for tree in occupied.iter() {
-            let Some(place) = floors.place(tree) else {
+            let Some(estimate) = floors.estimate(tree) else {
                 status.uncounted += 1;
                 continue;
             };
-            let (floor, dying, limit) = (
-                place.mark.floor,
-                place.dying,
-                limit_of(topo, now, Some(place)),
-            );
-            let ages = place.ages_before.as_ref().unwrap_or(&place.ages);
-            if !ages.is_empty() {
-                let below = ages.upto(floor);
-                let old = ages.upto(limit.max(floor));
-                status.collecting += below;
-                status.due += old - below;
-                status.young += ages.all() - old;
-            }
-            status.uncounted += u64::from(!dying.known);
-            if let Some(earliest) = dying.earliest.filter(|&at| at <= limit && at > floor) {
+            let (floor, limit) = (floors.floor(tree), limit_of(topo, now, floors.place(tree)));
+            let dead = &estimate.counts.dead;
+            let below = dead.upto(floor).records;
+            let old = dead.upto(limit.max(floor)).records;
+            status.collecting += below;
+            status.due += old - below;
+            status.young += dead.all().records - old;
+            status.uncounted += u64::from(!estimate.is_known);
+            if let Some(earliest) = dead.first_above(floor).filter(|&at| at <= limit) {
                 status.partitions_due += 1;
                 let lag = limit.micros() - earliest.micros();
                 status.lag_us = status.lag_us.max(lag);
@@ -83,9 +77,10 @@ impl TombstoneGc {
     fn held_by(&self, floors: &Floors, topo: &Topology, now: Now) -> Vec<FloorHeld> {
         let mut by_cause = BTreeMap::new();
         for (&tree, held) in &self.held {
-            let earliest = floors.dying(tree).earliest;
+            let dead = floors.estimate(tree).map(|it| &it.counts.dead);
+            let earliest = dead.and_then(|it| it.first_above(floors.floor(tree)));
             let limit = limit_of(topo, now, floors.place(tree));
-            if earliest.is_none_or(|at| at > limit || at <= floors.floor(tree)) {
+            if earliest.is_none_or(|at| at > limit) {
                 continue;
             }
             let since_us = now.mono.since(held.since);

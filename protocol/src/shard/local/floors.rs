@@ -21,24 +21,26 @@ use crate::types::version::{Digest, Version};
 use crate::wire::message::{Cursor, OpId, RecordKey, Refusal, WritePurpose};
 
 mod ages;
+mod estimate;
 mod expiry;
 mod filling;
 mod kept;
 mod occupancy;
 mod roles;
+mod watch;
 
-pub(crate) use self::ages::Ages;
+pub(crate) use self::ages::Size;
+pub(crate) use self::estimate::{Counts, Estimate, Probed};
 use self::expiry::Expiry;
 use self::filling::Filling;
 use self::kept::KeptQueue;
 use self::occupancy::Occupancy;
 use self::roles::FallbackRoles;
+pub(crate) use self::watch::{Touched, Watch};
 
 /// Stands for all buckets, in messages and in the keys of marks. No bucket has this id.
 pub(crate) const ALL_BUCKETS: BucketId = BucketId(0);
 
-/// Maximum number of written keys tracked during a collection or rebuild. More invalidate the tracking.
-const TOUCHED_MAX: usize = 65_536;
 /// Length of an encoded [`Mark`].
 const MARK_LEN: usize = 24;
 
@@ -104,8 +106,6 @@ pub(crate) struct RecordToDrop {
     pub(crate) digest: Digest,
     /// The record that the other replica holds instead.
     pub(crate) instead: Option<Record>,
-    /// It has expired by the new floor, and the other replica holds nothing instead.
-    pub(crate) is_expired: bool,
 }
 
 /// The records that a rebuild will drop.
@@ -148,6 +148,10 @@ pub(crate) struct Floors {
     pub(crate) over: VecDeque<GcSessionResult>,
     pub(crate) roles: FallbackRoles,
     pub(crate) kept: KeptQueue,
+    /// The trees whose estimate has changed since it was saved.
+    changed: BTreeSet<TreeId>,
+    /// The trees with a register in `kept`, of which their stored estimate does not know.
+    pub(crate) newly_kept: BTreeSet<TreeId>,
     /// How far floors are ahead of physical time, in microseconds.
     clock_offset: u64,
 }
@@ -165,13 +169,11 @@ pub(crate) struct Place {
     is_occupied: bool,
     /// Set if the tree was vacant until the running ring change.
     filling: Option<Box<Filling>>,
-    /// Keys written since tracking began, each with its highest version.
     watch: Option<Watch>,
-    pub(crate) dying: Collectable,
-    /// The times at which the counted records become collectable.
-    pub(crate) ages: Ages,
-    /// The previous scan's histogram, kept while a new scan runs.
-    pub(crate) ages_before: Option<Ages>,
+    estimate: Estimate,
+    /// Saves each write a lookup in [`Floors::changed`].
+    is_changed: bool,
+    stored: Stored,
     expiry: Expiry,
     /// The highest version that was written since this node started.
     pub(crate) newest: Hlc,
@@ -186,19 +188,14 @@ struct DiskFullGap {
     oldest: Hlc,
 }
 
-#[derive(Debug, Default)]
-struct Watch {
-    touched: BTreeMap<Cursor, Hlc>,
-    overflowed: bool,
-}
-
-/// A summary of the records that will become collectable at some floor.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Collectable {
-    /// Whether a scan has covered all previously stored records.
-    pub(crate) known: bool,
-    /// The lowest floor at which one of them is dead; `None` if there are none.
-    pub(crate) earliest: Option<Hlc>,
+/// The partition's estimate on disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Stored {
+    #[default]
+    Nothing,
+    WithoutKept,
+    /// After a restart, it causes a scan for the registers whose receipts keep values.
+    WithKept,
 }
 
 impl Floors {
@@ -216,7 +213,7 @@ impl Floors {
         if !std::mem::replace(&mut place.is_occupied, true) {
             if self.occupancy.is_vacant(tree) {
                 // All of its records will be tracked, so no scan has to count them.
-                place.dying.known = true;
+                place.estimate.is_known = true;
                 place.filling = self.is_joint.then(Box::default);
                 self.occupancy.unwritten.insert(tree);
             }
@@ -291,12 +288,6 @@ impl Floors {
         self.place(tree).is_some_and(|place| place.rebuilding)
     }
 
-    pub(crate) fn dying(&self, tree: TreeId) -> Collectable {
-        self.place(tree)
-            .map(|place| place.dying)
-            .unwrap_or_default()
-    }
-
     /// Restores a mark that was persisted before the restart.
     pub(crate) fn restore(&mut self, tree: TreeId, mark: Mark) {
         if tree.0 == ALL_BUCKETS {
@@ -347,7 +338,13 @@ impl Floors {
     }
 
     pub(crate) fn forget(&mut self, tree: TreeId) {
-        self.places.remove(&tree);
+        let place = self.places.remove(&tree);
+        if place.is_some_and(|it| it.stored != Stored::Nothing) {
+            self.changed.insert(tree);
+        } else {
+            self.changed.remove(&tree);
+        }
+        self.newly_kept.remove(&tree);
         self.unhear(tree);
     }
 
@@ -357,9 +354,8 @@ impl Floors {
         let place = self.place_mut(tree);
         let had = place.mark.floor > Hlc(0);
         (place.mark.floor, place.intake) = (Hlc(0), Hlc(0));
-        (place.dying, place.watch) = (Collectable::default(), None);
-        (place.ages, place.ages_before) = (Ages::default(), None);
-        place.expiry = Expiry::default();
+        (place.expiry, place.watch) = (Expiry::default(), None);
+        *self.estimate_mut(tree) = Estimate::default();
         had
     }
 
@@ -388,6 +384,9 @@ impl Floors {
         mark.close = mark.close.max(to);
         place.intake = place.intake.max(mark.floor);
         let floor = mark.floor;
+        for counts in place.estimate.all_counts() {
+            counts.dead.join_upto(floor);
+        }
         if self.behind.get(&tree).is_some_and(|known| known.0 <= floor) {
             self.unhear(tree);
         }
@@ -412,9 +411,9 @@ impl Floors {
         self.behind.remove(&tree);
     }
 
-    pub(crate) fn begin_rebuild(&mut self, tree: TreeId, floor: Hlc) {
+    pub(crate) fn begin_rebuild(&mut self, tree: TreeId, floor: Hlc, watch: Watch) {
         self.close(tree, floor);
-        self.watch(tree);
+        self.watch(tree, watch);
         let place = self.place_mut(tree);
         place.rebuilding = true;
         place.intake = place.intake.max(floor);
@@ -446,55 +445,90 @@ impl Floors {
         self.behind.clear();
     }
 
-    /// Resets the count of collectable records at the start of a scan.
-    pub(crate) fn begin_count(&mut self, tree: TreeId) {
-        let place = self.place_mut(tree);
-        (place.dying, place.expiry) = (Collectable::default(), Expiry::default());
-        let ages = std::mem::take(&mut place.ages);
-        place.ages_before.get_or_insert(ages);
+    // ---- estimates
+
+    pub(crate) fn estimate(&self, tree: TreeId) -> Option<&Estimate> {
+        self.place(tree).map(|place| &place.estimate)
     }
 
-    /// Marks the count as incomplete after an aborted scan.
-    pub(crate) fn uncounted(&mut self, tree: TreeId) {
-        self.place_mut(tree).dying.known = false;
+    /// Returns the counts, if they cover the records of earlier runs.
+    pub(crate) fn known_counts(&self, tree: TreeId) -> Option<&Counts> {
+        let known = self.estimate(tree).filter(|it| it.is_known);
+        known.map(|it| &it.counts)
     }
 
-    pub(crate) fn counted(&mut self, tree: TreeId, earliest: Option<Hlc>, ages: &Ages) {
-        let place = self.place_mut(tree);
-        place.ages.add_all(ages);
-        place.ages_before = None;
-        let dying = &mut place.dying;
-        dying.known = true;
-        let both = [dying.earliest, earliest];
-        dying.earliest = both.into_iter().flatten().min();
+    /// Returns the estimate for a change, which will be saved.
+    pub(crate) fn estimate_mut(&mut self, tree: TreeId) -> &mut Estimate {
+        let place = self.places.entry(tree).or_default();
+        if !std::mem::replace(&mut place.is_changed, true) {
+            self.changed.insert(tree);
+        }
+        &mut place.estimate
+    }
+
+    /// Returns since when the partition has waited for a scan, which is `now` at the latest.
+    pub(crate) fn begin_waiting(&mut self, tree: TreeId, now: u64) -> u64 {
+        let since = self.estimate(tree).and_then(|it| it.waiting_since);
+        let since = since.filter(|&since| since <= now);
+        since.unwrap_or_else(|| *self.estimate_mut(tree).waiting_since.insert(now))
+    }
+
+    /// Restores an estimate that was persisted before the restart. The partition of an unreadable one is counted again.
+    pub(crate) fn restore_estimate(&mut self, tree: TreeId, estimate: Option<Estimate>) {
+        self.occupancy.insert(tree);
+        self.place_mut(tree).stored = Stored::WithoutKept;
+        *self.estimate_mut(tree) = estimate.unwrap_or_default();
+    }
+
+    pub(crate) fn is_estimate_stored(&self, tree: TreeId) -> bool {
+        self.place(tree)
+            .is_some_and(|place| place.stored != Stored::Nothing)
+    }
+
+    pub(crate) fn on_estimate_stored(&mut self, tree: TreeId, has_kept: bool) {
+        self.place_mut(tree).stored = if has_kept {
+            Stored::WithKept
+        } else {
+            Stored::WithoutKept
+        };
+    }
+
+    pub(crate) fn mark_changed(&mut self, tree: TreeId) {
+        self.changed.insert(tree);
+    }
+
+    pub(crate) fn mark_all_changed(&mut self) {
+        self.changed.extend(self.places.keys());
+    }
+
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<TreeId> {
+        for tree in &self.changed {
+            if let Some(place) = self.places.get_mut(tree) {
+                place.is_changed = false;
+            }
+        }
+        std::mem::take(&mut self.changed)
     }
 
     // ---- write tracking
 
-    pub(crate) fn watch(&mut self, tree: TreeId) {
-        self.place_mut(tree).watch = Some(Watch::default());
+    pub(crate) fn watch(&mut self, tree: TreeId, watch: Watch) {
+        self.place_mut(tree).watch = Some(watch);
     }
 
     pub(crate) fn unwatch(&mut self, tree: TreeId) {
         self.place_mut(tree).watch = None;
     }
 
-    /// Returns the keys written since tracking began, or `None` if there were too many.
-    pub(crate) fn touched(&self, tree: TreeId) -> Option<&BTreeMap<Cursor, Hlc>> {
-        let watch = self.place(tree)?.watch.as_ref()?;
-        assert!(watch.touched.len() <= TOUCHED_MAX, "a watch is bounded");
-        (!watch.overflowed).then_some(&watch.touched)
+    pub(crate) fn watched(&self, tree: TreeId) -> Option<&Watch> {
+        self.place(tree)?.watch.as_ref()
     }
 
     /// Tracks a record that is about to be written. Every write path must call this.
     pub(crate) fn touch(&mut self, tree: TreeId, key: &RecordKey, record: &Record) {
-        let dead_at = self.dead_at(record);
-        self.track_expiry(tree, key, record.expiry_times());
-        let place = self.occupy(tree);
-        if let Some(filling) = &mut place.filling {
+        if let Some(filling) = &mut self.track(tree, key, record).filling {
             filling.on_write(key.token);
         }
-        place.track(key, record, dead_at);
     }
 
     /// Like [`Self::touch`], for a record of a transfer. Returns whether its key certainly has no record yet.
@@ -504,38 +538,25 @@ impl Floors {
         key: &RecordKey,
         record: &Record,
     ) -> bool {
-        let dead_at = self.dead_at(record);
-        self.track_expiry(tree, key, record.expiry_times());
-        let place = self.occupy(tree);
-        place.track(key, record, dead_at);
-        place
-            .filling
-            .as_mut()
-            .is_some_and(|it| it.on_transferred(key.token))
+        let filling = self.track(tree, key, record).filling.as_mut();
+        filling.is_some_and(|it| it.on_transferred(key.token))
     }
-}
 
-impl Place {
-    fn track(&mut self, key: &RecordKey, record: &Record, dead_at: Option<Hlc>) {
-        self.newest = self.newest.max(record.version().hlc);
-        if let Some(dead_at) = dead_at.or_else(|| may_die_at(record)) {
-            let earliest = self.dying.earliest.unwrap_or(dead_at);
-            self.dying.earliest = Some(earliest.min(dead_at));
-            self.ages.add(dead_at, 1);
+    fn track(&mut self, tree: TreeId, key: &RecordKey, record: &Record) -> &mut Place {
+        let dead_at = self.dead_at(record).or_else(|| may_die_at(record));
+        let (version, times) = (record.version().hlc, record.expiry_times());
+        let size = Size::of_record(key.key.len() + record.len());
+        self.track_expiry(tree, key, times);
+        for counts in self.estimate_mut(tree).all_counts() {
+            counts.add_written(size, dead_at.is_some() && record.is_deletion());
+            counts.add_garbage(size, dead_at, times);
         }
-        if let Some(watch) = &mut self.watch {
-            if watch.touched.len() >= TOUCHED_MAX {
-                watch.overflowed = true;
-                return;
-            }
-            let at = Cursor {
-                token: key.token,
-                key: crate::wire::Blob(key.detached().key),
-            };
-            let version = record.version().hlc;
-            let seen = watch.touched.entry(at).or_insert(version);
-            *seen = version.max(*seen);
+        let place = self.occupy(tree);
+        place.newest = place.newest.max(version);
+        if let Some(watch) = &mut place.watch {
+            watch.on_write(key, version);
         }
+        place
     }
 }
 

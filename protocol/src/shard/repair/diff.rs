@@ -331,7 +331,6 @@ impl Diff {
                     let record = RecordToDrop {
                         digest,
                         instead: None,
-                        is_expired: dies,
                     };
                     self.doom.records.insert(at, record);
                 }

@@ -645,6 +645,7 @@ mod tests {
     fn oversized_digest_page_is_cut_with_cursor() {
         let page = |count: u64| {
             let entry = |token| DigestEntry {
+                len: 0,
                 token: Token(token),
                 key: vec![b'k'; 1_024].into(),
                 digest: tombstone(1).digest(),

@@ -84,6 +84,9 @@ impl Cluster {
         if let Found::Digests { entries, .. } = &found {
             node.scanned += entries.len();
         }
+        if let Found::IndexKeys(keys) = &found {
+            node.swept += keys.len();
+        }
         self.input(id, Input::Read(read, Ok(found)));
         true
     }
@@ -202,6 +205,13 @@ impl Cluster {
         let states = self.peek(id).tables.states.keys();
         states
             .filter(|key| matches!(key, StateKey::Floor(..)))
+            .count()
+    }
+
+    pub fn estimates(&self, id: NodeId) -> usize {
+        let states = self.peek(id).tables.states.keys();
+        states
+            .filter(|key| matches!(key, StateKey::Estimate(..)))
             .count()
     }
 

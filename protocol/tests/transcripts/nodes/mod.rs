@@ -49,6 +49,8 @@ struct Node {
     events: Vec<Event>,
     /// Number of keys read by digest scans.
     scanned: usize,
+    /// Number of index entries read by sweeps.
+    swept: usize,
 }
 
 pub struct Cluster {
@@ -334,6 +336,9 @@ impl Cluster {
                 StateKey::Floor(bucket, partition) => {
                     node.shard.restore_floor(bucket, partition, mark);
                 }
+                StateKey::Estimate(bucket, partition) => {
+                    node.shard.restore_estimate(bucket, partition, mark);
+                }
                 StateKey::Unsettled(bucket, token) => node.shard.restore_unsettled(bucket, token),
                 StateKey::Progress(bucket, partition) => {
                     node.shard.restore_progress(bucket, partition, mark);
@@ -571,6 +576,10 @@ impl Cluster {
         self.peek(id).scanned
     }
 
+    pub fn swept(&self, id: NodeId) -> usize {
+        self.peek(id).swept
+    }
+
     /// Shuts a node down gracefully and restarts it.
     pub fn restart_cleanly(&mut self, id: NodeId) {
         self.input(id, Input::Stop);
@@ -664,6 +673,7 @@ impl Node {
             full: false,
             events: Vec::new(),
             scanned: 0,
+            swept: 0,
         }
     }
 }

@@ -126,3 +126,27 @@ fn scan_erases_the_values_that_did_not_fit_into_the_queue() {
     }
     assert_eq!(holders(&bed), []);
 }
+
+#[test]
+fn stored_estimate_remembers_a_kept_value_of_the_last_moment() {
+    let mut bed = Bed::with(|node, settings| {
+        collect_quickly(node, settings);
+        settings.small_partition_bytes = 0;
+    });
+    bed.cluster.repair();
+    bed.commit(&[put("a", "large".repeat(10_000).leak())]);
+    bed.cluster.advance(60 * SECOND);
+    let mut bed = with_kept_secret(bed);
+    for node in bed.replicas {
+        assert!(bed.cluster.estimates(node) > 0);
+        bed.cluster.restart(node);
+    }
+    for _ in 0..LIFETIME / SECOND + 20 {
+        for node in bed.replicas {
+            let now = bed.cluster.now.wall;
+            bed.cluster.input(node, Input::TimeReached(now));
+        }
+        bed.cluster.advance(SECOND);
+    }
+    assert_eq!(holders(&bed), []);
+}

@@ -409,6 +409,12 @@ impl World {
             // Holds a few ballots, and no register.
             settings.ballot_cache_bytes = 1 << 10;
         }
+        if plan.seed % 13 < 4 {
+            // Partitions count as large, and rebuilds need several attempts.
+            settings.small_partition_bytes = plan.seed % 2 * 256;
+            settings.collect_wait_max = 10 * SECOND;
+            (settings.rebuild_drops_max, settings.watched_keys_max) = (1, 2);
+        }
         if plan.seed % 7 == 3 && plan.upgrade.is_none() && plan.seed % 2 == 1 {
             // A few fingerprints, so that sessions read the journals from disk.
             settings.tree_bytes_max = 256;
@@ -445,6 +451,7 @@ impl World {
         for (key, value) in &this.disk.visible.states {
             match *key {
                 StateKey::Unsettled(bucket, token) => shard.restore_unsettled(bucket, token),
+                StateKey::Estimate(bucket, at) => shard.restore_estimate(bucket, at, value),
                 StateKey::Progress(bucket, partition) => {
                     shard.restore_progress(bucket, partition, value);
                 }

@@ -11,12 +11,11 @@ use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::time::Mono;
 
-/// A partition's values that expire, and its stubs: those that the last scan has left, and those written since.
+/// When a partition's expired values are freed.
 #[derive(Debug, Default)]
 pub(crate) struct Expiry {
-    pub(crate) times: ExpiryTimes,
-    /// The next scan frees the expired values.
-    pub(crate) is_due: bool,
+    /// The next scan frees the expired values, but none that expires after this time, in microseconds since 1970.
+    pub(crate) due_upto: Option<u64>,
     /// After a failure, no scan is due before this time.
     pub(crate) retry_at: Mono,
 }
@@ -27,7 +26,9 @@ impl Floors {
     }
 
     pub(crate) fn add_expiry_times(&mut self, tree: TreeId, times: ExpiryTimes) {
-        self.expiry_mut(tree).times.add(times);
+        for counts in self.estimate_mut(tree).all_counts() {
+            counts.times.add(times);
+        }
     }
 
     /// Returns the lowest floor at which the record is dead.

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeSet;
 
-use super::Floors;
+use bytes::Bytes;
+
+use super::{Floors, Stored};
 use crate::conflict::stubs::ExpiryTimes;
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::TreeId;
@@ -38,6 +40,16 @@ impl KeptQueue {
         self.order.insert((until, key))
     }
 
+    /// Returns whether a register of the tree is queued.
+    pub(crate) fn has_registers_of(&self, (bucket, partition): TreeId, bits: u8) -> bool {
+        let (token, key) = (partition.first_token(bits), Bytes::new());
+        let next = self
+            .members
+            .range(RecordKey { bucket, token, key }..)
+            .next();
+        next.is_some_and(|it| (it.bucket, it.token.partition(bits)) == (bucket, partition))
+    }
+
     /// Removes the first register, if its window has ended before `time`.
     pub(crate) fn pop_before(&mut self, time: u64) -> Option<RecordKey> {
         self.order.first().filter(|(until, _)| *until < time)?;
@@ -57,6 +69,10 @@ impl Floors {
 
     /// Tracks when a record needs attention because of expiry.
     pub(crate) fn track_expiry(&mut self, tree: TreeId, key: &RecordKey, mut times: ExpiryTimes) {
+        let is_unsaved = |place: &super::Place| place.stored == Stored::WithoutKept;
+        if times.first_kept.is_some() && self.place(tree).is_some_and(is_unsaved) {
+            self.newly_kept.insert(tree);
+        }
         times
             .first_kept
             .take_if(|until| self.kept.push(key, *until));

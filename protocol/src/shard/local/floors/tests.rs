@@ -76,43 +76,36 @@ fn future_fallback_start_is_reset_to_now() {
 #[test]
 fn rebuild_tracks_concurrent_writes() {
     let mut floors = Floors::default();
-    floors.begin_rebuild(TREE, Hlc(9));
+    floors.begin_rebuild(TREE, Hlc(9), Watch::all(9));
     assert!(floors.is_rebuilding(TREE));
     let key = crate::fixture::key(0);
     for hlc in [20, 30, 25] {
         floors.touch(TREE, &key, &crate::fixture::tombstone(hlc));
     }
-    let touched = floors.touched(TREE).expect("no overflow");
-    assert!(touched.values().eq([&Hlc(30)]));
-    assert_eq!(
-        (floors.intake(TREE), floors.dying(TREE).earliest),
-        (Hlc(9), Some(Hlc(20)))
-    );
+    let at = Cursor {
+        token: key.token,
+        key: crate::wire::Blob(key.key),
+    };
+    let watch = floors.watched(TREE).expect("a watch");
+    assert_eq!(watch.touched(&at), Touched::Yes(Hlc(30)));
+    let earliest = floors.estimate(TREE).and_then(|it| it.counts.dead.first());
+    assert_eq!((floors.intake(TREE), earliest), (Hlc(9), Some(Hlc(20))));
     floors.end_rebuild(TREE);
-    assert!(!floors.is_rebuilding(TREE) && floors.touched(TREE).is_none());
+    assert!(!floors.is_rebuilding(TREE) && floors.watched(TREE).is_none());
     assert_eq!(floors.intake(TREE), Hlc(0));
-}
-
-#[test]
-fn write_tracking_overflows_at_its_limit() {
-    let mut floors = Floors::default();
-    floors.watch(TREE);
-    for token in 0..=TOUCHED_MAX as u64 {
-        assert!(floors.touched(TREE).is_some(), "{token}");
-        let key = crate::fixture::key_at(token);
-        floors.touch(TREE, &key, &crate::fixture::tombstone(1));
-    }
-    assert!(floors.touched(TREE).is_none());
 }
 
 #[test]
 fn count_is_known_only_after_a_full_scan() {
     let mut floors = Floors::default();
-    floors.begin_count(TREE);
-    floors.counted(TREE, Some(Hlc(7)), &Ages::default());
-    assert!(floors.dying(TREE).known);
-    floors.uncounted(TREE);
-    assert!(!floors.dying(TREE).known);
+    floors.estimate_mut(TREE).begin_scan(torc_ring::Token(0));
+    floors.touch(TREE, &crate::fixture::key(0), &crate::fixture::tombstone(7));
+    assert!(floors.known_counts(TREE).is_none());
+    floors.estimate_mut(TREE).end_scan(0);
+    let counts = floors.known_counts(TREE).expect("scanned");
+    assert!(counts.has_dead(Hlc(7)), "it was written during the scan");
+    floors.fall(TREE);
+    assert!(floors.known_counts(TREE).is_none());
 }
 
 #[test]

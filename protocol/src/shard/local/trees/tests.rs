@@ -61,6 +61,7 @@ fn answer(refresher: &mut Refresher, cx: &mut LocalCx<'_>, keys: u64) -> usize {
             continue;
         };
         let entry = |at: u64| crate::io::store::DigestEntry {
+            len: 0,
             token: Token(first.0 + at * ((last.0 - first.0) / keys.max(1))),
             key: at.to_be_bytes().to_vec().into(),
             digest: tombstone(9).digest(),

@@ -675,6 +675,7 @@ impl Shard {
         self.drain = Some(ring);
         self.repair.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());
+        self.indexer.on_config(&self.topo, earlier.as_deref());
         self.replica.logs.on_config(&self.topo);
         if ring > before || before == RingVersion(0) {
             self.on_new_ring(ring);

@@ -1,13 +1,18 @@
 //! Maintains the node's ordered index in the background: indexes the existing records of a bucket that
 //! became ordered, and removes the entries that dropped partitions and buckets left behind.
 //!
+//! After a new ring version it drops the entries of whole buckets. It reads single entries only if this node has lost
+//! a partition, and continues that pass after a restart.
+//!
 //! Only the first shard runs it, with one disk operation in flight.
 //! Invariant: it starts a step only under a ring version that all shards have drained and the node has
 //! durably applied. So every write that lacks an index entry is already on disk when a build reads.
 
-use bytes::Bytes;
+use std::collections::BTreeSet;
+
+use bytes::{Buf as _, Bytes};
 use torc_ring::layout::IndexOrigin;
-use torc_ring::{BucketId, ConfigVersion, Feature, PartitionId, RingVersion, Token};
+use torc_ring::{BucketId, ConfigVersion, Feature, NodeId, PartitionId, RingVersion, Token};
 
 use crate::io::index_state::IndexState;
 use crate::io::memory_store::QUERY_KEYS_MAX;
@@ -17,6 +22,7 @@ use crate::shard::budget::Budget;
 use crate::shard::effects::{Owner, Timer};
 use crate::shard::local::LocalCx;
 use crate::shard::settings::ShardSettings;
+use crate::shard::topology::{Topology, placement_key};
 use crate::wire::message::RecordKey;
 
 /// The budget cost of one swept entry, in bytes.
@@ -30,8 +36,32 @@ struct Sweep {
     checks_entries: bool,
     bucket: BucketId,
     start: Bytes,
-    /// Whether the index has any entries. Nothing is stored otherwise.
+    /// Whether the index has any entries. Before [`Feature::LargeNodes`], nothing is stored otherwise.
     found_entries: bool,
+}
+
+/// The next entry that a pass over single entries checks. It is stored as [`StateKey::IndexSweep`].
+#[derive(Clone, Debug)]
+struct Position {
+    /// The entries before it are swept up to this ring version.
+    ring: RingVersion,
+    bucket: BucketId,
+    start: Bytes,
+}
+
+impl Position {
+    fn encode(&self) -> Bytes {
+        let (ring, bucket) = (self.ring.0.to_be_bytes(), self.bucket.0.to_be_bytes());
+        [&ring[..], &bucket, &self.start].concat().into()
+    }
+
+    fn decode(mut bytes: Bytes) -> Option<Self> {
+        Some(Self {
+            ring: RingVersion(bytes.try_get_u64().ok()?),
+            bucket: BucketId(bytes.try_get_u32().ok()?),
+            start: bytes,
+        })
+    }
 }
 
 /// Everything that a step changes. It is kept only if the step's commit succeeds.
@@ -39,6 +69,7 @@ struct Sweep {
 struct Progress {
     state: IndexState,
     sweep: Option<Sweep>,
+    position: Option<Position>,
     /// The last record that the running build has indexed.
     built_through: Option<(ConfigVersion, Token, Bytes)>,
 }
@@ -46,6 +77,7 @@ struct Progress {
 #[derive(Debug)]
 enum Pending {
     Load,
+    LoadPosition(IndexState),
     Build(BucketId, ConfigVersion),
     Sweep(Sweep),
     Commit(Progress),
@@ -58,6 +90,8 @@ pub(crate) struct Indexer {
     pending: Option<Pending>,
     /// There is no work under this config.
     idle_at: Option<ConfigVersion>,
+    /// No later ring version has taken a partition from this node.
+    lost_at: RingVersion,
     budget: Budget,
 }
 
@@ -67,8 +101,21 @@ impl Indexer {
             progress: None,
             pending: None,
             idle_at: None,
+            lost_at: RingVersion(0),
             // The first shard does the work of all shards, so it gets their combined rate.
             budget: Budget::new(settings.transfer_rate.saturating_mul(settings.count.into())),
+        }
+    }
+
+    /// Applies a new config; `before` is the previous one.
+    pub(crate) fn on_config(&mut self, topo: &Topology, before: Option<&View>) {
+        let Some(view) = topo.view.as_ref() else {
+            return;
+        };
+        if topo.settings.index == 0
+            && before.is_none_or(|before| may_have_lost(topo.node(), before, view))
+        {
+            self.lost_at = view.config.ring_version;
         }
     }
 
@@ -110,7 +157,13 @@ impl Indexer {
         let mut next = self.progress.clone().unwrap_or_default();
         let writes = match (pending, result) {
             (Some(Pending::Load), Ok(Found::State(bytes))) => {
-                next.state = IndexState::decode(bytes);
+                cx.fx
+                    .read(Owner::Indexer, Query::State(StateKey::IndexSweep));
+                self.pending = Some(Pending::LoadPosition(IndexState::decode(bytes)));
+                return;
+            }
+            (Some(Pending::LoadPosition(state)), Ok(Found::State(bytes))) => {
+                (next.state, next.position) = (state, bytes.and_then(Position::decode));
                 Vec::new()
             }
             (
@@ -134,7 +187,7 @@ impl Indexer {
             {
                 self.budget
                     .take(keys.len() as u64 * ENTRY_COST, cx.now.mono);
-                next.sweep_page(cx, view, sweep, keys)
+                next.sweep_page(cx, view, sweep, keys, self.lost_at)
             }
             _ => return,
         };
@@ -202,17 +255,16 @@ impl Progress {
         view: &View,
         mut sweep: Sweep,
         keys: Vec<RecordKey>,
+        lost_at: RingVersion,
     ) -> Vec<Write> {
         let Some(last) = keys.last().cloned() else {
-            if sweep.checks_entries {
-                (self.state.swept, self.sweep) = (sweep.ring, None);
-                return sweep
-                    .found_entries
-                    .then(|| self.save(view))
-                    .into_iter()
-                    .collect();
+            if sweep.checks_entries || self.state.swept >= lost_at {
+                return self.end_sweep(view, &sweep);
             }
-            (sweep.checks_entries, sweep.bucket, sweep.start) = (true, BucketId(0), Bytes::new());
+            let position = self.position.clone().filter(|it| it.ring >= lost_at);
+            (sweep.bucket, sweep.start) =
+                position.map_or((BucketId(0), Bytes::new()), |it| (it.bucket, it.start));
+            sweep.checks_entries = true;
             self.sweep = Some(sweep);
             return Vec::new();
         };
@@ -232,8 +284,32 @@ impl Progress {
                 .into_iter()
                 .filter(|key| !keeps(cx.topo.partition(key)));
             writes.extend(orphans.map(|key| Write::IndexSweep { key }));
+            let position = self.position.insert(Position {
+                ring: sweep.ring,
+                bucket,
+                start: sweep.start.clone(),
+            });
+            if view.config.supports(Feature::LargeNodes) {
+                let (key, value) = (StateKey::IndexSweep, position.encode());
+                writes.push(Write::StatePut { key, value });
+            }
         }
         self.sweep = Some(sweep);
+        writes
+    }
+
+    fn end_sweep(&mut self, view: &View, sweep: &Sweep) -> Vec<Write> {
+        (self.state.swept, self.sweep) = (sweep.ring, None);
+        let mut writes = Vec::new();
+        // An index that is empty now may be large at the next start.
+        let is_large_node = view.config.supports(Feature::LargeNodes);
+        if sweep.found_entries || is_large_node {
+            writes.push(self.save(view));
+        }
+        if self.position.take().is_some() {
+            let key = StateKey::IndexSweep;
+            writes.push(Write::StateDelete { key });
+        }
         writes
     }
 
@@ -257,6 +333,26 @@ impl Sweep {
         };
         (Pending::Sweep(self), query)
     }
+}
+
+/// Returns whether the node may have lost a partition of any bucket between two configs.
+fn may_have_lost(node: NodeId, before: &View, view: &View) -> bool {
+    if before.config.ring_version == view.config.ring_version {
+        return false;
+    }
+    // A skipped config may have added the partition that the next one took.
+    if before.config.version.0 + 1 != view.config.version.0 {
+        return true;
+    }
+    let mut checked = BTreeSet::new();
+    view.config.buckets.iter().any(|bucket| {
+        let is_new_group = before.bucket(bucket.id).is_some_and(|old| {
+            let old = placement_key(&before.config, old);
+            checked.insert((old, placement_key(&view.config, bucket)))
+        });
+        let is_lost = |at| before.keeps(node, bucket.id, at) && !view.keeps(node, bucket.id, at);
+        is_new_group && (0..view.ring.partitions()).any(|at| is_lost(PartitionId(at as u16)))
+    })
 }
 
 fn index_writes(view: &View, bucket: BucketId, entries: Vec<DigestEntry>) -> Vec<Write> {

@@ -447,3 +447,48 @@ fn dropped_partitions_are_swept_from_the_index() {
     assert_eq!(cluster.index_len(A), 100 - dropped.len());
     assert_eq!(all_pages(&mut cluster, A, prefix("")).len(), 100);
 }
+
+/// Returns four nodes, of which `A` has several pages of index entries and lacks some partitions.
+fn with_long_index() -> Cluster {
+    let mut cluster = Cluster::with(4, |_, settings| settings.transfer_rate = 1 << 20);
+    reconfigure(&mut cluster, |config| {
+        config.set_initial_layout(BUCKET, None, 0);
+    });
+    cluster.rings(&[A, B, C], None);
+    cluster.repair();
+    for number in 0..4 * QUERY_KEYS_MAX {
+        cluster.write(A, format!("k{number}").as_bytes(), b"v");
+    }
+    cluster.rings(&[A, B, C, D], None);
+    let view = cluster.view(A);
+    for key in cluster.records(A).clone().keys() {
+        if !view.keeps(A, BUCKET, view.ring.partition(key.token)) {
+            cluster.lose(A, &key.key);
+        }
+    }
+    assert!(cluster.index_len(A) > cluster.records(A).len());
+    cluster
+}
+
+#[test]
+fn index_sweep_resumes_after_a_crash_and_runs_only_after_a_loss() {
+    let mut cluster = with_long_index();
+    while cluster.swept(A) < 3 * QUERY_KEYS_MAX {
+        cluster.advance(100 * MS);
+    }
+    cluster.restart(A);
+    // A ring version that moves nothing does not restart the sweep either.
+    cluster.rings(&[A, B, C, D], None);
+    cluster.advance(20 * SECOND);
+    assert_eq!(cluster.index_len(A), cluster.records(A).len());
+    let swept = cluster.swept(A);
+    assert!(swept < QUERY_KEYS_MAX + 10, "{swept} after the restart");
+
+    cluster.rings(&[A, B, C, D], Some(&[A, B, C]));
+    cluster.rings(&[A, B, C, D], Some(&[A, B, C]));
+    cluster.advance(20 * SECOND);
+    assert!(cluster.swept(A) - swept < 10, "it only gains partitions");
+    cluster.restart(A);
+    cluster.advance(20 * SECOND);
+    assert_eq!(cluster.swept(A), 0);
+}

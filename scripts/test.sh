@@ -84,7 +84,7 @@ run_long_parts() {
   while read -r -u 3 name filter; do
     if [[ " $PART " == *" $name "* ]]; then
       environment=()
-      if [[ $name == sixty-nodes && -z ${TORC_BIN:-} ]]; then
+      if [[ $name =~ ^(sixty|large)-nodes$ && -z ${TORC_BIN:-} ]]; then
         phase "optimized build" scripts/release.sh -p torc
         environment=("TORC_BIN=$(realpath -m "$CARGO_TARGET_DIR")/release/torc")
       fi

@@ -27,6 +27,7 @@ jobs:
           - power-loss
           - transactions
           - sixty-nodes
+          - large-nodes
           - faults
           - ring
           - cluster

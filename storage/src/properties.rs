@@ -15,6 +15,8 @@ pub struct Properties {
     pub memtable_bytes: u64,
     /// Bytes that compaction is estimated to have to rewrite.
     pub compaction_debt_bytes: u64,
+    /// Bytes that compactions have read from files; counter. It also rises while one runs.
+    pub compaction_read_bytes: u64,
     /// Whether writes are stopped or slowed down now, until flush or compaction catch up.
     pub stalled: bool,
     /// Microseconds that writes have waited for flush and compaction; counter.
@@ -64,6 +66,7 @@ impl Properties {
         Self {
             memtable_bytes: sum(names::SIZE_ALL_MEM_TABLES),
             compaction_debt_bytes: sum(names::ESTIMATE_PENDING_COMPACTION_BYTES),
+            compaction_read_bytes: inner.rocks.get_ticker_count(Ticker::CompactReadBytes),
             stalled: inner.stall.waiting.load(Ordering::Relaxed)
                 || of_family(names::IS_WRITE_STOPPED, RECORDS) > 0
                 || of_family(names::ACTUAL_DELAYED_WRITE_RATE, RECORDS) > 0,

@@ -313,6 +313,11 @@ impl Scrape {
                 p.block_cache_misses,
             ),
             (
+                "torc_rocksdb_compaction_read_bytes",
+                "Bytes that compactions have read from files",
+                p.compaction_read_bytes,
+            ),
+            (
                 "torc_rocksdb_keys_written",
                 "Keys written to or deleted from RocksDB, including index entries and node state",
                 p.keys_written,

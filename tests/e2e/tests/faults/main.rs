@@ -13,6 +13,7 @@ mod failures;
 mod hangs;
 mod hints;
 mod lag;
+mod large_nodes;
 mod linearizable;
 mod mirror;
 mod operator_errors;

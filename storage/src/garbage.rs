@@ -3,6 +3,7 @@
 //! RocksDB compacts in response to bytes written. A removal writes almost none, so a quiet node would keep the
 //! removed data forever.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use torc_protocol::store::{StateKey, Write};
@@ -21,11 +22,15 @@ pub(crate) const DELETED_ONE_IN: u64 = 4;
 const RETRY_ONE_IN: u64 = 16;
 /// Less garbage than this is left to RocksDB's own compactions.
 pub(crate) const BYTES_MIN: u64 = 1 << 20;
+/// Dropped ranges are compacted together if at most this many SST files' worth of data lies between them.
+const GAP_FILES_MAX: u64 = 8;
 
 /// A key range that is compacted as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scope {
     Bucket(BucketId),
+    /// The records of a bucket from the first to the last of these tokens.
+    Tokens(BucketId, Token, Token),
     Index(BucketId),
     Family(&'static str),
 }
@@ -55,7 +60,7 @@ impl Scope {
 
     pub(crate) fn family(self) -> &'static str {
         match self {
-            Self::Bucket(_) => RECORDS,
+            Self::Bucket(_) | Self::Tokens(..) => RECORDS,
             Self::Index(_) => INDEX,
             Self::Family(name) => name,
         }
@@ -65,6 +70,7 @@ impl Scope {
     pub(crate) fn bounds(self) -> [Vec<u8>; 2] {
         match self {
             Self::Bucket(bucket) => schema::record_bounds(bucket, Token(0), Token(u64::MAX)),
+            Self::Tokens(bucket, first, last) => schema::record_bounds(bucket, first, last),
             Self::Index(bucket) => schema::index_bounds(bucket),
             Self::Family(_) => [Vec::new(), schema::record_key_end()],
         }
@@ -91,6 +97,43 @@ impl Scope {
             _ => (u128::from(bytes) * file_entries / file_bytes) as u64,
         };
         Size { bytes, entries }
+    }
+}
+
+/// The dropped ranges of a bucket that await a compaction: the last token of each, by its first. Ranges begin with a
+/// partition, which bounds their number.
+#[derive(Debug, Default)]
+pub(crate) struct Dropped(BTreeMap<Token, Token>);
+
+impl Dropped {
+    pub(crate) fn add(&mut self, first: Token, last: Token) {
+        let end = self.0.entry(first).or_insert(last);
+        *end = last.max(*end);
+    }
+
+    pub(crate) fn append(&mut self, other: Self) {
+        for (first, last) in other.0 {
+            self.add(first, last);
+        }
+    }
+
+    /// Returns the scopes to compact. Each compaction also rewrites the upper levels, whose files span all tokens, so
+    /// ranges share one if little data lies between them.
+    pub(crate) fn scopes(&self, bucket: BucketId, inner: &Inner) -> Vec<Scope> {
+        let gap_bytes_max = GAP_FILES_MAX * crate::tune::file_bytes(&inner.options);
+        let is_near = |end, next| {
+            let [from, to] = schema::record_bounds(bucket, end, next);
+            next <= end || inner.db.sst_bytes(RECORDS, &from, &to) <= gap_bytes_max
+        };
+        let mut spans: Vec<(Token, Token)> = Vec::new();
+        for (&first, &last) in &self.0 {
+            match spans.last_mut() {
+                Some((_, end)) if is_near(*end, first) => *end = last.max(*end),
+                _ => spans.push((first, last)),
+            }
+        }
+        let scope = |(first, last)| Scope::Tokens(bucket, first, last);
+        spans.into_iter().map(scope).collect()
     }
 }
 
@@ -128,6 +171,24 @@ impl Garbage {
         self.range_drops > 0
     }
 
+    pub(crate) fn has_more_drops_than(&self, earlier: &Self) -> bool {
+        self.range_drops > earlier.range_drops
+    }
+
+    /// Returns its range drops alone, unless its other removals justify compacting the whole scope.
+    pub(crate) fn only_drops(&self, size: Size, disk_full: bool) -> Option<Self> {
+        let others = Self {
+            range_drops: 0,
+            ..*self
+        };
+        let has_others = self.deletes + self.known_bytes > 0;
+        let needs_all = has_others && others.is_worth_compacting(size, disk_full);
+        (self.has_drops() && !needs_all).then(|| Self {
+            range_drops: self.range_drops,
+            ..Self::default()
+        })
+    }
+
     /// Returns whether a range drop awaits its assessment.
     pub(crate) fn has_new_drops(&self) -> bool {
         self.has_drops() && self.burst.is_some()
@@ -139,7 +200,7 @@ impl Garbage {
 
     /// Returns whether a compaction may fit that did not when the garbage was `earlier`.
     pub(crate) fn justifies_retry(&self, earlier: &Self, size: Size) -> bool {
-        self.range_drops > earlier.range_drops
+        self.has_more_drops_than(earlier)
             || self.deletes > earlier.deletes + size.entries / RETRY_ONE_IN
     }
 

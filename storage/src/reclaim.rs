@@ -9,7 +9,7 @@ use torc_ring::BucketId;
 
 use crate::blobs::BlobBytes;
 use crate::compact::CompactError;
-use crate::garbage::{BYTES_MIN, DELETED_ONE_IN, Garbage, Scope};
+use crate::garbage::{BYTES_MIN, DELETED_ONE_IN, Dropped, Garbage, Scope};
 use crate::properties::Properties;
 use crate::rocks::Inner;
 use crate::schema::{CHANGES, FAMILIES, HINTS, RECORDS, STATE};
@@ -54,6 +54,7 @@ pub(crate) struct Reclaimer {
 struct State {
     /// At most one entry for each bucket and column family.
     garbage: BTreeMap<Scope, Garbage>,
+    dropped: BTreeMap<BucketId, Dropped>,
     requested: Vec<Scope>,
     compaction: Compaction,
     compacting: bool,
@@ -77,8 +78,13 @@ impl Reclaimer {
     /// Records a committed write.
     pub(crate) fn written(&self, write: &Write) {
         if let Some(scope) = Scope::of(write) {
-            let garbage = &mut self.state.lock().garbage;
-            garbage.entry(scope).or_default().add(write, Instant::now());
+            let mut state = self.state.lock();
+            let garbage = state.garbage.entry(scope).or_default();
+            garbage.add(write, Instant::now());
+            if let Write::Drop(range) = write {
+                let dropped = state.dropped.entry(range.bucket).or_default();
+                dropped.add(range.first, range.last);
+            }
         }
     }
 
@@ -231,6 +237,35 @@ impl Reclaimer {
     }
 
     fn reclaim(&self, inner: &Inner, scope: Scope, garbage: &Garbage) -> Result<(), CompactError> {
+        let Scope::Bucket(bucket) = scope else {
+            return self.compact_if_worthwhile(inner, scope, garbage, None);
+        };
+        // A pin may keep the records of drops that are newer than `garbage`, so those need another compaction.
+        let (dropped, has_newer) = {
+            let mut state = self.state.lock();
+            let has_newer = state
+                .garbage
+                .get(&scope)
+                .is_some_and(|it| it.has_more_drops_than(garbage));
+            (state.dropped.remove(&bucket).unwrap_or_default(), has_newer)
+        };
+        let parts = dropped.scopes(bucket, inner);
+        let result = self.compact_if_worthwhile(inner, scope, garbage, Some(&parts));
+        if result.is_err() || has_newer {
+            let all = &mut self.state.lock().dropped;
+            all.entry(bucket).or_default().append(dropped);
+        }
+        result
+    }
+
+    /// `dropped` are the parts of `scope` that hold its range drops, if they are known.
+    fn compact_if_worthwhile(
+        &self,
+        inner: &Inner,
+        scope: Scope,
+        garbage: &Garbage,
+        dropped: Option<&[Scope]>,
+    ) -> Result<(), CompactError> {
         let (started, disk_full) = (Instant::now(), inner.space.free_and_full().1);
         // The removed data may not be in any SST file yet.
         if disk_full && Properties::of(inner).memtable_bytes >= LARGE_WAL_BYTES {
@@ -238,6 +273,9 @@ impl Reclaimer {
         }
         let ssts = scope.size(inner);
         let size = ssts.with_blobs(scope, inner);
+        let whole = [scope];
+        let only_drops = dropped.zip(garbage.only_drops(size, disk_full));
+        let (parts, garbage) = only_drops.unwrap_or((&whole, *garbage));
         if garbage.is_worth_compacting(size, disk_full) {
             let is_speculative =
                 !(disk_full || garbage.has_drops() || garbage.is_worth_compacting(ssts, false));
@@ -247,7 +285,9 @@ impl Reclaimer {
                 return Ok(());
             }
             drop(state);
-            self.compact(inner, scope, false)?;
+            for &part in parts {
+                self.compact(inner, part, false)?;
+            }
             if is_speculative {
                 self.state.lock().speculate_at =
                     Some(Instant::now() + started.elapsed() * SPECULATION_PAUSE);
@@ -260,7 +300,7 @@ impl Reclaimer {
         let all = &mut self.state.lock().garbage;
         if all
             .get_mut(&scope)
-            .is_some_and(|now| !now.subtract(garbage))
+            .is_some_and(|now| !now.subtract(&garbage))
         {
             all.remove(&scope);
         }

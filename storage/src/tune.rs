@@ -237,7 +237,7 @@ pub(crate) fn compaction_bytes_max(options: &Options) -> u64 {
     25 * file_bytes(options)
 }
 
-fn file_bytes(options: &Options) -> u64 {
+pub(crate) fn file_bytes(options: &Options) -> u64 {
     options.write_buffer.clamp(SMALL_BUFFER, FILE_BYTES_MAX) as u64
 }
 

@@ -106,6 +106,57 @@ fn dropped_partitions_free_their_space() {
 }
 
 #[test]
+fn dropping_a_partition_compacts_only_its_range() {
+    const KEYS: u64 = 8 * COUNT;
+    let directory = tempfile::tempdir().unwrap();
+    let mut options = Options::new(directory.path());
+    (options.reserve, options.write_buffer) = (0, 1 << 20);
+    let (store, _) = Store::open(options).unwrap();
+    let mut writer = Writer::new(&store);
+    for number in 0..KEYS {
+        writer.commit(vec![put(number)]).unwrap();
+    }
+    assert!(store.compact(None));
+    wait_until("the compaction", || store.compaction() == Compaction::Done);
+    let (inner, bucket) = (store.inner(), key().bucket);
+    let mut dropped = Dropped::default();
+    for (first, last) in [(10, 19), (30, 39), (900, 909)] {
+        dropped.add(Token(first), Token(last));
+    }
+    let spans = [(10, 39), (900, 909)].map(|it| Scope::Tokens(bucket, Token(it.0), Token(it.1)));
+    assert_eq!(dropped.scopes(bucket, inner), spans);
+
+    // A compaction of the bucket would merge this file with nearly all others.
+    let overwrites = (100..KEYS)
+        .step_by(16)
+        .map(|n| Write::merge(numbered(n), record(1)));
+    writer.commit(overwrites.collect()).unwrap();
+    inner.db.flush_all().unwrap();
+    let before = store.properties();
+    let (first, last) = (Token(10), Token(49));
+    writer
+        .commit(vec![Write::Drop(Leftover {
+            bucket,
+            first,
+            last,
+        })])
+        .unwrap();
+    wait_until("the reclaimer", || {
+        inner.reclaimer.state.lock().garbage.is_empty()
+    });
+    let after = store.properties();
+    assert!(
+        after.disk_bytes < before.disk_bytes - (1 << 20),
+        "{after:?}"
+    );
+    let read = after.compaction_read_bytes - before.compaction_read_bytes;
+    assert!(read < before.disk_bytes / 4, "read {read} bytes");
+    let found = |number| store.query(&Query::Record(numbered(number)));
+    assert_eq!(found(11), Ok(Found::Record(None)));
+    assert_eq!(found(501), Ok(Found::Record(Some(large(501)))));
+}
+
+#[test]
 fn a_pin_keeps_dropped_records_until_it_ends() {
     let directory = tempfile::tempdir().unwrap();
     let store = open(&directory, ClusterVersion::LATEST);

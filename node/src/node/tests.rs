@@ -4,6 +4,7 @@
 //! tests slower, but changes no timeout's outcome.
 
 mod cluster;
+mod keyspace;
 mod network;
 mod pubsub;
 mod quotas;

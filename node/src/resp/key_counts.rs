@@ -1,7 +1,7 @@
 //! The numbers of keys in `INFO keyspace`.
 //!
-//! Counting lists all keys. If that is slow, it runs in the background for a part of the time, and `INFO` reports the last
-//! count.
+//! Counting lists the keys of a small database, and estimates those of a large one. If that is slow, it runs in the
+//! background for a part of the time, and `INFO` reports the last count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,8 +10,8 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use torc_ring::BucketId;
 
-use crate::service::Keys;
 use crate::service::keys::{KeyCount, OpenBucket};
+use crate::service::{Keys, storage};
 
 /// How long `INFO` waits for a count.
 const WAIT: Duration = Duration::from_secs(1);
@@ -19,6 +19,8 @@ const WAIT: Duration = Duration::from_secs(1);
 const SLOW: Duration = Duration::from_millis(250);
 /// A slow count is repeated after this many times its duration.
 const PAUSE_FACTOR: u32 = 20;
+/// The number of keys up to which a count is exact.
+const LISTED_KEYS_MAX: u64 = 100_000;
 
 /// The counting of one database.
 #[derive(Debug, Default)]
@@ -55,7 +57,7 @@ impl Counter {
         {
             let (counter, keys, began) = (Arc::clone(self), keys.clone(), Instant::now());
             let task = tokio::spawn(async move {
-                if let Ok(count) = keys.count_keys(&bucket).await {
+                if let Some(count) = count_or_estimate(&keys, &bucket).await {
                     let (bucket, took) = (id, began.elapsed());
                     *counter.last.lock() = Some(Counted {
                         bucket,
@@ -70,4 +72,20 @@ impl Counter {
         }
         last().map(|it| it.count)
     }
+}
+
+async fn count_or_estimate(keys: &Keys, bucket: &OpenBucket) -> Option<KeyCount> {
+    let listed = keys.count_keys(bucket, LISTED_KEYS_MAX).await.ok()?;
+    if listed.is_complete {
+        return Some(listed);
+    }
+    // A node that stores none of the bucket knows only what it has listed.
+    let estimate = storage::estimate_keys(keys, bucket.id()).await;
+    let all = estimate.unwrap_or(0).max(listed.all);
+    let expiring = u128::from(all) * u128::from(listed.expiring) / u128::from(listed.all);
+    Some(KeyCount {
+        all,
+        expiring: expiring as u64,
+        ..listed
+    })
 }

@@ -144,7 +144,7 @@ impl Session {
             return Ok(Reply::Integer(0));
         };
         let (mut walk, mut count) = (self.keys().walk(self.request(), &bucket, b"")?, 0);
-        while let Some(keys) = walk.next().await? {
+        while let Some(keys) = walk.advance().await? {
             count += keys.len();
         }
         Ok(Reply::count(count))

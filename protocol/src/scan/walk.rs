@@ -144,6 +144,39 @@ impl Walk {
         &self.prefix
     }
 
+    /// Returns the number of keys that each step asks for.
+    pub fn step_keys(&self) -> usize {
+        self.step_keys
+    }
+
+    /// Returns the position reached, for [`Self::resume`]; `None` at the start and at the end.
+    pub fn position(&self) -> Option<Bytes> {
+        let (order, position) = match &self.position {
+            Position::ByKey(key) => (BYTE_ORDER, &key[..]),
+            Position::ByToken { reached, .. } => (TOKEN_ORDER, &reached.0.to_be_bytes()[..]),
+            Position::Start | Position::Unresolved(_) | Position::End => return None,
+        };
+        Some([&[order as u8], position].concat().into())
+    }
+
+    /// Moves a new iteration to the [position](Self::position) of an earlier one with the same prefix. It may repeat
+    /// keys, and stays at the start if the position needs an index that the bucket no longer has.
+    pub fn resume(&mut self, position: &[u8]) {
+        let Some((&order, rest)) = position.split_first() else {
+            return;
+        };
+        self.position = match (u64::from(order), &self.position, rest.try_into()) {
+            (BYTE_ORDER, Position::Start, _) => Position::ByKey(Bytes::copy_from_slice(rest)),
+            (TOKEN_ORDER, Position::Start | Position::ByToken { .. }, Ok(token)) => {
+                Position::ByToken {
+                    reached: Token(u64::from_be_bytes(token)),
+                    is_listing: false,
+                }
+            }
+            _ => return,
+        };
+    }
+
     /// Returns whether a complete iteration must fail for lack of time.
     pub fn has_timed_out(&self, now: Mono) -> bool {
         self.elapsed(now) > self.timeouts.max && !matches!(self.position, Position::End)

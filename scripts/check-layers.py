@@ -49,7 +49,7 @@ LAYERS = {
     "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",
     "cli/src": "support commands main self",
     "cli/src/support": (
-        "collection errors escape help output progress records args contexts connect target confirm runtime"
+        "collection errors escape help output progress timeout records args contexts connect target confirm runtime"
         " signals cursor_file retry daemon text_reader tokens trace writes transfer ring_change local self"
     ),
     "cli/src/support/local": "buckets ports cut regions wan home node control cluster self",

@@ -5,15 +5,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use torc_client::api::{Compaction, CompactionState};
-use torc_node::config::format_duration;
 
 use crate::support::args::{AdminArgs, time};
 use crate::support::connect;
 use crate::support::errors::Unreachable;
 use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
+use crate::support::timeout::Timeout;
 
 const POLL: Duration = Duration::from_millis(200);
+const STALL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, clap::Args)]
 #[command(
@@ -30,9 +31,9 @@ pub(crate) struct CompactArgs {
     /// Start the compactions without waiting
     #[arg(long)]
     no_wait: bool,
-    /// Maximum time to wait for each node
-    #[arg(long, value_name = "TIME", value_parser = time, default_value = "1h")]
-    timeout: Duration,
+    /// Maximum time to wait for each node [default: until 1h passes without progress]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -53,17 +54,21 @@ async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
     let admin = connect::cluster(&args.admin)?;
     let mut status = admin.compact(args.bucket.as_deref()).await?;
     let (node, before) = (status.node.clone(), output::size(status.disk_bytes));
-    let (started, mut progress) = (Instant::now(), Progress::new());
+    let mut timeout = Timeout::new(args.timeout, STALL_TIMEOUT, Instant::now());
+    let (mut progress, mut read_bytes) = (Progress::new(), 0);
     while !args.no_wait && status.state == CompactionState::Running {
-        if started.elapsed() >= args.timeout {
-            let waited = format_duration(args.timeout);
+        if let Some(timed_out) = timeout.expired(Instant::now()) {
             bail!(Unreachable(format!(
-                "timed out after {waited}; {node} continues compacting"
+                "{timed_out}; {node} continues compacting"
             )));
         }
         progress.show(&format!("{node}: compacting {before}"));
         tokio::time::sleep(POLL).await;
-        status = admin.compaction().await?;
+        let report = admin.compaction_report().await?;
+        if report.preparing || report.read_bytes > read_bytes {
+            timeout.on_progress(Instant::now());
+        }
+        (status, read_bytes) = (report.compaction, report.read_bytes);
     }
     progress.finish();
     let (after, free) = (

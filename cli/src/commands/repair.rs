@@ -11,9 +11,11 @@ use crate::support::args::{AdminArgs, time};
 use crate::support::connect;
 use crate::support::errors::Unreachable;
 use crate::support::progress::Progress;
+use crate::support::timeout::Timeout;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const DEADLINE: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Args)]
 pub(crate) struct RepairArgs {
@@ -22,9 +24,9 @@ pub(crate) struct RepairArgs {
     /// Start the repair without waiting
     #[arg(long)]
     no_wait: bool,
-    /// Maximum time to wait
-    #[arg(long, value_name = "TIME", value_parser = time, default_value = "10m")]
-    timeout: Duration,
+    /// Maximum time to wait [default: until 10m pass without progress]
+    #[arg(long, value_name = "TIME", value_parser = time)]
+    timeout: Option<Duration>,
 }
 
 pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
@@ -49,8 +51,9 @@ async fn follow(
     mut status: Agreement,
     args: &RepairArgs,
 ) -> anyhow::Result<ExitCode> {
-    let end = Instant::now() + args.timeout;
-
+    let mut timeout = Timeout::new(args.timeout, STALL_TIMEOUT, Instant::now());
+    // Writes make pairs come and go while a replica is down, so only a new minimum is progress.
+    let mut fewest = status.doubts;
     let mut progress = Progress::new();
     while !args.no_wait && status.doubts > 0 {
         progress.show(&format!(
@@ -58,11 +61,14 @@ async fn follow(
             status.doubts,
             plural(status.pairs, "replica pair")
         ));
-        if Instant::now() >= end {
+        if status.doubts < fewest {
+            fewest = status.doubts;
+            timeout.on_progress(Instant::now());
+        }
+        if let Some(timed_out) = timeout.expired(Instant::now()) {
             let left = status.doubts;
-            let waited = torc_node::config::format_duration(args.timeout);
             bail!(Unreachable(format!(
-                "timed out after {waited} with {} left; the repair continues on the node. Is another replica down?",
+                "{timed_out} with {} left; the repair continues on the node. Is another replica down?",
                 plural(left, "replica pair")
             )));
         }

@@ -20,6 +20,7 @@ pub(crate) mod runtime;
 pub(crate) mod signals;
 pub(crate) mod target;
 pub(crate) mod text_reader;
+pub(crate) mod timeout;
 pub(crate) mod tokens;
 pub(crate) mod trace;
 pub(crate) mod transfer;

@@ -4,7 +4,7 @@ use http::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::Admin;
-use crate::api::{Compaction, Usage};
+use crate::api::{Compaction, CompactionReport, Usage};
 use crate::error::Error;
 
 impl Admin {
@@ -34,6 +34,14 @@ impl Admin {
     /// # Errors
     /// Like [`Admin::ring`].
     pub async fn compaction(&self) -> Result<Compaction, Error> {
+        self.get("/compact".to_owned()).await?.json("a compaction")
+    }
+
+    /// Like [`Admin::compaction`], with its progress. Nodes before 0.6.0 report none.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`].
+    pub async fn compaction_report(&self) -> Result<CompactionReport, Error> {
         self.get("/compact".to_owned()).await?.json("a compaction")
     }
 }

@@ -38,6 +38,33 @@ pub struct Compaction {
     pub free_bytes: u64,
 }
 
+/// A [`Compaction`] with its progress.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct CompactionReport {
+    /// Its state.
+    #[serde(flatten)]
+    pub compaction: Compaction,
+    /// Whether the node is still removing data, before it compacts its files. That step fails by itself if it stalls.
+    #[serde(default)]
+    pub preparing: bool,
+    /// Bytes that all compactions have read since the node started.
+    #[serde(default)]
+    pub read_bytes: u64,
+}
+
+impl CompactionReport {
+    /// Combines a compaction's state and its progress.
+    #[must_use]
+    pub fn new(compaction: Compaction, preparing: bool, read_bytes: u64) -> Self {
+        Self {
+            compaction,
+            preparing,
+            read_bytes,
+        }
+    }
+}
+
 /// The state of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]

@@ -21,8 +21,6 @@ use crate::runtime::shard_task::Mail;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long they may go without visible progress. While a peer rebuilds its Merkle trees, sessions with it time out.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long they may take to receive the pages in all. `antientropy.rate` limits their speed.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to wait for the pages to arrive by themselves, before comparing the replicas.
 const MERGE_AFTER: Duration = Duration::from_secs(2);
 const SYNC_POLL: Duration = Duration::from_millis(200);
@@ -120,9 +118,7 @@ async fn erase(handle: &Handle, only: Option<BucketId>) -> Result<(), String> {
     if with_collections.is_empty() {
         return Ok(());
     }
-    timeout(CATCH_UP_TIMEOUT, catch_up(handle, &with_collections))
-        .await
-        .map_err(|_| "this node is still catching up; compact again")??;
+    catch_up(handle, &with_collections).await?;
     timeout(SYNC_TIMEOUT, settle(handle, &with_collections))
         .await
         .map_err(|_| "a transaction is unfinished; see `torc status`, and compact again".to_owned())
@@ -260,4 +256,10 @@ pub(crate) fn status(handle: &Handle, store: &Store) -> api::Compaction {
         disk_bytes: properties.disk_bytes + properties.memtable_bytes,
         free_bytes: properties.free_bytes,
     }
+}
+
+pub(crate) fn report(handle: &Handle, store: &Store) -> api::CompactionReport {
+    let is_preparing = handle.0.erasure.0.lock().is_running;
+    let read_bytes = store.properties().compaction_read_bytes;
+    api::CompactionReport::new(status(handle, store), is_preparing, read_bytes)
 }

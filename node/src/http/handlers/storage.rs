@@ -52,13 +52,13 @@ pub(crate) async fn usage(call: &Call<'_>) -> Reply {
 /// Show this node's last requested compaction
 #[utoipa::path(get, path = "/compact", tag = "cluster",
     responses(
-        (status = 200, description = "The compaction's state", body = api::Compaction),
+        (status = 200, description = "The compaction's state", body = api::CompactionReport),
         (status = 503, description = "The node is starting"),
     ),
 )]
 pub(crate) fn compaction(call: &Call<'_>) -> Reply {
     no_parameters(call)?;
-    Ok(json_response(&compaction::status(
+    Ok(json_response(&compaction::report(
         call.handle(),
         &store(call)?,
     )))

@@ -147,6 +147,7 @@ async fn run_with(
     };
     let parts = Parts {
         store: store.clone(),
+        committer: committer.clone(),
         transport: transport.clone(),
         certificate_end,
     };
@@ -342,7 +343,7 @@ fn start_committer(
         // A receiver is gone only when the node has stopped.
         let _ = match shards.get(index) {
             Some(shard) => shard.mail.send(Mail::Committed(results)).is_ok(),
-            // The change feed does not wait for commit results.
+            // The change feed and the audit of collections do not wait for commit results.
             None if index == changes::COMMIT_INDEX => true,
             None => cluster.send(ClusterMail::Committed(results)).is_ok(),
         };

@@ -1,8 +1,8 @@
 //! The procedures that delete dead pages, repair anchors, erase removed items and find damage. Any nodes may run them
 //! at once.
 //!
-//! Replicas report each head that a write removes, and [`collect`] deletes its pages. A report can be lost, so [`survey`]
-//! and [`sweep`] find the rest.
+//! Replicas report each head that a write removes, and [`collect`] deletes its pages. A report can be lost, so [`audit`]
+//! finds the rest.
 //!
 //! Invariant: an anchor is deleted after its pages. A forced recovery can lose an anchor or make it name an earlier key,
 //! so pages that no write has reported are deleted only after every head has had its anchor repaired.
@@ -29,6 +29,14 @@ pub const GENERATIONS_MAX: usize = 100_000;
 pub trait Listing<E>: Send {
     /// Returns the next keys, or `None` at the end.
     fn next_keys(&mut self) -> impl Future<Output = Result<Option<Vec<Bytes>>, E>> + Send;
+
+    /// Returns the position after the keys so far, if a later listing can resume there.
+    fn position(&self) -> Option<Bytes> {
+        None
+    }
+
+    /// Moves a new listing to a [position](Self::position). It may repeat earlier keys, but skips no later one.
+    fn resume(&mut self, _position: &[u8]) {}
 }
 
 /// The bucket that the procedures work on.
@@ -60,6 +68,14 @@ pub trait Bucket: Sync {
 
     /// Takes a collection that a procedure has found to be live.
     fn on_live(&self, head: Head) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Runs when an audit has found orphans, before it checks them again.
+    fn on_orphans(&self) -> impl Future<Output = ()> + Send {
+        async {}
+    }
+
+    /// Takes a state from which an audit can resume.
+    fn on_progress(&self, _audit: &Audit) {}
 }
 
 /// A collection with pages, as it was at some time.
@@ -86,6 +102,53 @@ impl Head {
 
 /// Generations that seem to have no head, each with the key of its anchor or of one of its pages.
 pub type Orphans = BTreeMap<u128, Bytes>;
+
+/// The listing that an [`Audit`] is working through.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Stage {
+    /// Lists all pages, passes their collections to [`Bucket::on_live`], and notes the generations without one.
+    #[default]
+    Survey,
+    /// Reads every key, and gives each collection an anchor that names it. An audit that begins here surveys afterwards.
+    RepairKeys,
+    /// The same for the unfinished uploads.
+    RepairUploads,
+    /// Deletes the pages of the orphans that remain.
+    Delete,
+}
+
+/// The state of an [`audit`]. It must be discarded if a recovery may have lost or rolled back an anchor since it began.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Audit {
+    /// The current listing.
+    pub stage: Stage,
+    /// The [position](Listing::position) up to which that is done.
+    pub position: Option<Bytes>,
+    /// At most [`GENERATIONS_MAX`], plus those of one step.
+    pub orphans: Orphans,
+    /// Whether the survey stopped at that limit, so that another must follow.
+    pub has_more: bool,
+}
+
+impl Audit {
+    fn list<'a, B: Bucket>(
+        &self,
+        bucket: &'a B,
+        prefix: Bytes,
+    ) -> Result<impl Listing<B::Error> + use<'a, B>, B::Error> {
+        let mut listing = bucket.list(prefix)?;
+        if let Some(position) = &self.position {
+            listing.resume(position);
+        }
+        Ok(listing)
+    }
+
+    /// Records that all keys of the listing so far are done.
+    fn advance<B: Bucket>(&mut self, bucket: &B, listing: &impl Listing<B::Error>) {
+        self.position = listing.position().or(self.position.take());
+        bucket.on_progress(self);
+    }
+}
 
 #[derive(Debug, PartialEq, Eq)]
 enum State {
@@ -155,22 +218,32 @@ pub async fn collect<B: Bucket>(bucket: &B, reported: Vec<(Bytes, u128)>) -> Res
             _ => {}
         }
     }
-    delete(bucket, ended).await
+    delete(bucket, ended, None).await
 }
 
-async fn delete<B: Bucket>(bucket: &B, generations: BTreeSet<u128>) -> Result<(), B::Error> {
+async fn delete<B: Bucket>(
+    bucket: &B,
+    generations: BTreeSet<u128>,
+    mut audit: Option<&mut Audit>,
+) -> Result<(), B::Error> {
     let anchors: Vec<_> = generations.iter().copied().map(anchor_key).collect();
     let mut listing = match &anchors[..] {
         [] => return Ok(()),
         [only] => bucket.list(only.clone())?,
         _ => bucket.list(page_prefix())?,
     };
+    if let Some(position) = audit.as_ref().and_then(|it| it.position.as_ref()) {
+        listing.resume(position);
+    }
     while let Some(mut keys) = listing.next_keys().await? {
         keys.retain(|key| {
             key.len() > anchors[0].len()
                 && generation_of(key).is_some_and(|it| generations.contains(&it))
         });
         bucket.delete(keys).await?;
+        if let Some(audit) = &mut audit {
+            audit.advance(bucket, &listing);
+        }
     }
     bucket.delete(anchors).await
 }
@@ -207,25 +280,58 @@ async fn is_orphan<B: Bucket>(bucket: &B, generation: u128, key: Bytes) -> Resul
     }
 }
 
-async fn still_orphans<B: Bucket>(bucket: &B, orphans: Orphans) -> Result<Orphans, B::Error> {
-    let mut remaining = Orphans::new();
-    for (generation, key) in orphans {
-        if is_orphan(bucket, generation, key.clone()).await? {
-            remaining.insert(generation, key);
+async fn retain_orphans<B: Bucket>(bucket: &B, orphans: &mut Orphans) -> Result<(), B::Error> {
+    for (generation, key) in orphans.clone() {
+        if !is_orphan(bucket, generation, key).await? {
+            orphans.remove(&generation);
         }
     }
-    Ok(remaining)
+    Ok(())
 }
 
-/// Lists all pages, passes their collections to [`Bucket::on_live`], and returns the generations without one. It stops
-/// early once it has found [`GENERATIONS_MAX`] of those.
+/// Visits all collections, and deletes all dead pages. It reads every key only if it finds orphans that last.
 ///
 /// # Errors
-/// The first error of the bucket.
-pub async fn survey<B: Bucket>(bucket: &B) -> Result<Orphans, B::Error> {
-    let (mut seen, mut orphans) = (BTreeSet::new(), Orphans::new());
-    let mut listing = bucket.list(page_prefix())?;
-    while orphans.len() < GENERATIONS_MAX
+/// The first error of the bucket. Another call with the same state continues the audit.
+pub async fn audit<B: Bucket>(bucket: &B, audit: &mut Audit) -> Result<(), B::Error> {
+    loop {
+        let next = match audit.stage {
+            Stage::Survey => {
+                survey(bucket, audit).await?;
+                if !audit.orphans.is_empty() {
+                    bucket.on_orphans().await;
+                }
+                retain_orphans(bucket, &mut audit.orphans).await?;
+                (!audit.orphans.is_empty()).then_some(Stage::RepairKeys)
+            }
+            Stage::RepairKeys => {
+                repair_anchors(bucket, Bytes::new(), audit).await?;
+                Some(Stage::RepairUploads)
+            }
+            Stage::RepairUploads => {
+                repair_anchors(bucket, upload_prefix(), audit).await?;
+                // An audit without orphans has yet to survey.
+                audit.has_more |= audit.orphans.is_empty();
+                retain_orphans(bucket, &mut audit.orphans).await?;
+                Some(Stage::Delete)
+            }
+            Stage::Delete => {
+                delete(bucket, audit.orphans.keys().copied().collect(), Some(audit)).await?;
+                None
+            }
+        };
+        match next {
+            Some(stage) => (audit.stage, audit.position) = (stage, None),
+            None if std::mem::take(audit).has_more => {}
+            None => return Ok(()),
+        }
+    }
+}
+
+async fn survey<B: Bucket>(bucket: &B, audit: &mut Audit) -> Result<(), B::Error> {
+    let mut seen = BTreeSet::new();
+    let mut listing = audit.list(bucket, page_prefix())?;
+    while audit.orphans.len() < GENERATIONS_MAX
         && let Some(keys) = listing.next_keys().await?
     {
         if seen.len() > GENERATIONS_MAX {
@@ -235,50 +341,36 @@ pub async fn survey<B: Bucket>(bucket: &B) -> Result<Orphans, B::Error> {
             if let Some(generation) = generation_of(&key).filter(|it| seen.insert(*it))
                 && is_orphan(bucket, generation, key.clone()).await?
             {
-                orphans.insert(generation, Bytes::copy_from_slice(&key));
+                audit
+                    .orphans
+                    .insert(generation, Bytes::copy_from_slice(&key));
             }
         }
+        audit.advance(bucket, &listing);
     }
-    Ok(orphans)
+    audit.has_more = audit.orphans.len() >= GENERATIONS_MAX;
+    Ok(())
 }
 
-/// Deletes those orphans that no key of the bucket refers to. Unless all are gone already, it reads every key.
-///
-/// # Errors
-/// The first error of the bucket.
-pub async fn sweep<B: Bucket>(bucket: &B, orphans: Orphans) -> Result<(), B::Error> {
-    let orphans = still_orphans(bucket, orphans).await?;
-    if orphans.is_empty() {
-        return Ok(());
-    }
-    repair_anchors(bucket).await?;
-    delete(
-        bucket,
-        still_orphans(bucket, orphans).await?.into_keys().collect(),
-    )
-    .await
-}
-
-/// Reads every key, and gives each collection an anchor that names it. A collection that is renamed meanwhile may be
-/// missed, but that writes its anchor too.
-///
-/// # Errors
-/// The first error of the bucket.
-pub async fn repair_anchors<B: Bucket>(bucket: &B) -> Result<(), B::Error> {
-    for prefix in [Bytes::new(), upload_prefix()] {
-        let mut listing = bucket.list(prefix)?;
-        while let Some(keys) = listing.next_keys().await? {
-            for head in bucket.heads(keys).await? {
-                // Only a repair holds the key.
-                for writes in [false, true] {
-                    let (keys, head) = (key_set(&head.key, writes), head.clone());
-                    let repair = move |db: &mut Db<'_>| repair_anchor(db.draft(), &head, writes);
-                    if matches!(bucket.execute(keys, repair).await?, Ok(false)) {
-                        break;
-                    }
+/// A collection that is renamed meanwhile may be missed, but that writes its anchor too.
+async fn repair_anchors<B: Bucket>(
+    bucket: &B,
+    prefix: Bytes,
+    audit: &mut Audit,
+) -> Result<(), B::Error> {
+    let mut listing = audit.list(bucket, prefix)?;
+    while let Some(keys) = listing.next_keys().await? {
+        for head in bucket.heads(keys).await? {
+            // Only a repair holds the key.
+            for writes in [false, true] {
+                let (keys, head) = (key_set(&head.key, writes), head.clone());
+                let repair = move |db: &mut Db<'_>| repair_anchor(db.draft(), &head, writes);
+                if matches!(bucket.execute(keys, repair).await?, Ok(false)) {
+                    break;
                 }
             }
         }
+        audit.advance(bucket, &listing);
     }
     Ok(())
 }

@@ -52,6 +52,7 @@ const UNSETTLED: u8 = 8;
 const ESTIMATE: u8 = 9;
 const INDEX_SWEEP: u8 = 10;
 const PROGRESS: u8 = 11;
+const PAGE_AUDIT: u8 = 13;
 
 /// A group of [`StateKey`]s that can be read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +77,8 @@ pub enum States {
     Estimate,
     /// Every [`StateKey::Progress`], by bucket and partition.
     Progress,
+    /// Every [`StateKey::PageAudit`], by bucket.
+    PageAudit,
 }
 
 impl States {
@@ -91,6 +94,7 @@ impl States {
             Self::Unsettled => (STATE, UNSETTLED),
             Self::Estimate => (STATE, ESTIMATE),
             Self::Progress => (STATE, PROGRESS),
+            Self::PageAudit => (STATE, PAGE_AUDIT),
         }
     }
 
@@ -107,6 +111,7 @@ impl States {
                 | (Self::Unsettled, StateKey::Unsettled(..))
                 | (Self::Estimate, StateKey::Estimate(..))
                 | (Self::Progress, StateKey::Progress(..))
+                | (Self::PageAudit, StateKey::PageAudit(_))
         )
     }
 }
@@ -305,6 +310,7 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, SmallVec<[u8; 16]>) {
         StateKey::Tree(bucket, partition) => (STATE, of_partition(TREE, bucket, partition)),
         StateKey::Floor(bucket, partition) => (STATE, of_partition(FLOOR, bucket, partition)),
         StateKey::Progress(bucket, partition) => (STATE, of_partition(PROGRESS, bucket, partition)),
+        StateKey::PageAudit(bucket) => (STATE, tagged(PAGE_AUDIT, &[&bucket.0.to_be_bytes()])),
         StateKey::Unsettled(bucket, token) => (
             STATE,
             tagged(UNSETTLED, &[&inline_record_key(bucket, token, &[])]),
@@ -339,6 +345,7 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
             BucketId(u32_at(rest, 0)?),
             Token(u64_at(rest, 4)?),
         )),
+        (STATE, PAGE_AUDIT, 4) => Some(StateKey::PageAudit(BucketId(u32_at(rest, 0)?))),
         (STATE, TREE | FLOOR | ESTIMATE | PROGRESS, 6) => {
             let bucket = BucketId(u32_at(rest, 0)?);
             let partition = PartitionId(u16::from_be_bytes([rest[4], rest[5]]));
@@ -393,6 +400,8 @@ mod tests {
             Just(StateKey::Index),
             Just(StateKey::IndexSweep),
             any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Estimate(BucketId(b), PartitionId(p))),
+            any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Progress(BucketId(b), PartitionId(p))),
+            any::<u32>().prop_map(|n| StateKey::PageAudit(BucketId(n))),
             any::<u8>().prop_map(StateKey::HlcBound),
             any::<u8>().prop_map(StateKey::NewestBound),
             any::<u64>().prop_map(|n| StateKey::PeerBound(NodeId(n))),

@@ -271,6 +271,7 @@ fn check_all(disk: &impl Disk, model: &Model, opened: &Opened) {
                 States::Floor => matches!(key, StateKey::Floor(..)),
                 States::Estimate => matches!(key, StateKey::Estimate(..)),
                 States::Unsettled => matches!(key, StateKey::Unsettled(..)),
+                States::PageAudit => matches!(key, StateKey::PageAudit(_)),
             })
             .map(|(key, value)| (*key, value.clone()))
             .collect();

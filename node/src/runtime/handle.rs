@@ -84,6 +84,8 @@ pub(crate) struct Mailboxes {
 pub struct Parts {
     /// The store.
     pub store: Store,
+    /// Its committer.
+    pub committer: torc_storage::Committer,
     /// The peer transport.
     pub transport: Transport,
     /// When this node's certificate expires.

@@ -187,6 +187,7 @@ impl Persisted {
                 | StateKey::Estimate(..)
                 | StateKey::Unsettled(..)
                 | StateKey::Progress(..)
+                | StateKey::PageAudit(_)
                 | StateKey::Floor(..) => {}
                 StateKey::PeerBound(peer) => {
                     found.peer_bounds.push((peer, Hlc(number(key, &value)?)));

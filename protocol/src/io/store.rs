@@ -328,6 +328,8 @@ pub enum StateKey {
     IndexSweep,
     /// The cursors and the audit of a bucket's partition, see [`crate::io::journal::Progress`].
     Progress(BucketId, PartitionId),
+    /// The progress of a long audit of the pages of a bucket's collections.
+    PageAudit(BucketId),
 }
 
 /// A storage query.

@@ -215,15 +215,124 @@ fn lost_or_outdated_anchor_is_repaired_and_its_pages_stay() {
         let before = bucket.hidden();
         bucket.set(&anchor_key(head.generation), anchor);
         finish(collect(&bucket, vec![(head.key.clone(), head.generation)]));
-        let orphans = finish(survey(&bucket));
-        assert_eq!(orphans.len(), 1);
-        finish(sweep(&bucket, orphans));
+        let mut surveyed = Audit::default();
+        finish(survey(&bucket, &mut surveyed));
+        assert_eq!(surveyed.orphans.len(), 1);
+        finish(audit(&bucket, &mut Audit::default()));
         assert_eq!(bucket.hidden(), before);
 
         bucket.set(&anchor_key(head.generation), anchor);
         bucket.command("DEL a");
-        finish(sweep(&bucket, finish(survey(&bucket))));
+        finish(audit(&bucket, &mut Audit::default()));
         assert_eq!(bucket.hidden(), []);
+    }
+}
+
+/// A bucket that lists one key at a time, and fails after a few keys or operations.
+struct Flaky {
+    memory: Memory,
+    operations_left: Mutex<usize>,
+    saved: Mutex<Audit>,
+}
+
+impl Flaky {
+    fn spend(&self) -> Result<(), ()> {
+        let mut left = self.operations_left.lock().unwrap();
+        *left = left.checked_sub(1).ok_or(())?;
+        Ok(())
+    }
+}
+
+struct OneByOne<'a> {
+    bucket: &'a Flaky,
+    keys: BTreeSet<Bytes>,
+    last: Option<Bytes>,
+}
+
+impl Listing<()> for OneByOne<'_> {
+    async fn next_keys(&mut self) -> Result<Option<Vec<Bytes>>, ()> {
+        self.bucket.spend()?;
+        self.last = self.keys.pop_first();
+        Ok(self.last.clone().map(|key| vec![key]))
+    }
+
+    fn position(&self) -> Option<Bytes> {
+        self.last.clone()
+    }
+
+    fn resume(&mut self, position: &[u8]) {
+        self.keys.retain(|key| **key > *position);
+    }
+}
+
+impl Bucket for Flaky {
+    type Error = ();
+
+    fn list(&self, prefix: Bytes) -> Result<impl Listing<()>, ()> {
+        let keys = finish(self.memory.list(prefix).unwrap().next_keys());
+        Ok(OneByOne {
+            bucket: self,
+            keys: keys.into_iter().flatten().collect(),
+            last: None,
+        })
+    }
+
+    async fn heads(&self, keys: Vec<Bytes>) -> Result<Vec<Head>, ()> {
+        self.spend().map(|()| finish(self.memory.heads(keys)))
+    }
+
+    async fn execute<T: Send + 'static>(
+        &self,
+        _: KeySet,
+        function: impl Fn(&mut Db<'_>) -> T + Send + Sync + 'static,
+    ) -> Run<T, ()> {
+        self.spend().map(|()| self.memory.run(function))
+    }
+
+    async fn delete(&self, keys: Vec<Bytes>) -> Result<(), ()> {
+        self.spend().map(|()| finish(self.memory.delete(keys)))
+    }
+
+    async fn on_live(&self, _: Head) -> Result<(), ()> {
+        Ok(())
+    }
+
+    fn on_progress(&self, audit: &Audit) {
+        self.saved.lock().unwrap().clone_from(audit);
+    }
+}
+
+#[test]
+fn audit_finishes_although_every_attempt_is_cut_short() {
+    let stages = [Stage::Survey, Stage::RepairKeys];
+    // After a restart, only the last reported state is left.
+    for (stage, restarts) in stages.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        for operations in 8..12 {
+            let (memory, head) = Memory::with_list();
+            let live = memory.hidden();
+            assert!(live.len() > operations / 2);
+            memory.command(&format!("RPUSH b {}", "element ".repeat(300)));
+            memory.command("DEL b");
+            memory.set(&anchor_key(head.generation), None);
+            let mut state = Audit {
+                stage,
+                ..Audit::default()
+            };
+            let bucket = Flaky {
+                memory,
+                operations_left: 0.into(),
+                saved: state.clone().into(),
+            };
+            let attempts = (1..100).find(|_| {
+                *bucket.operations_left.lock().unwrap() = operations;
+                if restarts {
+                    state.clone_from(&bucket.saved.lock().unwrap());
+                }
+                finish(async { Ok(audit(&bucket, &mut state).await.is_ok()) })
+            });
+            assert!(attempts > Some(3), "{attempts:?} attempts of {operations}");
+            assert_eq!(bucket.memory.hidden(), live);
+        }
     }
 }
 

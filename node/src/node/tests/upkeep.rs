@@ -178,6 +178,19 @@ fn compaction_waits_for_a_slow_catch_up() {
 }
 
 #[test]
+fn compaction_reports_its_progress() {
+    let before = |client: &mut Client| _ = create_list_with_secret(client);
+    let cluster = behind_beside_a_dead_node(before, "DEL key-0 => :1");
+    cluster.restart(0);
+    cluster.ask_admin(0, &Request::new("POST", "/compact"));
+    let first = cluster.ask_admin(0, &Request::get("/compact")).json();
+    assert_eq!(first["preparing"], true);
+    let last = wait_for_compaction(&cluster, 0);
+    assert_eq!(last["preparing"], false);
+    assert!(last["read_bytes"].as_u64() > first["read_bytes"].as_u64());
+}
+
+#[test]
 fn compaction_of_a_small_collection_fails_when_the_catch_up_stops() {
     let before = |client: &mut Client| {
         client.expect("RPUSH list removed kept => :2");
@@ -303,4 +316,48 @@ fn compaction_during_a_leave_erases_items_that_were_removed_while_the_node_was_d
     cluster.wait_metric(leaver, "torc_nodes_live", &[], |it| it as usize == 4);
     assert_erases(&cluster, [leaver], &secret);
     assert!(is_changing(&cluster.ring(leaver)));
+}
+
+mod aside {
+    use super::*;
+
+    #[test]
+    fn audit_resumes_after_a_failure_and_a_restart() {
+        const LISTS: usize = 120;
+        let cluster = Cluster::start(2, "deadline_max = '2s'");
+        cluster.set_bucket("atomic", &json!({"ordered": false}));
+        let mut client = cluster.client(0);
+        for number in 0..LISTS {
+            push(&mut client, &format!("list-{number}"));
+        }
+        let restart_all = || {
+            for node in 0..2 {
+                cluster.kill(node);
+                cluster.launch(node);
+            }
+            cluster.wait_for_members();
+        };
+        let operations = |node, labels: &[(&str, &str)]| {
+            let count = cluster.metric(node, "torc_background_ops_total", labels);
+            count.unwrap_or(0.0) as usize
+        };
+        let of_both = |labels: &[(&str, &str)]| operations(0, labels) + operations(1, labels);
+        let listings_after_restart = || {
+            restart_all();
+            cluster.pass(Duration::from_secs(15));
+            of_both(&[("op", "list")])
+        };
+        let (whole, all_operations) = (listings_after_restart(), of_both(&[]));
+
+        restart_all();
+        let auditor = cluster.until("most of an audit", || {
+            let is_far = |&node: &usize| operations(node, &[]) > all_operations * 3 / 4;
+            (0..2).find(is_far).ok_or(())
+        });
+        cluster.kill(1 - auditor);
+        cluster.pass(Duration::from_secs(5));
+        let rest = listings_after_restart();
+        assert!((1..whole).contains(&rest), "{rest} of {whole}");
+        assert_eq!(listings_after_restart(), whole);
+    }
 }

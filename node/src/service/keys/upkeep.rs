@@ -1,6 +1,7 @@
 //! Runs the [procedures that maintain collections](torc_redis::upkeep) on this node.
 
 mod auditor;
+mod checkpoint;
 mod collector;
 mod damage;
 
@@ -9,12 +10,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::shard_io::Garbage;
 use torc_protocol::types::hidden::generation_of;
 use torc_redis::program::Run;
-use torc_redis::upkeep::{self, Head};
+use torc_redis::upkeep::{self, Audit, Head};
 use torc_redis::{Db, Stop};
 use torc_ring::{BucketId, Config, ConflictMode, Feature};
 
@@ -61,7 +63,7 @@ pub(crate) async fn erase(node: &Keys, bucket: BucketId) -> Result<bool, BulkErr
         return Ok(false);
     };
     upkeep::drop_uploads(&job, None).await?;
-    job.audit().await?;
+    upkeep::audit(&job, &mut Audit::default()).await?;
     match job.unerased.into_inner() {
         Some(key) => Err(KeyError::Damaged(DamagedKey(key)).into()),
         None => Ok(job.has_pages.into_inner()),
@@ -101,6 +103,8 @@ struct Job {
     has_pages: AtomicBool,
     /// A collection that could not be erased, because it is damaged.
     unerased: Mutex<Option<Bytes>>,
+    /// When its audit next saves its progress; `None` if it never does.
+    save_at: Mutex<Option<Instant>>,
 }
 
 impl Job {
@@ -119,6 +123,7 @@ impl Job {
             goal,
             has_pages: false.into(),
             unerased: Mutex::default(),
+            save_at: Mutex::default(),
         })
     }
 
@@ -147,30 +152,19 @@ impl Job {
         let view = self.keys.runtime().view();
         view.is_none_or(|it| has_lost_member(&self.bucket.view.config, &it.config))
     }
-
-    /// Visits all collections, and deletes all dead pages.
-    async fn audit(&self) -> Result<(), BulkError> {
-        if self.goal == Goal::FindDamage {
-            upkeep::repair_anchors(self).await?;
-        }
-        loop {
-            let orphans = upkeep::survey(self).await?;
-            let count = orphans.len();
-            if count > 0 {
-                self.has_pages.store(true, Ordering::Relaxed);
-                tokio::time::sleep(SWEEP_DELAY).await;
-                upkeep::sweep(self, orphans).await?;
-            }
-            if count < upkeep::GENERATIONS_MAX {
-                return Ok(());
-            }
-        }
-    }
 }
 
 impl upkeep::Listing<BulkError> for Walk<'_> {
     async fn next_keys(&mut self) -> Result<Option<Vec<Bytes>>, BulkError> {
         Ok(self.step().await?)
+    }
+
+    fn position(&self) -> Option<Bytes> {
+        self.state.position()
+    }
+
+    fn resume(&mut self, position: &[u8]) {
+        self.state.resume(position);
     }
 }
 
@@ -228,6 +222,19 @@ impl upkeep::Bucket for Job {
                 .await?;
         }
         Ok(())
+    }
+
+    async fn on_orphans(&self) {
+        self.has_pages.store(true, Ordering::Relaxed);
+        tokio::time::sleep(SWEEP_DELAY).await;
+    }
+
+    fn on_progress(&self, audit: &Audit) {
+        let mut save_at = self.save_at.lock();
+        if save_at.is_some_and(|at| at <= Instant::now()) {
+            *save_at = Some(Instant::now() + checkpoint::INTERVAL);
+            checkpoint::save(self, audit);
+        }
     }
 
     async fn on_live(&self, head: Head) -> Result<(), BulkError> {

@@ -41,6 +41,12 @@ impl Damage {
         }
     }
 
+    /// Returns whether any collection of this bucket is known or suspected to be damaged.
+    pub(super) fn has_any(&self, bucket: BucketId) -> bool {
+        self.keys.lock().keys().any(|(id, _)| *id == bucket)
+            || self.overflowed.lock().contains(&bucket)
+    }
+
     /// Returns, once, whether all listed keys are repaired and this bucket may have others.
     pub(super) fn take_overflow(&self, bucket: BucketId) -> bool {
         self.keys.lock().is_empty() && self.overflowed.lock().remove(&bucket)

@@ -145,8 +145,7 @@ impl FrontEnd {
     }
 
     pub(super) async fn audit(&self) -> Result<(), ClientError> {
-        let orphans = upkeep::survey(&Upkeep(self)).await?;
-        upkeep::sweep(&Upkeep(self), orphans).await
+        upkeep::audit(&Upkeep(self), &mut upkeep::Audit::default()).await
     }
 
     pub(super) async fn count_hidden(&self) -> Result<usize, ClientError> {

@@ -33,8 +33,8 @@ LAYERS = {
         " recovery holders drive admin probe change self"
     ),
     "protocol/src/shard": (
-        "settings topology tracer effects foreground budget clock local"
-        " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self lag peer"
+        "ledger settings topology tracer effects foreground pace budget clock local"
+        " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self background lag peer"
     ),
     "protocol/src/shard/coordinator": (
         "resend latency context plan fanout quorums relay deletions intent"

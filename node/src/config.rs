@@ -18,6 +18,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use torc_ring::rates::Rates;
+
 pub use error::{Origin, SettingsError};
 pub use keys::default_config;
 pub use layers::{FILE_BYTES_MAX, Layers};
@@ -100,8 +102,8 @@ pub struct Settings {
     pub clock_drift_max: Duration,
     /// Beyond this drift a node warns.
     pub clock_drift_warn: Duration,
-    /// Maximum rate of receiving, and of sending, partitions in a ring change, in bytes per second; 0 for no limit.
-    pub transfer_rate: u64,
+    /// The limits of background work that are set.
+    pub rates: Rates,
     /// Bounds of hinted handoff.
     pub hints: Hints,
     /// Anti-entropy.
@@ -217,8 +219,6 @@ pub struct Hints {
     pub bytes_per_target: u64,
     /// Hints older than this are dropped.
     pub age: Duration,
-    /// Maximum delivery rate per target, in bytes per second.
-    pub rate: u64,
 }
 
 /// Settings for background replica repair.
@@ -226,10 +226,6 @@ pub struct Hints {
 pub struct AntiEntropy {
     /// Target for the time since a replica was last verified.
     pub age_target: Duration,
-    /// Maximum rate of reading and sending, in bytes per second; 0 for no limit.
-    pub rate: u64,
-    /// Rate of the scan that rereads everything, in bytes per second; 0 for none.
-    pub scan_rate: u64,
 }
 
 /// RocksDB's settings.

@@ -24,7 +24,7 @@ use torc_protocol::cluster_io::{
     BootstrapRefusal, CLUSTER_BOUND, ClusterInput, ClusterSettings, Persisted,
 };
 use torc_protocol::hlc::Hlc;
-use torc_protocol::shard::{Shard, ShardSettings};
+use torc_protocol::shard::{Ledger, Shard, ShardSettings};
 use torc_protocol::store::{Batch, CommitId, StateKey, StoreError, Sync, Write};
 use torc_ring::auth::Auth;
 use torc_ring::config::Secret;
@@ -184,10 +184,11 @@ async fn run_with(
     let journals = store.journals()?;
     let trees = take_trees(&store, &settings, &committer, &mut cluster_mail_rx).await?;
     let store_empty = store.is_empty()?;
-    let mut shards = JoinSet::new();
+    let (mut shards, ledger) = (JoinSet::new(), Ledger::default());
     for (index, outlets) in outlets.into_iter().enumerate() {
         let of_shard = ShardSettings {
             store_empty,
+            ledger: ledger.clone(),
             is_first_run: opened.created,
             change_feed: handle.side().outbox.is_some(),
             change_logs: store.change_logs().iter().map(|log| log.bucket).collect(),
@@ -582,6 +583,8 @@ fn shard_settings(
     let count = settings.shards;
     debug_assert!(count <= usize::from(CLUSTER_BOUND));
     let shares = MemoryShares::of(settings.memory);
+    let mut defaults = ShardSettings::new(node, index as u8, count as u8);
+    defaults.set_rates(&settings.rates);
     ShardSettings {
         zone: settings.zone.clone(),
         always_fsyncs: settings.durability == crate::config::Durability::Fsync,
@@ -591,12 +594,8 @@ fn shard_settings(
         drift_max: settings.clock_drift_max.as_micros() as u64,
         hint_bytes_max: settings.hints.bytes_per_target / count as u64,
         hint_age_max: settings.hints.age.as_micros() as u64,
-        hint_rate: (settings.hints.rate / count as u64).max(1),
         // Admission limits the requests. This leaves room for its reserve, and for the steps of wide requests.
         ops_max: 4 * settings.limits.requests.max(1_024),
-        transfer_rate: settings.transfer_rate.div_ceil(count as u64),
-        repair_rate: settings.antientropy.rate.div_ceil(count as u64),
-        scrub_rate: settings.antientropy.scan_rate.div_ceil(count as u64),
         antientropy_age_target: settings.antientropy.age_target.as_micros() as u64,
         floor_interval: settings.floor_interval.as_micros() as u64,
         floor_margin: settings.floor_margin().as_micros() as u64,
@@ -604,7 +603,7 @@ fn shard_settings(
         queued_bytes_max: queued_bytes_max(settings.memory, count),
         ballot_cache_bytes: shares.ballot_cache as usize / count,
         indexed_keys_bytes: shares.indexed_keys as usize / count,
-        ..ShardSettings::new(node, index as u8, count as u8)
+        ..defaults
     }
 }
 

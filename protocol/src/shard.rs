@@ -2,6 +2,7 @@
 //!
 //! Each partition belongs to one shard, so a key's read-merge-write needs no lock. All inputs go through
 //! [`Shard::handle`] and all effects come out of [`Shard::next_output`]; the same inputs give the same outputs.
+//! The shards of a node share only a [`Ledger`], which decides how long their background work waits.
 
 use std::sync::Arc;
 
@@ -73,6 +74,7 @@ macro_rules! op {
     };
 }
 
+mod background;
 mod budget;
 mod clock;
 pub(crate) mod coordinator;
@@ -82,7 +84,9 @@ pub mod gc;
 mod handoff;
 mod indexer;
 mod lag;
+mod ledger;
 pub(crate) mod local;
+mod pace;
 mod peer;
 mod repair;
 mod replica;
@@ -93,6 +97,7 @@ pub(crate) mod topology;
 mod tracer;
 mod unconfirmed;
 
+pub use self::ledger::Ledger;
 pub use self::settings::ShardSettings;
 
 /// Interval of housekeeping, in microseconds.
@@ -131,6 +136,8 @@ pub struct Shard {
     drain: Option<RingVersion>,
     /// When the regions' lag was last reported.
     lag_reported: Mono,
+    /// When to count what is left to catch up.
+    backlog_due: Mono,
     /// Due timers wait for the next [`Input::Tick`].
     timers_deferred: bool,
 }
@@ -167,6 +174,7 @@ impl Shard {
             snapshots: Snapshots::new(settings.seed),
             drain: None,
             lag_reported: now.mono,
+            backlog_due: now.mono,
             timers_deferred: false,
             topo: Arc::new(topo),
         }
@@ -614,6 +622,7 @@ impl Shard {
             .check_stored(cx!(self), self.known.newest.stored());
         self.replica.expire_watches(self.now.mono);
         self.early.housekeeping(self.now.mono);
+        self.pace_background();
         self.hints.housekeeping(cx!(self));
         let hinted: Vec<_> = self.hints.counted_targets().collect();
         self.repair.housekeeping(local!(self), &hinted);

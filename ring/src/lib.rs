@@ -22,6 +22,7 @@ pub mod owner_table;
 pub mod placement;
 pub mod plan;
 pub mod quota;
+pub mod rates;
 pub mod read_only;
 mod rebalance;
 pub mod recovery;

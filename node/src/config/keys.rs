@@ -139,8 +139,8 @@ keys! {
     DEADLINE_MAX: Key<Duration> = ("deadline_max", Time(1..=600 * SECOND), "\"60s\"");
     /// Maximum rate per second at which this node receives, and at which it sends, partitions during a ring change. It
     /// is throttled, to no less than 1/16, while over 1% of requests take more than twice the p99 latency from before
-    /// the change. 0B disables the limit and the throttling.
-    TRANSFER_RATE: Key<u64> = ("transfer_rate", Size(0..=100 * GIB), "\"64MiB\"");
+    /// the change. 0B disables the limit and the throttling. Default: 64MiB, which rises up to 256MiB while latency allows.
+    TRANSFER_RATE: OptionalKey<u64> = ("transfer_rate", Size(0..=100 * GIB), "\"64MiB\"");
 
     /// Maximum value size.
     LIMITS_VALUE_BYTES: Key<usize> = ("limits.value_bytes", Size(1..=64 * MIB), "\"1MiB\"");
@@ -174,16 +174,18 @@ keys! {
     HINTS_BYTES_PER_TARGET: Key<u64> = ("hints.bytes_per_target", Size(0..=TIB), "\"1GiB\"");
     /// Maximum age of a hint; older ones are dropped and counted.
     HINTS_AGE: Key<Duration> = ("hints.age", Time(SECOND..=30 * DAY), "\"3h\"");
-    /// Maximum rate per second of hint delivery to one node.
-    HINTS_RATE: Key<u64> = ("hints.rate", Size(1_024..=100 * GIB), "\"16MiB\"");
+    /// Maximum rate per second of hint delivery to one node. Default: 16MiB, which rises up to 256MiB while a replica is
+    /// behind and clients' latency allows.
+    HINTS_RATE: OptionalKey<u64> = ("hints.rate", Size(1_024..=100 * GIB), "\"16MiB\"");
 
     /// Anti-entropy target: in an idle cluster, every replica is verified at least once within this time.
     ANTIENTROPY_AGE_TARGET: Key<Duration> = ("antientropy.age_target", Time(SECOND..=30 * DAY), "\"10m\"");
-    /// Maximum rate per second at which anti-entropy reads and sends data. 0B disables the limit.
-    ANTIENTROPY_RATE: Key<u64> = ("antientropy.rate", Size(0..=100 * GIB), "\"16MiB\"");
+    /// Maximum rate per second at which anti-entropy reads and sends data. 0B disables the limit. Default: 16MiB, which
+    /// rises up to 256MiB while a replica is behind and clients' latency allows.
+    ANTIENTROPY_RATE: OptionalKey<u64> = ("antientropy.rate", Size(0..=100 * GIB), "\"16MiB\"");
     /// Rate per second at which all data is re-read to detect disk corruption. 0B disables scrubbing. One pass takes at
-    /// least six times `age_target`.
-    ANTIENTROPY_SCAN_RATE: Key<u64> = ("antientropy.scan_rate", Size(0..=100 * GIB), "\"1MiB\"");
+    /// least six times `age_target`. Default: 1MiB.
+    ANTIENTROPY_SCAN_RATE: OptionalKey<u64> = ("antientropy.scan_rate", Size(0..=100 * GIB), "\"1MiB\"");
 
     /// Approximate interval between collections of a partition's tombstones and expired values. They are collected once
     /// older than `deadline_max` plus twice `clock.drift_max` (plus `queue.lifetime` if there is a queue), and only

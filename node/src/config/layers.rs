@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
+use torc_ring::rates::{Rate, Rates};
 
 use super::error::{Origin, SettingsError};
 use super::keys::{self, Key, OptionalKey};
@@ -253,13 +254,10 @@ impl Layers {
             hints: Hints {
                 bytes_per_target: self.get(&keys::HINTS_BYTES_PER_TARGET)?,
                 age: self.get(&keys::HINTS_AGE)?,
-                rate: self.get(&keys::HINTS_RATE)?,
             },
-            transfer_rate: self.get(&keys::TRANSFER_RATE)?,
+            rates: self.rates()?,
             antientropy: AntiEntropy {
                 age_target: self.get(&keys::ANTIENTROPY_AGE_TARGET)?,
-                rate: self.get(&keys::ANTIENTROPY_RATE)?,
-                scan_rate: self.get(&keys::ANTIENTROPY_SCAN_RATE)?,
             },
             floor_interval: self.get(&keys::FLOOR_INTERVAL)?,
             gossip_interval: self.get(&keys::GOSSIP_INTERVAL)?,
@@ -278,6 +276,19 @@ impl Layers {
         };
         self.check(&settings)?;
         Ok(settings)
+    }
+
+    fn rates(&self) -> Result<Rates, SettingsError> {
+        let mut rates = Rates::default();
+        for (rate, key) in [
+            (Rate::AntiEntropy, &keys::ANTIENTROPY_RATE),
+            (Rate::Scan, &keys::ANTIENTROPY_SCAN_RATE),
+            (Rate::Hints, &keys::HINTS_RATE),
+            (Rate::Transfer, &keys::TRANSFER_RATE),
+        ] {
+            rates.set(rate, self.optional(key)?);
+        }
+        Ok(rates)
     }
 
     fn otlp(&self) -> Result<Option<super::Otlp>, SettingsError> {

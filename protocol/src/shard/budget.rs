@@ -3,8 +3,14 @@
 //! Work is split into chunks of a few milliseconds at the current rate, and a chunk starts only when the
 //! previous one is paid for. Other work therefore waits behind one chunk, not behind the whole backlog. A
 //! chunk's cost is estimated when it starts and corrected when it ends.
+//!
+//! The shards of a node can share a budget through a [`Ledger`]. Each chunk then queues behind those of all shards, and
+//! a shard waits only until its own last chunk is paid for. So a single busy shard gets the node's whole rate, and no
+//! shard can starve another.
 
 use crate::shard::foreground::WHOLE;
+use crate::shard::ledger::{Account, Ledger};
+use crate::shard::settings::ShardSettings;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::wire::sync::SYNC_BYTES_MAX;
 
@@ -13,8 +19,7 @@ const BURST: u64 = SECOND / 20;
 /// Chunk size, in microseconds at the current rate. `PIECE_LEAST` is its minimum in bytes.
 const PIECE: u64 = 5 * MS;
 const PIECE_LEAST: u64 = 16 << 10;
-/// Maximum retry delay in microseconds, unless the unpaid debt is longer: callers that were given earlier
-/// slots may never return.
+/// Maximum retry delay in microseconds: callers that were given earlier slots may never return, and the rate may rise.
 const APPOINT_MAX: u64 = 5 * SECOND;
 /// Default minimum throttled rate in bytes per second, capped by the configured rate.
 pub(crate) const LEAST: u64 = 512 << 10;
@@ -22,9 +27,12 @@ pub(crate) const LEAST: u64 = 512 << 10;
 /// A rate limiter for bytes.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    /// Bytes per second; 0 for no limit.
+    /// Bytes per second for each of `shards`; 0 for no limit.
     rate: u64,
-    /// The fraction of the rate currently allowed, out of [`WHOLE`].
+    /// The number of shards that share `account`.
+    shards: u64,
+    account: Option<(Ledger, Account)>,
+    /// The multiple of the rate currently allowed, in units of 1/[`WHOLE`].
     share: u32,
     /// Minimum throttled rate in bytes per second, capped by `rate`.
     least: u64,
@@ -38,24 +46,45 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(rate: u64) -> Self {
-        Self::with_least(rate, LEAST)
-    }
-
-    /// Creates a budget that is never throttled below `least` bytes per second, or below `rate` if that is lower.
-    pub(crate) fn with_least(rate: u64, least: u64) -> Self {
         Self {
             rate,
+            shards: 1,
+            account: None,
             share: WHOLE,
-            least,
+            least: LEAST,
             paid: Mono(0),
             promised: Mono(0),
             lent: Mono(0),
         }
     }
 
-    /// Sets the allowed fraction of the rate, out of [`WHOLE`].
+    /// Creates a budget to which each shard of the node contributes `rate`.
+    pub(crate) fn shared(settings: &ShardSettings, account: Account, rate: u64) -> Self {
+        Self {
+            shards: settings.count.into(),
+            account: Some((settings.ledger.clone(), account)),
+            ..Self::new(rate)
+        }
+    }
+
+    /// Sets the rate. A change forgives the debt, which may be hours at a rate that was too low.
+    pub(crate) fn set_rate(&mut self, rate: u64) {
+        if self.rate != rate {
+            (self.rate, self.paid, self.promised) = (rate, Mono(0), Mono(0));
+            if let Some((ledger, account)) = &self.account {
+                ledger.forgive(*account);
+            }
+        }
+    }
+
+    /// The budget is never throttled below `least` bytes per second, or below its rate if that is lower.
+    pub(crate) fn set_least(&mut self, least: u64) {
+        self.least = least;
+    }
+
+    /// Sets the allowed multiple of the rate, in units of 1/[`WHOLE`].
     pub(crate) fn set_share(&mut self, share: u32) {
-        self.share = share.min(WHOLE);
+        self.share = share;
     }
 
     pub(crate) fn is_limited(&self) -> bool {
@@ -73,7 +102,7 @@ impl Budget {
         if self.rate == 0 {
             return 0;
         }
-        bytes.saturating_mul(SECOND) / self.present_rate()
+        bytes.saturating_mul(SECOND) / self.present_rate() / self.shards
     }
 
     /// Returns the current chunk size in bytes.
@@ -89,7 +118,11 @@ impl Budget {
     /// Consumes `bytes`, going into debt if necessary.
     pub(crate) fn take(&mut self, bytes: u64, now: Mono) {
         let floor = Mono(now.0.saturating_sub(BURST));
-        self.paid = self.paid.max(floor).plus(self.cost(bytes));
+        let cost = self.cost(bytes);
+        self.paid = match &self.account {
+            Some((ledger, account)) if cost > 0 => ledger.charge(*account, floor, cost),
+            Some(_) | None => self.paid.max(floor).plus(cost),
+        };
     }
 
     /// Corrects an earlier estimate: `reckoned` bytes were taken, but `used` were consumed.
@@ -99,6 +132,9 @@ impl Budget {
         } else {
             let too_much = self.cost(reckoned - used);
             self.paid = Mono(self.paid.0.saturating_sub(too_much));
+            if let Some((ledger, account)) = &self.account {
+                ledger.refund(*account, too_much);
+            }
         }
     }
 
@@ -127,12 +163,14 @@ impl Budget {
         let at = self.promised.min(now.plus(APPOINT_MAX));
         let at = at.max(self.paid).max(now);
         self.promised = at.plus(self.cost(self.piece()));
-        at.since(now)
+        at.since(now).min(APPOINT_MAX)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use torc_ring::NodeId;
+
     use super::*;
 
     #[test]
@@ -212,5 +250,56 @@ mod tests {
         assert!(!budget.is_limited() && Budget::new(1).is_limited());
         assert_eq!(budget.wait(Mono(0)), 0);
         assert!(budget.is_free(Mono(0)));
+    }
+
+    /// Returns the bytes that each busy shard of eight takes in ten seconds, in chunks of these sizes.
+    fn shared_usage(chunks: &[u64]) -> Vec<u64> {
+        let settings = ShardSettings::new(NodeId(1), 0, 8);
+        let shard = |&chunk| {
+            (
+                Budget::shared(&settings, Account::Repair, 100_000),
+                chunk,
+                0,
+            )
+        };
+        let mut shards: Vec<_> = chunks.iter().map(shard).collect();
+        for now in (10_000..20_000).map(|ms| Mono(ms * MS)) {
+            for (budget, chunk, used) in &mut shards {
+                while budget.is_free(now) {
+                    budget.take(*chunk + 1_000, now);
+                    budget.correct(*chunk + 1_000, *chunk, now);
+                    *used += *chunk;
+                }
+            }
+        }
+        shards.into_iter().map(|(_, _, used)| used).collect()
+    }
+
+    #[test]
+    fn any_number_of_busy_shards_gets_the_rate_of_the_node() {
+        for busy in [1, 3, 8] {
+            let used: u64 = shared_usage(&vec![8_000; busy]).iter().sum();
+            assert!((7_900_000..8_200_000).contains(&used), "{busy}: {used}");
+        }
+    }
+
+    #[test]
+    fn no_shard_starves_another() {
+        for used in shared_usage(&[8_000; 8]) {
+            assert!((950_000..1_100_000).contains(&used), "{used}");
+        }
+    }
+
+    #[test]
+    fn new_rate_forgives_the_debt() {
+        let (now, settings) = (Mono(10 * SECOND), ShardSettings::new(NodeId(1), 0, 1));
+        let mut budget = Budget::shared(&settings, Account::Repair, 1);
+        budget.take(100_000, now);
+        budget.set_rate(1);
+        assert!(!budget.is_free(now));
+        assert_eq!(budget.appoint(now), APPOINT_MAX);
+        budget.set_rate(1 << 20);
+        budget.take(1_000, now);
+        assert!(budget.is_free(now));
     }
 }

@@ -1,14 +1,14 @@
-//! Adaptive throttle for partition transfers: they run at the configured rate while client latency is
-//! unaffected, and slow down as soon as it rises.
+//! Adaptive throttle for transfers and for catching up: they run at their highest rate while client latency is
+//! unaffected, and slow down as soon as it rises. [`crate::shard::pace`] turns its share into rates.
 //!
 //! The signal is this shard's own client operations. One in a hundred may take longer than twice the
-//! baseline, which is the p99 before the ring change. Each slow operation halves the rate and 99 others
+//! baseline, which is the p99 before the work began. Each slow operation halves the rate and 99 others
 //! double it, so the rate settles where 1% are slow: step sizes are weighted by their target frequency, as
-//! in Robbins and Monro, "A Stochastic Approximation Method", 1951. A minimum share ensures that a ring
-//! change finishes under any load. Slow operations come in bursts with one cause, so halvings below the
+//! in Robbins and Monro, "A Stochastic Approximation Method", 1951. A minimum share ensures that the
+//! work finishes under any load. Slow operations come in bursts with one cause, so halvings below the
 //! minimum are kept as a debt that must be repaid before the rate rises again.
 //!
-//! If operations stay slow at the minimum rate, the transfer is not the cause, and their latency becomes the baseline.
+//! If operations stay slow at the minimum rate, the work is not the cause, and their latency becomes the baseline.
 
 use crate::types::time::{MS, Mono, SECOND};
 
@@ -16,7 +16,7 @@ use crate::types::time::{MS, Mono, SECOND};
 pub(crate) const WHOLE: u32 = 1 << 16;
 /// The number of fast operations that offset one slow operation.
 const SLOW: u32 = 99;
-/// Maximum number of times that the rate is halved. A ring change starts at this minimum rate, because its
+/// Maximum number of times that the rate is halved. Work starts at this minimum rate, because its
 /// impact is not known yet.
 const HALVINGS_MAX: u32 = 4;
 /// Maximum number of further halvings kept as debt.
@@ -43,19 +43,19 @@ struct Window {
     since: Mono,
 }
 
-/// Tracks this shard's client latency, and derives the share of the transfer rate from it.
+/// Tracks this shard's client latency, and derives the share of the highest rate from it.
 #[derive(Clone, Debug)]
 pub(crate) struct Foreground {
     /// The current baseline window.
     window: Window,
     /// The operations since the rate fell to its minimum.
     throttled: Option<Window>,
-    /// The baseline that they have set for this ring change, in microseconds.
+    /// The baseline that they have set for this work, in microseconds.
     raised: u64,
     /// The 99th percentiles of the previous two windows, in microseconds, newest first.
     windows: [Option<u64>; 2],
-    /// Whether a ring change is in progress.
-    moving: bool,
+    /// Whether throttled work is in progress.
+    is_active: bool,
     /// The throttle level: every [`SLOW`] units halve the rate.
     slowness: u32,
     /// The time of the last operation.
@@ -69,7 +69,7 @@ impl Default for Foreground {
             throttled: None,
             raised: 0,
             windows: [None; 2],
-            moving: false,
+            is_active: false,
             slowness: 0,
             seen: Mono(0),
         }
@@ -81,7 +81,7 @@ impl Foreground {
     pub(crate) fn observe(&mut self, now: Mono, micros: u64) {
         self.note_quiet(now);
         self.seen = now;
-        if self.moving
+        if self.is_active
             && let Some(calm) = self.calm()
         {
             let is_slow = micros
@@ -101,17 +101,17 @@ impl Foreground {
         }
     }
 
-    /// Sets whether a ring change is in progress.
-    pub(crate) fn set_moving(&mut self, now: Mono, moving: bool) {
-        if self.moving == moving {
+    /// Sets whether throttled work is in progress.
+    pub(crate) fn set_active(&mut self, now: Mono, is_active: bool) {
+        if self.is_active == is_active {
             return;
         }
-        self.moving = moving;
+        self.is_active = is_active;
         (self.seen, self.throttled, self.raised) = (now, None, 0);
-        self.slowness = if moving { HALVINGS_MAX * SLOW } else { 0 };
+        self.slowness = if is_active { HALVINGS_MAX * SLOW } else { 0 };
     }
 
-    /// Returns the currently allowed fraction of the transfer rate, out of [`WHOLE`].
+    /// Returns the currently allowed fraction of the highest rate, out of [`WHOLE`].
     pub(crate) fn share(&mut self, now: Mono) -> u32 {
         self.note_quiet(now);
         let slowness = self.slowness.min(HALVINGS_MAX * SLOW);
@@ -236,7 +236,7 @@ mod tests {
     fn transfer_backs_off_and_recovers() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
-        clients.set_moving(Mono(now * MS), true);
+        clients.set_active(Mono(now * MS), true);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
         let now = serve(&mut clients, now, 800, 4_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE, "none was slow");
@@ -251,7 +251,7 @@ mod tests {
     fn slow_with_stalls_of(operations: u32) -> u32 {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
-        clients.set_moving(Mono(now * MS), true);
+        clients.set_active(Mono(now * MS), true);
         let (mut slow, mut stalled, mut state) = (0, 0, 1_u32);
         for at in now..now + 100_000 {
             state = state.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn idle_shard_is_not_throttled() {
         let mut clients = Foreground::default();
-        clients.set_moving(Mono(0), true);
+        clients.set_active(Mono(0), true);
         assert_eq!(clients.share(Mono(QUIET - 1)), WHOLE / 16);
         assert_eq!(clients.share(Mono(QUIET)), WHOLE);
     }
@@ -289,7 +289,7 @@ mod tests {
     fn single_slow_client_keeps_throttle_on() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
-        clients.set_moving(Mono(now * MS), true);
+        clients.set_active(Mono(now * MS), true);
         for operation in 1..100 {
             let at = Mono((now + operation * 250) * MS);
             clients.observe(at, 250 * MS);
@@ -300,7 +300,7 @@ mod tests {
     #[test]
     fn joining_node_learns_baseline_from_first_ops() {
         let mut clients = Foreground::default();
-        clients.set_moving(Mono(0), true);
+        clients.set_active(Mono(0), true);
         let now = serve(&mut clients, 0, u64::from(SAMPLES_MIN), 8_000);
         assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
         let now = serve(&mut clients, now, 700, 8_000);
@@ -314,9 +314,9 @@ mod tests {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 1_000, 3_000);
         let calm = clients.calm();
-        clients.set_moving(Mono(now * MS), true);
+        clients.set_active(Mono(now * MS), true);
         let now = serve(&mut clients, now, 5_000, 50_000);
-        clients.set_moving(Mono(now * MS), false);
+        clients.set_active(Mono(now * MS), false);
         assert_eq!(clients.calm(), calm);
     }
 
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn share_is_linear_between_halvings() {
         let mut clients = Foreground {
-            moving: true,
+            is_active: true,
             seen: Mono(SECOND),
             ..Foreground::default()
         };
@@ -369,7 +369,7 @@ mod tests {
         for (micros, share) in [(20_000, WHOLE), (u64::MAX, WHOLE / 16)] {
             let mut clients = Foreground::default();
             let now = serve(&mut clients, 0, 2_000, 3_000);
-            clients.set_moving(Mono(now * MS), true);
+            clients.set_active(Mono(now * MS), true);
             let now = serve(&mut clients, now, 4_000, micros);
             assert_eq!(clients.share(Mono(now * MS)), WHOLE / 16);
             let now = serve(&mut clients, now, 3_000, micros);
@@ -381,7 +381,7 @@ mod tests {
     fn throttle_debt_is_bounded() {
         let mut clients = Foreground::default();
         let now = serve(&mut clients, 0, 2_000, 3_000);
-        clients.set_moving(Mono(now * MS), true);
+        clients.set_active(Mono(now * MS), true);
         let now = serve(&mut clients, now, 2_000, 50_000);
         // Four halvings plus twelve of debt, at 99 operations each.
         let now = serve(&mut clients, now, 12 * 99, 3_000);

@@ -66,6 +66,8 @@ pub(crate) struct Hints {
     counted: u64,
     /// The ring version for which [`crate::io::shard::Output::HintsCleared`] was last emitted.
     cleared: RingVersion,
+    /// The allowed multiple of the delivery rate, in units of 1/[`crate::shard::foreground::WHOLE`]. Less counts as one.
+    share: u32,
 }
 
 #[derive(Debug, Default)]

@@ -45,6 +45,7 @@ use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal}
 mod allowance;
 mod antientropy;
 mod audit;
+mod backlog;
 mod budgets;
 mod bulk;
 mod catch_up;
@@ -192,7 +193,7 @@ impl Repair {
                 refresher: Refresher::default(),
                 reads: BTreeMap::new(),
                 commits: BTreeMap::new(),
-                budgets: Budgets::new(settings.repair_rate, settings.transfer_rate),
+                budgets: Budgets::new(settings),
                 allowance: Allowance::default(),
                 window: Window::new(settings.count),
                 walks: Walks::default(),
@@ -233,6 +234,7 @@ impl Repair {
                     let version = torc_ring::ConfigVersion(ring.0);
                     cx.fx.emit(Output::NewerConfig(from, version));
                 }
+                self.shared.budgets.on_request(cx.now.mono, &ask);
                 let mut covered = None;
                 match ask {
                     SyncAsk::Verified { age_us } if ring == cx.topo.ring_version() => {
@@ -496,7 +498,7 @@ impl Repair {
     }
 
     pub(crate) fn on_client_latency(&mut self, now: Mono, micros: u64) {
-        self.shared.budgets.foreground.observe(now, micros);
+        self.shared.budgets.pace.on_client_latency(now, micros);
     }
 
     /// Handles a manual repair request: queues all partitions for comparison.

@@ -1,9 +1,11 @@
 //! Settings of a shard.
 
+use torc_ring::rates::{Rate, Rates};
 use torc_ring::{BucketId, NodeId};
 
 #[cfg(feature = "mutants")]
 use crate::mutant::Mutant;
+use crate::shard::ledger::Ledger;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 
@@ -39,7 +41,7 @@ pub struct ShardSettings {
     pub hint_bytes_max: u64,
     /// Hints older than this many microseconds are dropped.
     pub hint_age_max: u64,
-    /// Maximum rate at which this shard delivers hints to one target, in bytes per second.
+    /// This shard's part of the rate at which hints are delivered to one target, in bytes per second.
     pub hint_rate: u64,
     /// Maximum number of client requests in flight. Further ones are refused.
     pub ops_max: usize,
@@ -47,15 +49,23 @@ pub struct ShardSettings {
     pub lingering_max: usize,
     /// Maximum number of watches that this shard keeps for coordinators.
     pub watchers_max: usize,
-    /// Maximum rate at which this shard receives partitions in a ring change, and at which it sends them, in bytes per
+    /// This shard's part of the rate at which partitions are received in a ring change, and sent, in bytes per
     /// second. It is throttled when client latency rises; 0 disables both the limit and the throttling.
     pub transfer_rate: u64,
-    /// Rate at which anti-entropy reads and sends, in bytes per second; 0 for no limit.
+    /// This shard's part of the rate at which anti-entropy reads and sends, in bytes per second; 0 for no limit.
     pub repair_rate: u64,
     /// Rate of the scrub that rereads all data, in bytes per second; 0 disables it.
     pub scrub_rate: u64,
     /// The operator has set `scrub_rate`, so it does not rise with the amount of data.
     pub is_scrub_rate_set: bool,
+    /// `repair_rate` is a default, which rises while a replica is behind.
+    pub raises_repair_rate: bool,
+    /// Likewise for `hint_rate`.
+    pub raises_hint_rate: bool,
+    /// Likewise for `transfer_rate`.
+    pub raises_transfer_rate: bool,
+    /// Pools the shards' parts of `hint_rate`, `transfer_rate` and `repair_rate`. All shards of a node need the same one.
+    pub ledger: Ledger,
     /// Target for the time since two replicas were last verified to agree, in microseconds.
     pub antientropy_age_target: u64,
     /// Mean interval between attempts to raise a partition's floor, in microseconds; 0 for never.
@@ -131,6 +141,10 @@ impl ShardSettings {
             repair_rate: 16 << 20,
             scrub_rate: 1 << 20,
             is_scrub_rate_set: false,
+            raises_repair_rate: false,
+            raises_hint_rate: false,
+            raises_transfer_rate: false,
+            ledger: Ledger::default(),
             antientropy_age_target: 600 * SECOND,
             floor_interval: 0,
             floor_margin: 180 * SECOND,
@@ -154,6 +168,24 @@ impl ShardSettings {
             unsized_rounds_max: 8,
             #[cfg(feature = "mutants")]
             mutant: None,
+        }
+    }
+
+    /// Takes this shard's part of each of the node's limits: the one in `rates`, or else the default.
+    pub fn set_rates(&mut self, rates: &Rates) {
+        for rate in Rate::ALL {
+            self.set_rate(rate, rates.of(rate));
+        }
+    }
+
+    pub(crate) fn set_rate(&mut self, rate: Rate, limit: Option<u64>) {
+        let (whole, count) = (limit.unwrap_or(rate.default_limit()), u64::from(self.count));
+        let (part, is_default) = (whole.div_ceil(count), limit.is_none());
+        match rate {
+            Rate::AntiEntropy => (self.repair_rate, self.raises_repair_rate) = (part, is_default),
+            Rate::Scan => (self.scrub_rate, self.is_scrub_rate_set) = (part, !is_default),
+            Rate::Hints => (self.hint_rate, self.raises_hint_rate) = (part, is_default),
+            Rate::Transfer => (self.transfer_rate, self.raises_transfer_rate) = (part, is_default),
         }
     }
 

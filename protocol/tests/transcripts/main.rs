@@ -29,6 +29,7 @@ mod nodes;
 mod pings;
 mod queued;
 mod quick_prepare;
+mod rates;
 mod read_only;
 mod receipts;
 mod recovery;

@@ -167,7 +167,9 @@ fn to_toml(settings: &Settings) -> String {
         size(settings.hints.bytes_per_target),
     );
     line("hints.age", time(settings.hints.age));
-    line("hints.rate", size(settings.hints.rate));
+    if let Some(rate) = settings.rates.of(torc_ring::rates::Rate::Hints) {
+        line("hints.rate", size(rate));
+    }
     line("gossip.interval", time(settings.gossip_interval));
     line(
         "storage.block_cache",

@@ -11,12 +11,24 @@ use super::{
 use crate::io::store::{Hint, HintKey, Query};
 use crate::mutant::Mutant;
 use crate::shard::effects::{Cx, Owner, RequestHeader, Timer};
-use crate::shard::topology::GRACE_INTERVALS;
+use crate::shard::foreground::WHOLE;
+use crate::shard::ledger::Account;
+use crate::shard::topology::{GRACE_INTERVALS, Topology};
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
 
 impl Hints {
+    /// Returns whether a live target has more hints than one batch delivers.
+    pub(crate) fn has_backlog(&self, topo: &Topology) -> bool {
+        let mut targets = self.targets.iter();
+        targets.any(|(node, it)| it.waiting > WINDOW as u64 && !topo.dead.contains(node))
+    }
+
+    pub(crate) fn set_share(&mut self, share: u32) {
+        self.share = share;
+    }
+
     /// Starts the next step for `node` once the last one has ended: a sweep if one is due, or else a batch if the node
     /// is alive and the rate allows it, or else the deletion of replaced hints.
     pub(super) fn deliver(&mut self, cx: &mut Cx<'_>, node: NodeId) {
@@ -162,10 +174,11 @@ impl Hints {
             left += 1;
             self.fly(cx, *at, hint, recipients);
         }
-        let resume = cx
-            .now
-            .mono
-            .plus(bytes.saturating_mul(SECOND) / cx.topo.settings.hint_rate.max(1));
+        let settings = &cx.topo.settings;
+        let rate = settings.hint_rate.saturating_mul(settings.count.into());
+        let rate = rate.saturating_mul(self.share.max(WHOLE).into()) / u64::from(WHOLE);
+        let cost = bytes.saturating_mul(SECOND) / rate.max(1);
+        let resume = (settings.ledger).charge(Account::Hints(node), cx.now.mono, cost);
         let Some(target) = self.targets.get_mut(&node) else {
             return;
         };

@@ -168,6 +168,10 @@ impl Schedule {
 
     // ---- doubts
 
+    pub(super) fn doubted(&self) -> impl Iterator<Item = PairId> {
+        self.doubts.iter().map(|&(_, id)| id)
+    }
+
     /// Marks a pair as possibly different. The backoff of a recent failure still applies: otherwise a node
     /// that keeps missing writes and cannot store them would starve all others.
     pub(crate) fn doubt(&mut self, now: Now, id: PairId) {

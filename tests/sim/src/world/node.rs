@@ -6,7 +6,7 @@ use std::sync::Arc;
 use torc_protocol::cluster::Cluster;
 use torc_protocol::cluster_io::{ClusterInput, ClusterSettings, Persisted};
 use torc_protocol::message::RecordKey;
-use torc_protocol::shard::{Shard, ShardSettings};
+use torc_protocol::shard::{Ledger, Shard, ShardSettings};
 use torc_protocol::store::{Hint, HintKey, StateKey, Write};
 use torc_protocol::time::{MS, Mono, Now, SECOND, Wall};
 use torc_protocol::wire;
@@ -358,8 +358,9 @@ impl World {
         self.note(format_args!(
             "n{node} starts life {life} with {count} shards"
         ));
+        let ledger = Ledger::default();
         for index in 0..count {
-            self.start_shard(node, index, count, seed);
+            self.start_shard(node, index, count, seed, &ledger);
         }
         self.restore_trees(node);
         self.start_machine(node, seed, now);
@@ -383,13 +384,18 @@ impl World {
         this.disk.visible.records.keys().any(is_other)
     }
 
-    fn start_shard(&mut self, node: usize, index: u8, count: u8, seed: u64) {
+    fn start_shard(&mut self, node: usize, index: u8, count: u8, seed: u64, ledger: &Ledger) {
         let now = self.clock(node);
         let plan = &self.plan;
         let this = &mut self.nodes[node];
         let totals = this.disk.visible.totals();
         let mut settings = ShardSettings::new(this.member.id, index, count);
         settings.zone.clone_from(&this.member.zone);
+        settings.ledger = ledger.clone();
+        let has_default_rates = plan.seed.is_multiple_of(2);
+        settings.raises_repair_rate = has_default_rates;
+        settings.raises_hint_rate = has_default_rates;
+        settings.raises_transfer_rate = has_default_rates;
         settings.durable_bound = this.disk.visible.shards_bound();
         settings.newest_bound = this.disk.visible.newest_bound();
         settings.store_empty = this.disk.visible.records.is_empty();

@@ -10,7 +10,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use crate::commands::{
     auth, autoscale, backup, batch, bench, bucket, changes, compact, completions, config, context,
     delete, demo, expire, export, get, health, import, incr, lock, ls, man, mirror, pki, put,
-    repair, restore, ring, serve, snapshot, status, token, top, txn, upgrade, verify, watch,
+    rates, repair, restore, ring, serve, snapshot, status, token, top, txn, upgrade, verify, watch,
     worker,
 };
 use crate::support::connect::{self, AccessArgs};
@@ -87,6 +87,9 @@ enum Command {
     Verify(verify::VerifyArgs),
     /// Run anti-entropy repair on a node now; it also runs continuously in the background
     Repair(repair::RepairArgs),
+    /// Show and change the limits of repair, hint delivery and ring changes
+    #[command(subcommand)]
+    Rates(rates::RatesCommand),
     /// Compact now to free the disk space of deleted and overwritten data
     Compact(compact::CompactArgs),
     /// List, create, update and delete buckets
@@ -179,6 +182,7 @@ fn run(command: Command) -> anyhow::Result<ExitCode> {
         Command::Upgrade(command) => block_on(upgrade::run(command)),
         Command::Verify(args) => block_on(verify::run(args)),
         Command::Repair(args) => block_on(repair::run(args)),
+        Command::Rates(command) => block_on(rates::run(command)),
         Command::Compact(args) => block_on(compact::run(args)),
         Command::Bucket(command) => block_on(bucket::run(command)),
         Command::Health(args) => block_on(health::run(args, serve::container_http_address)),

@@ -2,6 +2,7 @@
 
 mod monitor;
 mod operations;
+mod rates;
 mod restores;
 mod safe_to_stop;
 mod storage;

@@ -6,12 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{
     ClusterDetails, ClusterNode, ClusterView, Finding, RegionOverview, RegionStatus, SyncStatus,
+    TransferEstimate,
 };
 use crate::change::ChangeView;
 use crate::quorums::{RECOVERING, ReplicaSets, Tolerance};
 use crate::ring::{RingReport, RingView};
 use crate::text::plural;
 
+mod backlog;
 mod lag;
 
 const NO_REDUNDANCY: &str =
@@ -123,6 +125,9 @@ pub struct StatusReport {
     /// Conditions that do not affect the verdict, as complete sentences.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+    /// Unless the cluster is healthy, what the nodes that are furthest behind have left, as complete sentences.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub backlogs: Vec<String>,
 }
 
 impl StatusReport {
@@ -153,6 +158,7 @@ impl StatusReport {
         let mut notices: BTreeSet<String> = findings.map(|it| it.message).collect();
         notices.extend((status.nodes.len() == 1).then(|| NO_REDUNDANCY.to_owned()));
         Self {
+            backlogs: backlog::sentences(&status, sync.as_ref()),
             status,
             regions,
             sync,
@@ -195,6 +201,10 @@ impl Status {
         let mut change = change
             .filter(|seen| !seen.is_idle())
             .map(ChangeStatus::from);
+        let transfer = sync.and_then(|it| it.transfer);
+        if let Some((change, transfer)) = change.as_mut().zip(transfer) {
+            change.seconds_left = transfer.seconds_left_or(change.seconds_left);
+        }
         if let Some(change) = &mut change
             && cluster
                 .findings
@@ -268,7 +278,7 @@ impl Status {
             ));
         }
         if ring.changing {
-            reasons.push(change_reason(change.as_ref()));
+            reasons.push(change_reason(change.as_ref(), transfer));
         }
         let ages = reports
             .iter()
@@ -344,7 +354,7 @@ fn dead_node_reasons(
 }
 
 /// Returns a sentence about a running ring change.
-fn change_reason(change: Option<&ChangeStatus>) -> String {
+fn change_reason(change: Option<&ChangeStatus>, transfer: Option<TransferEstimate>) -> String {
     let Some(change) = change else {
         return "The ring is changing.".to_owned();
     };
@@ -357,8 +367,9 @@ fn change_reason(change: Option<&ChangeStatus>) -> String {
         .seconds_left
         .map(|seconds| format!(", about {seconds} s left"))
         .unwrap_or_default();
+    let share = transfer.map(backlog::share).unwrap_or_default();
     format!(
-        "The ring is changing: {}, {} of {} bucket partitions complete, {:.1} MiB received{left}{waits}.",
+        "The ring is changing: {}, {} of {} bucket partitions complete, {:.1} MiB received{share}{left}{waits}.",
         change.phase,
         change.done,
         change.total,

@@ -23,7 +23,7 @@ function verdict() {
     : status.failures_survived === 0 ? "Every key is available, but one more node failure could change that."
       : `Every key is available, and the cluster tolerates ${plural(status.failures_survived, "more node failure")}.`;
   const findings = cluster.findings?.filter((finding) => !finding.unhealthy).map((finding) => finding.message) ?? [];
-  const lines = [...new Set([...status.reasons, ...findings, ...status.notices ?? []])];
+  const lines = [...new Set([...status.reasons, ...status.backlogs ?? [], ...findings, ...status.notices ?? []])];
   return make("div", { className: `notice ${MOODS[status.verdict]}` }, make("b", {}, margin),
     status.change && [" ", onAdmin && link("Follow the ring change", address({ page: "ring" }))],
     lines.length > 0 && make("ul", {}, lines.map((line) => make("li", {}, withCode(line)))));

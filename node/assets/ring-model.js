@@ -3,7 +3,7 @@
 // A partition is a list of slots, one for each replica. A slot has the `node` that holds it, and if it is moving, the
 // `next` one. When the number of replicas changes, a moving slot lacks one of the two.
 
-import { compare, plural } from "./format.js";
+import { compare, plural, size } from "./format.js";
 
 /** Red is left out: it means a failure. */
 const COLOURS = ["s0", "s1", "s2", "s3", "s5", "s6", "s7"];
@@ -36,18 +36,25 @@ function slotsOf(current, target) {
   return [...slots, ...gaining.map((next) => ({ next, moves: true }))];
 }
 
-/** Returns the completed share of a node's transfer, or undefined if that is unknown. */
+/** Returns the completed share of a transfer, or undefined if that is unknown. Older nodes count only partitions. */
+export function shareOf({ done, total }, transfer) {
+  if (transfer?.bytes_left === null) return undefined;
+  const bytes = transfer ? transfer.bytes + transfer.bytes_left : 0;
+  return total ? Math.min(0.99, bytes ? transfer.bytes / bytes : done / total) : undefined;
+}
+
+/** Likewise for one node. */
 function copied(node, change) {
   const progress = node.alive && !node.isSilent && change?.nodes.find(({ id }) => id === node.id)?.progress;
   if (progress?.covered) return 1;
-  return progress?.total ? Math.min(0.99, progress.done / progress.total) : undefined;
+  return progress ? shareOf(progress, node.transfer) : undefined;
 }
 
 /** `sync` is that of `/cluster`, and `change` is `/ring/change`. */
 export function ringModel(table, sync, change) {
   const listed = table.nodes.map((node) => ({
     ...node, count: 0, gains: 0, loses: 0, isSilent: node.alive && Boolean(sync?.silent.includes(node.name)),
-    hints: sync?.nodes.find(({ id }) => id === node.id)?.hints_waiting,
+    hints: sync?.nodes.find(({ id }) => id === node.id)?.hints_waiting, transfer: sync?.nodes.find(({ id }) => id === node.id)?.transfer,
   }));
   const resolve = (positions) => positions.map((at) => listed[at]);
   const partitions = table.replicas.map((current, at) => slotsOf(resolve(current), resolve(table.next_replicas?.[at] ?? current)));
@@ -83,7 +90,11 @@ export function lacksMajority(slots) {
 }
 
 export const hintText = (node) => `${node.mayHaveMoreHints ? "≥ " : ""}${plural(node.hints, "hint")}`;
-export const copiedText = (node) => (node.copied === undefined ? "no report" : `${Math.floor(100 * node.copied)} % copied`);
+export function copiedText({ copied: share, transfer }) {
+  if (share !== undefined) return `${Math.floor(100 * share)} % copied`;
+  if (!transfer) return "no report";
+  return `${transfer.bytes ? size(transfer.bytes) : "0 %"} copied`;
+}
 
 /** Returns what is unusual about a node, as words. */
 export const conditions = (node) => [!node.alive && "down", node.isSilent && "not responding", node.state !== "member" && node.state].filter(Boolean);

@@ -4,6 +4,7 @@ import { Refused, describe, getJson, sendJson } from "./api.js";
 import { $, button, dialog, hint, make, notice, offer, onSubmit, patch, span } from "./dom.js";
 import { duration, number, plural, replicasText, size } from "./format.js";
 import { enterOwnership, refreshOwnership } from "./ownership.js";
+import { shareOf } from "./ring-model.js";
 import { movement } from "./ring-tables.js";
 import { can, refreshSoon, session } from "./session.js";
 
@@ -112,8 +113,11 @@ function showForm() {
 
 function progress({ phase, done, total, bytes, seconds_left: left, waits_for: waits }) {
   const eta = left === null ? "no estimate yet" : `about ${duration(left)} left`;
-  return [make("progress", { max: total || 1, value: done, ariaLabel: "Progress" }),
-    make("p", {}, make("b", {}, `${phase}: `), `${number(done)} of ${plural(total, "bucket partition")} copied or compared, ${size(bytes)} transferred, ${eta}.`,
+  const transfer = session.status.sync?.transfer;
+  const share = shareOf({ done, total }, transfer);
+  const rest = transfer?.bytes_left === null ? " of an unknown total" : transfer?.bytes_left ? ` of about ${size(transfer.bytes + transfer.bytes_left)}` : "";
+  return [make("progress", { ...share !== undefined && { value: share }, ariaLabel: "Progress" }),
+    make("p", {}, make("b", {}, `${phase}: `), `${number(done)} of ${plural(total, "bucket partition")} copied or compared, ${size(bytes)}${rest} transferred, ${eta}.`,
       waits.length > 0 && ` Waiting for ${waits.join(", ")}.`)];
 }
 

@@ -27,6 +27,7 @@ pub(crate) use memory::MemoryShares;
 pub use memory::default_memory;
 pub use security::{Security, SideTls, TlsFiles};
 pub use side::{Cache, CachePlace, Queue};
+pub use torc_ring::rates::Rate;
 pub use units::{format_duration, format_size, parse_duration, parse_size, parse_ttl};
 
 /// Reads a configuration file alone, without environment and flags.

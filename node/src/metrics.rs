@@ -4,6 +4,7 @@
 //! can be read from the node (members, hints, drift) are read at scrape time by [`Scrape`]. The core counts nothing
 //! itself: it returns events, which [`Metrics::on_event`] counts. There are no per-key labels.
 
+mod background;
 mod backups;
 mod buckets;
 mod change_logs;
@@ -516,6 +517,7 @@ impl Metrics {
             | Event::Lag(..)
             | Event::Agreement { .. }
             | Event::Upkeep { .. }
+            | Event::Background(_)
             | Event::Progress { .. }
             | Event::Clock(_)
             | Event::StoredAhead(_)

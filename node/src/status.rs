@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use torc_client::api::Finding;
+use torc_client::api::{Backlog, Finding, RateLimit, TransferEstimate};
 use torc_protocol::io::refusals::Refusals;
 use torc_protocol::shard_io::ClockFault;
 use torc_ring::{Member, NodeId};
@@ -147,6 +147,19 @@ pub struct TransferProgress {
     pub total: u64,
     /// Bytes received.
     pub bytes: u64,
+}
+
+/// Estimates of a node's background work. `None` is unknown. Members exchange it as JSON, so fields may only be added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Estimates {
+    /// The node's pairs that are to catch up or in doubt, and what they will fetch.
+    pub(crate) compare: Backlog,
+    /// The seconds until its hints are delivered, for each target that has any.
+    pub(crate) hint_seconds: Vec<(NodeId, Option<u64>)>,
+    /// Its part of the running ring change.
+    pub(crate) transfer: Option<TransferEstimate>,
+    pub(crate) limits: Vec<RateLimit>,
 }
 
 /// The certificate that the HTTP listeners serve.

@@ -669,7 +669,11 @@ impl Shard {
         }
         let before = self.topo.ring_version();
         let ring = view.config.ring_version;
+        let hint_rate = self.topo.settings.hint_rate;
         let earlier = self.topo_mut().set_view(view.clone());
+        if hint_rate != self.topo.settings.hint_rate {
+            self.hints.on_new_rate(&self.topo, now.mono);
+        }
         self.floors.on_config(&self.topo, view);
         self.known.indexed.clear();
         if earlier.is_none() {

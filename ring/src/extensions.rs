@@ -137,6 +137,7 @@ sections! {
     secrets: crate::secrets::Secrets,
     running_change: crate::change::RunningChange,
     hint_holders: crate::hint_holders::HintHolders,
+    rates: crate::rates::Rates,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

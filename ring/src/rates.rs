@@ -1,6 +1,12 @@
 //! The limits of background work.
 
+use std::ops::RangeInclusive;
+
 use serde::{Deserialize, Serialize};
+
+use crate::config::Config;
+use crate::extensions::Section;
+use crate::version::Feature;
 
 /// A kind of background work whose rate is limited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +24,26 @@ pub enum Rate {
 impl Rate {
     /// All of them, in the order of their names.
     pub const ALL: [Self; 4] = [Self::AntiEntropy, Self::Scan, Self::Hints, Self::Transfer];
+
+    /// Returns the name of its setting.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::AntiEntropy => "antientropy.rate",
+            Self::Scan => "antientropy.scan_rate",
+            Self::Hints => "hints.rate",
+            Self::Transfer => "transfer_rate",
+        }
+    }
+
+    /// Returns the valid limits, in bytes per second.
+    #[must_use]
+    pub const fn range(self) -> RangeInclusive<u64> {
+        match self {
+            Self::Hints => 1_024..=100 << 30,
+            Self::AntiEntropy | Self::Scan | Self::Transfer => 0..=100 << 30,
+        }
+    }
 
     /// Returns a node's usual limit, in bytes per second, if the operator has set none.
     #[must_use]
@@ -40,7 +66,8 @@ impl Rate {
     }
 }
 
-/// The limits that an operator has set, in bytes per second for a whole node.
+/// The limits that an operator has set, in bytes per second for a whole node. Those in the config override the
+/// nodes' own settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rates([Option<u64>; 4]);
 
@@ -54,5 +81,15 @@ impl Rates {
     /// Sets or removes a limit.
     pub fn set(&mut self, rate: Rate, limit: Option<u64>) {
         self.0[rate as usize] = limit;
+    }
+}
+
+impl Section for Rates {
+    const FEATURE: Feature = Feature::LargeNodes;
+
+    fn validate(&self, _: &Config) -> Result<(), String> {
+        let is_invalid = |rate: &Rate| self.of(*rate).is_some_and(|it| !rate.range().contains(&it));
+        let invalid = Rate::ALL.into_iter().find(is_invalid);
+        invalid.map_or(Ok(()), |it| Err(format!("{} is out of range", it.name())))
     }
 }

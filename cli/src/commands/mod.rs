@@ -25,6 +25,7 @@ pub(crate) mod man;
 pub(crate) mod mirror;
 pub(crate) mod pki;
 pub(crate) mod put;
+pub(crate) mod rates;
 pub(crate) mod repair;
 pub(crate) mod restore;
 pub(crate) mod ring;

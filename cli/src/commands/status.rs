@@ -167,7 +167,11 @@ impl Until {
     /// Returns why a status that was requested after waiting this long is not in this state; `None` if it is.
     fn obstacle(self, report: &StatusReport, waited: Duration) -> anyhow::Result<Option<String>> {
         if self == Self::Healthy && report.status.verdict != Verdict::Healthy {
-            return Ok(Some(report.status.reasons.join(" ")));
+            return Ok(Some(
+                [&report.status.reasons[..], &report.backlogs]
+                    .concat()
+                    .join(" "),
+            ));
         }
         let Some(sync) = report.sync.as_ref().filter(|sync| sync.supported) else {
             if self == Self::Healthy {
@@ -236,7 +240,12 @@ fn show(status: &StatusReport, output: Output) -> anyhow::Result<()> {
         .sync
         .as_ref()
         .and_then(|it| it.lag_unknown.as_deref());
-    output::line(text(&status.status, &status.regions, unknown))?;
+    output::line(text(
+        &status.status,
+        &status.regions,
+        unknown,
+        &status.backlogs,
+    ))?;
     if !status.regions.regions.is_empty() {
         output::line(format!(
             "\n{}\n\n{}",
@@ -250,7 +259,12 @@ fn show(status: &StatusReport, output: Output) -> anyhow::Result<()> {
         .try_for_each(|notice| output::line(format!("\nNote: {notice}")))
 }
 
-fn text(status: &Status, regions: &RegionOverview, lag_unknown: Option<&str>) -> String {
+fn text(
+    status: &Status,
+    regions: &RegionOverview,
+    lag_unknown: Option<&str>,
+    backlogs: &[String],
+) -> String {
     let alive = status.nodes.iter().filter(|node| node.alive).count();
     let verdict = match status.verdict {
         Verdict::Healthy => "healthy",
@@ -268,7 +282,7 @@ fn text(status: &Status, regions: &RegionOverview, lag_unknown: Option<&str>) ->
         plural(status.nodes.len(), "node"),
         status.seen_from
     );
-    for reason in &status.reasons {
+    for reason in status.reasons.iter().chain(backlogs) {
         text.push_str("  ");
         text.push_str(reason);
         text.push('\n');
@@ -400,7 +414,7 @@ mod tests {
                 disk_bytes: None,
             }],
         };
-        let text = text(&status, &RegionOverview::default(), None);
+        let text = text(&status, &RegionOverview::default(), None, &[]);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
             lines[0].starts_with(

@@ -12,7 +12,7 @@ const GROUPS: &[(&str, &str)] = &[
     ("Cluster", "serve ring upgrade config"),
     (
         "Monitoring and repair",
-        "status top health verify repair compact",
+        "status top health verify repair rates compact",
     ),
     ("Side service", "worker autoscale"),
     ("Linearizable bucket", "incr expire lock txn"),

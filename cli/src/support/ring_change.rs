@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use serde::Serialize;
-use torc_client::api::{PlanReport, PlannedQuorums, RingEdit, RingEdits};
+use torc_client::api::{PlanReport, PlannedQuorums, RingEdit, RingEdits, TransferEstimate};
 use torc_client::{Admin, ChangeView, Decided, LastView, LayoutView, PlanView, RingView};
 
 use crate::support::confirm::confirm_on_cluster;
@@ -17,6 +17,8 @@ use crate::support::output::{self, Output};
 use crate::support::progress::Progress;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Estimates are requested this often, and awaited this long. The node asks every member for them.
+const ESTIMATE_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) const CHANGES_RING: &str = "this changes the ring";
 /// Following a change fails once the node has not responded for this long.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -145,6 +147,8 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
     let mut progress = Progress::new();
     let mut explained = BTreeSet::new();
     let mut last_view: Option<ChangeView> = None;
+    // The default is unknown. `None` is from older nodes, which count only partitions.
+    let (mut estimate, mut estimated_at) = (Some(TransferEstimate::default()), Instant::now());
     loop {
         match admin.change_report().await {
             Ok(report) if report.change.is_idle() && report.change.ring_version >= joint => {
@@ -162,9 +166,14 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
                         progress.explain(&wait.message);
                     }
                 }
-                progress.show(&describe(&view));
-                let moved = view.progress();
-                progress.set_position(moved.done, moved.total);
+                if estimated_at.elapsed() >= ESTIMATE_INTERVAL {
+                    estimate = fetch_estimate(admin).await;
+                    estimated_at = Instant::now();
+                }
+                progress.show(&describe_with(&view, estimate));
+                if let Some((done, total)) = position(&view, estimate) {
+                    progress.set_position(done, total);
+                }
                 last_view = Some(view);
             }
             Err(error) => {
@@ -201,6 +210,22 @@ pub(crate) async fn wait(admin: &Admin, joint: u64) -> anyhow::Result<ChangeView
     }
 }
 
+async fn fetch_estimate(admin: &Admin) -> Option<TransferEstimate> {
+    match tokio::time::timeout(ESTIMATE_INTERVAL, admin.cluster_details()).await {
+        Ok(Ok(seen)) => seen.sync?.transfer,
+        Ok(Err(_)) | Err(_) => Some(TransferEstimate::default()),
+    }
+}
+
+/// Returns the position of the progress bar, if it is known. It counts partitions only if there are no bytes to count.
+fn position(view: &ChangeView, estimate: Option<TransferEstimate>) -> Option<(u64, u64)> {
+    if let Some(estimate) = estimate.filter(|it| it.bytes > 0 || it.bytes_left != Some(0)) {
+        return Some((estimate.percent()?.min(99), 100));
+    }
+    let moved = view.progress();
+    Some((moved.done, moved.total))
+}
+
 /// Fetches the ring from the other members. Returns it only if the node that reported `before` has left.
 async fn ring_after_departure(before: &RingView) -> Option<RingView> {
     let others = before.members.iter().filter(|m| m.id != before.node);
@@ -228,6 +253,10 @@ pub(crate) fn outcome(view: &ChangeView, joint: u64) -> Result<&'static str, &'s
 
 /// Describes a running change in one line.
 pub(crate) fn describe(view: &ChangeView) -> String {
+    describe_with(view, None)
+}
+
+fn describe_with(view: &ChangeView, estimate: Option<TransferEstimate>) -> String {
     let progress = view.progress();
     if progress.total == 0 {
         // No node has reported yet how much it must copy.
@@ -240,7 +269,17 @@ pub(crate) fn describe(view: &ChangeView) -> String {
         progress.total,
         output::size(progress.bytes)
     );
-    if let Some(seconds) = view.seconds_left() {
+    let mut seconds_left = view.seconds_left();
+    if let Some(estimate) = estimate {
+        seconds_left = view
+            .running_seconds
+            .and(estimate.seconds_left_or(seconds_left));
+        if let Some((percent, left)) = estimate.percent().zip(estimate.bytes_left) {
+            let total = output::size(estimate.bytes.saturating_add(left));
+            let _ = write!(line, " ({percent} % of about {total})");
+        }
+    }
+    if let Some(seconds) = seconds_left {
         // Writing into a String cannot fail.
         let _ = write!(line, ", about {seconds} s left");
     }
@@ -348,6 +387,17 @@ mod tests {
         assert_eq!(
             line,
             "moving: 10 of 20 bucket partitions, 2.00 KiB received, about 21 s left; waiting for node-4"
+        );
+        let mut estimate = TransferEstimate::default();
+        estimate.bytes = 2_048;
+        assert_eq!(position(&view, Some(estimate)), None);
+        assert!(!describe_with(&view, Some(estimate)).contains("left"));
+        (estimate.bytes_left, estimate.seconds_left) = (Some(18_432), Some(90));
+        assert_eq!(position(&view, Some(estimate)), Some((10, 100)));
+        let line = describe_with(&view, Some(estimate));
+        assert!(
+            line.contains("received (10 % of about 20.00 KiB), about 90 s left"),
+            "{line}"
         );
         view.running_seconds = Some(1.0);
         let early = describe(&view);

@@ -6,6 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use torc_ring::rates::Rate;
+
 use super::kind::{self, AutoOrPower, Kind, Number, Size, Time, Word};
 use super::memory;
 
@@ -140,7 +142,7 @@ keys! {
     /// Maximum rate per second at which this node receives, and at which it sends, partitions during a ring change. It
     /// is throttled, to no less than 1/16, while over 1% of requests take more than twice the p99 latency from before
     /// the change. 0B disables the limit and the throttling. Default: 64MiB, which rises up to 256MiB while latency allows.
-    TRANSFER_RATE: OptionalKey<u64> = ("transfer_rate", Size(0..=100 * GIB), "\"64MiB\"");
+    TRANSFER_RATE: OptionalKey<u64> = ("transfer_rate", Size(Rate::Transfer.range()), "\"64MiB\"");
 
     /// Maximum value size.
     LIMITS_VALUE_BYTES: Key<usize> = ("limits.value_bytes", Size(1..=64 * MIB), "\"1MiB\"");
@@ -176,16 +178,16 @@ keys! {
     HINTS_AGE: Key<Duration> = ("hints.age", Time(SECOND..=30 * DAY), "\"3h\"");
     /// Maximum rate per second of hint delivery to one node. Default: 16MiB, which rises up to 256MiB while a replica is
     /// behind and clients' latency allows.
-    HINTS_RATE: OptionalKey<u64> = ("hints.rate", Size(1_024..=100 * GIB), "\"16MiB\"");
+    HINTS_RATE: OptionalKey<u64> = ("hints.rate", Size(Rate::Hints.range()), "\"16MiB\"");
 
     /// Anti-entropy target: in an idle cluster, every replica is verified at least once within this time.
     ANTIENTROPY_AGE_TARGET: Key<Duration> = ("antientropy.age_target", Time(SECOND..=30 * DAY), "\"10m\"");
     /// Maximum rate per second at which anti-entropy reads and sends data. 0B disables the limit. Default: 16MiB, which
     /// rises up to 256MiB while a replica is behind and clients' latency allows.
-    ANTIENTROPY_RATE: OptionalKey<u64> = ("antientropy.rate", Size(0..=100 * GIB), "\"16MiB\"");
+    ANTIENTROPY_RATE: OptionalKey<u64> = ("antientropy.rate", Size(Rate::AntiEntropy.range()), "\"16MiB\"");
     /// Rate per second at which all data is re-read to detect disk corruption. 0B disables scrubbing. One pass takes at
     /// least six times `age_target`. Default: 1MiB.
-    ANTIENTROPY_SCAN_RATE: OptionalKey<u64> = ("antientropy.scan_rate", Size(0..=100 * GIB), "\"1MiB\"");
+    ANTIENTROPY_SCAN_RATE: OptionalKey<u64> = ("antientropy.scan_rate", Size(Rate::Scan.range()), "\"1MiB\"");
 
     /// Approximate interval between collections of a partition's tombstones and expired values. They are collected once
     /// older than `deadline_max` plus twice `clock.drift_max` (plus `queue.lifetime` if there is a queue), and only

@@ -18,7 +18,8 @@ use self::route::{IntoReply, Route, routes};
 use super::context::Call;
 use super::handlers::{
     backup, batch, buckets, changes, cluster, compat, console, fetch, get_many, health, keys,
-    lifecycle, list, monitor, ring_change, snapshots, storage, tokens, transaction, upload, writes,
+    lifecycle, list, monitor, rates, ring_change, snapshots, storage, tokens, transaction, upload,
+    writes,
 };
 use super::render::body::Body;
 use super::render::browser::{self, VALUE_POLICY};
@@ -76,6 +77,8 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Monitor => storage::usage(call).await;
         Admin, Monitor => storage::compaction(call);
         Admin, Administer => storage::compact(call);
+        Admin, Monitor => rates::list(call).await;
+        Admin, Administer => rates::update(call, body).await;
 
         Admin, Monitor => ring_change::change(call).await;
         Admin, Administer => ring_change::plan(call, body).await;

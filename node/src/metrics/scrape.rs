@@ -20,7 +20,7 @@ use torc_storage::Properties;
 use super::export::Export;
 use super::series::MICROS;
 use super::{Metrics, SideGauges};
-use crate::status::{Agreement, State};
+use crate::status::{Agreement, Estimates, State};
 
 /// The inputs of one scrape.
 #[derive(Debug)]
@@ -32,6 +32,7 @@ pub struct Scrape {
     pub(crate) agreement: Agreement,
     /// The time since the oldest audit, and the size of the journals.
     pub(crate) upkeep: (Duration, u64),
+    pub(crate) estimates: Estimates,
     pub(crate) region_lag: BTreeMap<String, Duration>,
     pub(crate) lag: Option<torc_protocol::io::lag::LagReport>,
     pub(crate) floors: FloorStatus,
@@ -446,6 +447,7 @@ impl Collector for Scrape {
         self.peers(&mut out)?;
         self.hints(&mut out)?;
         self.agreement(&mut out)?;
+        self.background(&mut out)?;
         self.floors(&mut out)?;
         self.backups(&mut out)?;
         self.points(&mut out)?;

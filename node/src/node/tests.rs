@@ -8,6 +8,7 @@ mod keyspace;
 mod network;
 mod pubsub;
 mod quotas;
+mod rates;
 mod stalls;
 mod upkeep;
 mod world;

@@ -1,6 +1,7 @@
 //! The tasks that drive the protocol's state machines, their mailboxes and their published status.
 
 mod activity;
+mod background;
 mod backpressure;
 mod clock;
 pub(crate) mod cluster_task;
@@ -26,6 +27,7 @@ mod stopped_scripts;
 pub(crate) mod switchboard;
 pub(crate) mod tenants;
 pub(crate) mod tokens;
+mod trend;
 mod values;
 
 pub(crate) use self::handle::Mailboxes;

@@ -18,6 +18,7 @@ use torc_protocol::transaction::IntentStatus;
 use torc_ring::{BucketId, ConfigVersion, ConflictMode, NodeId, Quorum, RingVersion};
 
 use super::RuntimeHandle;
+use super::background::BackgroundWork;
 use super::backpressure::Reach;
 use super::garbage::GarbageQueue;
 use super::lag::ShardLag;
@@ -50,6 +51,7 @@ pub(super) struct Published {
     intents: Mutex<BTreeMap<usize, IntentStatus>>,
     /// Transfer progress per shard: joint ring version, partitions done, partitions in total, bytes received.
     progress: Mutex<BTreeMap<usize, (u64, u64, u64, u64)>>,
+    pub(super) background: Mutex<BackgroundWork>,
     pub(super) lags: Box<[ShardLag]>,
     /// The lag of each region in microseconds, per shard.
     region_lag: Mutex<BTreeMap<usize, Vec<(String, u64)>>>,

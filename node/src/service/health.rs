@@ -132,6 +132,7 @@ impl Scrape {
             state: handle.state(),
             agreement: handle.agreement(),
             upkeep: handle.keys().runtime().upkeep(),
+            estimates: handle.keys().runtime().estimates(),
             region_lag: handle.keys().runtime().region_lag(),
             lag: handle
                 .view()

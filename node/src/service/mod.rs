@@ -22,6 +22,7 @@ pub(crate) mod plan_space;
 pub(crate) mod plans;
 mod quorums;
 pub(crate) mod quotas;
+pub(crate) mod rates;
 mod read_only;
 pub(crate) mod recovery;
 mod regions;

@@ -18,7 +18,7 @@ use torc_ring::Member;
 use torc_ring::auth::Role;
 
 pub(crate) use self::recorder::record;
-pub(crate) use self::sync::{add_sync, ignored_select, reported_lag};
+pub(crate) use self::sync::{add_sync, ignored_select, rates, reported_lag};
 use super::Handle;
 use super::auth::Caller;
 use crate::monitor::events::{self, Observation};

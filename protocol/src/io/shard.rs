@@ -273,6 +273,15 @@ pub enum ClockFault {
     BoundNotStored,
 }
 
+/// A shard's background work.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Background {
+    /// Pairs of a partition and a live replica that are to catch up, or in doubt.
+    pub pairs_left: u64,
+    /// This shard's part of the limits in force, in the order of [`torc_ring::rates::Rate::ALL`], in bytes per second.
+    pub rates: [u64; 4],
+}
+
 /// An event for the shell's metrics and logs. The core keeps no counters itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
@@ -423,6 +432,8 @@ pub enum Event {
         /// The bytes of keys, records and journal entries.
         bytes: u64,
     },
+    /// Emitted about once a second, from the first config on.
+    Background(Background),
     /// This shard's progress in a ring change.
     Progress {
         /// The joint ring version.
@@ -433,6 +444,8 @@ pub enum Event {
         total: u64,
         /// Bytes received for it so far.
         bytes: u64,
+        /// An estimate of the bytes that the gained partitions still lack; `None` until enough has arrived to tell.
+        bytes_left: Option<u64>,
     },
     /// The floor of a bucket partition was durably raised.
     FloorRaised {

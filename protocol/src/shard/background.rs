@@ -1,8 +1,10 @@
-//! Adapts the background rates to what is left to catch up.
+//! Adapts the background rates to what is left to catch up, and reports both.
 
 use torc_ring::rates::Rate;
 
 use super::Shard;
+use crate::io::shard::{Background, Event};
+use crate::shard::budget::Budget;
 use crate::types::time::SECOND;
 
 /// Interval between counts of what is left, in microseconds.
@@ -11,18 +13,26 @@ const COUNT_EVERY: u64 = SECOND;
 impl Shard {
     pub(super) fn pace_background(&mut self) {
         let now = self.now.mono;
-        if now >= self.backlog_due && self.topo.view.is_some() {
-            self.backlog_due = now.plus(COUNT_EVERY);
-            if self.repair.pairs_left(local!(self)) > 0 {
-                self.repair.pace().on_behind(now);
-            }
-        }
-        let pace = self.repair.pace();
-        if self.hints.has_backlog(&self.topo) {
+        let is_due = now >= self.backlog_due && self.topo.view.is_some();
+        let pairs_left = is_due.then(|| self.repair.pairs_left(&self.topo));
+        let (pace, settings) = (self.repair.pace(), &self.topo.settings);
+        if pairs_left > Some(0) || self.hints.has_backlog(&self.topo) {
             pace.on_behind(now);
         }
         pace.update(now, self.topo.is_moving());
-        self.hints
-            .set_share(pace.share(&self.topo.settings, Rate::Hints));
+        self.hints.set_share(pace.share(settings, Rate::Hints));
+        let Some(pairs_left) = pairs_left else { return };
+        self.backlog_due = now.plus(COUNT_EVERY);
+        let rates = Rate::ALL.map(|rate| {
+            let mut budget = Budget::new(settings.rate(rate));
+            budget.set_share(pace.share(settings, rate));
+            if budget.is_limited() {
+                budget.present_rate()
+            } else {
+                0
+            }
+        });
+        self.fx
+            .event(Event::Background(Background { pairs_left, rates }));
     }
 }

@@ -92,7 +92,7 @@ impl Budget {
     }
 
     /// Returns the current rate in bytes per second; never 0.
-    fn present_rate(&self) -> u64 {
+    pub(crate) fn present_rate(&self) -> u64 {
         let part = self.rate.saturating_mul(u64::from(self.share)) / u64::from(WHOLE);
         part.max(self.rate.min(self.least)).max(1)
     }

@@ -131,6 +131,9 @@ impl Indexer {
         if self.pending.is_some() || !cx.topo.may_tend() {
             return;
         }
+        let settings = &cx.topo.settings;
+        self.budget
+            .set_rate(settings.transfer_rate.saturating_mul(settings.count.into()));
         let wait = self.budget.wait(cx.now.mono);
         if wait > 0 {
             return cx.fx.schedule(cx.now.mono.plus(wait), Timer::Index);

@@ -291,6 +291,11 @@ impl Repair {
                 self.catch_up.on_caught_up(cx, pair, session, age_us);
             }
             SyncBody::Answer(answer) => {
+                if let SyncAnswer::Inventory { buckets, .. } = &answer
+                    && let Some(coverage) = &mut self.coverage
+                {
+                    coverage.on_inventory((partition, from), buckets);
+                }
                 if let SyncAnswer::Refused(SyncRefusal::RingVersion { config }) = &answer
                     && cx.topo.is_behind(*config)
                 {
@@ -382,9 +387,10 @@ impl Repair {
         if result.is_ok() {
             if let Some(coverage) = &mut self.coverage
                 && storing.transfer
-                && let Some((key, _)) = storing.keys.first()
+                && let Some((key, _)) = storing.keys.last()
             {
                 coverage.on_stored((cx.topo.partition(key), storing.from), storing.bytes);
+                coverage.on_reached(cx.topo, key, storing.bytes);
             }
             cx.fx.event(Event::Synced {
                 from: storing.from,
@@ -478,6 +484,8 @@ impl Repair {
             self.shared.refresher.drop_others(cx.trees);
             self.young.on_config(cx, &view, before);
         }
+        // The rate may have risen.
+        self.pumping = None;
         self.schedule.rebuild(cx);
         self.catch_up.on_config(cx);
         self.moving.on_config(cx.topo);

@@ -9,7 +9,7 @@ use crate::shard::ledger::Ledger;
 use crate::types::hlc::Hlc;
 use crate::types::time::SECOND;
 
-/// A shard's settings, fixed when its node starts.
+/// A shard's settings, fixed when its node starts. Only the rates change, when the cluster's config sets them.
 #[derive(Clone, Debug)]
 pub struct ShardSettings {
     /// This node.
@@ -175,6 +175,15 @@ impl ShardSettings {
     pub fn set_rates(&mut self, rates: &Rates) {
         for rate in Rate::ALL {
             self.set_rate(rate, rates.of(rate));
+        }
+    }
+
+    pub(crate) fn rate(&self, rate: Rate) -> u64 {
+        match rate {
+            Rate::AntiEntropy => self.repair_rate,
+            Rate::Scan => self.scrub_rate,
+            Rate::Hints => self.hint_rate,
+            Rate::Transfer => self.transfer_rate,
         }
     }
 

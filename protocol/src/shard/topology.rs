@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use torc_ring::layout::IndexOrigin;
+use torc_ring::rates::Rate;
 use torc_ring::{
     Bucket, BucketId, Config, ConfigVersion, ConflictMode, NodeId, Owners, PartitionId, Quorum,
     RingVersion,
@@ -38,7 +39,10 @@ pub(crate) type TreeId = (BucketId, PartitionId);
 /// Settings, ring, liveness and lifecycle state.
 #[derive(Clone, Debug)]
 pub(crate) struct Topology {
+    /// With the rates that the config sets.
     pub(crate) settings: ShardSettings,
+    /// The settings with which the node started.
+    configured: Arc<ShardSettings>,
     pub(crate) view: Option<Arc<View>>,
     /// The view before `view`.
     previous: Option<Arc<View>>,
@@ -77,6 +81,7 @@ impl Topology {
             "a shard's index is below their number"
         );
         Self {
+            configured: Arc::new(settings.clone()),
             settings,
             view: None,
             previous: None,
@@ -358,6 +363,14 @@ impl Topology {
 
     /// Installs a new config, and returns the previous one.
     pub(crate) fn set_view(&mut self, view: Arc<View>) -> Option<Arc<View>> {
+        let rates = view.config.extensions.rates;
+        let before = self.view.as_ref().map(|it| it.config.extensions.rates);
+        if rates != before.unwrap_or_default() {
+            self.settings = ShardSettings::clone(&self.configured);
+            for rate in Rate::ALL.into_iter().filter(|&it| rates.of(it).is_some()) {
+                self.settings.set_rate(rate, rates.of(rate));
+            }
+        }
         self.own = Placement::new(&self.settings, &view, self.view.as_deref());
         if let Some(region) = view.config.region_of(self.node()) {
             self.region = Some(region.to_owned());

@@ -1,8 +1,10 @@
 //! The rates of background work.
 
 use crate::nodes::{A, B, C, Cluster, Tune};
-use torc_protocol::shard_io::Input;
+use torc_protocol::shard_io::{Input, View};
 use torc_protocol::time::SECOND;
+use torc_ring::rates::Rate;
+use torc_ring::{ConfigError, Feature};
 
 const KEYS: usize = 1_024;
 /// An eighth of the missed data.
@@ -64,4 +66,37 @@ fn only_a_default_repair_rate_rises_on_both_sides() {
     let seconds = [default, set_on_servers, set_on_fetcher].map(seconds_to_catch_up);
     assert!(seconds[1] >= 16 && seconds[2] >= 28, "{seconds:?}");
     assert!(2 * seconds[0] < seconds[1], "{seconds:?}");
+}
+
+#[test]
+fn rate_in_the_config_replaces_the_setting_at_once() {
+    let slow_hints = with_hints(|_, settings| settings.hint_rate = 1);
+    let slow_repair = with_gap(|_, settings| settings.repair_rate = 1);
+    for (mut cluster, rate) in [(slow_hints, Rate::Hints), (slow_repair, Rate::AntiEntropy)] {
+        cluster.advance(5 * SECOND);
+        let config = &cluster.view(A).config;
+        let mut extensions = config.extensions.clone();
+        extensions.rates.set(rate, Some(64 << 20));
+        let view = View::new(config.with_extensions(extensions));
+        assert!(cluster.records(C).len() < KEYS / 2);
+        for id in [A, B, C] {
+            cluster.apply_view(id, &view);
+        }
+        assert!(seconds_to_catch_up(cluster) <= 6, "{rate:?}");
+    }
+}
+
+#[test]
+fn config_holds_only_valid_rates_and_only_after_the_upgrade() {
+    let mut config = Cluster::new(3).view(A).config.clone();
+    config.cluster_version = Feature::LargeNodes.version();
+    config.extensions.rates.set(Rate::Hints, Some(0));
+    assert!(config.validate().is_err());
+    config.extensions.rates.set(Rate::Hints, Some(1_024));
+    assert_eq!(config.validate(), Ok(()));
+    config.cluster_version = Feature::SiblingCopies.version();
+    assert!(matches!(
+        config.validate(),
+        Err(ConfigError::NotFinalized(_))
+    ));
 }

@@ -14,6 +14,7 @@ pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod list;
 pub(crate) mod monitor;
+pub(crate) mod rates;
 pub(crate) mod ring_change;
 pub(crate) mod snapshots;
 pub(crate) mod storage;

@@ -4,6 +4,7 @@ use std::fmt;
 
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::shard_io::Event;
+use torc_ring::RingVersion;
 use tracing::{debug, error, warn};
 
 use super::{ShardNotice, Task};
@@ -18,6 +19,18 @@ impl fmt::Display for Printed<'_> {
 }
 
 impl Task {
+    fn on_progress(&self, ring: RingVersion, done: u64, total: u64, bytes: u64) {
+        let (handle, index) = (&self.tools.handle, self.tools.index);
+        handle.set_progress(index, (ring.0, done, total, bytes));
+        let progress = Progress {
+            covered: false,
+            done,
+            total,
+            bytes,
+        };
+        self.tell(ShardNotice::Progress(index, ring, progress));
+    }
+
     pub(super) fn on_event(&self, event: &Event) {
         let handle = &self.tools.handle;
         handle.metrics().on_event(event);
@@ -73,6 +86,12 @@ impl Task {
                     );
                 }
             }
+            Event::Background(report) => handle.set_background(self.tools.index, *report),
+            Event::Synced {
+                bytes,
+                transfer: false,
+                ..
+            } => handle.on_fetched(*bytes),
             Event::Lag(at, report) => handle.set_lag(self.tools.index, *at, report.clone()),
             Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
             Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
@@ -92,15 +111,10 @@ impl Task {
                 done,
                 total,
                 bytes,
+                bytes_left,
             } => {
-                handle.set_progress(self.tools.index, (ring.0, *done, *total, *bytes));
-                let progress = Progress {
-                    covered: false,
-                    done: *done,
-                    total: *total,
-                    bytes: *bytes,
-                };
-                self.tell(ShardNotice::Progress(self.tools.index, *ring, progress));
+                handle.set_bytes_to_copy(self.tools.index, *ring, *bytes_left);
+                self.on_progress(*ring, *done, *total, *bytes);
             }
             Event::SyncFailed {
                 peer,

@@ -2,6 +2,7 @@
 //!
 //! Invariant: the reports are made after the request arrives, and a member without one makes the lag unknown.
 
+mod backlog;
 mod settings;
 
 use std::collections::BTreeMap;
@@ -12,12 +13,13 @@ use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::io::lag::{Lag, LagReport};
 use torc_protocol::time::SECOND;
+use torc_ring::rates::Rate;
 use torc_ring::{Config, Feature, Member, NodeId};
 
 use super::{MonitorQuery, gather};
 use crate::runtime::RuntimeHandle;
 use crate::service::{Handle, databases};
-use crate::status::State;
+use crate::status::{Estimates, State};
 
 /// The wait for the members, beyond a round trip. It leaves time to respond within a client's default timeout.
 const WAIT: Duration = Duration::from_secs(1);
@@ -39,12 +41,16 @@ pub(super) struct MemberReport {
     /// See [`databases::ignored_select`]. Absent before 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ignored_select: Option<String>,
+    /// Absent before 0.6.0.
+    #[serde(default)]
+    estimates: Option<Estimates>,
 }
 
 impl MemberReport {
     /// Returns this node's report; `None` while it has no config.
     pub(super) fn of(handle: &RuntimeHandle) -> Option<Self> {
         Some(Self {
+            estimates: Some(handle.estimates()),
             has_all_lags: handle.has_all_lags(),
             ignored_select: databases::ignored_select(handle),
             lag: handle.lag(&handle.view()?.config),
@@ -100,6 +106,23 @@ pub(crate) async fn ignored_select(handle: &Handle, config: &Config) -> Option<S
     advice
 }
 
+/// Returns the limits of background work that each member has in force.
+pub(crate) async fn rates(handle: &Handle, config: &Config) -> api::Rates {
+    let members: Vec<&Member> = config.all_members().collect();
+    let mut reports = gather_reports(handle, &members).await.0;
+    let mut rates = api::Rates::default();
+    let set = |rate: Rate| Some((rate.name().to_owned(), config.extensions.rates.of(rate)?));
+    rates.cluster = Rate::ALL.into_iter().filter_map(set).collect();
+    for member in members {
+        let estimates = reports.remove(&member.id).and_then(|it| it.estimates);
+        let mut node = api::NodeRates::default();
+        (node.name, node.limits) = (member.name.clone(), estimates.unwrap_or_default().limits);
+        rates.nodes.push(node);
+    }
+    rates.nodes.sort_by(|a, b| a.name.cmp(&b.name));
+    rates
+}
+
 /// Adds the lag, the hints and the notes of the members' reports to one node's view of the cluster.
 pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::ClusterDetails) {
     let members: Vec<&Member> = config.all_members().collect();
@@ -135,6 +158,10 @@ pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::C
             node.hints_waiting += count;
             node.hint_bytes += bytes;
         }
+        let own = reports.get(&member.id).and_then(|it| it.estimates.as_ref());
+        node.transfer = own.and_then(|it| it.transfer);
+        let is_complete = sync.silent.is_empty() && outdated.is_empty();
+        node.backlog = Some(backlog::of(member.id, &node, &reports, is_complete));
         // Gossip cannot tell whether the replicas have been verified at all.
         let gossiped = seen
             .cluster
@@ -146,6 +173,8 @@ pub(crate) async fn add_sync(handle: &Handle, config: &Config, seen: &mut api::C
         }
         sync.nodes.push(node);
     }
+    sync.transfer =
+        backlog::transfer(config, &reports, &state.dead).filter(|_| outdated.is_empty());
     sync.nodes.sort_by(|a, b| a.name.cmp(&b.name));
     for region in &mut seen.regions.regions {
         let lag = lag.of_region(config, &region.name);

@@ -504,6 +504,7 @@ impl TombstoneGc {
     }
 
     pub(crate) fn housekeeping(&mut self, cx: &mut LocalCx<'_>) {
+        self.budget.set_rate(cx.topo.settings.repair_rate);
         self.lead_new(cx);
         self.ask_for_stripes(cx);
         self.go_on_inheriting(cx);

@@ -15,7 +15,7 @@ use crate::shard::foreground::WHOLE;
 use crate::shard::ledger::Account;
 use crate::shard::topology::{GRACE_INTERVALS, Topology};
 use crate::types::hlc::Hlc;
-use crate::types::time::SECOND;
+use crate::types::time::{Mono, SECOND};
 use crate::wire::message::{OpId, Refusal, ReplyKind, RequestKind, WritePurpose};
 
 impl Hints {
@@ -23,6 +23,18 @@ impl Hints {
     pub(crate) fn has_backlog(&self, topo: &Topology) -> bool {
         let mut targets = self.targets.iter();
         targets.any(|(node, it)| it.waiting > WINDOW as u64 && !topo.dead.contains(node))
+    }
+
+    /// Ends the pauses that the previous rate required, which may be hours.
+    pub(crate) fn on_new_rate(&mut self, topo: &Topology, now: Mono) {
+        for (&node, target) in &mut self.targets {
+            topo.settings.ledger.forgive(Account::Hints(node));
+            if let Delivery::Backoff(until) | Delivery::Flying { resume: until, .. } =
+                &mut target.delivery
+            {
+                *until = now;
+            }
+        }
     }
 
     pub(crate) fn set_share(&mut self, share: u32) {

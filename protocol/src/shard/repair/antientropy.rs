@@ -88,7 +88,6 @@ struct Awaited {
 #[derive(Debug)]
 struct Scrub {
     budget: Budget,
-    on: bool,
     at: (TreeId, usize),
     round: Mono,
     reading: Option<(TreeId, u64)>,
@@ -110,7 +109,6 @@ impl Schedule {
             awaited: None,
             scrub: Scrub {
                 budget: Budget::new(rate),
-                on: rate > 0,
                 at: (FIRST_TREE, 0),
                 round: now.mono,
                 reading: None,
@@ -418,7 +416,8 @@ impl Schedule {
     /// different sum or a read error.
     pub(crate) fn scrub(&mut self, cx: &mut LocalCx<'_>, refresher: &mut Refresher) {
         let scrub = &mut self.scrub;
-        if !scrub.on
+        scrub.budget.set_rate(cx.topo.settings.scrub_rate);
+        if !scrub.budget.is_limited()
             || cx.topo.ring_version() == RingVersion(0)
             || scrub.reading.is_some()
             || scrub.budget.wait(cx.now.mono) > 0

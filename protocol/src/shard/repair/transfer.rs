@@ -23,6 +23,7 @@ use std::sync::Arc;
 use torc_ring::{BucketId, ConflictMode, Feature, NodeId, PartitionId, RingVersion};
 
 use self::sources::Item;
+use self::volume::Volume;
 use crate::io::admin::Obstacles;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Sync};
@@ -34,8 +35,10 @@ use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE, NO_SPACE};
 use crate::shard::topology::{Topology, TreeId, TreeSet, placement_groups, shard_partitions};
 use crate::types::partition_set::Stripe;
 use crate::types::time::{Mono, SECOND};
+use crate::wire::message::RecordKey;
 
 mod sources;
+mod volume;
 
 /// Backoff for a source after a failed session, in microseconds.
 const BACKOFF: u64 = SECOND / 2;
@@ -69,6 +72,7 @@ pub(crate) struct Coverage {
     pauses: BTreeMap<PartitionId, Mono>,
     /// Bytes received so far.
     bytes: u64,
+    volume: Volume,
     reported: Option<Mono>,
     end: End,
     /// The earliest retry of a failed final fsync.
@@ -118,7 +122,7 @@ impl Coverage {
         if view.config.target.is_none() && !recovers {
             return None;
         }
-        let mut items = BTreeMap::new();
+        let (mut items, mut volume) = (BTreeMap::new(), Volume::default());
         let groups = placement_groups(&view.config);
         // A register is always on a majority of all replicas.
         let by_region: Vec<bool> = groups
@@ -141,6 +145,9 @@ impl Coverage {
 
                 if let Some(item) = Item::new(cx.topo, &view, owners, by_region[group], partition) {
                     items.insert((partition, group), item);
+                    if !owners.current.contains(&node) {
+                        volume.expect((partition, group));
+                    }
                 }
             }
         }
@@ -164,6 +171,7 @@ impl Coverage {
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),
             bytes: 0,
+            volume,
             reported: None,
             end: End::Open,
             sync_at: cx.now.mono,
@@ -290,6 +298,25 @@ impl Coverage {
         self.failures.remove(&pair);
     }
 
+    /// Notes how far a stored batch that ends with `last` has come, to estimate the transfer's size.
+    pub(super) fn on_reached(&mut self, topo: &Topology, last: &RecordKey, bytes: u64) {
+        let part = (last.token.0 << topo.partition_bits()) as f64 / u64::MAX as f64;
+        if let Some(group) = self.groups.iter().position(|it| it.contains(&last.bucket)) {
+            let item = (topo.partition(last), group);
+            self.volume.on_received(item, (last.bucket, part), bytes);
+        }
+    }
+
+    /// Notes the buckets in which a source has anything of the partition, likewise.
+    pub(super) fn on_inventory(&mut self, (partition, source): PairId, occupied: &[BucketId]) {
+        let items = self.items.range((partition, 0)..=(partition, usize::MAX));
+        for (&(_, group), _) in items.filter(|it| it.1.wanted().any(|it| it == source)) {
+            let buckets = self.groups[group].iter().copied();
+            self.volume
+                .on_empty(buckets.filter(|it| !occupied.contains(it)));
+        }
+    }
+
     /// A session with a source ended.
     pub(crate) fn ended(
         &mut self,
@@ -304,6 +331,10 @@ impl Coverage {
             first.is_some_and(|bucket| buckets.contains(bucket))
         };
         let groups: Vec<usize> = (0..self.groups.len()).filter(in_session).collect();
+        for &group in groups.iter().filter(|_| flow == Flow::Done) {
+            self.volume
+                .on_copied((partition, group), &self.groups[group]);
+        }
         if buckets
             .iter()
             .any(|&bucket| is_seed(cx.topo, (bucket, partition), source))
@@ -471,6 +502,9 @@ impl Coverage {
             done: self.total - self.remaining(),
             total: self.total,
             bytes: self.bytes,
+            bytes_left: self
+                .volume
+                .left(&self.groups, |it| self.items.contains_key(it)),
         });
     }
 }
@@ -560,6 +594,7 @@ mod tests {
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),
             bytes: 0,
+            volume: Volume::default(),
             reported: None,
             end: End::Open,
             sync_at: START.mono,

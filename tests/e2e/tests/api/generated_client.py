@@ -106,6 +106,7 @@ def call_admin_routes(api):
     assert api("POST /tokens/{name}/rotate", "app").role == "write"
     api("DELETE /tokens/{name}", "app")
     api("POST /upgrade/finalize", body={})
+    api("POST /rates", body={"set": {"hints.rate": "1MiB"}, "reset": ["transfer_rate"]})
     for path in "compact", "repair", "auth/rotate-secret", "auth/revoke-old-secrets", "auth/disable", "auth/enable":
         api(f"POST /{path}")
     api("POST /ring/abort", body={}, refusal=409)

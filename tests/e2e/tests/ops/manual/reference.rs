@@ -227,7 +227,8 @@ fn settings(defaults: &str) -> String {
     }
     let introduction = "\nSettings come from the TOML file in `--config`. Environment variables override the file \
         (`TORC_LIMITS_VALUE_BYTES` for `limits.value_bytes`), and flags or `--set KEY=VALUE` override both. \
-        `torc config check FILE` validates a file. Changes need a restart.\n";
+        `torc config check FILE` validates a file. Changes need a restart, but `torc rates` overrides the \
+        [limits of background work](../guides/restart.md#catching-up) on a running cluster.\n";
     introduction.to_owned() + &table(["Setting", "Default", "Description"], rows)
 }
 

@@ -71,6 +71,7 @@ impl Budget {
     pub(crate) fn set_rate(&mut self, rate: u64) {
         if self.rate != rate {
             (self.rate, self.paid, self.promised) = (rate, Mono(0), Mono(0));
+            self.lent = Mono(0);
             if let Some((ledger, account)) = &self.account {
                 ledger.forgive(*account);
             }

@@ -172,6 +172,8 @@ pub enum SyncAsk {
         bucket: BucketId,
         /// Only keys after this one.
         after: Cursor,
+        /// The request is part of an audit, and so no sign that the sender is behind.
+        is_audit: bool,
     },
 }
 

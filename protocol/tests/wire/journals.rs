@@ -68,7 +68,14 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
             "sync journal page",
             response(SyncAnswer::Journal(Some(page))),
         ),
-        ("sync ranges", request(SyncAsk::Ranges { bucket, after })),
+        (
+            "sync ranges",
+            request(SyncAsk::Ranges {
+                bucket,
+                after,
+                is_audit: true,
+            }),
+        ),
         ("sync range sums", response(SyncAnswer::Ranges(sums.into()))),
         ("floor fetch", floor(FloorBody::Ask(FloorAsk::Fetch { to }))),
         (

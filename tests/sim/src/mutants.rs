@@ -17,6 +17,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::CopyVotesUnsynced
         | Mutant::GatheredWriteSkipped
         | Mutant::HintDeliveredToMinority
+        | Mutant::RebuildDropsUnwatched
         | Mutant::FsyncUnheard => &[I::Durable],
         Mutant::BoundNotPersisted | Mutant::RetryRemints => &[I::Mint],
         Mutant::WriteBackNotAwaited | Mutant::ReadQuorumShort | Mutant::TransferOverwrites => {
@@ -106,8 +107,6 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::AmendmentKeepsReports
         | Mutant::SingleSource => &[I::Covered],
         Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
-        Mutant::CrashedEstimateTrusted => &[I::Progress],
-        Mutant::RebuildDropsUnwatched => &[I::Durable],
         Mutant::LeftoversKept | Mutant::StubAcrossRings => &[I::Cleaned],
         Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {
             &[I::Progress]
@@ -172,6 +171,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ChangeNotAmended
         | Mutant::NoFallbacksWhileMoving
         | Mutant::FloorAwaitsAllMembers
+        | Mutant::CrashedEstimateTrusted
         | Mutant::ShardsShareIds => &[I::Progress],
         Mutant::MinorityConfirmsClock => &[I::Readable, I::Order, I::Mint],
         Mutant::CollectedByOrderingTime => &[I::Readable, I::Order],

@@ -44,6 +44,8 @@ pub(super) struct Audit {
     /// The read of a partition that has no other replica.
     reading: Option<ReadId>,
     next_step: Mono,
+    /// The setting at which `next_step` was computed.
+    rate: u64,
     next_plan: Mono,
     stored_at: Mono,
     /// The physical time of the first plan, which stands for the last audit of a partition without state.
@@ -54,6 +56,9 @@ impl Audit {
     /// Queues the partitions that are due, and reports the age of the oldest audit.
     pub(super) fn plan(&mut self, cx: &mut LocalCx<'_>) {
         let topo = cx.topo;
+        if std::mem::replace(&mut self.rate, topo.settings.scrub_rate) != self.rate {
+            self.next_step = Mono(0);
+        }
         if cx.now.mono < self.next_plan || !topo.may_tend() || !topo.clock_fit {
             return;
         }

@@ -67,6 +67,8 @@ impl Budgets {
         let is_behind = match request {
             SyncAsk::Pull { keys, .. } => keys.len() >= BEHIND_KEYS,
             SyncAsk::Push { entries, .. } => entries.len() >= BEHIND_KEYS,
+            SyncAsk::Journal(request) => request.fingerprints.len() >= BEHIND_KEYS,
+            SyncAsk::Ranges { is_audit, .. } => !is_audit,
             other => matches!(other, SyncAsk::Page { .. }),
         };
         if is_behind {

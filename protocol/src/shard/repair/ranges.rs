@@ -22,7 +22,7 @@ pub(super) fn ranges(span: Span, level: u8, nodes: &[u16]) -> VecDeque<KeySpan> 
 
 #[cfg(test)]
 mod tests {
-    use torc_ring::PartitionId;
+    use torc_ring::{PartitionId, Token};
 
     use super::*;
 
@@ -34,7 +34,7 @@ mod tests {
         };
         let eighth = |first: u64, last: u64| {
             let end = Token(((last + 1) << 61).wrapping_sub(1));
-            (Token(first << 61), end)
+            KeySpan::of_tokens((Token(first << 61), end))
         };
         let found = ranges(span, 3, &[0, 2, 3, 4, 7]);
         assert_eq!(found, [eighth(0, 0), eighth(2, 4), eighth(7, 7)]);

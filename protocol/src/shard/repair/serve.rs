@@ -206,7 +206,7 @@ pub(super) fn on_question(
             };
             read(cx, asker, query, Response::Journal(request));
         }
-        SyncAsk::Ranges { bucket, after } => {
+        SyncAsk::Ranges { bucket, after, .. } => {
             let query = Query::Digests {
                 bucket,
                 first: after.token,

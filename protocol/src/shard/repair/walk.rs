@@ -112,7 +112,18 @@ impl Session {
             after: after.clone(),
             sums: Vec::new(),
         });
-        self.ask(cx, SyncAsk::Ranges { bucket, after })
+        let is_audit = !self.is_walking || self.audit.is_some_and(|steps| steps > 0);
+        if !is_audit {
+            cx.shared.budgets.pace.on_behind(cx.local.now.mono);
+        }
+        self.ask(
+            cx,
+            SyncAsk::Ranges {
+                bucket,
+                after,
+                is_audit,
+            },
+        )
     }
 
     pub(super) fn on_ranges(&mut self, cx: &mut SessionCx<'_, '_>, sums: Vec<RangeSum>) -> Flow {

@@ -52,6 +52,10 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             let loses_writes = faults.crashes > 0 && faults.loss > 0 && faults.changes == 0;
             plan.seed % 2 == 1 && plan.antientropy && plan.n > 2 && plan.keys >= 20 && loses_writes
         }
+        // Only worlds at the first cluster version have Merkle trees.
+        Mutant::LeafForgotten | Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => {
+            plan.seed.is_multiple_of(2)
+        }
         Mutant::RemoteStandIn => plan.sloppy,
         Mutant::DigestOfVersion => plan.faults.twins > 0,
         Mutant::FloorSkipsRegion | Mutant::ReadIgnoresFloor => plan.floor_interval > 0,

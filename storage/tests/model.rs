@@ -272,6 +272,7 @@ fn check_all(disk: &impl Disk, model: &Model, opened: &Opened) {
                 States::Estimate => matches!(key, StateKey::Estimate(..)),
                 States::Unsettled => matches!(key, StateKey::Unsettled(..)),
                 States::PageAudit => matches!(key, StateKey::PageAudit(_)),
+                States::Progress => matches!(key, StateKey::Progress(..)),
             })
             .map(|(key, value)| (*key, value.clone()))
             .collect();

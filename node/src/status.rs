@@ -107,9 +107,6 @@ pub struct BucketPart {
     /// Whether the bucket was recently written through the node.
     #[serde(rename = "w", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_written: bool,
-    /// The most that writes through the node have added since its count began, if counting is slow.
-    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
-    pub uncounted_bytes: Option<u64>,
 }
 
 impl BucketPart {
@@ -119,11 +116,6 @@ impl BucketPart {
         self.bytes = self.bytes.saturating_add(other.bytes);
         self.partitions = self.partitions.saturating_add(other.partitions);
         self.is_written |= other.is_written;
-        let both = self
-            .uncounted_bytes
-            .into_iter()
-            .chain(other.uncounted_bytes);
-        self.uncounted_bytes = both.reduce(u64::saturating_add);
     }
 }
 

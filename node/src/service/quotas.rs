@@ -3,8 +3,6 @@
 //! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
 //! values among many small ones, and the large groups of a colocated bucket. The [parts](parts) add up to the bucket's
 //! size while nodes are down or the ring changes too.
-//!
-//! Counting a large bucket takes hours, so its quota also applies to what was written since the count began.
 
 mod parts;
 
@@ -41,8 +39,6 @@ const TIME_CREDIT: Duration = Duration::from_secs(2);
 const SIZE_KEPT: Duration = Duration::from_secs(5);
 /// The same for a colocated bucket, whose size cannot be extrapolated well from some of its parts.
 const COLOCATED_SIZE_KEPT: Duration = Duration::from_secs(60);
-/// Writes are added to the size only if a count takes longer than this, because overwrites make that sum too high.
-const SLOW_COUNT: Duration = Duration::from_secs(5);
 const STEP_BYTES: usize = 16 << 20;
 
 /// Parses the setting `quota`; `None` removes it.
@@ -88,9 +84,6 @@ struct Tracker {
     /// When that count began, and how long it took.
     counted: Option<(Instant, Duration)>,
     running: Option<(Instant, Basis, Assignment, Count)>,
-    /// This node's `added_bytes` when the last complete count began, and when the running one did.
-    added_before_result: u64,
-    added_before_running: u64,
     stepped_at: Option<Instant>,
     written_at: Option<Instant>,
     /// Whether any node has reported a write, or the basis has changed, since the last count began.
@@ -116,13 +109,6 @@ impl Tracker {
             })
     }
 
-    /// Returns how much of this node's `added_bytes` the result may lack, if counting is slow.
-    fn uncounted_bytes(&self, added_bytes: u64) -> Option<u64> {
-        let running = self.running.as_ref().map(|(began, ..)| began.elapsed());
-        let took = self.counted.map(|(_, took)| took).max(running)?;
-        (took > SLOW_COUNT).then(|| added_bytes.saturating_sub(self.added_before_result))
-    }
-
     /// Counts the next records. After an error, which the store logs, it starts again.
     async fn step(&mut self, handle: &Handle, view: &View, bucket: BucketId) -> Option<()> {
         self.stepped_at = Some(Instant::now());
@@ -131,10 +117,6 @@ impl Tracker {
         let (began, basis, assignment, count) = running.unwrap_or_else(|| {
             let basis = (view.config.ring_version, handle.state().dead);
             let (assignment, weights) = assign(view, bucket, handle.node(), &basis.1);
-            self.added_before_running = handle.keys().sizes().added_bytes(bucket);
-            if self.counted.is_none() {
-                self.result = assignment.clone().pending();
-            }
             (
                 Instant::now(),
                 basis,
@@ -148,7 +130,6 @@ impl Tracker {
         if count.is_complete() {
             (self.result, self.basis) = (assignment.complete(&count), basis);
             self.counted = Some((began, began.elapsed()));
-            self.added_before_result = self.added_before_running;
         } else {
             self.running = Some((began, basis, assignment, count));
         }
@@ -228,7 +209,6 @@ fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Track
         let written_at = tracker.written_at;
         let mut part = tracker.result.part;
         part.is_written = written_at.is_some_and(|at| at.elapsed() < WRITTEN_SHOWN);
-        part.uncounted_bytes = tracker.uncounted_bytes(sizes.added_bytes(bucket));
         parts.insert(bucket.0, part);
         let [mut live, dead] = [&state.peer_bucket_parts, &state.dead_bucket_parts]
             .map(|parts| parts.get(&bucket.0).copied().unwrap_or_default());
@@ -240,14 +220,9 @@ fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Track
             SIZE_KEPT
         };
         tracker.update_size(&basis, kept, live, dead);
-        let total = tracker.size.map(|(keys, bytes)| Total {
-            keys,
-            bytes,
-            uncounted_bytes: live.uncounted_bytes.unwrap_or(0),
-        });
-        totals.insert(bucket, total);
-        let quota = view.config.extensions.quotas.of(bucket);
-        if let Some((bytes, quota)) = total.map(Total::charged_bytes).zip(quota) {
+        let total = tracker.size;
+        totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
+        if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {
             tracker.headroom = (quota / bytes.max(1)).min(4) as u32;
             let full = view.bucket(bucket).filter(|_| bytes >= quota);
             full_buckets.extend(full.map(|it| it.name.clone()));
@@ -279,20 +254,6 @@ pub(crate) fn correct_usage(handle: &Handle, view: &View, usage: &mut api::Usage
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn writes_since_the_count_began_are_added_only_if_it_is_slow() {
-        let mut tracker = Tracker {
-            added_before_result: 100,
-            added_before_running: 250,
-            ..Tracker::default()
-        };
-        assert_eq!(tracker.uncounted_bytes(300), None);
-        tracker.counted = Some((Instant::now(), SLOW_COUNT));
-        assert_eq!(tracker.uncounted_bytes(300), None);
-        tracker.counted = Some((Instant::now(), SLOW_COUNT * 2));
-        assert_eq!(tracker.uncounted_bytes(300), Some(200));
-    }
 
     #[test]
     fn last_size_stays_until_the_parts_are_complete_or_its_time_has_passed() {

@@ -55,8 +55,6 @@ struct Attempt<F> {
     /// The time that the scripts of a long function have taken, in all runs of all attempts.
     script_time: Option<Arc<Mutex<Duration>>>,
     full: Option<QuotaExceeded>,
-    /// The bucket, if it has a quota.
-    quota_bucket: Option<torc_ring::BucketId>,
     /// The refusal of new data, if the disks of a key's replicas are full.
     full_disks: Option<ClientError>,
     is_trial: bool,
@@ -141,13 +139,6 @@ impl<F> Attempt<F> {
         }
         if self.is_trial {
             return Err(KeyError::Command(Error::fixed("ERR only a trial").into()));
-        }
-        if let Some(bucket) = self.quota_bucket.filter(|_| has_grown()) {
-            let bytes = usize::try_from(effects.growth).ok().filter(|it| *it > 0);
-            self.host
-                .keys
-                .sizes()
-                .add(bucket, bytes.unwrap_or(draft.put_bytes()));
         }
         // A large function has memory of its own. Its reservation only makes it wait while the node is short of memory.
         let reserved_max = budget_max(self.host.keys.settings()) / 4;
@@ -389,7 +380,6 @@ where
             },
             script_time: self.script_time.clone(),
             full: full.flatten(),
-            quota_bucket: self.bucket.has_quota().then(|| self.bucket.id()),
             full_disks: keys
                 .keys
                 .iter()

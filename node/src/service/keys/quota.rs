@@ -1,7 +1,7 @@
 //! Refuses the writes that add data to a bucket over its quota, or to a register whose replicas have full disks.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -23,8 +23,6 @@ struct Size {
     /// `None` until a node has counted its part.
     total: Option<Total>,
     is_written: AtomicBool,
-    /// The sum of the writes through this node that may have added data. It only rises.
-    added_bytes: AtomicU64,
 }
 
 /// The live data of one replica of a bucket.
@@ -32,15 +30,6 @@ struct Size {
 pub(crate) struct Total {
     pub(crate) keys: u64,
     pub(crate) bytes: u64,
-    /// The most that writes have added since a slow count began.
-    pub(crate) uncounted_bytes: u64,
-}
-
-impl Total {
-    /// Returns the size to which the quota applies.
-    pub(crate) fn charged_bytes(self) -> u64 {
-        self.bytes.saturating_add(self.uncounted_bytes)
-    }
 }
 
 /// A bucket that has reached its quota. Sizes are in bytes.
@@ -86,32 +75,12 @@ impl Sizes {
             .is_some_and(|it| it.is_written.swap(false, Ordering::Relaxed))
     }
 
-    /// Returns the sum of all calls of [`Self::add`] since the bucket has had a quota.
-    pub(crate) fn added_bytes(&self, bucket: BucketId) -> u64 {
-        let sizes = self.0.read();
-        let size = sizes.get(&bucket);
-        size.map_or(0, |it| it.added_bytes.load(Ordering::Relaxed))
-    }
-
-    /// Records the most that a write adds to the bucket.
-    pub(crate) fn add(&self, bucket: BucketId, bytes: usize) {
-        if let Some(size) = self.0.read().get(&bucket) {
-            size.added_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        }
-    }
-
     /// Records a write, and returns the bucket's size.
     fn on_write(&self, bucket: BucketId) -> Option<u64> {
         let sizes = self.0.read();
         let size = sizes.get(&bucket)?;
         size.is_written.store(true, Ordering::Relaxed);
-        Some(size.total?.charged_bytes())
-    }
-}
-
-impl OpenBucket {
-    pub(super) fn has_quota(&self) -> bool {
-        self.view.config.extensions.quotas.of(self.id()).is_some()
+        Some(size.total?.bytes)
     }
 }
 
@@ -167,11 +136,6 @@ impl Keys {
             return Err(self.error(error, Access::Write));
         }
         let Some(exceeded) = self.exceeded_quota(bucket) else {
-            if bucket.has_quota() {
-                let adding = writes.into_iter().filter(|it| it.adds_data);
-                let bytes = adding.map(|it| it.key.len() + it.value().len());
-                self.sizes().add(bucket.id(), bytes.sum());
-            }
             return Ok(request);
         };
         let deadline = Instant::now() + request.timeout;
@@ -209,26 +173,5 @@ impl Keys {
             }
         }
         Ok(false)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quota_applies_to_uncounted_bytes_and_additions_outlast_a_new_total() {
-        let (sizes, bucket) = (Sizes::default(), BucketId(1));
-        let total = Total {
-            keys: 1,
-            bytes: 100,
-            uncounted_bytes: 20,
-        };
-        sizes.replace([(bucket, None)].into());
-        sizes.add(bucket, 7);
-        sizes.replace([(bucket, Some(total))].into());
-        sizes.add(bucket, 8);
-        assert_eq!(sizes.added_bytes(bucket), 15);
-        assert_eq!(sizes.on_write(bucket), Some(120));
     }
 }

@@ -11,7 +11,7 @@ use torc_storage::Count;
 use crate::status::BucketPart;
 
 /// What one node is to count.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub(super) struct Assignment {
     partitions: u64,
     /// The number of replicas of all partitions.
@@ -49,14 +49,6 @@ impl Assignment {
         (assignment, weights)
     }
 
-    /// Returns a result without a part, with which a node sums the parts of the others during its first count.
-    pub(super) fn pending(self) -> Counted {
-        Counted {
-            assignment: self,
-            ..Counted::default()
-        }
-    }
-
     /// Takes the result of a count that had this assignment's weights.
     pub(super) fn complete(self, count: &Count) -> Counted {
         Counted {
@@ -64,7 +56,7 @@ impl Assignment {
                 keys: count.weighted_keys,
                 bytes: count.weighted_bytes,
                 partitions: self.assigned,
-                ..BucketPart::default()
+                is_written: false,
             },
             whole: (self.own == self.partitions).then_some((count.keys, count.bytes)),
             assignment: self,
@@ -210,17 +202,6 @@ mod tests {
                 prop_assert_eq!((sum.bytes, sum.is_complete), (8_000, false));
             }
         }
-    }
-
-    #[test]
-    fn size_follows_from_the_other_nodes_during_the_first_count() {
-        let own = count(NodeId(0), 3, &[], &[1; PARTITIONS])
-            .assignment
-            .pending();
-        let (other, none) = (count(NodeId(1), 3, &[], &[100; PARTITIONS]), own.part);
-        assert_eq!(own.sum(none, none), None);
-        let sum = own.sum(other.part, none).unwrap();
-        assert_eq!((sum.bytes, sum.is_complete), (800, false));
     }
 
     #[test]

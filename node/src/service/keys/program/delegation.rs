@@ -120,7 +120,6 @@ impl Decoder for Keys {
             template,
             script_time: None,
             full: None,
-            quota_bucket: bucket.has_quota().then(|| bucket.id()),
             full_disks: None,
             is_trial: false,
             runs: Runs::new(&keys, request.value_bytes_max).into(),

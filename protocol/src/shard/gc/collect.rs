@@ -328,6 +328,14 @@ impl TombstoneGc {
         let small_bytes = cx.topo.settings.small_partition_bytes;
         cx.floors.estimate_mut(tree).end_scan(small_bytes);
         self.requested.remove(&tree);
+        match self.scans_until_walk.remove(&tree) {
+            Some(1) => cx.void_cursors(tree),
+            Some(scans) => {
+                self.scans_until_walk.insert(tree, scans - 1);
+                self.want_collection(tree);
+            }
+            None => {}
+        }
         // Continue at once: with many buckets, one partition per housekeeping tick would be too slow.
         if cx.topo.may_tend() {
             self.begin_collection(cx);

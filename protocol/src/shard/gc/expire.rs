@@ -378,9 +378,11 @@ impl TombstoneGc {
         for key in &commit.keys {
             trees::wrote(cx, key);
         }
-        if commit.freed_bytes == 0 && cx.topo.has_siblings(commit.tree.0) {
-            // The floor may hide these deletions before they reach the replicas that still have the values.
-            cx.void_cursors(commit.tree);
+        if commit.freed_bytes == 0 && cx.topo.has_siblings(commit.tree.0) && cx.topo.has_journals()
+        {
+            // The current scan has passed these deletions, so only the next one collects them.
+            self.scans_until_walk.insert(commit.tree, 2);
+            self.want_collection(commit.tree);
         }
         if ok && commit.freed_bytes > 0 {
             let count = commit.keys.len() as u64;

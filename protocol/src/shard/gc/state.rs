@@ -74,6 +74,10 @@ pub(crate) struct TombstoneGc {
     pub(super) saving: BTreeMap<CommitId, Vec<TreeId>>,
     pub(super) next_save: Mono,
     pub(super) kept: KeptValues,
+    /// The partitions in which deletions have replaced early sibling stubs, each with the number of scans that must end
+    /// before it walks. The floor may hide such a deletion from the replicas that still have the value. This one then
+    /// fetches the value again, which it can only once it has collected the deletion.
+    pub(super) scans_until_walk: BTreeMap<TreeId, u8>,
     /// A disk is full, so expired values are not left to floors that may be blocked.
     pub(super) is_expiry_urgent: bool,
     /// The total time for which floors may have been blocked since the start, in microseconds.
@@ -160,6 +164,7 @@ impl TombstoneGc {
             saving: BTreeMap::new(),
             next_save: now.mono,
             kept: KeptValues::default(),
+            scans_until_walk: BTreeMap::new(),
             is_expiry_urgent: false,
             blocked_for: 0,
             pending: BTreeMap::new(),

@@ -418,7 +418,6 @@ impl World {
         if plan.seed % 13 < 4 {
             // Partitions count as large, and rebuilds need several attempts.
             settings.small_partition_bytes = plan.seed % 2 * 256;
-            settings.collect_wait_max = 10 * SECOND;
             (settings.rebuild_drops_max, settings.watched_keys_max) = (1, 2);
         }
         if plan.seed % 7 == 3 && plan.upgrade.is_none() && plan.seed % 2 == 1 {
@@ -438,6 +437,7 @@ impl World {
         settings.ops_max = plan.ops_max;
         settings.lingering_max = plan.lingering_max;
         settings.antientropy_age_target = AGE_TARGET;
+        settings.collect_wait_max = 10 * SECOND;
         if plan.faults.twins == 0 {
             // Scrubbing would repair what anti-entropy misses before any check sees it.
             settings.scrub_rate = 0;

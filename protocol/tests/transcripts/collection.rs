@@ -349,8 +349,12 @@ fn loses_write_in_busy_rebuild(tune: Tune) -> bool {
     for round in 0..4 {
         cluster.hold_reads(A);
         cluster.hold_reads(B);
+        let scanned = cluster.scanned(C);
         cluster.repair();
         pass(&mut cluster, 4);
+        while cluster.scanned(C) == scanned && (cluster.answer_read(A) | cluster.answer_read(B)) {
+            cluster.settle();
+        }
         // C has read its side of the comparison, and waits for the other.
         for number in (100..105).chain((round == 0).then_some(0)) {
             cluster.plant_behind_the_back(C, &key(number), cluster.record(1, b"new"));

@@ -185,8 +185,8 @@ keys! {
     /// Maximum rate per second at which anti-entropy reads and sends data. 0B disables the limit. Default: 16MiB, which
     /// rises up to 256MiB while a replica is behind and clients' latency allows.
     ANTIENTROPY_RATE: OptionalKey<u64> = ("antientropy.rate", Size(Rate::AntiEntropy.range()), "\"16MiB\"");
-    /// Rate per second at which all data is re-read to detect disk corruption. 0B disables scrubbing. One pass takes at
-    /// least six times `age_target`. Default: 1MiB.
+    /// Rate per second at which the audit rereads all data to find silent damage. 0B disables it. One pass takes at least
+    /// six times `age_target`. Default: 1MiB, or more if a pass would take longer than a week.
     ANTIENTROPY_SCAN_RATE: OptionalKey<u64> = ("antientropy.scan_rate", Size(Rate::Scan.range()), "\"1MiB\"");
 
     /// Approximate interval between collections of a partition's tombstones and expired values. They are collected once

@@ -603,6 +603,8 @@ fn shard_settings(
         queued_bytes_max: queued_bytes_max(settings.memory, count),
         ballot_cache_bytes: shares.ballot_cache as usize / count,
         indexed_keys_bytes: shares.indexed_keys as usize / count,
+        // A slot takes about 16 bytes.
+        tracked_slots_max: shares.tracked_slots as usize / 16 / count,
         ..defaults
     }
 }

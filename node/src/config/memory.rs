@@ -28,6 +28,8 @@ pub(crate) struct MemoryShares {
     pub(crate) indexed_keys: u64,
     /// For the pages of collections.
     pub(crate) page_cache: u64,
+    /// For the slots that are written between two rounds of a continuous backup.
+    pub(crate) tracked_slots: u64,
 }
 
 impl MemoryShares {
@@ -44,6 +46,7 @@ impl MemoryShares {
             ballot_cache: memory / 32,
             indexed_keys: memory / 128,
             page_cache: memory / 32,
+            tracked_slots: (memory / 64).max(8 * MIB),
         }
     }
 

@@ -197,7 +197,7 @@ impl Effects {
                 Pace::WRITES,
             ),
             gate: Gate::default(),
-            tracker: Tracker::new(settings.count),
+            tracker: Tracker::new(settings.tracked_slots_max),
             tracer: Tracer::default(),
             node: settings.node,
             shard: settings.index,

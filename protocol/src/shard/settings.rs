@@ -77,6 +77,8 @@ pub struct ShardSettings {
     pub rebuild_drops_max: usize,
     /// Maximum number of written keys that a collection or a rebuild tracks.
     pub watched_keys_max: usize,
+    /// Maximum number of written slots that this shard tracks for one continuous backup.
+    pub tracked_slots_max: usize,
     /// A partition of at most this many bytes is scanned for any garbage, and its estimate is not stored.
     pub small_partition_bytes: u64,
     /// Garbage that is not worth a scan gets one after this many microseconds.
@@ -150,6 +152,7 @@ impl ShardSettings {
             floor_margin: 180 * SECOND,
             rebuild_drops_max: 262_144,
             watched_keys_max: 65_536,
+            tracked_slots_max: (1 << 19) / usize::from(count.max(1)),
             small_partition_bytes: 16 << 10,
             collect_wait_max: 7 * 86_400 * SECOND,
             kept_queue_bytes: (8 << 20) / usize::from(count.max(1)),

@@ -295,16 +295,31 @@ fn folder_survives_a_stale_first_key() {
     assert_eq!(found, ["a/", "c"]);
 }
 
+fn changes(cluster: &mut Cluster, id: SnapshotId) -> Result<usize, ClientError> {
+    let op = SnapshotOp::Read(id, SnapshotRead::Changes(0)).into();
+    result(cluster, op).map(|result| match result {
+        SnapshotResult::Changed(slots, None) => slots.len(),
+        other => panic!("unexpected result: {other:?}"),
+    })
+}
+
+#[test]
+fn changes_are_known_up_to_the_limit() {
+    let mut cluster = cluster_with(|_, settings| settings.tracked_slots_max = 1);
+    let first = take(&mut cluster, None);
+    cluster.write(A, b"one", b"v");
+    let second = take(&mut cluster, Some(first));
+    assert_eq!(changes(&mut cluster, second), Ok(1));
+    cluster.write(A, b"two", b"v");
+    cluster.write(A, b"three", b"v");
+    let third = take(&mut cluster, Some(second));
+    let unknown = Err(ClientError::Snapshot(SnapshotError::Untracked));
+    assert_eq!(changes(&mut cluster, third), unknown);
+}
+
 #[test]
 fn changes_are_known_until_a_node_restarts() {
     let mut cluster = cluster();
-    let changes = |cluster: &mut Cluster, id| {
-        let op = SnapshotOp::Read(id, SnapshotRead::Changes(0)).into();
-        result(cluster, op).map(|result| match result {
-            SnapshotResult::Changed(slots, None) => slots.len(),
-            other => panic!("unexpected result: {other:?}"),
-        })
-    };
     cluster.write(A, b"before", b"v");
     let first = take(&mut cluster, None);
     cluster.write(A, b"one", b"v");

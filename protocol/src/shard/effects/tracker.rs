@@ -17,8 +17,6 @@ use crate::wire::snapshot::{Descriptor, Slot, Tracking, slot_of};
 
 /// The maximum number of chains. A new one displaces the least recently used.
 const CHAINS_MAX: usize = 8;
-/// A chain ends once a node has written this many slots between two snapshots.
-const SLOTS_MAX: usize = 1 << 19;
 
 type Slots = BTreeSet<(BucketId, Slot)>;
 
@@ -47,6 +45,7 @@ struct Chain {
 pub(crate) struct Tracker {
     /// Least recently used first.
     chains: Vec<Chain>,
+    /// A chain ends once the shard has written more slots between two snapshots.
     slots_max: usize,
 }
 
@@ -69,10 +68,10 @@ impl Chain {
 }
 
 impl Tracker {
-    pub(super) fn new(shards: u8) -> Self {
+    pub(super) fn new(slots_max: usize) -> Self {
         Self {
             chains: Vec::new(),
-            slots_max: SLOTS_MAX / usize::from(shards),
+            slots_max,
         }
     }
 

@@ -64,6 +64,18 @@ impl Count {
         self.weights.get(usize::from(partition.0)).copied()
     }
 
+    /// Returns the share of all tokens that the steps have passed, with each partition multiplied by its weight.
+    #[must_use]
+    pub fn weighted_share(&self) -> f64 {
+        let token = |key: &Vec<u8>| key.get(TOKEN_START..)?.first_chunk().copied();
+        let token = self.next.as_ref().and_then(token).map(u64::from_be_bytes);
+        let partitions = self.weights.len().max(1) as f64;
+        let passed = token.map_or(1.0, |it| it as f64 / u64::MAX as f64) * partitions;
+        let weights = self.weights.iter().enumerate();
+        let shares = weights.map(|(at, &it)| f64::from(it) * (passed - at as f64).clamp(0.0, 1.0));
+        shares.sum::<f64>() / partitions
+    }
+
     /// Returns whether the last step reached the end of the bucket.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -225,6 +237,11 @@ mod tests {
             let count = store.count(key().bucket, 0, 1 << 20, count).unwrap();
             assert_eq!((count.keys, count.weighted_keys), (5, expected));
             assert_eq!(count.weighted_bytes, count.bytes / 5 * expected);
+        }
+        let mut count = Count::with_weights(vec![1, 2, 0, 4]);
+        for quarters in [0.0, 1.0, 3.0, 7.0, 7.0] {
+            count = store.count(key().bucket, 0, 1, count).unwrap();
+            assert!((count.weighted_share() * 4.0 - quarters).abs() < 1e-9);
         }
     }
 

@@ -2,8 +2,10 @@
 //!
 //! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
 //! values among many small ones, and the large groups of a colocated bucket. The [parts](parts) add up to the bucket's
-//! size while nodes are down or the ring changes too.
+//! size while nodes are down or the ring changes too. Where a count takes long, its [latest steps](density) show whether
+//! the bucket has grown since.
 
+mod density;
 mod parts;
 
 use std::collections::BTreeMap;
@@ -16,6 +18,7 @@ use torc_protocol::shard_io::View;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion};
 use torc_storage::Count;
 
+use self::density::{Density, Passed};
 use self::parts::{Assignment, Counted};
 use super::admin::Failure;
 use super::config_update::update_extensions_by;
@@ -84,6 +87,7 @@ struct Tracker {
     /// When that count began, and how long it took.
     counted: Option<(Instant, Duration)>,
     running: Option<(Instant, Basis, Assignment, Count)>,
+    density: Density,
     stepped_at: Option<Instant>,
     written_at: Option<Instant>,
     /// Whether any node has reported a write, or the basis has changed, since the last count began.
@@ -102,7 +106,8 @@ impl Tracker {
             || self.counted.is_none_or(|(began, took)| {
                 began.elapsed()
                     >= if self.is_outdated {
-                        BUSY_INTERVAL.max(took * self.headroom)
+                        // A slow count does not pause, because its steps keep the size current.
+                        BUSY_INTERVAL.max(took * self.headroom * u32::from(!self.density.is_slow()))
                     } else {
                         IDLE_INTERVAL.max(took * IDLE_FACTOR)
                     }
@@ -117,6 +122,7 @@ impl Tracker {
         let (began, basis, assignment, count) = running.unwrap_or_else(|| {
             let basis = (view.config.ring_version, handle.state().dead);
             let (assignment, weights) = assign(view, bucket, handle.node(), &basis.1);
+            self.density.begin_count();
             (
                 Instant::now(),
                 basis,
@@ -127,6 +133,8 @@ impl Tracker {
         let (store, now) = (storage::store(handle)?, handle.now().wall.0);
         let read = move || store.count(bucket, now, STEP_BYTES, count);
         let count = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
+        self.density
+            .on_step(Passed::of(&count), count.is_complete());
         if count.is_complete() {
             (self.result, self.basis) = (assignment.complete(&count), basis);
             self.counted = Some((began, began.elapsed()));
@@ -220,7 +228,8 @@ fn publish(handle: &Handle, view: &View, trackers: &mut BTreeMap<BucketId, Track
             SIZE_KEPT
         };
         tracker.update_size(&basis, kept, live, dead);
-        let total = tracker.size;
+        let known = [tracker.size, tracker.density.estimate()];
+        let total = known.into_iter().flatten().max_by_key(|&(_, bytes)| bytes);
         totals.insert(bucket, total.map(|(keys, bytes)| Total { keys, bytes }));
         if let Some(((_, bytes), quota)) = total.zip(view.config.extensions.quotas.of(bucket)) {
             tracker.headroom = (quota / bytes.max(1)).min(4) as u32;

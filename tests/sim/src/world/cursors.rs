@@ -6,12 +6,14 @@ use std::collections::BTreeSet;
 
 use torc_protocol::io::journal::{PeerCursor, Progress};
 use torc_protocol::message::RecordKey;
+use torc_protocol::register::is_promise;
 use torc_protocol::store::{StateKey, Write};
 use torc_protocol::wire::journal::Entry;
 use torc_ring::{BucketId, PartitionId};
 
 use super::World;
 use super::disks::includes;
+use super::node::Node;
 use crate::check::{Invariant, Violation};
 
 impl World {
@@ -80,10 +82,17 @@ impl World {
         let mut records = theirs.between(bucket, first, last);
         let passed = records.find(|(key, record)| {
             let stored = ours.records.get(key);
+            // A rebuild drops what another replica has collected, and takes that replica's floor only at its end.
+            let is_collected = |node: &Node| {
+                let store = &node.disk.visible;
+                record.version().hlc <= store.floor(bucket, partition)
+                    && (is_promise(key, record) || store.records.get(key) != Some(record))
+            };
             cursor.walk.is_none_or(|walk| key.token < walk.token)
                 && !written_since.contains(&(key.token, &key.key))
                 && record.version().hlc > floor
                 && !stored.is_some_and(|stored| includes(stored, record))
+                && !(stored.is_none() && self.nodes.iter().any(is_collected))
         });
         passed.map(|(key, _)| key.clone())
     }

@@ -301,7 +301,10 @@ impl World {
             let mut leaving = config
                 .departing()
                 .chain(on_disk.into_iter().flat_map(|it| it.departing()));
-            leaving.any(|it| it == this.member.id) && sets.iter().all(has_majority)
+            // So does a member that returns while it is being removed as dead.
+            let is_abandoned = config.abandoned.contains(&this.member.id);
+            (is_abandoned || leaving.any(|it| it == this.member.id))
+                && sets.iter().all(has_majority)
         });
         has(target)
             || has_left_it

@@ -53,8 +53,9 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             plan.seed % 2 == 1 && plan.antientropy && plan.n > 2 && plan.keys >= 20 && loses_writes
         }
         // Only worlds at the first cluster version have Merkle trees.
-        Mutant::LeafForgotten | Mutant::TreesSavedEarly | Mutant::BlankAfterCrash => {
-            plan.seed.is_multiple_of(2)
+        Mutant::LeafForgotten | Mutant::BlankAfterCrash => plan.seed.is_multiple_of(2),
+        Mutant::TreesSavedEarly => {
+            plan.seed.is_multiple_of(2) && plan.antientropy && plan.faults.stops > 0
         }
         Mutant::RemoteStandIn => plan.sloppy,
         Mutant::DigestOfVersion => plan.faults.twins > 0,

@@ -89,7 +89,10 @@ impl Published {
 
     /// Marks every replica pair as unverified.
     pub(super) fn mark_all_unverified(&self) {
-        for agreement in self.agreement.lock().values_mut() {
+        let mut shards = self.agreement.lock();
+        for shard in 0..self.lags.len() {
+            // A shard that has not reported yet must not pass for one that has finished.
+            let agreement = shards.entry(shard).or_insert((0, 1, 1));
             agreement.2 = agreement.1;
         }
     }

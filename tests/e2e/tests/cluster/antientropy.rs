@@ -88,3 +88,18 @@ fn restarted_node_catches_up_without_hints_or_reads() {
         node.wait_metric("torc_antientropy_age_seconds", &[], |age| age < 60.0);
     }
 }
+
+#[test]
+fn repair_just_after_a_start_ends_only_with_the_missed_writes() {
+    let config = "partition_bits = 5\nhints.bytes_per_target = '0B'\nantientropy.rate = '64KiB'";
+    let mut cluster = Cluster::start(3, Options::with_config(config));
+    cluster.nodes[2].kill();
+    for number in 0..KEYS {
+        cluster.nodes[0].put(&key_path(number), vec![7; 1_000]);
+    }
+    let node = &mut cluster.nodes[2];
+    node.start(&Formation::Known);
+    node.assert_command("repair", 0, "64 replica pairs in sync");
+    let repaired = node.metric_value("torc_antientropy_keys_repaired_total", &[]);
+    assert!(repaired >= KEYS as f64, "{repaired}");
+}

@@ -138,6 +138,8 @@ pub struct Shard {
     lag_reported: Mono,
     /// When to count what is left to catch up.
     backlog_due: Mono,
+    /// When the backlog was last empty.
+    idle_at: Mono,
     /// Due timers wait for the next [`Input::Tick`].
     timers_deferred: bool,
 }
@@ -175,6 +177,7 @@ impl Shard {
             drain: None,
             lag_reported: now.mono,
             backlog_due: now.mono,
+            idle_at: Mono(0),
             timers_deferred: false,
             topo: Arc::new(topo),
         }

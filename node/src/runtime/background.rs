@@ -13,8 +13,8 @@ use super::RuntimeHandle;
 use super::trend::Trend;
 use crate::status::Estimates;
 
-/// About this many pairs of a shard are compared at once, in its own sessions and those of its peers.
-const PAIRS_RUNNING: u64 = 8;
+/// About this many partitions of a shard are compared at once, in its own sessions and those of its peers.
+const PARTITIONS_RUNNING: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct BackgroundWork {
@@ -23,7 +23,7 @@ pub(super) struct BackgroundWork {
     to_copy: BTreeMap<usize, (RingVersion, Option<u64>)>,
     /// The bytes that anti-entropy has stored since the start.
     fetched: u64,
-    pairs: Option<Trend>,
+    partitions: Option<Trend>,
     /// For the live targets that have hints.
     hints: BTreeMap<NodeId, Trend>,
     transfer: Option<(RingVersion, Trend)>,
@@ -73,9 +73,10 @@ impl RuntimeHandle {
         }
         let (now, state, moving) = (self.mono(), self.state(), self.moving());
         let work = &mut *self.published().background.lock();
-        let pairs = work.sum(self.settings().shards, |it| it.pairs_left);
-        let running = PAIRS_RUNNING * self.settings().shards as u64;
-        work.pairs = pairs.map(|left| Trend::after(work.pairs, now, left, work.fetched, running));
+        let left = work.sum(self.settings().shards, |it| it.partitions_left);
+        let running = PARTITIONS_RUNNING * self.settings().shards as u64;
+        work.partitions =
+            left.map(|left| Trend::after(work.partitions, now, left, work.fetched, running));
         let before = std::mem::take(&mut work.hints);
         for &(target, _, bytes) in &state.hints {
             if bytes > 0 && !state.dead.contains(&target) {
@@ -106,12 +107,9 @@ impl RuntimeHandle {
         let work = self.published().background.lock();
         let mut compare = Backlog::default();
         compare.pairs = work.sum(count, |it| it.pairs_left);
-        compare.bytes = compare
-            .pairs
-            .and_then(|it| Trend::bytes(work.pairs.as_ref(), it));
-        compare.seconds = compare
-            .pairs
-            .and_then(|it| Trend::seconds(work.pairs.as_ref(), it));
+        let left = work.sum(count, |it| it.partitions_left);
+        compare.bytes = left.and_then(|it| Trend::bytes(work.partitions.as_ref(), it));
+        compare.seconds = left.and_then(|it| Trend::seconds(work.partitions.as_ref(), it));
         let hints = hints.into_iter().filter(|&(_, waiting, _)| waiting > 0);
         let seconds = |(target, _, bytes)| (target, Trend::seconds(work.hints.get(&target), bytes));
         let limits = Rate::ALL.into_iter().enumerate().map(|(at, rate)| {

@@ -278,6 +278,8 @@ pub enum ClockFault {
 pub struct Background {
     /// Pairs of a partition and a live replica that are to catch up, or in doubt.
     pub pairs_left: u64,
+    /// Their partitions that await their first session, which fetches nearly all that is missing.
+    pub partitions_left: u64,
     /// This shard's part of the limits in force, in the order of [`torc_ring::rates::Rate::ALL`], in bytes per second.
     pub rates: [u64; 4],
 }

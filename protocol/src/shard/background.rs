@@ -14,14 +14,19 @@ impl Shard {
     pub(super) fn pace_background(&mut self) {
         let now = self.now.mono;
         let is_due = now >= self.backlog_due && self.topo.view.is_some();
-        let pairs_left = is_due.then(|| self.repair.pairs_left(&self.topo));
+        let left = is_due.then(|| self.repair.left(&self.topo, self.idle_at));
         let (pace, settings) = (self.repair.pace(), &self.topo.settings);
-        if pairs_left > Some(0) || self.hints.has_backlog(&self.topo) {
+        if left.is_some_and(|it| it.0 > 0) || self.hints.has_backlog(&self.topo) {
             pace.on_behind(now);
         }
         pace.update(now, self.topo.is_moving());
         self.hints.set_share(pace.share(settings, Rate::Hints));
-        let Some(pairs_left) = pairs_left else { return };
+        let Some((pairs_left, partitions_left)) = left else {
+            return;
+        };
+        if pairs_left == 0 {
+            self.idle_at = now;
+        }
         self.backlog_due = now.plus(COUNT_EVERY);
         let rates = Rate::ALL.map(|rate| {
             let mut budget = Budget::new(settings.rate(rate));
@@ -32,7 +37,10 @@ impl Shard {
                 0
             }
         });
-        self.fx
-            .event(Event::Background(Background { pairs_left, rates }));
+        self.fx.event(Event::Background(Background {
+            pairs_left,
+            partitions_left,
+            rates,
+        }));
     }
 }

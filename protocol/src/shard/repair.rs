@@ -390,7 +390,10 @@ impl Repair {
                 && let Some((key, _)) = storing.keys.last()
             {
                 coverage.on_stored((cx.topo.partition(key), storing.from), storing.bytes);
-                coverage.on_reached(cx.topo, key, storing.bytes);
+                // What a journal adds to a partition that was copied before a restart does not tell its size.
+                if matches!(storing.then, Continuation::Filling(_)) || !cx.topo.has_journals() {
+                    coverage.on_reached(cx.topo, key, storing.bytes);
+                }
             }
             cx.fx.event(Event::Synced {
                 from: storing.from,
@@ -559,6 +562,7 @@ impl Repair {
         if cx.topo.is_settled() && self.ring < cx.topo.ring_version() {
             self.ring = cx.topo.ring_version();
             self.coverage = Coverage::new(cx);
+            cx.floors.cover_begun.clear();
             self.go_on(cx);
         }
         if !cx.floors.wanted.is_empty() {

@@ -134,6 +134,14 @@ impl Topology {
         view.is_some_and(|view| !view.may_stand_in(self.node()))
     }
 
+    /// Returns whether this node is not among the partition's current replicas.
+    pub(crate) fn is_gained(&self, (bucket, partition): TreeId) -> bool {
+        let view = self.view.as_ref();
+        let owners =
+            view.and_then(|view| Some(view.ring.owners_of(view.bucket(bucket)?, partition)));
+        owners.is_some_and(|it| !it.current.contains(&self.node()))
+    }
+
     /// Ordering time minus physical time, in microseconds.
     pub(crate) fn clock_offset(&self) -> u64 {
         self.view

@@ -11,7 +11,7 @@ use torc_protocol::sync_message::DIGESTS_MAX;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::{BucketId, ClusterVersion, Feature, NodeId, PartitionId};
 
-use crate::nodes::{A, B, C, Cluster, Tune, delete, put, stored};
+use crate::nodes::{A, B, C, Cluster, D, Tune, delete, put, stored};
 
 const KEYS: usize = 200;
 /// Long enough for several raises, in seconds.
@@ -383,4 +383,29 @@ fn rebuild_ends_although_more_keys_are_written_than_it_tracks() {
         busy(node, settings);
         settings.mutant = Some(Mutant::RebuildDropsUnwatched);
     }));
+}
+
+#[test]
+fn new_replica_of_partitions_with_floors_receives_each_record_once() {
+    let mut cluster = Cluster::build(4, 5, tune);
+    cluster.rings(&[A, B, C], None);
+    cluster.repair();
+    let view = View::new(cluster.view(A).config.finalized(ClusterVersion::LATEST));
+    for node in cluster.ids() {
+        cluster.apply(node, &view);
+    }
+    write(&mut cluster, 0..600, None);
+    delete_all(&mut cluster, 0..300);
+    pass(&mut cluster, WHILE);
+    cluster.rings(&[A, B, C], Some(&[A, B, D]));
+    pass(&mut cluster, 30);
+    assert!(cluster.covered.contains(&(D, cluster.ring(D))));
+    assert!(count_events(&cluster, D, |it| matches!(it, Event::Rebuilt { .. })) > 0);
+    let mut received = [0, 0];
+    for event in cluster.events(D) {
+        if let Event::Synced { keys, transfer, .. } = event {
+            received[usize::from(*transfer)] += keys;
+        }
+    }
+    assert_eq!(received, [0, 300]);
 }

@@ -1,5 +1,7 @@
 //! Journal transcripts: repair reads what was missed, and a walk covers whatever a journal cannot.
 
+use std::collections::BTreeMap;
+
 use torc_protocol::hlc::Hlc;
 use torc_protocol::mutant::Mutant;
 use torc_protocol::record::{Parts, Record};
@@ -177,7 +179,7 @@ fn journal_stops_waiting_for_a_dead_replica_at_its_limit() {
     bring_back(&mut cluster, C);
     cluster.advance(20 * SECOND);
     assert_equal(&cluster, &[B, C]);
-    assert_eq!(walks(&cluster), 2);
+    assert_eq!(walks(&cluster), 1);
 }
 
 #[test]
@@ -315,6 +317,44 @@ fn transfer_keeps_its_place_across_a_kill_and_a_new_ring_version() {
     cluster.rings(&[A, B, D], None);
     cluster.advance(2 * ROUND);
     assert_eq!((cluster.journal_names(C), cluster.cursors(C)), (0, 0));
+}
+
+/// Returns the bytes that `A` and `B` send to `C` while it catches up on `missed`, the lower first.
+fn bytes_to_catch_up(mut cluster: Cluster, missed: impl FnOnce(&mut Cluster)) -> [usize; 2] {
+    take_down(&mut cluster, C);
+    missed(&mut cluster);
+    cluster.advance(2 * ROUND);
+    cluster.traffic = Some(BTreeMap::new());
+    bring_back(&mut cluster, C);
+    cluster.advance(10 * SECOND);
+    assert_equal(&cluster, &[B, C]);
+    let traffic = cluster.traffic.expect("it is counted");
+    let mut bytes = [A, B].map(|id| traffic[&(id, C)]);
+    bytes.sort_unstable();
+    bytes
+}
+
+#[test]
+fn returning_replica_follows_only_one_journal() {
+    let cluster = loaded(0, without_hints_or_audit);
+    let [lower, _] = bytes_to_catch_up(cluster, |it| write(it, 0..STORED));
+    assert!(lower < STORED, "{lower} bytes");
+}
+
+#[test]
+fn long_journal_gives_way_to_a_walk_only_in_a_small_partition() {
+    const WRITES: usize = 20_000;
+    let overwrite =
+        |cluster: &mut Cluster| (0..WRITES).for_each(|_| cluster.write(A, b"busy", b"v"));
+    let mut small = Cluster::build(3, 0, without_hints_or_audit);
+    finalize(&mut small, ClusterVersion::LATEST);
+    let mut large = loaded(0, without_hints_or_audit);
+    write(&mut large, STORED..3 * STORED);
+    large.advance(2 * ROUND);
+    let [small, large] = [small, large].map(|it| bytes_to_catch_up(it, overwrite)[1]);
+    let fingerprints = 8 * WRITES;
+    assert!(small < fingerprints / 2, "{small} bytes");
+    assert!(large > fingerprints, "{large} bytes");
 }
 
 #[test]

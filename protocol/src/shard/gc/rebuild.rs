@@ -64,6 +64,9 @@ impl TombstoneGc {
                 || self.inherits.contains_key(&tree)
                 || cx.floors.inheriting.contains(tree)
                 || cx.floors.covering.contains(&tree.1)
+                || (cx.topo.has_journals()
+                    && cx.topo.is_gained(tree)
+                    && !cx.floors.cover_begun.contains(&tree.1))
                 || self.pending.values().any(|pending| pending.tree() == tree);
             let keeps = |node| {
                 let view = cx.topo.view.as_ref();

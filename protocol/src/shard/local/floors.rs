@@ -142,6 +142,9 @@ pub(crate) struct Floors {
     /// Partitions that are receiving a transfer. A transfer and a rebuild of one partition exclude each
     /// other, because records that the rebuild refuses would count as transferred.
     pub(crate) covering: BTreeSet<PartitionId>,
+    /// Partitions whose transfer has had a session under this ring version. A gained partition is not rebuilt before that,
+    /// because the rebuild would fetch all records, and the transfer would copy them again.
+    pub(crate) cover_begun: BTreeSet<PartitionId>,
     /// Sessions for the repair component to start.
     pub(crate) wanted: VecDeque<GcSessionRequest>,
     /// Finished sessions, for GC to process.

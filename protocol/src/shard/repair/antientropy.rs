@@ -170,6 +170,17 @@ impl Schedule {
         self.doubts.iter().map(|&(_, id)| id)
     }
 
+    pub(super) fn has_doubt(&self, id: PairId) -> bool {
+        self.pairs.get(&id).is_some_and(|it| it.doubt.is_some())
+    }
+
+    /// Returns whether the partition has all that one of its other replicas had at `since`.
+    pub(super) fn has_merged_any(&self, partition: PartitionId, since: Mono) -> bool {
+        let pairs = (partition, NodeId(0))..=(partition, NodeId(u64::MAX));
+        let mut pairs = self.pairs.range(pairs);
+        pairs.any(|(_, pair)| pair.verified >= Some(since))
+    }
+
     /// Marks a pair as possibly different. The backoff of a recent failure still applies: otherwise a node
     /// that keeps missing writes and cannot store them would starve all others.
     pub(crate) fn doubt(&mut self, now: Now, id: PairId) {

@@ -176,10 +176,6 @@ impl CatchUp {
         self.wanted.keys().copied()
     }
 
-    pub(super) fn is_wanted(&self, id: PairId) -> bool {
-        self.wanted.contains_key(&id)
-    }
-
     /// Returns whether a session has succeeded that began after `after`.
     pub(super) fn has_merged(&self, id: PairId, after: Mono) -> bool {
         self.merged.get(&id) > Some(&after.max(self.valid_after))

@@ -72,6 +72,8 @@ pub(crate) struct Session {
     /// The buckets that have yet to be merged from the peer's journals, and the current one.
     pub(super) heads: VecDeque<(BucketId, Head)>,
     pub(super) task: Option<Box<Task>>,
+    /// Whether the replica is likely to have missed writes.
+    pub(super) is_behind: bool,
     /// Whether it counts as a running walk.
     pub(super) is_walking: bool,
     /// The number of steps that its audit has begun; `None` if it is to take no further one.
@@ -143,6 +145,7 @@ impl Session {
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
             heads: VecDeque::new(),
             task: None,
+            is_behind: purpose == Purpose::CatchUp,
             is_walking: false,
             audit: (purpose == Purpose::Audit).then_some(0),
             delayed: None,

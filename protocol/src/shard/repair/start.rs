@@ -136,6 +136,7 @@ impl Repair {
         let mut young = self.young.take(partition, &buckets);
         if purpose == Purpose::Cover {
             cx.floors.covering.insert(partition);
+            cx.floors.cover_begun.insert(partition);
         }
         // A copy from another new replica begins with the roots, which show whether that one is complete.
         let is_seed = |&bucket: &BucketId| transfer::is_seed(cx.topo, (bucket, partition), peer);
@@ -153,7 +154,8 @@ impl Repair {
             shared: &mut self.shared,
             coverage: self.coverage.as_ref(),
         };
-        let session = Session::new(session_cx, purpose, peer, partition, buckets, &young);
+        let mut session = Session::new(session_cx, purpose, peer, partition, buckets, &young);
+        session.is_behind |= self.schedule.has_doubt(pair);
         let id = session.id;
         self.sessions.insert(id, session);
         self.drive(cx, id, |session, cx| session.begin(cx, inventory));

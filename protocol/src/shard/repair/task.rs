@@ -4,8 +4,6 @@
 //! Invariants: a task ends only when its cursor has reached the head that the peer reported in this session. A cursor is
 //! saved after the records that it covers are stored, and never after one of them was skipped.
 
-use std::collections::btree_map;
-
 use torc_ring::{BucketId, Token};
 
 use super::diff::{Diff, cursor};
@@ -24,6 +22,10 @@ use crate::wire::sync::SyncAsk;
 
 /// The interval at which a long task stores its cursor, in microseconds.
 const STORE_EVERY: u64 = SECOND;
+/// With this many pages of the journal left, a task tries whether a walk is shorter, as it is when a few keys are busy.
+const TRIAL_PAGES: u64 = 16;
+/// A step of a walk costs as much as this many pages.
+const STEP_PAGES: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Task {
@@ -45,6 +47,17 @@ pub(super) struct Task {
     /// What the comparison in progress completes.
     pub(super) step: Option<Step>,
     pub(super) own: OwnEntries,
+    trial: Trial,
+}
+
+/// The first step of a walk, taken to learn the size of the partition.
+#[derive(Clone, Copy, Debug)]
+enum Trial {
+    /// This many pages of the journal are left, judging by the last one.
+    Untried(u64),
+    /// The same, with the cursor that the walk would replace.
+    Running(u64, PeerCursor),
+    Ended,
 }
 
 /// A unit of progress.
@@ -68,9 +81,8 @@ impl Session {
         }
         self.stage = Stage::Heads;
         let buckets = self.compared.clone();
-        let with_cursors = buckets
-            .iter()
-            .any(|&it| cx.local.lacks_cursor((it, self.partition)));
+        let lacks_cursor = |&bucket: &BucketId| cx.local.lacks_cursor((bucket, self.partition));
+        let with_cursors = self.is_behind || buckets.iter().any(lacks_cursor);
         self.ask(
             cx,
             SyncAsk::Heads {
@@ -123,7 +135,7 @@ impl Session {
             Some(it) if it.floor > cx.local.intake(tree).max(head.floor) => walk(false),
             Some(it) => it,
             // Only the first source is copied without comparing.
-            None if self.purpose == Purpose::Cover && is_gained(cx, tree) => {
+            None if self.purpose == Purpose::Cover && cx.local.topo.is_gained(tree) => {
                 let progress = cx.local.known.progress.of(tree);
                 walk(progress.is_none_or(|it| it.cursors.is_empty()))
             }
@@ -150,6 +162,7 @@ impl Session {
             after: before(cursor.walk.map_or(first_token, |it| it.token)),
             step: None,
             own: OwnEntries::after(cursor.matches_after),
+            trial: Trial::Untried(0),
         }
     }
 
@@ -158,6 +171,14 @@ impl Session {
         let Some(task) = &mut self.task else {
             return Flow::Failed("peer");
         };
+        if let Trial::Untried(pages @ TRIAL_PAGES..) = task.trial
+            && task.cursor.walk.is_none()
+            && cx.shared.walks.has_room()
+        {
+            let token = self.partition.first_token(cx.local.topo.partition_bits());
+            task.trial = Trial::Running(pages, task.cursor);
+            (task.cursor, task.after) = (new_walk(task.goal, token, false), before(token));
+        }
         let (bucket, after) = (task.tree.0, task.after.clone());
         if let Some(walk) = task.cursor.walk {
             if !self.is_walking && !cx.shared.walks.begin(self.purpose, self.partition) {
@@ -192,7 +213,7 @@ impl Session {
         }
         let token = self.partition.first_token(cx.local.topo.partition_bits());
         task.cursor = new_walk(task.goal, token, false);
-        task.after = before(token);
+        (task.after, task.trial) = (before(token), Trial::Ended);
         cx.local.fx.event(Event::WalkBegun);
         self.advance(cx)
     }
@@ -222,6 +243,11 @@ impl Session {
             (Some(Step::Entries(reached)), _) => {
                 task.has_followed =
                     reached == task.cursor.position || reached.number >= task.goal.number;
+                if let Trial::Untried(pages) = &mut task.trial {
+                    let page = reached.number.saturating_sub(task.cursor.position.number);
+                    let left = task.goal.number.saturating_sub(reached.number);
+                    *pages = left.checked_div(page).unwrap_or(0);
+                }
                 task.cursor.position = reached;
             }
             (Some(Step::Keys(Some(last))), Some(walk)) => {
@@ -237,6 +263,19 @@ impl Session {
         }
         let heard = self.heard.get(&task.tree.0).copied().unwrap_or_default();
         task.cursor.floor = task.cursor.floor.max(heard);
+        if let Trial::Running(pages, cursor) = task.trial {
+            task.trial = Trial::Ended;
+            let bits = cx.local.topo.partition_bits();
+            let (first, last) = (
+                self.partition.first_token(bits),
+                self.partition.last_token(bits),
+            );
+            let steps = |walk: Walk| (last.0 - first.0) / (walk.token.0 - first.0).max(1);
+            if task.cursor.walk.map_or(0, steps) > pages / STEP_PAGES {
+                task.cursor = cursor;
+                self.end_walk(cx);
+            }
+        }
         self.save_cursor(cx, false);
     }
 
@@ -251,7 +290,11 @@ impl Session {
         let Some(task) = self.task.as_mut().filter(|it| it.may_save) else {
             return;
         };
-        let (new, now) = (task.cursor, cx.local.now.mono);
+        let new = match task.trial {
+            Trial::Running(_, cursor) => cursor,
+            Trial::Untried(_) | Trial::Ended => task.cursor,
+        };
+        let now = cx.local.now.mono;
         let current = cx.local.cursor(task.tree, self.peer);
         // Both are true, so this only avoids repeated work.
         let is_ahead = |other: PeerCursor| {
@@ -292,6 +335,10 @@ impl Session {
             self.save_cursor(cx, true);
         }
         self.task = None;
+        self.end_walk(cx);
+    }
+
+    fn end_walk(&mut self, cx: &mut SessionCx<'_, '_>) {
         if std::mem::take(&mut self.is_walking) {
             cx.shared.walks.end();
         }
@@ -303,7 +350,8 @@ impl Session {
 }
 
 impl Task {
-    /// Takes the peer's cursors where this replica has none. It now has all that the peer had, and so needs no walk.
+    /// Takes the peer's cursors where this replica has none, or one that is behind. It now has all that the peer had, and
+    /// so needs neither a walk nor the same writes from each other journal.
     fn inherit_cursors(&mut self, cx: &mut SessionCx<'_, '_>) {
         let (topo, tree) = (cx.local.topo, self.tree);
         if !(self.may_save || topo.has(Mutant::CursorPassesRefusal))
@@ -312,14 +360,22 @@ impl Task {
             return;
         }
         for passed in self.head.passed.iter().filter(|it| it.node != topo.node()) {
-            let cursors = &mut cx.local.progress_mut(tree).cursors;
-            if let btree_map::Entry::Vacant(vacant) = cursors.entry(passed.node) {
-                vacant.insert(PeerCursor {
-                    position: passed.position,
-                    floor: passed.floor.max(self.cursor.floor).max(self.head.floor),
+            let floor = passed.floor.max(self.cursor.floor).max(self.head.floor);
+            let (position, own) = (passed.position, cx.local.cursor(tree, passed.node));
+            // Numbers of different epochs may be those of a disk that was rolled back.
+            let is_behind = |own: PeerCursor| {
+                let Position { number, epoch } = own.position;
+                own.walk.is_none() && epoch == position.epoch && number < position.number
+            };
+            if own.is_none_or(|own| is_behind(own) && floor <= cx.local.intake(tree)) {
+                let cursor = PeerCursor {
+                    position,
+                    floor,
                     walk: None,
-                    matches_after: 0,
-                });
+                    matches_after: own.map_or(0, |it| it.matches_after),
+                };
+                let cursors = &mut cx.local.progress_mut(tree).cursors;
+                cursors.insert(passed.node, cursor);
                 self.is_stored = false;
             }
         }
@@ -334,12 +390,4 @@ fn new_walk(position: Position, token: Token, is_bulk: bool) -> PeerCursor {
         walk: Some(Walk { token, is_bulk }),
         matches_after: 0,
     }
-}
-
-/// Returns whether this node is not among the partition's current replicas.
-fn is_gained(cx: &SessionCx<'_, '_>, (bucket, partition): TreeId) -> bool {
-    let topo = cx.local.topo;
-    let view = topo.view.as_ref();
-    let owners = view.and_then(|view| Some(view.ring.owners_of(view.bucket(bucket)?, partition)));
-    owners.is_some_and(|it| !it.current.contains(&topo.node()))
 }

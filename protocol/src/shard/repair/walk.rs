@@ -40,13 +40,17 @@ impl Walks {
             purpose,
             Purpose::Compare | Purpose::CatchUp | Purpose::Audit
         );
-        if is_limited && self.running >= WALKS_MAX {
+        if is_limited && !self.has_room() {
             self.postponed.insert(partition);
             return false;
         }
         self.postponed.remove(&partition);
         self.running += 1;
         true
+    }
+
+    pub(super) fn has_room(&self) -> bool {
+        self.running < WALKS_MAX
     }
 
     pub(super) fn end(&mut self) {
@@ -58,7 +62,7 @@ impl Walks {
 
     /// Returns the partitions in which a session would be postponed again.
     pub(super) fn blocked(&self) -> impl Iterator<Item = PartitionId> {
-        let all = (self.running >= WALKS_MAX).then_some(&self.postponed);
+        let all = (!self.has_room()).then_some(&self.postponed);
         all.into_iter().flatten().copied()
     }
 }

@@ -133,8 +133,11 @@ impl Tracker {
         let (store, now) = (storage::store(handle)?, handle.now().wall.0);
         let read = move || store.count(bucket, now, STEP_BYTES, count);
         let count = tokio::task::spawn_blocking(read).await.ok()?.ok()?;
-        self.density
-            .on_step(Passed::of(&count), count.is_complete());
+        // The partitions of a colocated bucket differ in size, so none of them tells that of the bucket.
+        if view.config.layout(bucket).colocate == 0 {
+            self.density
+                .on_step(Passed::of(&count), count.is_complete());
+        }
         if count.is_complete() {
             (self.result, self.basis) = (assignment.complete(&count), basis);
             self.counted = Some((began, began.elapsed()));

@@ -217,7 +217,7 @@ fn first_walks_of_an_upgrade_do_not_starve_cursors() {
     let mut walked = cluster.followed_partitions(C, A);
     walked.retain(|it| cluster.followed_partitions(C, B).contains(it));
     assert!((1..16).contains(&walked.len()), "{walked:?}");
-    let key = (STORED..)
+    let key = (STORED..2 * STORED)
         .map(name)
         .find(|key| cluster.partition(key) == walked[0])
         .unwrap();

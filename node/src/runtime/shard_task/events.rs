@@ -96,16 +96,6 @@ impl Task {
             Event::Floors(status) => handle.set_floors(self.tools.index, status.clone()),
             Event::RegionLag(lag) => handle.set_region_lag(self.tools.index, lag.clone()),
             Event::Intents(status) => handle.set_intents(self.tools.index, status.clone()),
-            Event::FloorGivenUp {
-                partition,
-                step,
-                reason,
-            } => {
-                debug!(
-                    partition = partition.0,
-                    step, reason, "failed to raise the floor; retrying later"
-                );
-            }
             Event::Progress {
                 ring,
                 done,
@@ -115,13 +105,6 @@ impl Task {
             } => {
                 handle.set_bytes_to_copy(self.tools.index, *ring, *bytes_left);
                 self.on_progress(*ring, *done, *total, *bytes);
-            }
-            Event::SyncFailed {
-                peer,
-                partition,
-                reason,
-            } => {
-                debug!(%peer, partition = partition.0, reason, "anti-entropy exchange aborted; retrying later");
             }
             Event::SiblingsWritten { bucket, count }
                 if *count >= torc_protocol::siblings::SIBLINGS_WARN =>
@@ -146,24 +129,48 @@ impl Task {
                      the higher hash"
                 );
             }
-            Event::Coordinated {
-                op,
-                outcome,
-                micros,
-                trace,
-                ..
-            } => {
-                debug!(op, outcome, micros, request_id = %Printed(trace), "coordinated");
-            }
-            Event::Replica {
-                op,
-                outcome,
-                from,
-                trace,
-            } => {
-                debug!(op, outcome, %from, request_id = %Printed(trace), "replica");
-            }
-            _ => {}
+            _ => log_details(event),
         }
+    }
+}
+
+/// Logs the events that matter only for debugging.
+fn log_details(event: &Event) {
+    match event {
+        Event::FloorGivenUp {
+            partition,
+            step,
+            reason,
+        } => {
+            debug!(
+                partition = partition.0,
+                step, reason, "failed to raise the floor; retrying later"
+            );
+        }
+        Event::SyncFailed {
+            peer,
+            partition,
+            reason,
+        } => {
+            debug!(%peer, partition = partition.0, reason, "anti-entropy exchange aborted; retrying later");
+        }
+        Event::Coordinated {
+            op,
+            outcome,
+            micros,
+            trace,
+            ..
+        } => {
+            debug!(op, outcome, micros, request_id = %Printed(trace), "coordinated");
+        }
+        Event::Replica {
+            op,
+            outcome,
+            from,
+            trace,
+        } => {
+            debug!(op, outcome, %from, request_id = %Printed(trace), "replica");
+        }
+        _ => {}
     }
 }

@@ -10,6 +10,7 @@ use crate::io::store::{DigestEntry, Found, Query, StoreError};
 use crate::shard::effects::{Owner, Step};
 use crate::shard::local::LocalCx;
 use crate::shard::local::trees::Ended;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::partition_set::Stripe;
 use crate::types::time::{MS, Mono, SECOND};
@@ -127,43 +128,13 @@ pub(super) fn on_question(
     }
     let partition = question.partition;
     match question.ask {
-        SyncAsk::Roots { buckets } => {
-            let mut missing = BTreeMap::new();
-            for &bucket in &buckets {
-                if let Some(round) = cx.shared.refresher.refresh(cx.local, (bucket, partition)) {
-                    missing.insert(bucket, round);
-                }
-            }
-            let waiter = Waiter {
-                asker,
-                buckets,
-                missing,
-            };
-            if waiter.missing.is_empty() {
-                answer_roots(cx, &waiter);
-            } else if waiters.len() < WAITERS_MAX {
-                waiters.push(waiter);
-            } else {
-                asker_of(waiter).answer(cx.local, busy(SECOND));
-            }
-        }
+        SyncAsk::Roots { buckets } => await_roots(cx, waiters, asker, (partition, buckets)),
         SyncAsk::Sums {
             bucket,
             depth,
             nodes,
         } => {
-            let id = (bucket, partition);
-            let answer = match cx.local.trees.root(id) {
-                None => SyncAnswer::Refused(SyncRefusal::Failed),
-                Some(root) => {
-                    let sum = |&node: &u16| cx.local.trees.sum(id, depth, usize::from(node));
-                    let sums: Option<Vec<u128>> = nodes.iter().map(sum).collect();
-                    SyncAnswer::Sums {
-                        depth: root.depth,
-                        sums: sums.unwrap_or_default(),
-                    }
-                }
-            };
+            let answer = tree_sums(cx.local, (bucket, partition), depth, &nodes);
             asker.answer(cx.local, answer);
         }
         SyncAsk::Digests {
@@ -256,8 +227,45 @@ pub(super) fn on_question(
     }
 }
 
-fn asker_of(waiter: Waiter) -> Requester {
-    waiter.asker
+/// Answers with the roots, now or once their trees are refreshed.
+fn await_roots(
+    cx: &mut SessionCx<'_, '_>,
+    waiters: &mut Vec<Waiter>,
+    asker: Requester,
+    (partition, buckets): (PartitionId, Vec<BucketId>),
+) {
+    let mut missing = BTreeMap::new();
+    for &bucket in &buckets {
+        if let Some(round) = cx.shared.refresher.refresh(cx.local, (bucket, partition)) {
+            missing.insert(bucket, round);
+        }
+    }
+    let waiter = Waiter {
+        asker,
+        buckets,
+        missing,
+    };
+    if waiter.missing.is_empty() {
+        answer_roots(cx, &waiter);
+    } else if waiters.len() < WAITERS_MAX {
+        waiters.push(waiter);
+    } else {
+        waiter.asker.answer(cx.local, busy(SECOND));
+    }
+}
+
+fn tree_sums(cx: &LocalCx<'_>, id: TreeId, depth: u8, nodes: &[u16]) -> SyncAnswer {
+    match cx.trees.root(id) {
+        None => SyncAnswer::Refused(SyncRefusal::Failed),
+        Some(root) => {
+            let sum = |&node: &u16| cx.trees.sum(id, depth, usize::from(node));
+            let sums: Option<Vec<u128>> = nodes.iter().map(sum).collect();
+            SyncAnswer::Sums {
+                depth: root.depth,
+                sums: sums.unwrap_or_default(),
+            }
+        }
+    }
 }
 
 fn busy(after: u64) -> SyncAnswer {

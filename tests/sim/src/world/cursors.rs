@@ -92,7 +92,7 @@ impl World {
                 && !written_since.contains(&(key.token, &key.key))
                 && record.version().hlc > floor
                 && !stored.is_some_and(|stored| includes(stored, record))
-                && !(stored.is_none() && self.nodes.iter().any(is_collected))
+                && !self.nodes.iter().any(is_collected)
         });
         passed.map(|(key, _)| key.clone())
     }

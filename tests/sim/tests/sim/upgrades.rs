@@ -13,9 +13,17 @@ mod aside {
     #[test]
     fn every_release_is_upgraded_while_clients_run() {
         let upgraded = std::sync::Mutex::new(BTreeSet::new());
-        for family in FAMILIES {
+        let of_families = FAMILIES.map(|family| {
             let first = UPGRADE_SEEDS.start + family * 1_000_000_000_000;
-            let seeds = crate::seeds(first, if family == 0 { 12 } else { 2 }, 150);
+            crate::seeds(first, if family == 0 { 12 } else { 2 }, 150)
+        });
+        // So few seeds need not draw every release.
+        let of_releases = RELEASED_VERSIONS.map(|release| {
+            let draws_it = |seed: &u64| Plan::draw(*seed, 300).upgrade.unwrap().from == release;
+            let first = UPGRADE_SEEDS.take(1_000).find(draws_it).unwrap();
+            first..first + 1
+        });
+        for seeds in of_families.into_iter().chain(of_releases) {
             let summary = swarm(
                 seeds,
                 |seed| Plan::draw(seed, 300),

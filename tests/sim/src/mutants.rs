@@ -89,7 +89,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::LowerFloorTrusted => &[I::Floors, I::Deleted, I::Covered, I::Order],
         Mutant::FloorSkipsRegion => &[I::Floors, I::Deleted],
         // The real commit advances the session a second time, which it may notice.
-        Mutant::SessionCountedEarly => &[I::Floors, I::Deleted, I::Asserted],
+        Mutant::SessionCountedEarly => &[I::Floors, I::Deleted, I::Cursors, I::Asserted],
         Mutant::LostFileKeepsFloor => &[I::Deleted, I::Readable],
         Mutant::MergeByExpiry => &[I::Converge, I::Order, I::Durable, I::Readable],
         Mutant::UnionQuorum => &[I::Durable, I::OneRing, I::Order],

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use torc_protocol::io::journal::{PeerCursor, Progress};
 use torc_protocol::message::RecordKey;
+use torc_protocol::mutant::Mutant;
 use torc_protocol::register::is_promise;
 use torc_protocol::store::{StateKey, Write};
 use torc_protocol::wire::journal::Entry;
@@ -26,7 +27,9 @@ impl World {
         };
         // Only the audit finds a second value under the same version. A deleted bucket's records may go first.
         let is_deleted = |it: &torc_ring::Config| it.bucket_by_id(bucket).is_none();
+        // A disk that forgets promises must be exposed by the registers' checks.
         if self.plan.faults.twins > 0
+            || self.plan.mutant == Some(Mutant::PromiseLost)
             || self.agreed.latest().is_some_and(|it| is_deleted(it))
             || self.nodes[node].disk.visible.states.get(key) != Some(value)
         {

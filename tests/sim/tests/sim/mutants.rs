@@ -75,10 +75,18 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::LostLogsUncounted | Mutant::OldCopiesLogged => {
             plan.floor_interval > 0 && plan.faults.changes > 0
         }
-        Mutant::SwitchSkipsGainer
-        | Mutant::SwitchSkipsLoser
-        | Mutant::ShrinkUnchecked
-        | Mutant::AmendmentKeepsReports => changes_often_around_absent(plan),
+        // Only these scans have folders. Two replicas must each miss a deletion, so many keys must be deleted at once.
+        Mutant::FolderEndsAtDeletedKey => {
+            let deletes_much = plan.keys >= 20 && plan.clients >= 6 && plan.mix[2] >= 2;
+            plan.conflict == ConflictMode::Lww && plan.n > 2 && deletes_much
+        }
+        // Only a new config lowers the replica count.
+        Mutant::ShrinkUnchecked => {
+            changes_often_around_absent(plan) && plan.faults.configs > 0 && plan.n > 2
+        }
+        Mutant::SwitchSkipsGainer | Mutant::SwitchSkipsLoser | Mutant::AmendmentKeepsReports => {
+            changes_often_around_absent(plan)
+        }
         Mutant::FallbackCountsTwice
         | Mutant::HintDeliveredToMinority
         | Mutant::HoldersNotRecorded
@@ -120,11 +128,10 @@ fn find(mutant: Mutant, known: Option<u64>, may_search: bool) -> Result<Found, S
         return Err("its seed is stale or missing; run `make mutant-seeds`".to_owned());
     }
     let plans = (first_seed(mutant)..)
-        .map(plan)
-        .filter(|plan| may_show(mutant, plan));
-    for (plan, searched) in plans.zip(1..=SEEDS_MAX) {
+        .map(|seed| (seed, plan(seed)))
+        .filter(|(_, plan)| may_show(mutant, plan));
+    for ((seed, plan), searched) in plans.zip(1..=SEEDS_MAX) {
         if let Some((_, violation)) = run(&plan, false).violation {
-            let seed = plan.seed;
             eprintln!("{mutant:?}: seed {seed}, after {searched} seeds: {violation}");
             return if broken(mutant).contains(&violation.invariant) {
                 Ok(Found { seed, searched })

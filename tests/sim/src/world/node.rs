@@ -505,7 +505,7 @@ impl World {
         });
         if !is_new {
             self.after_cluster(node);
-        } else if node == 0 && incarnation == 0 && self.agreed.latest().is_none() {
+        } else if node == 0 && incarnation == 0 && self.is_unfounded() {
             let bootstrap = ClusterInput::Bootstrap {
                 cluster: ClusterId(1),
                 seed: self.token_seed,
@@ -516,6 +516,12 @@ impl World {
         } else {
             self.name_contacts(node);
         }
+    }
+
+    /// Returns whether no disk has a config. A crash before the first commit leaves this state, and `--bootstrap` repeats.
+    fn is_unfounded(&self) -> bool {
+        let mut disks = self.nodes.iter().map(|it| &it.disk.visible);
+        self.agreed.at(2).is_none() && disks.all(|it| it.decided() == 0)
     }
 
     /// Gives a joining node the other nodes as contacts.

@@ -142,6 +142,10 @@ impl World {
             None if self.has_registers() => {
                 ack.collected_from <= floor(node) || record.is_some_and(follows_collection)
             }
+            // A rebuild drops what another replica has collected, and takes that replica's floor only at its end.
+            None if record.is_none() => {
+                (0..self.nodes.len()).any(|other| self.is_collected(other, key, ack.version))
+            }
             _ => self.is_collected(node, key, ack.version),
         }
     }

@@ -1,5 +1,6 @@
 """Rows for work on all data: backup and restore, recovery as the data grows tenfold, and joins with many buckets."""
 
+import dataclasses
 import json
 import re
 import shutil
@@ -17,6 +18,8 @@ from rows import Bench, Load, Result, Row, Stage, cached
 WORK_SECONDS_MAX = 1800
 BACKUP_VALUE_BYTES = 1024
 GROWTH_VALUE_BYTES = 100
+# An audit is due six seconds after the last one, and has no rate limit in effect.
+AUDIT_SETTINGS = {"antientropy.age_target": "1s", "antientropy.scan_rate": "100GiB", "antientropy.rate": "0B"}
 
 torc_row = partial(Row, on_etcd=False)
 
@@ -123,7 +126,7 @@ def restart(bench: Bench) -> Result:
 
 
 def repair(bench: Bench) -> Result:
-    """Kills all nodes, which loses their Merkle trees. Comparing every pair then rereads all data on every node."""
+    """Kills all nodes, and times the comparison of every replica pair after their start."""
     cluster = bench.cluster
 
     def agreements(method: str) -> list[Result]:
@@ -136,6 +139,35 @@ def repair(bench: Bench) -> Result:
     cluster.kill()
     cluster.start()
     return timed(bench, "anti-entropy", partial(agreements, "POST"), is_done)
+
+
+def audit(bench: Bench) -> Result:
+    """Times the audits until they have compared as many bytes as all nodes store."""
+    cluster, server = bench.cluster, bench.cluster.server
+    total = bench.keys * BACKUP_VALUE_BYTES * len(cluster.nodes)
+
+    def restart_with(settings: dict[str, str]) -> None:
+        cluster.stop()
+        cluster.server = dataclasses.replace(server, settings=server.settings | settings)
+        cluster.start()
+
+    def audited() -> int:
+        return cluster.metrics()["torc_audit_bytes_total"]
+
+    if "torc_audit_bytes_total" not in cluster.metrics():
+        raise Unsupported("the server has no audit")
+    cluster.settle(WORK_SECONDS_MAX / 10)
+    restart_with(AUDIT_SETTINGS)
+    cluster.wait_until("an audit to begin", lambda: audited() > 0)
+    first, before = audited(), bench.begin()
+    cluster.wait_until("the audit", lambda: audited() - first >= total, WORK_SECONDS_MAX)
+    megabytes, used = (audited() - first) / 1e6, cluster.counters().since(before)
+    restart_with({})
+    return {
+        "seconds": used.seconds,
+        "per_second": megabytes / used.seconds,
+        "cpu_us": used.cpu_seconds * 1e6 / megabytes,
+    }
 
 
 def replace(bench: Bench) -> Result:
@@ -175,7 +207,7 @@ def growth_rows(factor: int, size: str) -> list[Row]:
         one("get", "GET", partial(cached, get)),
         one("put", "PUT", partial(cached, put)),
         one("restart", "until a node is ready after kill -9", restart, once=True),
-        one("repair", "full anti-entropy pass", repair, once=True),
+        one("repair", "torc repair after kill -9 of all nodes", repair, once=True),
         one("replace", "replacement of a node", replace, once=True),
         one("memory", "peak memory over these rows", memory, once=True),
     ]
@@ -196,6 +228,7 @@ STAGES = [
         "data",
         [
             torc_row("load-backup", "a million keys in batches", partial(load, BACKUP_VALUE_BYTES, 1), loads=True),
+            torc_row("audit", "audit without a rate limit, in MB of all nodes", audit, once=True),
             torc_row("export", "torc export, a million keys", export),
             torc_row("tar", "tar with zstd over one node's files", tar),
             torc_row("backup", "torc backup create, a million keys", backup, baseline="tar"),

@@ -290,24 +290,6 @@ def idle(bench: Bench) -> Result:
     }
 
 
-def idle_with_scrub(bench: Bench) -> Result:
-    """Lets anti-entropy catch up with the load, then restarts the nodes, which begins a round of the scrub."""
-    cluster = bench.cluster
-
-    def agree(method: str = "GET") -> bool:
-        states = [json.loads(request(node.admin_port, "/repair", method)[1]) for node in cluster.nodes]
-        return all(state["pairs"] and not state["doubts"] for state in states)
-
-    if bench.first_turn and isinstance(cluster, Torc):
-        agree("POST")
-        cluster.wait_until("anti-entropy", agree, SETTLE_SECONDS_MAX)
-        cluster.stop()
-        cluster.start()
-        cluster.wait_until("anti-entropy", agree, SETTLE_SECONDS_MAX)
-        cluster.settle(SETTLE_SECONDS_MAX)
-    return idle(bench)
-
-
 def put_without_idle_cost(bench: Bench) -> Result:
     resting = idle(bench)
     idle_cores = resting["idle_cpu_percent"] / 100 * len(bench.cluster.nodes)
@@ -631,7 +613,7 @@ STAGES = [
                 partial(warm, Load("prefix=1", 4, 1)),
                 baseline="get-latency",
             ),
-            Row("idle-large", "idle, 1.7 million keys, while the scrub runs", idle_with_scrub),
+            Row("idle-large", "idle, 1.7 million keys", idle),
             Row("watch", "from a PUT to a prefix watcher on another node, 1.7 million keys", watch, on_etcd=False),
             Row("get-evicted", "GET, 1.7 million keys, files evicted at the start", evicted, on_etcd=False),
             row("ycsb-e-large", "YCSB E, 1.7 million keys", YCSB_E),

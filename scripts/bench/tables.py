@@ -121,6 +121,7 @@ AIMS = [
     Aim("size-30-publish", "datagrams", "≤", 1.2, "size-3-publish"),
     Aim("size-60-idle", "series_few", "≤", 1.05, "size-12-idle"),
     Aim("idle-large", "idle_cpu_percent", "≤", 1.5),
+    Aim("audit", "per_second", "≥", 170),
     Aim("prefix-latency", "p50_ms", "≤", 2, "get-latency"),
     Aim("ycsb-e", "per_second", "≥", 1, other_subject="etcd"),
     Aim("ycsb-e-large", "per_second", "≥", 1, other_subject="etcd"),

@@ -14,17 +14,17 @@ impl Shard {
     pub(super) fn pace_background(&mut self) {
         let now = self.now.mono;
         let is_due = now >= self.backlog_due && self.topo.view.is_some();
-        let left = is_due.then(|| self.repair.left(&self.topo, self.idle_at));
+        let left = is_due.then(|| self.repair.backlog(&self.topo, self.idle_at));
         let (pace, settings) = (self.repair.pace(), &self.topo.settings);
-        if left.is_some_and(|it| it.0 > 0) || self.hints.has_backlog(&self.topo) {
+        if left.is_some_and(|it| it.pairs > 0) || self.hints.has_backlog(&self.topo) {
             pace.on_behind(now);
         }
         pace.update(now, self.topo.is_moving());
         self.hints.set_share(pace.share(settings, Rate::Hints));
-        let Some((pairs_left, partitions_left)) = left else {
+        let Some(left) = left else {
             return;
         };
-        if pairs_left == 0 {
+        if left.pairs == 0 {
             self.idle_at = now;
         }
         self.backlog_due = now.plus(COUNT_EVERY);
@@ -38,8 +38,8 @@ impl Shard {
             }
         });
         self.fx.event(Event::Background(Background {
-            pairs_left,
-            partitions_left,
+            pairs_left: left.pairs,
+            partitions_left: left.partitions,
             rates,
         }));
     }

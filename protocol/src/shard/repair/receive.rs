@@ -90,7 +90,9 @@ impl SessionCx<'_, '_> {
             .into_iter()
             .filter(|entry| self.local.takes(tree, entry.record.version(), floor))
             .map(|entry| (diff::record_key(bucket, &entry.at), entry.record));
-        if conflict::needs_both_states(mode) && floor < self.local.intake(tree) {
+        // The peer may have collected a set that this replica still has. The journal must name the merge with that one.
+        let may_differ = floor > Hlc(0) && !transfer && self.local.topo.has_journals();
+        if conflict::needs_both_states(mode) && (may_differ || floor < self.local.intake(tree)) {
             let states = taken.map(|(key, record)| (key, Some(record))).collect();
             self.reconcile(tree, from, floor, transfer, states, then);
         } else {

@@ -1,5 +1,5 @@
-//! Stores sibling sets from a replica with a different floor. One set can hold both collected and new
-//! values, so each is first compared with the local one.
+//! Stores sibling sets from a replica that may have collected other records than this one. One set can hold both collected
+//! and new values, so each is first compared with the local one.
 
 use torc_ring::{NodeId, RingVersion};
 
@@ -104,7 +104,7 @@ impl Reconcile {
             return Err(self.then);
         }
         let mut merged = ours.clone();
-        if self.peer_floor >= self.basis.intake {
+        if self.peer_floor >= self.basis.intake && cx.local.floors.is_rebuilding(self.tree) {
             // A rebuild: the peer knows which of the local values are gone.
             merged = merged.map(|ours| without_collected(&ours, self.peer_floor, &theirs));
         }

@@ -12,6 +12,7 @@ use crate::types::record::{
 use crate::types::siblings::{self, Causal, Dot, Siblings};
 use crate::types::version::Digest;
 
+pub(crate) mod dispute;
 mod expiry;
 pub(crate) mod lww;
 pub(crate) mod register;

@@ -469,4 +469,8 @@ mutants! {
     EntriesMatchByKey = 408,
     /// In a floor raise, a replica merges only from those with higher ids.
     RaiseFetchesOneWay = 409,
+    /// A walk copies a value at or below the floor although most replicas lack it.
+    WalkTrustsMinority = 410,
+    /// A read returns a value at or below the floor although most replicas lack it.
+    ReadTrustsMinority = 411,
 }

@@ -67,6 +67,7 @@ mod start;
 mod survey;
 mod task;
 mod transfer;
+mod vote;
 mod walk;
 mod window;
 
@@ -304,7 +305,7 @@ impl Repair {
                 if self
                     .sessions
                     .get(&session)
-                    .is_some_and(|session| session.peer == from)
+                    .is_some_and(|session| session.addressee() == from)
                 {
                     self.drive(cx, session, |session, cx| {
                         session.on_answer(cx, number, floor, answer)

@@ -15,6 +15,7 @@ mod changes;
 mod clock_trust;
 mod collection;
 mod configs;
+mod disputes;
 mod expiry;
 mod floor;
 mod floor_moves;

@@ -126,7 +126,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         ],
         Mutant::ReadIgnoresFloor => &[I::Deleted, I::Order],
         Mutant::RecoveringCounts => &[I::Readable, I::Order, I::Durable, I::Covered],
-        Mutant::RebuildRaisesFirst => &[I::Deleted],
+        Mutant::RebuildRaisesFirst | Mutant::WalkTrustsMinority | Mutant::ReadTrustsMinority => {
+            &[I::Deleted]
+        }
         // The mark on disk is wrong before it causes any loss.
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
@@ -347,6 +349,8 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::LossKeepsJournals,
     Mutant::GapIgnored,
     Mutant::ResumedWalkCountsAsNew,
+    Mutant::WalkTrustsMinority,
+    Mutant::ReadTrustsMinority,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

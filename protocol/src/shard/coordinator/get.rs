@@ -8,6 +8,7 @@
 use torc_ring::{Bucket, NodeId, Quorum, ReadRepair, RingVersion};
 
 use crate::conflict;
+use crate::conflict::dispute::Ruling;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
@@ -102,6 +103,8 @@ pub(crate) struct Get {
     /// The floor at which each response was read.
     floors: PerReplica<(NodeId, Hlc)>,
     phase: Phase,
+    /// Whether a difference at or below the floor has made it ask every replica.
+    has_dispute: bool,
 }
 
 /// The result of a finished read.
@@ -129,6 +132,7 @@ impl Get {
             plan,
             floors: PerReplica::new(),
             phase: Phase::Collect,
+            has_dispute: false,
         };
         get.ask_first(cx);
         get
@@ -146,6 +150,7 @@ impl Get {
         self.fanout.reset(order);
         self.fanout.query.wants_values = false;
         self.floors.clear();
+        self.has_dispute = false;
         self.phase = Phase::Collect;
         self.ask_first(cx);
     }
@@ -431,9 +436,15 @@ impl Get {
                 }
             });
         }
-        let Some(record) = merged.clone() else {
+        let Some(mut record) = merged else {
             return self.finish(cx, Ok(None));
         };
+        match self.ruling(cx, &record) {
+            Ruling::Stands => {}
+            Ruling::Open => return self.await_ruling(cx),
+            Ruling::Deleted(deletion) => record = deletion,
+        }
+        let merged = Some(record.clone());
         if self.plan.repair == ReadRepair::Off {
             return self.finish(cx, Ok(merged));
         }
@@ -526,6 +537,9 @@ impl Get {
         self.header.wake = None;
         let now = cx.now.mono;
         if now >= self.header.request.deadline {
+            if self.has_dispute && matches!(self.phase, Phase::Collect) {
+                return self.fail_undecided(cx);
+            }
             let tally = match &self.phase {
                 Phase::Collect | Phase::All => self.answered(),
                 Phase::WriteBack { tally, .. } => tally.clone(),

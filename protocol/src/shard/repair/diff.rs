@@ -26,6 +26,8 @@ pub(super) enum Next {
     Wait,
     /// Send a request to the peer.
     Ask(SyncAsk),
+    /// Let all replicas decide about these keys.
+    Vote(Vec<Cursor>),
     /// All ranges are equal.
     Done,
 }
@@ -82,6 +84,9 @@ pub(super) struct Diff {
     /// The number of keys in which this side lacks a version before `lacked_before`.
     pub(super) lacked: u64,
     pub(super) lacked_before: Hlc,
+    /// Whether a difference at or below a common floor goes to a vote, and the keys that wait for one, in order.
+    pub(super) has_votes: bool,
+    disputed: Vec<Cursor>,
 }
 
 /// The floors of the two sides.
@@ -107,6 +112,11 @@ impl Floors {
     /// Whether the peer would accept `version` from this side; `holds` is true if it has an older one.
     fn gives(&self, version: Hlc, holds: bool) -> bool {
         (version <= self.upto || holds) && (version > self.theirs || self.ours >= self.theirs)
+    }
+
+    /// Whether both sides have the same floor, and so should agree about `version`.
+    fn cover(&self, version: Hlc) -> bool {
+        self.theirs == self.ours && self.intake == self.ours && version <= self.ours
     }
 
     fn dooms(&self, version: Hlc) -> bool {
@@ -218,6 +228,8 @@ impl Diff {
             doomed_max,
             lacked: 0,
             lacked_before: Hlc(0),
+            has_votes: false,
+            disputed: Vec::new(),
         }
     }
 
@@ -270,7 +282,7 @@ impl Diff {
 
     /// Compares the keys that both sides have loaded.
     fn compare(&mut self) {
-        while self.needed.has_room() && self.extra.has_room() {
+        while self.needed.has_room() && self.extra.has_room() && self.disputed.len() < BATCH {
             let order = match (self.ours.entries.front(), self.theirs.entries.front()) {
                 (Some((ours, ..)), Some((theirs, ..))) => ours.cmp(theirs),
                 (Some(_), None) if self.theirs.ended => std::cmp::Ordering::Less,
@@ -294,6 +306,14 @@ impl Diff {
             }
             let merge = self.both && left.is_some() && right.is_some();
             let floors = self.floors;
+            if self.has_votes
+                && left
+                    .max(right)
+                    .is_some_and(|it| floors.cover(it.version.hlc))
+            {
+                self.disputed.extend(ours.or(theirs).map(|(at, ..)| at));
+                continue;
+            }
             if self.reconciles()
                 && let Some((at, digest, _)) = &ours
             {
@@ -365,6 +385,9 @@ impl Diff {
                 }
                 self.read_for_push(cx, session, &keys);
                 return Next::Wait;
+            }
+            if self.disputed.len() == BATCH || (over && !self.disputed.is_empty()) {
+                return Next::Vote(std::mem::take(&mut self.disputed));
             }
             if !over {
                 return self.read_on(cx, session);
@@ -469,6 +492,11 @@ impl Diff {
                 done,
             };
         }
+    }
+
+    /// Takes back the keys that a vote has not reached.
+    pub(super) fn dispute_again(&mut self, keys: Vec<Cursor>) {
+        self.disputed.splice(..0, keys);
     }
 
     /// Whether this rebuilds sibling sets, which are not dropped as a whole.

@@ -16,6 +16,7 @@ use super::diff::{self, Diff, Direction, KeySpan};
 use super::follow::Follow;
 use super::task::Task;
 use super::transfer::is_seed;
+use super::vote::Vote;
 use super::walk::Ranges;
 use super::{Continuation, Purpose, Reader, SessionCx};
 use crate::conflict;
@@ -112,6 +113,7 @@ pub(super) enum Stage {
     Roots,
     Sums(Descent),
     Diff(Box<Diff>),
+    Vote(Box<Vote>),
     Bulk(Bulk),
     Closing,
 }
@@ -160,6 +162,14 @@ impl Session {
             uneven: false,
             heard: BTreeMap::new(),
             stripe_inventory: None,
+        }
+    }
+
+    /// Returns the node that gets the session's requests: the peer, except during a vote.
+    pub(super) fn addressee(&self) -> NodeId {
+        match &self.stage {
+            Stage::Vote(vote) => vote.voters.last().copied().unwrap_or(self.peer),
+            _ => self.peer,
         }
     }
 
@@ -220,7 +230,7 @@ impl Session {
             return self.on_refusal(cx, refusal);
         }
         let bucket = self.open.take().and_then(|ask| ask.bucket());
-        if let Some(bucket) = bucket {
+        if let Some(bucket) = bucket.filter(|_| self.addressee() == self.peer) {
             self.hear(bucket, floor);
         }
         self.patience = 0;
@@ -266,6 +276,9 @@ impl Session {
                 let entries = diff.keep_replacements(entries);
                 let entries = diff.postpone_newer(entries);
                 self.store(cx, floor, entries)
+            }
+            (SyncAnswer::Records { entries, reached }, Stage::Vote(_)) => {
+                self.on_vote(cx, floor, entries, reached.as_ref())
             }
             (SyncAnswer::Stored, Stage::Diff(diff)) => {
                 diff.on_stored(Direction::Push);
@@ -416,6 +429,7 @@ impl Session {
         match diff.next(cx, self.id) {
             diff::Next::Wait => Flow::Going,
             diff::Next::Ask(ask) => self.ask(cx, ask),
+            diff::Next::Vote(keys) => self.begin_vote(cx, keys),
             diff::Next::Done => {
                 self.doom.overflowed |= diff.doom.overflowed;
                 self.doom.records.append(&mut diff.doom.records);
@@ -451,6 +465,7 @@ impl Session {
             Stage::Diff(diff) => diff,
             Stage::Follow(_) => return self.on_follow_read(cx, result),
             Stage::Walk(_) => return self.on_walk_read(cx, result),
+            Stage::Vote(_) => return self.on_own_vote(cx, result),
             _ => return Flow::Going,
         };
         match result {
@@ -612,7 +627,7 @@ impl Session {
                 ask: ask.clone(),
             },
         };
-        cx.local.fx.send(self.peer, PeerBody::Sync(message));
+        cx.local.fx.send(self.addressee(), PeerBody::Sync(message));
     }
 
     /// Returns the local floor in the request's bucket.

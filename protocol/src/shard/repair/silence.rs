@@ -26,7 +26,7 @@ impl Repair {
     pub(super) fn check_silent_peers(&mut self, cx: &mut LocalCx<'_>) {
         for id in self.comparisons() {
             self.drive(cx, id, |session, cx| {
-                if cx.local.topo.dead.contains(&session.peer) {
+                if cx.local.topo.dead.contains(&session.addressee()) {
                     return Flow::Failed("timeout");
                 }
                 // Records are not requested twice, because the link may only be slow. A repeated `Verified` would

@@ -52,7 +52,7 @@ impl Window {
 impl Session {
     /// Records how long the open request has waited.
     pub(super) fn observe(&self, cx: &mut SessionCx<'_, '_>, micros: u64) {
-        if cx.local.topo.is_remote(self.peer) {
+        if cx.local.topo.is_remote(self.addressee()) {
             cx.shared.window.observe(micros);
         }
     }

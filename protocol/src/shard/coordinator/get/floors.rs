@@ -1,11 +1,14 @@
-//! Discards the values in a read's responses that a replica with a higher floor has collected.
+//! Discards the values in a read's responses that were collected: by a replica with a higher floor, or by most replicas.
 
 use torc_ring::NodeId;
 
-use super::{Answer, Get};
+use super::{Answer, Get, Outcome};
 use crate::conflict;
+use crate::conflict::dispute::{self, Ruling, Witness};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::PerReplica;
 use crate::types::record::Record;
@@ -64,5 +67,54 @@ impl Get {
                 _ => None,
             });
         conflict::sibling_set::without_collected(record, highest, witnesses)
+    }
+
+    /// Returns the key's replicas in the current ring, in all regions.
+    fn replicas(&self, cx: &OpCx<'_>) -> PerReplica<NodeId> {
+        let (bucket, partition) = cx.topo.tree_of(&self.fanout.query.key);
+        let view = cx.topo.view.as_ref();
+        let owners = view.and_then(|it| Some(it.ring.owners_of(it.bucket(bucket)?, partition)));
+        owners.map(|it| it.current.into()).unwrap_or_default()
+    }
+
+    /// Judges the merge of the responses. A replica that has sent only a digest does not lack the record.
+    pub(super) fn ruling(&self, cx: &OpCx<'_>, merged: &Record) -> Ruling {
+        // Only a proposer may delete a register.
+        let tree = cx.topo.tree_of(&self.fanout.query.key);
+        if cx.topo.has_registers(tree.0) || cx.topo.has(Mutant::ReadTrustsMinority) {
+            return Ruling::Stands;
+        }
+        let replicas = self.replicas(cx);
+        let witness = |&node: &NodeId| {
+            let held = match self.fanout.response(node)? {
+                Answer::Full(held) => held.as_ref(),
+                Answer::Digest(digest) => digest.map(|_| merged),
+            };
+            Some((self.floor_of(node)?, held))
+        };
+        let witnesses: PerReplica<Witness<'_>> = replicas.iter().filter_map(witness).collect();
+        dispute::judge(merged, &witnesses, replicas.len())
+    }
+
+    /// Asks the remaining replicas, and fails once none of them can respond.
+    pub(super) fn await_ruling(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
+        if !std::mem::replace(&mut self.has_dispute, true) {
+            self.fanout.query.wants_values = true;
+            for node in self.replicas(cx) {
+                if !matches!(self.fanout.response(node), Some(Answer::Full(_))) {
+                    self.fanout.ask(cx, &self.header.request, node);
+                }
+            }
+            self.arm(cx);
+        }
+        if self.fanout.pending().all(|it| cx.topo.dead.contains(&it)) {
+            return self.fail_undecided(cx);
+        }
+        (Step::Wait, None)
+    }
+
+    pub(super) fn fail_undecided(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
+        let (required, received) = (self.replicas(cx).len(), self.sent_value().count());
+        self.finish(cx, Err(no_quorum(required as u8, received as u8)))
     }
 }

@@ -6,11 +6,12 @@
 
 use torc_ring::Feature;
 
+use crate::conflict::dispute::{self, Ruling};
 use crate::conflict::register::State;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
 use crate::types::hlc::Hlc;
-use crate::types::quorum::{Need, Tally};
+use crate::types::quorum::{Need, PerReplica, Tally};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono};
 use crate::wire::message::RecordKey;
@@ -43,16 +44,42 @@ pub(super) fn straggler_deadline(began: Mono, now: Mono) -> Mono {
     now.plus(STRAGGLER_WAIT_MIN.max(2 * now.since(began)))
 }
 
-/// Returns the state with the highest ballot, or `None` if that cannot be decoded. At or below the highest
-/// floor, only acceptors with that floor count: the others' records there may have been deleted.
-pub(super) fn latest_state(cx: &OpCx<'_>, promises: &[(Hlc, Option<Record>)]) -> Option<State> {
-    let highest = promises.iter().map(|(floor, _)| *floor).max()?;
+/// Returns the highest floor, and the register with the highest ballot. At or below that floor, only acceptors with that
+/// floor count: the others' records there may have been deleted.
+fn latest(promises: &[(Hlc, Option<Record>)]) -> (Hlc, Option<&Record>) {
+    let highest = promises.iter().map(|(floor, _)| *floor).max();
+    let highest = highest.unwrap_or_default();
     let valid = promises.iter().filter_map(|(floor, record)| {
         record
             .as_ref()
             .filter(|record| *floor == highest || record.version().hlc > highest)
     });
-    match valid.max_by_key(|record| record.version()) {
+    (highest, valid.max_by_key(|record| record.version()))
+}
+
+/// Judges the latest register, which an acceptor may show because it has lost the deletion.
+pub(super) fn ruling(
+    cx: &OpCx<'_>,
+    promises: &[(Hlc, Option<Record>)],
+    acceptors: &Need,
+) -> Ruling {
+    let (highest, record) = latest(promises);
+    let old = record.filter(|it| it.version().hlc <= highest);
+    let Some(record) = old.filter(|_| !cx.topo.has(Mutant::ReadTrustsMinority)) else {
+        return Ruling::Stands;
+    };
+    let witnesses: PerReplica<_> = promises.iter().map(|it| (it.0, it.1.as_ref())).collect();
+    dispute::judge(record, &witnesses, acceptors.nodes().len())
+}
+
+/// Returns the state to continue from, or `None` if that cannot be decoded.
+pub(super) fn latest_state(
+    cx: &OpCx<'_>,
+    promises: &[(Hlc, Option<Record>)],
+    acceptors: &Need,
+) -> Option<State> {
+    let (highest, record) = latest(promises);
+    match record.filter(|_| ruling(cx, promises, acceptors) == Ruling::Stands) {
         Some(record) => State::decode(record),
         None if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
         None => Some(State::absent(highest)),

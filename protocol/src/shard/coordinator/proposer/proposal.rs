@@ -11,6 +11,7 @@ use super::leases::LeaseId;
 use super::queue::{Holds, WAITER_BYTES, Waiter, resolve_delay};
 use super::stragglers::Round;
 use super::{mutants, prepare, replies};
+use crate::conflict::dispute::Ruling;
 use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot, next_ballot};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
@@ -447,6 +448,21 @@ impl Proposal {
         )
     }
 
+    /// Returns the state of the current request. A prepare needs more than a majority if the promises are in dispute.
+    fn verdict(&self, cx: &OpCx<'_>) -> Verdict {
+        let verdict = self.tally.verdict();
+        let is_open = verdict == Verdict::Met
+            && matches!(self.phase, Phase::Asking(AcceptorRequest::Prepare { .. }))
+            && prepare::ruling(cx, &self.promises, &self.acceptors) == Ruling::Open;
+        if !is_open {
+            return verdict;
+        }
+        let mut silent = self.tally.silent();
+        silent
+            .next()
+            .map_or(Verdict::Unreachable, |_| Verdict::Pending)
+    }
+
     /// Sends the current request to the acceptors that have not replied. A value is relayed only the first time.
     fn send(&mut self, cx: &mut OpCx<'_>, is_first: bool) {
         let Phase::Asking(request) = &self.phase else {
@@ -456,7 +472,7 @@ impl Proposal {
             self.tally.fail(node);
         }
         // Without acceptors the bucket is gone.
-        if self.tally.verdict() == Verdict::Unreachable || self.tally.nodes().is_empty() {
+        if self.verdict(cx) == Verdict::Unreachable || self.tally.nodes().is_empty() {
             return self.give_up(cx);
         }
         self.header.deadline = cx.now.mono.plus(ACCEPTOR_TIMEOUT);
@@ -547,7 +563,7 @@ impl Proposal {
                 self.tally.fail(from);
             }
         }
-        let verdict = self.tally.verdict();
+        let verdict = self.verdict(cx);
         let round = (is_accept && verdict == Verdict::Met).then(|| Round {
             op: self.header.op,
             key: self.key.clone(),
@@ -568,7 +584,8 @@ impl Proposal {
                 AcceptorRequest::Prepare { ballot, .. }
                 | AcceptorRequest::QuickPrepare { ballot, .. },
             ) => {
-                return match prepare::latest_state(cx, &std::mem::take(&mut self.promises)) {
+                let promises = std::mem::take(&mut self.promises);
+                return match prepare::latest_state(cx, &promises, &self.acceptors) {
                     Some(state) => {
                         let is_chosen = cx.topo.has(Mutant::UnchosenReceiptsArchived);
                         self.continue_from(cx, ballot, state, is_chosen);

@@ -1,0 +1,352 @@
+//! A replica silently loses deletions or values that the floor then passes, and the majority decides.
+
+use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::mutant::Mutant;
+use torc_protocol::record::Record;
+use torc_protocol::register::{Action, Update};
+use torc_protocol::shard::ShardSettings;
+use torc_protocol::shard_io::{Event, Input, View};
+use torc_protocol::siblings::Causal;
+use torc_protocol::time::{MS, SECOND};
+use torc_ring::ConflictMode::{Linearizable, Lww, Siblings};
+use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
+
+use crate::nodes::{A, B, C, Cluster, Tune, delete, get, put, stored};
+
+const MODES: [ConflictMode; 3] = [Lww, Siblings, Linearizable];
+/// Long enough for the floor to pass a deletion and its receipts, in seconds.
+const RAISE: u64 = 400;
+/// Long enough for the next audit, in seconds.
+const AUDIT: u64 = 1_500;
+
+fn tune(_: NodeId, settings: &mut ShardSettings) {
+    (settings.floor_interval, settings.floor_margin) = (20 * SECOND, 5 * SECOND);
+    // Audits are due every 1,200 s.
+    settings.antientropy_age_target = 200 * SECOND;
+}
+
+fn key(number: usize) -> Vec<u8> {
+    format!("key-{number}").into_bytes()
+}
+
+struct Bed {
+    cluster: Cluster,
+    mode: ConflictMode,
+    /// The record of each key before any deletion.
+    written: Vec<Record>,
+}
+
+impl Bed {
+    /// Builds `nodes` replicas of `keys` keys.
+    fn new(nodes: u8, mode: ConflictMode, keys: usize, value: &[u8], tune: Tune) -> Self {
+        let mut cluster = Cluster::build(nodes.into(), 0, tune);
+        let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+        let bucket = &mut config.buckets[0];
+        (bucket.conflict, bucket.n) = (mode, nodes);
+        let view = View::new(config);
+        for node in cluster.ids() {
+            cluster.apply_view(node, &view);
+        }
+        cluster.repair();
+        let written = Vec::new();
+        let mut bed = Self {
+            cluster,
+            mode,
+            written,
+        };
+        for number in 0..keys {
+            bed.change(put(&key(number), value), Causal::new());
+            bed.written.extend(bed.cluster.stored(A, &key(number)));
+        }
+        bed
+    }
+
+    fn run(&mut self, node: NodeId, op: ClientOp) -> ClientReply {
+        let request = self.cluster.client(node, op);
+        self.cluster.settle();
+        while self.cluster.reply(request).is_none() {
+            self.cluster.advance(10 * MS);
+        }
+        self.cluster.reply(request).unwrap()
+    }
+
+    fn change(&mut self, op: ClientOp, seen: Causal) {
+        let is_set = self.mode == Siblings;
+        let reply = self.run(A, if is_set { op.replacing(seen) } else { op });
+        assert!(stored(Some(reply.clone())).is_some(), "{reply:?}");
+    }
+
+    fn delete(&mut self, number: usize) {
+        self.change(delete(&key(number)), self.written[number].sibling_context());
+    }
+
+    fn lose_deletion(&mut self, node: NodeId, number: usize) {
+        self.cluster.lose(node, &key(number));
+        let old = self.written[number].clone();
+        self.cluster.plant(node, &key(number), old);
+    }
+
+    fn pass(&mut self, seconds: u64) {
+        for _ in 0..seconds.div_ceil(5) {
+            for node in self.cluster.ids() {
+                let now = self.cluster.now.wall;
+                self.cluster.input(node, Input::TimeReached(now));
+            }
+            self.cluster.advance(5 * SECOND);
+        }
+    }
+
+    /// Returns the nodes that have the key's value on disk.
+    fn holders(&self, number: usize) -> Vec<NodeId> {
+        let has_value = |&node: &NodeId| {
+            let record = self.cluster.stored(node, &key(number));
+            record.is_some_and(|it| !it.is_deletion())
+        };
+        self.cluster.ids().into_iter().filter(has_value).collect()
+    }
+
+    fn is_found(&mut self, node: NodeId, op: ClientOp) -> Result<bool, ClientError> {
+        match self.run(node, op) {
+            ClientReply::Found { record, now_micros } => {
+                Ok(record.is_some_and(|it| it.is_visible(now_micros)))
+            }
+            ClientReply::Failed(error) => Err(error),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn findings(&self, node: NodeId) -> u64 {
+        let found = |event: &Event| match event {
+            Event::AuditFound { keys, .. } => *keys,
+            _ => 0,
+        };
+        self.cluster.events(node).iter().map(found).sum()
+    }
+
+    fn stop(&mut self, node: NodeId) {
+        self.cluster.isolate(node);
+        for other in self.cluster.ids().into_iter().filter(|&it| it != node) {
+            self.cluster.believe_dead(other, &[node]);
+        }
+    }
+
+    fn resume(&mut self) {
+        self.cluster.heal();
+        for node in self.cluster.ids() {
+            self.cluster.believe_dead(node, &[]);
+        }
+    }
+}
+
+/// Returns three replicas whose floor has passed C's lost deletion of key 0, and its lost value of key 1.
+fn damaged(mode: ConflictMode, tune: Tune) -> Bed {
+    let mut bed = Bed::new(3, mode, 3, b"1", tune);
+    bed.delete(0);
+    bed.cluster.repair();
+    bed.lose_deletion(C, 0);
+    bed.cluster.lose(C, &key(1));
+    bed.cluster.restart(C);
+    bed.pass(RAISE);
+    assert_eq!(bed.cluster.stored(A, &key(0)), None, "{mode:?}");
+    assert_eq!((bed.holders(0), bed.holders(1)), (vec![C], vec![A, B]));
+    bed
+}
+
+#[test]
+fn audit_repairs_and_blames_the_replica_that_differs() {
+    for mode in MODES {
+        let mut bed = damaged(mode, tune);
+        bed.pass(AUDIT);
+        assert_eq!((bed.holders(0), bed.holders(1)), (vec![], vec![A, B, C]));
+        assert_eq!([A, B, C].map(|it| bed.findings(it)), [0, 0, 2], "{mode:?}");
+        assert_eq!(bed.cluster.records(C), bed.cluster.records(A));
+
+        let mut broken = damaged(mode, |node, settings| {
+            tune(node, settings);
+            settings.mutant = Some(Mutant::WalkTrustsMinority);
+        });
+        broken.pass(AUDIT);
+        assert_eq!(broken.holders(0), [A, B, C]);
+    }
+}
+
+#[test]
+fn reads_follow_the_majority() {
+    for mode in MODES {
+        for node in [A, B, C] {
+            let mut bed = damaged(mode, tune);
+            assert_eq!(bed.is_found(node, get(&key(0))), Ok(false), "{mode:?}");
+            assert_eq!(bed.is_found(node, get(&key(1))), Ok(true), "{mode:?}");
+            bed.pass(AUDIT);
+            assert_eq!((bed.holders(0), bed.holders(1)), (vec![], vec![A, B, C]));
+        }
+    }
+}
+
+#[test]
+fn read_of_all_replicas_repairs_both_kinds_of_loss() {
+    for mode in [Lww, Siblings] {
+        let mut bed = damaged(mode, tune);
+        for number in 0..2 {
+            let (key, r) = (key(number).into(), Some(Quorum::All));
+            assert_eq!(bed.is_found(A, ClientOp::Get { key, r }), Ok(number == 1));
+        }
+        assert_eq!((bed.holders(0), bed.holders(1)), (vec![], vec![A, B, C]));
+    }
+}
+
+#[test]
+fn update_does_not_build_on_a_deleted_register() {
+    for node in [A, B, C] {
+        let mut bed = damaged(Linearizable, tune);
+        // C is in every majority, and B's promise comes last.
+        bed.cluster.hold_reads(B);
+        let increments = [0, 1].map(|number| {
+            let update = Box::new(Update::new(Action::Increment(1)));
+            let key = key(number).into();
+            bed.cluster.client(node, ClientOp::Update { key, update })
+        });
+        bed.cluster.advance(300 * MS);
+        bed.cluster.release_reads(B);
+        bed.cluster.advance(SECOND);
+        for (number, expected) in [(0, "1"), (1, "2")] {
+            let reply = bed.cluster.reply(increments[number]);
+            assert!(matches!(reply, Some(ClientReply::Updated(_))), "{reply:?}");
+            let request = bed.cluster.client(node, get(&key(number)));
+            bed.cluster.advance(SECOND);
+            assert_eq!(bed.cluster.found(request), Some(expected.into()));
+        }
+    }
+}
+
+#[test]
+fn without_the_deciding_replica_reads_fail_and_the_audit_changes_nothing() {
+    for mode in MODES {
+        let mut bed = damaged(mode, tune);
+        bed.stop(B);
+        for number in 0..2 {
+            let found = bed.is_found(A, get(&key(number)));
+            assert!(
+                matches!(found, Err(ClientError::Quorum { .. })),
+                "{found:?}"
+            );
+        }
+        assert_eq!(bed.is_found(A, get(&key(2))), Ok(true));
+        bed.pass(AUDIT);
+        assert_eq!((bed.holders(0), bed.holders(1)), (vec![C], vec![A, B]));
+        bed.resume();
+        bed.pass(AUDIT);
+        assert_eq!((bed.holders(0), bed.holders(1)), (vec![], vec![A, B, C]));
+
+        let mut broken = damaged(mode, |node, settings| {
+            tune(node, settings);
+            settings.mutant = Some(Mutant::ReadTrustsMinority);
+        });
+        broken.stop(B);
+        assert_eq!(broken.is_found(A, get(&key(0))), Ok(true));
+    }
+}
+
+#[test]
+fn value_that_a_lost_expiring_value_had_replaced_does_not_return() {
+    let mut bed = Bed::new(3, Lww, 1, b"old", tune);
+    let mut op = put(&key(0), b"new");
+    if let ClientOp::Put { value, .. } = &mut op {
+        value.as_mut().unwrap().ttl_ms = Some(100_000);
+    }
+    bed.change(op, Causal::new());
+    bed.pass(90);
+    bed.lose_deletion(C, 0);
+    bed.pass(AUDIT);
+    assert_eq!(bed.holders(0), []);
+}
+
+/// Returns replicas that have collected key 0, and its dead set.
+fn with_collected_set() -> (Bed, Record) {
+    let mut bed = Bed::new(3, Siblings, 2, b"old", |node, settings| {
+        tune(node, settings);
+        settings.hint_bytes_max = 0;
+    });
+    bed.delete(0);
+    let dead = bed.cluster.stored(C, &key(0)).unwrap();
+    bed.pass(RAISE / 4);
+    assert_eq!(bed.cluster.stored(A, &key(0)), None);
+    (bed, dead)
+}
+
+#[test]
+fn set_that_repair_merges_into_a_hidden_one_reaches_the_other_replicas() {
+    let (mut bed, dead) = with_collected_set();
+    // A restart gives the next dot another epoch, so that it does not cover the deletion.
+    bed.cluster.restart(A);
+    bed.cluster.repair();
+    // C has not scanned yet, and misses the write.
+    bed.cluster.plant(C, &key(0), dead);
+    bed.stop(C);
+    bed.change(put(&key(0), b"new"), Causal::new());
+    bed.resume();
+    bed.pass(RAISE / 2);
+    assert_eq!(bed.holders(0), [A, B, C]);
+    assert_eq!(bed.cluster.records(C), bed.cluster.records(A));
+}
+
+#[test]
+fn audit_does_not_report_sets_that_differ_only_in_collected_writes() {
+    let (mut bed, dead) = with_collected_set();
+    bed.cluster.restart(A);
+    bed.cluster.repair();
+    bed.change(put(&key(0), b"new"), Causal::new());
+    bed.delete(1);
+    bed.pass(RAISE / 4);
+    bed.cluster.plant(C, &key(0), dead);
+    assert_ne!(bed.cluster.records(C), bed.cluster.records(A));
+    bed.pass(AUDIT);
+    assert_eq!(bed.cluster.records(C), bed.cluster.records(A));
+    assert_eq!([A, B, C].map(|it| bed.findings(it)), [0; 3]);
+}
+
+#[test]
+fn two_replicas_keep_the_value() {
+    let mut bed = Bed::new(2, Lww, 2, b"v", tune);
+    bed.delete(0);
+    bed.pass(RAISE);
+    bed.cluster.lose(B, &key(1));
+    bed.pass(AUDIT);
+    assert_eq!(bed.holders(1), [A, B]);
+}
+
+/// The values are large and many, so that votes take several batches, and responses end early.
+#[test]
+fn losses_on_every_replica_heal_if_each_key_has_a_sound_majority() {
+    for (nodes, mode, keys, len) in [
+        (3, Lww, 1_500, 2_000),
+        (3, Siblings, 60, 60_000),
+        (5, Lww, 60, 100_000),
+        (4, Linearizable, 60, 10),
+    ] {
+        let mut bed = Bed::new(nodes, mode, keys, &vec![7; len], tune);
+        (0..keys).step_by(2).for_each(|number| bed.delete(number));
+        bed.pass(RAISE);
+        let ids = bed.cluster.ids();
+        for number in 0..keys {
+            let minority = ids
+                .iter()
+                .cycle()
+                .skip(number / 2)
+                .take((ids.len() - 1) / 2);
+            for &node in minority {
+                if number % 2 == 0 {
+                    bed.lose_deletion(node, number);
+                } else {
+                    bed.cluster.lose(node, &key(number));
+                }
+            }
+        }
+        // A replica whose next one has the same loss needs a second audit.
+        bed.pass(2 * AUDIT);
+        for number in 0..keys {
+            let expected = if number % 2 == 0 { 0 } else { ids.len() };
+            assert_eq!(bed.holders(number).len(), expected, "{mode:?} {number}");
+        }
+    }
+}

@@ -210,8 +210,8 @@ async fn run_with(
     };
     if opened.dirty_boot {
         warn!(
-            "a power failure may have lost acknowledged writes; recovering them from other \
-             replicas before this node counts for reads again"
+            "a power failure or another program may have lost acknowledged writes; recovering \
+             them from other replicas before this node counts for reads again"
         );
     }
     let cluster = Cluster::new(persisted, of_cluster, now);

@@ -86,6 +86,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
         if Instant::now() >= mark_due {
             let synced = inner
                 .injected(FatalStep::Mark)
+                .and_then(|()| inner.name_manifest())
                 .and_then(|()| inner.mark.sync());
             // `judge_mark` handles a failure.
             let _ = inner.judge_mark(synced);

@@ -10,8 +10,11 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use torc_ring::Feature;
+
 use crate::error::StorageError;
 use crate::log_file::{self, Format, Tear};
+use crate::mark::MANIFEST_MASK;
 use crate::place::DataDir;
 
 /// Maximum number of valid records in a torn tail. One sync covers a few: one for each column family.
@@ -62,6 +65,16 @@ fn current(db: &Path) -> Result<PathBuf, StorageError> {
             path: manifest.unwrap_or(path),
         }),
     }
+}
+
+/// Returns the number of the current MANIFEST, as the mark keeps it. `None` if it is unreadable, or the format is too old.
+pub(crate) fn number(place: &DataDir) -> Option<u64> {
+    if place.format() < Feature::LargeNodes.version() {
+        return None;
+    }
+    let text = fs::read_to_string(place.db().join("CURRENT")).ok()?;
+    let number: u64 = text.trim_end().strip_prefix("MANIFEST-")?.parse().ok()?;
+    Some(number & MANIFEST_MASK)
 }
 
 impl TornTail {

@@ -11,6 +11,9 @@
 //! survives a killed process, and it is synced every [`crate::maintenance::TICK`]. So any loss is detected after a
 //! kill, and after a power cut any loss of data synced more than one tick earlier. Within that window only the WALs
 //! themselves show a loss (`wal.rs`). Peers detect a rollback of the whole disk (protocol section 4).
+//!
+//! The mark also names RocksDB's MANIFEST. A program that opens the database for writing, such as `ldb repair`, begins a
+//! new one, and may have dropped any file. Repair would not notice that, since it trusts journals and cursors.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -31,6 +34,8 @@ const SLOT_LEN: usize = 64;
 const SLOT_DISTANCE: u64 = 4096;
 const CLEAN: u8 = 1;
 const SUSPECT: u8 = 2;
+/// The bits of a MANIFEST's number that the mark keeps.
+pub(crate) const MANIFEST_MASK: u64 = (1 << 40) - 1;
 
 /// The contents of a mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +52,10 @@ pub(crate) struct State {
     pub(crate) always_synced: bool,
     /// Whether the store was closed cleanly.
     pub(crate) clean: bool,
-    /// Whether an earlier power cut may have lost acknowledged records, and that is still unresolved.
+    /// Whether an earlier power cut or another program may have lost acknowledged records, and that is still unresolved.
     pub(crate) suspect: bool,
+    /// The number of the MANIFEST that this node has left; 0 if that is unknown.
+    pub(crate) manifest: u64,
 }
 
 impl State {
@@ -77,6 +84,7 @@ impl State {
         out[8] = FORM;
         out[9] = u8::from(self.always_synced);
         out[10] = if self.clean { CLEAN } else { 0 } | if self.suspect { SUSPECT } else { 0 };
+        out[11..16].copy_from_slice(&self.manifest.to_be_bytes()[3..]);
         out[16..24].copy_from_slice(&self.counter.to_be_bytes());
         out[24..32].copy_from_slice(&self.written.to_be_bytes());
         out[32..40].copy_from_slice(&self.synced.to_be_bytes());
@@ -99,6 +107,7 @@ impl State {
             always_synced: slot[9] != 0,
             clean: slot[10] & CLEAN != 0,
             suspect: slot[10] & SUSPECT != 0,
+            manifest: number(8)? & MANIFEST_MASK,
         })
     }
 }
@@ -224,6 +233,21 @@ impl Mark {
         self.file.sync_data()
     }
 
+    /// Durably records the number of the MANIFEST, if it has changed.
+    pub(crate) fn name_manifest(&self, manifest: u64) -> std::io::Result<()> {
+        let mut inner = self.inner.lock();
+        if inner.state.manifest == manifest {
+            return Ok(());
+        }
+        let state = State {
+            manifest,
+            ..inner.state
+        };
+        self.put(&mut inner, state)?;
+        drop(inner);
+        self.file.sync_data()
+    }
+
     /// Records a clean close. This is the last write, after everything is synced.
     pub(crate) fn finish(&self) -> std::io::Result<()> {
         let mut inner = self.inner.lock();
@@ -286,6 +310,7 @@ mod tests {
             always_synced: false,
             clean: false,
             suspect: false,
+            manifest: MANIFEST_MASK,
         }
     }
 
@@ -303,6 +328,7 @@ mod tests {
         mark.finish().unwrap();
         let read = Mark::read(dir.path()).unwrap().unwrap();
         assert_eq!((read.written, read.synced, read.clean), (12, 12, true));
+        assert_eq!(read.manifest, MANIFEST_MASK);
     }
 
     #[test]

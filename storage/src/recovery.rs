@@ -7,7 +7,7 @@
 use rocksdb::{Cache, DB};
 
 use crate::error::StorageError;
-use crate::manifest::TornTail;
+use crate::manifest::{self, TornTail};
 use crate::mark::{self, Mark};
 use crate::options::Options;
 use crate::place::DataDir;
@@ -23,12 +23,21 @@ pub(crate) fn recover(
     boot: [u8; 16],
 ) -> Result<DB, StorageError> {
     let report = audit::check(place, options, *prior, boot)?;
+    let left = std::mem::take(&mut prior.manifest);
+    if left != 0 && manifest::number(place).is_some_and(|it| it != left) {
+        let path = place.path().display();
+        tracing::warn!(%path, "another program may have changed the database, so this node no longer trusts it");
+        prior.suspect = true;
+    }
     if prior.lost_power(boot) {
         // Opening deletes the WALs, and with them the evidence that the mark lacks. What survived a reboot is on disk.
         prior.synced = report.found;
         prior.written = prior.written.max(report.found);
         // A gap cannot always be told from lost data.
         prior.suspect |= report.has_gap;
+    }
+    // Opening begins a new MANIFEST, which the next start must not take for another program's.
+    if left != 0 || prior.lost_power(boot) {
         *prior = Mark::begin(place.path(), *prior)?.state();
     }
     if let Some(tail) = report.torn_tail.filter(TornTail::needs_repair) {
@@ -36,11 +45,20 @@ pub(crate) fn recover(
     }
     let unused_files = |place: &DataDir| audit::unused_files(place, options, *prior, boot);
     let open = || open::database(place, options, rocks, cache, unused_files);
-    if report.has_unflushed {
+    let opened = open().and_then(|db| {
+        if !report.has_unflushed {
+            return Ok(db);
+        }
         // Opening flushes each column family with its own edit, outside an atomic group. If the MANIFEST later lost
         // some of these edits, the others would still cover all sequence numbers. Opening again moves them into the
         // snapshot at the start of a new MANIFEST, which RocksDB accepts only as a whole.
-        drop(open()?);
+        drop(db);
+        open()
+    });
+    if opened.is_err() && left != 0 {
+        // A failed start is when an operator is most likely to try another program. The first error matters more.
+        prior.manifest = manifest::number(place).unwrap_or(0);
+        let _ = Mark::begin(place.path(), *prior);
     }
-    open()
+    opened
 }

@@ -26,6 +26,7 @@ use crate::index::Gaps;
 use crate::level0::Slowdown;
 use crate::lookup::Lookups;
 use crate::maintenance::MaintenanceThread;
+use crate::manifest;
 use crate::mark::{self, Mark, Progress};
 use crate::open;
 use crate::options::{Durability, Options};
@@ -58,7 +59,8 @@ pub struct Opened {
     /// Pending hints, by target and slot.
     pub hints: Vec<HintTotal>,
     /// Whether acknowledged records may be missing, because the machine lost power before they were synced
-    /// (`interval`, `os`) or left a gap in the WALs. Stays set across restarts until [`Store::settle_dirty_boot`].
+    /// (`interval`, `os`) or left a gap in the WALs, or because another program has opened the database for writing. Stays
+    /// set across restarts until [`Store::settle_dirty_boot`].
     pub dirty_boot: bool,
     /// Whether the directory is new.
     pub created: bool,
@@ -131,6 +133,7 @@ impl Store {
             always_synced: options.durability == Durability::Fsync,
             clean: false,
             suspect: false,
+            manifest: 0,
         };
         if prior.is_none() {
             Mark::begin(place.path(), start)?;
@@ -147,6 +150,7 @@ impl Store {
         let found = db.latest_sequence_number();
         // Opening has flushed the replayed WAL to SST files, and synced them.
         (start.written, start.synced) = (found, found);
+        start.manifest = manifest::number(&place).unwrap_or(0);
         let mark = Mark::begin(place.path(), start)?;
         if !place.used {
             place.complete()?;
@@ -460,7 +464,9 @@ impl Store {
             .map_err(StorageError::io("write", mark.path()))?;
         // Only an optimization: the next start has no WAL to replay.
         self.inner.flush();
-        Ok(())
+        self.inner
+            .name_manifest()
+            .map_err(StorageError::io("write", mark.path()))
     }
 }
 
@@ -501,6 +507,11 @@ pub(crate) fn join(thread: JoinHandle<()>) {
 }
 
 impl Inner {
+    /// Keeps the mark's MANIFEST current. RocksDB begins a new one when the old one is large, or has had a write error.
+    pub(crate) fn name_manifest(&self) -> io::Result<()> {
+        manifest::number(&self.place).map_or(Ok(()), |number| self.mark.name_manifest(number))
+    }
+
     fn flush(&self) {
         // RocksDB would block until compactions make room for another level 0 file.
         if backlog::tables(self) >= self.slowdown.files() - 1 {

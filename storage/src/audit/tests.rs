@@ -14,6 +14,7 @@ use crate::testing::{Writer, key, record};
 use crate::{Durability, Opened, Options, StorageError, Store};
 
 mod flips;
+mod other_programs;
 mod power_cuts;
 #[allow(
     unreachable_pub,

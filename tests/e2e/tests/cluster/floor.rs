@@ -1,9 +1,10 @@
-//! Tombstones are collected, and deleted keys are not resurrected by a node that was down, a removed node, or an old
-//! disk snapshot.
+//! Tombstones are collected, and deleted keys are not resurrected by a node that was down, a removed node, an old
+//! disk snapshot, or a database that another program has changed.
 
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use serde_json::json;
@@ -11,6 +12,9 @@ use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, shown};
 use torc_e2e::http::Request;
 use torc_e2e::wait;
 use torc_e2e::workload::is_long;
+use torc_protocol::store::{Batch, CommitId, Found, Query, Sync, Write};
+use torc_ring::{BucketId, Token};
+use torc_storage::Store;
 
 /// Tombstones may be collected after 2 s + 2 × 2 s. Each node checks its few partitions about every second.
 const CONFIG: &str = "partition_bits = 4\ndeadline = \"2s\"\ndeadline_max = \"2s\"\n[clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n\
@@ -105,7 +109,7 @@ fn tombstones_are_collected_and_keys_stay_deleted() {
             ..Options::default()
         },
     );
-    for kind in ["kept", "gone", "away", "snapshot", "removed"] {
+    for kind in ["kept", "gone", "away", "undone", "snapshot", "removed"] {
         for number in 0..key_count() {
             cluster.nodes[number % 3].put(&target(kind, number), format!("{kind} {number}"));
         }
@@ -120,11 +124,12 @@ fn tombstones_are_collected_and_keys_stay_deleted() {
     assert_deleted(&all, "gone", key_count());
 
     check_node_downtime(&mut cluster);
+    check_changed_database(&mut cluster);
     check_disk_rollback(&mut cluster);
     check_removed_node(&mut cluster);
 
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
-    for kind in ["gone", "away", "snapshot", "removed"] {
+    for kind in ["gone", "away", "undone", "snapshot", "removed"] {
         assert_deleted(&remaining, kind, key_count());
     }
     for node in &remaining {
@@ -187,6 +192,80 @@ fn check_disk_rollback(cluster: &mut Cluster) {
     fs::rename(&newest, &node.data).expect("rename");
     let remaining: Vec<&Node> = cluster.nodes[..2].iter().collect();
     assert_deleted(&remaining, "snapshot", key_count());
+}
+
+/// Works on a stopped node's database as another program would, which leaves torc's `MARK` file as it was.
+fn behind_the_mark<T>(node: &Node, work: impl FnOnce(&Store) -> T) -> T {
+    let path = node.data.join("MARK");
+    let mark = fs::read(&path).expect("read the mark");
+    let (store, _) = Store::open(torc_storage::Options::new(&node.data)).expect("open the store");
+    let result = work(&store);
+    store.close().expect("close the store");
+    fs::write(path, mark).expect("restore the mark");
+    result
+}
+
+/// While a node is stopped, its collected deletions are undone, and it loses values. Its journals show neither.
+fn check_changed_database(cluster: &mut Cluster) {
+    let node = &mut cluster.nodes[2];
+    node.stop();
+    let (store, _) = Store::open(torc_storage::Options::new(&node.data)).expect("open the store");
+    let Ok(Found::Records { entries, .. }) = store.query(&Query::Page {
+        bucket: BucketId(1),
+        first: Token(0),
+        last: Token(u64::MAX),
+        after: None,
+        bytes: 1 << 20,
+    }) else {
+        panic!("the records are unreadable");
+    };
+    store.close().expect("close the store");
+    node.start(&Formation::Known);
+    let all: Vec<&Node> = cluster.nodes.iter().collect();
+    let before = collected_counts(&all);
+    for number in 0..key_count() {
+        delete(&cluster.nodes[number % 3], &target("undone", number));
+    }
+    wait_collected(&all, &before);
+
+    let damage = entries.into_iter().filter_map(|(key, record)| {
+        if key.key.starts_with(b"undone") {
+            return Some(Write::merge(key, record));
+        }
+        key.key
+            .starts_with(b"kept")
+            .then_some(Write::Remove { key })
+    });
+    let (writes, sync) = (damage.collect::<Vec<_>>(), Sync::Fsync);
+    assert_eq!(writes.len(), 2 * key_count());
+    let node = &mut cluster.nodes[2];
+    node.stop();
+    behind_the_mark(node, |store| {
+        let (sender, outcomes) = mpsc::channel();
+        let deliver = Arc::new(move |_, outcomes| drop(sender.send(outcomes)));
+        let committer = store.committer(deliver).expect("start the committer");
+        let submitted = committer.submit(0, CommitId(0), Batch { writes, sync });
+        assert!(submitted.is_ok());
+        let outcomes = outcomes.recv_timeout(READY_MAX).expect("an outcome");
+        assert_eq!(outcomes[0].1, Ok(()));
+    });
+    let (suspicion, recovery) = ("another program may have changed", "recovered all");
+    assert!(!node.log().contains(suspicion), "{}", node.log_end());
+    let before = node.log().len();
+    node.start(&Formation::Known);
+    assert!(node.log_since(before).contains(suspicion));
+    let node = &cluster.nodes[2];
+    assert_deleted(&[node], "undone", key_count());
+    wait::slowly_until("node-3 to recover", COLLECTION_TIMEOUT, || {
+        let has_recovered = node.log_since(before).contains(recovery);
+        has_recovered.then_some(()).ok_or_else(|| node.log_end())
+    });
+    assert_deleted(&[node], "undone", key_count());
+    for number in 0..key_count() {
+        let kept = node.get(&format!("{}?r=one", target("kept", number)));
+        assert_eq!(kept, Some(format!("kept {number}").into_bytes()));
+    }
+    cluster.wait_synced();
 }
 
 /// A node that was forcibly removed while down restarts with keys whose tombstones have been collected.

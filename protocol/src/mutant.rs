@@ -473,4 +473,6 @@ mutants! {
     WalkTrustsMinority = 410,
     /// A read returns a value at or below the floor although most replicas lack it.
     ReadTrustsMinority = 411,
+    /// A replica that has copied its records from another counts as a second one that lacks a value.
+    CopyVotes = 412,
 }

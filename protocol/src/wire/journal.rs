@@ -78,6 +78,8 @@ pub struct Head {
     pub floor: Hlc,
     /// The replica is complete: it is neither receiving the partition in a ring change nor rebuilding it.
     pub whole: bool,
+    /// It may lack a value only because the replica from which it copied the partition had lost it.
+    pub is_copy: bool,
     /// Its cursors into the journals of the other replicas, if they were requested.
     pub passed: Vec<Passed>,
 }

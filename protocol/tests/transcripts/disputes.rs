@@ -11,7 +11,7 @@ use torc_protocol::time::{MS, SECOND};
 use torc_ring::ConflictMode::{Linearizable, Lww, Siblings};
 use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
 
-use crate::nodes::{A, B, C, Cluster, Tune, delete, get, put, stored};
+use crate::nodes::{A, B, C, Cluster, D, Tune, delete, get, put, stored};
 
 const MODES: [ConflictMode; 3] = [Lww, Siblings, Linearizable];
 /// Long enough for the floor to pass a deletion and its receipts, in seconds.
@@ -39,7 +39,11 @@ struct Bed {
 impl Bed {
     /// Builds `nodes` replicas of `keys` keys.
     fn new(nodes: u8, mode: ConflictMode, keys: usize, value: &[u8], tune: Tune) -> Self {
-        let mut cluster = Cluster::build(nodes.into(), 0, tune);
+        let cluster = Cluster::build(nodes.into(), 0, tune);
+        Self::on(cluster, nodes, mode, keys, value)
+    }
+
+    fn on(mut cluster: Cluster, nodes: u8, mode: ConflictMode, keys: usize, value: &[u8]) -> Self {
         let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
         let bucket = &mut config.buckets[0];
         (bucket.conflict, bucket.n) = (mode, nodes);
@@ -184,14 +188,14 @@ fn reads_follow_the_majority() {
 }
 
 #[test]
-fn read_of_all_replicas_repairs_both_kinds_of_loss() {
+fn read_of_all_replicas_restores_a_value_and_leaves_a_deletion_to_the_audit() {
     for mode in [Lww, Siblings] {
         let mut bed = damaged(mode, tune);
         for number in 0..2 {
             let (key, r) = (key(number).into(), Some(Quorum::All));
             assert_eq!(bed.is_found(A, ClientOp::Get { key, r }), Ok(number == 1));
         }
-        assert_eq!((bed.holders(0), bed.holders(1)), (vec![], vec![A, B, C]));
+        assert_eq!((bed.holders(0), bed.holders(1)), (vec![C], vec![A, B, C]));
     }
 }
 
@@ -303,6 +307,44 @@ fn audit_does_not_report_sets_that_differ_only_in_collected_writes() {
     bed.pass(AUDIT);
     assert_eq!(bed.cluster.records(C), bed.cluster.records(A));
     assert_eq!([A, B, C].map(|it| bed.findings(it)), [0; 3]);
+}
+
+#[test]
+fn loss_that_a_new_replica_has_copied_does_not_outvote_the_last_value() {
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::CopyVotes);
+    };
+    for (tune, holders) in [(tune as Tune, &[A, C, D][..]), (broken, &[])] {
+        let mut cluster = Cluster::build(4, 0, tune);
+        cluster.rings(&[A, B, C], None);
+        let mut bed = Bed::on(cluster, 3, Lww, 3, b"v");
+        bed.delete(0);
+        bed.pass(RAISE / 4);
+        for target in [Some(&[A, C, D][..]), None] {
+            let current = if target.is_some() {
+                [A, B, C]
+            } else {
+                [A, C, D]
+            };
+            bed.cluster.rings(&current, target);
+            bed.cluster.repair();
+            bed.pass(RAISE / 4);
+        }
+        // This is the result if C had lost the value, and was D's source.
+        for node in [B, C, D] {
+            bed.cluster.lose(node, &key(1));
+        }
+        bed.cluster.restart_cleanly(D);
+        bed.cluster.repair();
+        assert_eq!(bed.is_found(A, get(&key(1))), Ok(false));
+        bed.pass(4 * AUDIT);
+        assert_eq!(bed.holders(1), holders);
+        // By now D has compared itself with both others, and counts.
+        bed.lose_deletion(C, 0);
+        bed.pass(AUDIT);
+        assert_eq!(bed.holders(0), []);
+    }
 }
 
 #[test]

@@ -32,6 +32,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         cursor: Some(Position::ORIGIN),
         floor: Hlc(4),
         whole: true,
+        is_copy: false,
         passed: vec![Passed {
             node: NodeId(2),
             position,

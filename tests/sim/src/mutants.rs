@@ -263,7 +263,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::StubByOwnClock | Mutant::StubWithoutGrace => &[I::Readable],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
         // The hint that the new replica keeps may outlive the change before a write is lost.
-        Mutant::FallbackCountsTwice => &[I::Durable, I::Covered],
+        Mutant::FallbackCountsTwice | Mutant::CopyVotes => &[I::Durable, I::Covered],
     }
 }
 
@@ -351,6 +351,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::ResumedWalkCountsAsNew,
     Mutant::WalkTrustsMinority,
     Mutant::ReadTrustsMinority,
+    Mutant::CopyVotes,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

@@ -436,15 +436,17 @@ impl Get {
                 }
             });
         }
-        let Some(mut record) = merged else {
+        let Some(record) = merged.clone() else {
             return self.finish(cx, Ok(None));
         };
         match self.ruling(cx, &record) {
             Ruling::Stands => {}
             Ruling::Open => return self.await_ruling(cx),
-            Ruling::Deleted(deletion) => record = deletion,
+            // Only a walk deletes the value, because it knows which replicas are copies of each other.
+            Ruling::Deleted(rest) => {
+                return self.finish(cx, Ok(Some(rest).filter(|it| !it.is_deletion())));
+            }
         }
-        let merged = Some(record.clone());
         if self.plan.repair == ReadRepair::Off {
             return self.finish(cx, Ok(merged));
         }

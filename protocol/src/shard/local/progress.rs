@@ -4,7 +4,7 @@
 //! ahead of them. Cursors and journals are durably deleted before their records are dropped, and when records may have
 //! been lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{NodeId, Token};
 
@@ -92,6 +92,7 @@ impl LocalCx<'_> {
                 clock_offset,
                 audited_at,
                 audit_token: Token(0),
+                audits_owed: 0,
                 cursors: BTreeMap::new(),
             },
             stored: Vec::new(),
@@ -101,6 +102,19 @@ impl LocalCx<'_> {
             progress.cursors.clear();
         }
         progress
+    }
+
+    pub(crate) fn audits_owed(&self, tree: TreeId) -> u8 {
+        self.known.progress.of(tree).map_or(0, |it| it.audits_owed)
+    }
+
+    /// Notes that this replica is about to rely on one other, and so may copy a loss. Returns whether that is news.
+    pub(crate) fn owe_audits(&mut self, tree: TreeId) -> bool {
+        // The audit in progress does not count.
+        let peers: BTreeSet<NodeId> = peers(self.topo, tree).collect();
+        let owed = u8::try_from(peers.len() + 1).unwrap_or(u8::MAX);
+        !self.topo.has(Mutant::CopyVotes)
+            && std::mem::replace(&mut self.progress_mut(tree).audits_owed, owed) != owed
     }
 
     /// Returns the cursors that a peer may take over once it has merged from this replica.

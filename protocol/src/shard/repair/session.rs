@@ -277,6 +277,7 @@ impl Session {
                 let entries = diff.postpone_newer(entries);
                 self.store(cx, floor, entries)
             }
+            (SyncAnswer::Heads(heads), Stage::Vote(_)) => self.on_voter(cx, &heads),
             (SyncAnswer::Records { entries, reached }, Stage::Vote(_)) => {
                 self.on_vote(cx, floor, entries, reached.as_ref())
             }

@@ -108,7 +108,14 @@ impl Session {
     fn next_task(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         while let Some((bucket, head)) = self.heads.pop_front() {
             if let Some(goal) = head.position {
-                let task = self.new_task(cx, (bucket, self.partition), goal, head);
+                let tree = (bucket, self.partition);
+                // A transfer stores this with its cursor.
+                if self.purpose == Purpose::Cover {
+                    cx.local.owe_audits(tree);
+                } else if self.purpose.rebuilds().is_some() && cx.local.owe_audits(tree) {
+                    cx.local.store_progress(tree);
+                }
+                let task = self.new_task(cx, tree, goal, head);
                 let has_news = task.cursor.walk.is_some() || task.cursor.position != goal;
                 self.task = Some(Box::new(task));
                 // A session may have a thousand buckets, so those without news must not deepen the stack.

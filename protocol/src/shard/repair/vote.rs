@@ -1,7 +1,8 @@
 //! Asks all replicas about the keys in which a walk has found a difference at or below the floor, and stores what the
 //! majority decides (`conflict/dispute.rs`).
 //!
-//! Invariant: a key that the live replicas cannot decide is neither copied nor deleted. The next audit meets it again.
+//! Invariants: a key that the live replicas cannot decide is neither copied nor deleted, and the next audit meets it again.
+//! A replica that may have copied another one's loss does not count as lacking a value.
 //! Bounds: one page of records from each replica.
 
 use std::collections::BTreeMap;
@@ -15,6 +16,7 @@ use crate::conflict::dispute::{self, Ruling, Witness};
 use crate::io::store::{Found, Query, StoreError};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
+use crate::wire::journal::Head;
 use crate::wire::message::Cursor;
 use crate::wire::sync::{SYNC_BYTES_MAX, SyncAsk, SyncEntry};
 
@@ -26,8 +28,16 @@ pub(super) struct Vote {
     replicas: usize,
     /// The replicas that have yet to respond. The last one is being asked.
     pub(super) voters: Vec<NodeId>,
-    /// The floor and the records of each response.
-    responses: Vec<(Hlc, BTreeMap<Cursor, Record>)>,
+    /// Whether the replica that is being asked is a copy.
+    is_copy: bool,
+    responses: Vec<Response>,
+}
+
+#[derive(Debug)]
+struct Response {
+    floor: Hlc,
+    is_copy: bool,
+    records: BTreeMap<Cursor, Record>,
 }
 
 impl Vote {
@@ -38,14 +48,20 @@ impl Vote {
             self.diff.dispute_again(self.keys.split_off(covered));
         }
         let records = entries.into_iter().map(|it| (it.at, it.record));
-        self.responses.push((floor, records.collect()));
+        self.responses.push(Response {
+            floor,
+            is_copy: self.is_copy,
+            records: records.collect(),
+        });
     }
 
     /// Returns what this replica must merge into a key, and whether that changes its values. Its own response is the last.
     fn repair(&self, at: &Cursor, floor: Hlc) -> Option<(Record, bool)> {
         // A replica with another floor may show what this one has collected, or the reverse.
-        let equals = self.responses.iter().filter(|it| it.0 == floor);
-        let witnesses: Vec<Witness<'_>> = equals.map(|it| (floor, it.1.get(at))).collect();
+        let equals = self.responses.iter().filter(|it| it.floor == floor);
+        let witnesses: Vec<Witness<'_>> = equals
+            .map(|it| (if it.is_copy { Hlc(0) } else { floor }, it.records.get(at)))
+            .collect();
         let mut records = witnesses.iter().filter_map(|it| it.1.cloned());
         let first = records.next()?;
         let merged = records.try_fold(first, Record::merge).ok()?;
@@ -76,6 +92,7 @@ impl Session {
             keys,
             replicas: owners.len(),
             voters: owners.iter().copied().filter(is_voter).collect(),
+            is_copy: false,
             responses: Vec::new(),
         }));
         self.ask_next_voter(cx)
@@ -85,15 +102,28 @@ impl Session {
         let Stage::Vote(vote) = &self.stage else {
             return Flow::Failed("peer");
         };
-        let (bucket, keys) = (vote.diff.bucket, vote.keys.clone());
+        let bucket = vote.diff.bucket;
         if !vote.voters.is_empty() {
-            return self.ask(cx, SyncAsk::Pull { bucket, keys });
+            let request = SyncAsk::Heads {
+                buckets: vec![bucket],
+                with_cursors: false,
+            };
+            return self.ask(cx, request);
         }
         let query = Query::Keys {
-            keys: keys.iter().map(|at| record_key(bucket, at)).collect(),
+            keys: vote.keys.iter().map(|at| record_key(bucket, at)).collect(),
             bytes: SYNC_BYTES_MAX,
         };
         self.read(cx, query)
+    }
+
+    pub(super) fn on_voter(&mut self, cx: &mut SessionCx<'_, '_>, heads: &[Head]) -> Flow {
+        let (Stage::Vote(vote), [head]) = (&mut self.stage, heads) else {
+            return Flow::Failed("peer");
+        };
+        vote.is_copy = head.is_copy;
+        let (bucket, keys) = (vote.diff.bucket, vote.keys.clone());
+        self.ask(cx, SyncAsk::Pull { bucket, keys })
     }
 
     pub(super) fn on_vote(
@@ -127,6 +157,7 @@ impl Session {
             return Flow::Failed("floor");
         }
         let reached = reached.map(|(token, key)| cursor(token, key));
+        vote.is_copy = cx.local.audits_owed(tree) > 0;
         vote.add(floor, cx.entries(tree, entries), reached.as_ref());
         let mut repairs = Vec::new();
         for at in std::mem::take(&mut vote.keys) {

@@ -473,6 +473,8 @@ mutants! {
     WalkTrustsMinority = 410,
     /// A read returns a value at or below the floor although most replicas lack it.
     ReadTrustsMinority = 411,
-    /// A replica that has copied its records from another counts as a second one that lacks a value.
-    CopyVotes = 412,
+    /// A replica that has merged from only one other takes over that one's cursors, and counts as lacking a value.
+    OneSourceSuffices = 412,
+    /// A replica keeps its cursors although a rebuild drops records that they cover.
+    RebuildKeepsCursors = 413,
 }

@@ -82,8 +82,6 @@ pub struct Progress {
     pub audited_at: u64,
     /// The first token that the current audit has not completed.
     pub audit_token: Token,
-    /// After a transfer or a rebuild, the number of audits until the replica has compared itself with every other one.
-    pub audits_owed: u8,
     /// The cursor into each peer's journal.
     pub cursors: BTreeMap<NodeId, PeerCursor>,
 }
@@ -104,26 +102,19 @@ impl Progress {
             out.put_u64(cursor.walk.map_or(0, |walk| walk.token.0));
             out.put_u8(cursor.walk.map_or(0, |walk| 1 + u8::from(walk.is_bulk)));
         }
-        if self.audits_owed > 0 {
-            out.put_u8(self.audits_owed);
-        }
         out.freeze()
     }
 
     /// Decodes the output of [`Self::encode`]; `None` for anything else.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let mut audits_owed = 0;
-        match bytes.len().checked_sub(HEADER_LEN)? % CURSOR_LEN {
-            0 => {}
-            1 => (audits_owed, bytes) = bytes.split_last().map(|it| (*it.0, it.1))?,
-            _ => return None,
+        if bytes.len().checked_sub(HEADER_LEN)? % CURSOR_LEN != 0 {
+            return None;
         }
         let mut progress = Self {
             clock_offset: bytes.get_u64(),
             audited_at: bytes.get_u64(),
             audit_token: Token(bytes.get_u64()),
-            audits_owed,
             cursors: BTreeMap::new(),
         };
         while bytes.has_remaining() {
@@ -159,12 +150,12 @@ mod tests {
         #[test]
         fn any_bytes_are_refused_or_survive_a_round_trip(
             cursors in 0_usize..4,
-            extra in 0_usize..3,
+            extra in 0_usize..2,
             bytes in prop::collection::vec(0_u8..4, 256),
         ) {
             let bytes = &bytes[..HEADER_LEN + cursors * CURSOR_LEN + extra];
             let kinds = bytes.iter().skip(HEADER_LEN + CURSOR_LEN - 1).step_by(CURSOR_LEN);
-            let is_valid = extra < 2 && kinds.into_iter().all(|&kind| kind < 3);
+            let is_valid = extra == 0 && kinds.into_iter().all(|&kind| kind < 3);
             let decoded = Progress::decode(bytes);
             prop_assert_eq!(decoded.is_some(), is_valid);
             if let Some(progress) = decoded {

@@ -309,42 +309,68 @@ fn audit_does_not_report_sets_that_differ_only_in_collected_writes() {
     assert_eq!([A, B, C].map(|it| bed.findings(it)), [0; 3]);
 }
 
-#[test]
-fn loss_that_a_new_replica_has_copied_does_not_outvote_the_last_value() {
-    let broken: Tune = |node, settings| {
-        tune(node, settings);
-        settings.mutant = Some(Mutant::CopyVotes);
-    };
-    for (tune, holders) in [(tune as Tune, &[A, C, D][..]), (broken, &[])] {
+/// Returns whether key 1 survives, in each of the cases in which one replica has lost it.
+fn survivals(mode: ConflictMode, tune: Tune, event: fn(&mut Bed, [NodeId; 3])) -> [bool; 6] {
+    let orders = [
+        [A, B, C],
+        [A, C, B],
+        [B, A, C],
+        [B, C, A],
+        [C, A, B],
+        [C, B, A],
+    ];
+    orders.map(|order| {
         let mut cluster = Cluster::build(4, 0, tune);
         cluster.rings(&[A, B, C], None);
-        let mut bed = Bed::on(cluster, 3, Lww, 3, b"v");
+        let mut bed = Bed::on(cluster, 3, mode, 3, b"v");
         bed.delete(0);
-        bed.pass(RAISE / 4);
-        for target in [Some(&[A, C, D][..]), None] {
-            let current = if target.is_some() {
-                [A, B, C]
-            } else {
-                [A, C, D]
-            };
-            bed.cluster.rings(&current, target);
-            bed.cluster.repair();
-            bed.pass(RAISE / 4);
-        }
-        // This is the result if C had lost the value, and was D's source.
-        for node in [B, C, D] {
-            bed.cluster.lose(node, &key(1));
-        }
-        bed.cluster.restart_cleanly(D);
+        bed.pass(RAISE);
+        bed.cluster.lose(order[0], &key(1));
+        event(&mut bed, order);
+        // The last replica that has always had the value must no longer be the only one.
+        bed.cluster.lose(order[2], &key(1));
+        !bed.holders(1).is_empty()
+    })
+}
+
+#[test]
+fn new_replica_gets_a_value_that_one_source_has_lost() {
+    fn replace(bed: &mut Bed, [damaged, leaving, sound]: [NodeId; 3]) {
+        let mut target = [damaged, sound, D];
+        target.sort_unstable();
+        bed.stop(leaving);
+        bed.cluster.rings(&[A, B, C], Some(&target));
         bed.cluster.repair();
-        assert_eq!(bed.is_found(A, get(&key(1))), Ok(false));
-        bed.pass(4 * AUDIT);
-        assert_eq!(bed.holders(1), holders);
-        // By now D has compared itself with both others, and counts.
-        bed.lose_deletion(C, 0);
-        bed.pass(AUDIT);
-        assert_eq!(bed.holders(0), []);
+        bed.pass(100);
+        bed.cluster.rings(&target, None);
+        bed.cluster.lose(leaving, &key(1));
     }
+    for mode in MODES {
+        assert_eq!(survivals(mode, tune, replace), [true; 6], "{mode:?}");
+    }
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::OneSourceSuffices);
+    };
+    assert_ne!(survivals(Lww, broken, replace), [true; 6]);
+}
+
+#[test]
+fn rebuild_does_not_give_up_a_value_that_its_peer_has_lost() {
+    fn rebuild(bed: &mut Bed, [_, behind, _]: [NodeId; 3]) {
+        bed.cluster.lose_floor(behind);
+        bed.cluster.restart(behind);
+        bed.cluster.repair();
+        bed.pass(200);
+    }
+    for mode in MODES {
+        assert_eq!(survivals(mode, tune, rebuild), [true; 6], "{mode:?}");
+    }
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::RebuildKeepsCursors);
+    };
+    assert_ne!(survivals(Lww, broken, rebuild), [true; 6]);
 }
 
 #[test]

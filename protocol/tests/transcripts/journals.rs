@@ -358,7 +358,7 @@ fn long_journal_gives_way_to_a_walk_only_in_a_small_partition() {
 }
 
 #[test]
-fn new_replica_inherits_the_cursors_of_its_first_source() {
+fn new_replica_copies_from_one_source_and_walks_with_a_second() {
     let mut cluster = Cluster::build(4, 0, without_hints_or_audit);
     cluster.rings(&[A, B, C], None);
     finalize(&mut cluster, ClusterVersion::LATEST);
@@ -372,8 +372,9 @@ fn new_replica_inherits_the_cursors_of_its_first_source() {
     cluster.advance(10 * SECOND);
     assert!(cluster.covered.contains(&(D, cluster.ring(D))));
     assert!(cluster.value(D, b"c").is_some());
-    let read = bytes_read(&cluster) - before;
-    assert!(read < STORED * VALUE.len() * 5 / 4, "{read} bytes");
+    // Both sides of the walk read the partition.
+    let (read, size) = (bytes_read(&cluster) - before, STORED * VALUE.len());
+    assert!((3 * size..size * 13 / 4).contains(&read), "{read} bytes");
 }
 
 /// Returns a tuning without and with a mutant, and whether each is broken.

@@ -263,7 +263,9 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::StubByOwnClock | Mutant::StubWithoutGrace => &[I::Readable],
         Mutant::LocalAcceptors => &[I::Order, I::Serializable, I::Asserted],
         // The hint that the new replica keeps may outlive the change before a write is lost.
-        Mutant::FallbackCountsTwice | Mutant::CopyVotes => &[I::Durable, I::Covered],
+        Mutant::FallbackCountsTwice | Mutant::OneSourceSuffices | Mutant::RebuildKeepsCursors => {
+            &[I::Durable, I::Covered]
+        }
     }
 }
 
@@ -351,7 +353,8 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::ResumedWalkCountsAsNew,
     Mutant::WalkTrustsMinority,
     Mutant::ReadTrustsMinority,
-    Mutant::CopyVotes,
+    Mutant::OneSourceSuffices,
+    Mutant::RebuildKeepsCursors,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

@@ -168,6 +168,9 @@ impl TombstoneGc {
                 writes.push(Write::merge(key, record));
             }
         }
+        if !writes.is_empty() {
+            cx.on_rebuild_drops(tree);
+        }
         for write in &writes {
             if let Write::Merge { key, record, .. } = write {
                 cx.floors.touch(tree, key, record);

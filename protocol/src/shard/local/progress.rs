@@ -4,7 +4,7 @@
 //! ahead of them. Cursors and journals are durably deleted before their records are dropped, and when records may have
 //! been lost.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use torc_ring::{NodeId, Token};
 
@@ -92,7 +92,6 @@ impl LocalCx<'_> {
                 clock_offset,
                 audited_at,
                 audit_token: Token(0),
-                audits_owed: 0,
                 cursors: BTreeMap::new(),
             },
             stored: Vec::new(),
@@ -102,19 +101,6 @@ impl LocalCx<'_> {
             progress.cursors.clear();
         }
         progress
-    }
-
-    pub(crate) fn audits_owed(&self, tree: TreeId) -> u8 {
-        self.known.progress.of(tree).map_or(0, |it| it.audits_owed)
-    }
-
-    /// Notes that this replica is about to rely on one other, and so may copy a loss. Returns whether that is news.
-    pub(crate) fn owe_audits(&mut self, tree: TreeId) -> bool {
-        // The audit in progress does not count.
-        let peers: BTreeSet<NodeId> = peers(self.topo, tree).collect();
-        let owed = u8::try_from(peers.len() + 1).unwrap_or(u8::MAX);
-        !self.topo.has(Mutant::CopyVotes)
-            && std::mem::replace(&mut self.progress_mut(tree).audits_owed, owed) != owed
     }
 
     /// Returns the cursors that a peer may take over once it has merged from this replica.
@@ -128,6 +114,17 @@ impl LocalCx<'_> {
             })
         });
         passed.collect()
+    }
+
+    /// Returns whether this replica may rest on a single other one, and so may lack whatever that one has silently lost.
+    pub(crate) fn is_copy(&self, tree: TreeId) -> bool {
+        let is_merged = |&peer: &NodeId| {
+            let cursor = self.cursor(tree, peer);
+            cursor.is_some_and(|it| it.walk.is_none() && it.position != Position::NOWHERE)
+        };
+        let mut merged = peers(self.topo, tree).filter(is_merged);
+        let first = merged.next();
+        merged.all(|peer| Some(peer) == first) && !self.topo.has(Mutant::OneSourceSuffices)
     }
 
     /// Returns whether there is a replica into whose journal this one has no cursor.
@@ -149,6 +146,15 @@ impl LocalCx<'_> {
         };
         self.progress_mut(tree).cursors = peers(topo, tree).map(|peer| (peer, void)).collect();
         self.store_progress(tree);
+    }
+
+    /// Handles values that a rebuild is about to drop. Its peer may have lost them, so the others get their turn again.
+    pub(crate) fn on_rebuild_drops(&mut self, tree: TreeId) {
+        let is_void =
+            |peer| self.cursor(tree, peer).map(|it| it.position) == Some(Position::NOWHERE);
+        if !peers(self.topo, tree).all(is_void) && !self.topo.has(Mutant::RebuildKeepsCursors) {
+            self.void_cursors(tree);
+        }
     }
 
     pub(crate) fn store_progress(&mut self, tree: TreeId) {

@@ -2,8 +2,7 @@
 //!
 //! Each replica compares itself with the next live one in the partition's order, and fetches what it lacks. So a
 //! record that any replica has reaches the previous one, and from that one's journal the others. A partition without
-//! another replica is only read. A replica that has copied the partition takes each of the others in turn.
-//! The place is stored with each partition, and survives restarts.
+//! another replica is only read. The place is stored with each partition, and survives restarts.
 //! Bounds: one partition at a time, within `scan_rate`.
 
 use std::collections::VecDeque;
@@ -117,12 +116,7 @@ impl Audit {
             }
             let owners = owners.unwrap_or_default();
             let own = owners.iter().position(|&it| it == node).unwrap_or(0);
-            let others = owners.iter().cycle().skip(own).take(owners.len()).skip(1);
-            let (skipped, tried) = match usize::from(cx.audits_owed(tree)) {
-                0 => (0, usize::MAX),
-                owed => (owed % others.clone().count().max(1), 1),
-            };
-            let mut others = others.skip(skipped).take(tried);
+            let mut others = owners.iter().cycle().skip(own).take(owners.len()).skip(1);
             match others.find(|it| !cx.topo.dead.contains(it)) {
                 Some(&peer) => return Some((tree, peer)),
                 None => self.place = None,
@@ -189,7 +183,6 @@ impl Audit {
         progress.audit_token = last.as_ref().map_or(Token(0), |it| it.token);
         if last.is_none() {
             progress.audited_at = physical;
-            progress.audits_owed = progress.audits_owed.saturating_sub(1);
         }
         if last.is_none() || now.since(self.stored_at) >= STORE_EVERY {
             self.stored_at = now;

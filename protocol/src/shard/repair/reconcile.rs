@@ -107,6 +107,9 @@ impl Reconcile {
         if self.peer_floor >= self.basis.intake && cx.local.floors.is_rebuilding(self.tree) {
             // A rebuild: the peer knows which of the local values are gone.
             merged = merged.map(|ours| without_collected(&ours, self.peer_floor, &theirs));
+            if merged != ours {
+                cx.local.on_rebuild_drops(self.tree);
+            }
         }
         if let Some(theirs) = theirs {
             merged = cx

@@ -108,14 +108,7 @@ impl Session {
     fn next_task(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         while let Some((bucket, head)) = self.heads.pop_front() {
             if let Some(goal) = head.position {
-                let tree = (bucket, self.partition);
-                // A transfer stores this with its cursor.
-                if self.purpose == Purpose::Cover {
-                    cx.local.owe_audits(tree);
-                } else if self.purpose.rebuilds().is_some() && cx.local.owe_audits(tree) {
-                    cx.local.store_progress(tree);
-                }
-                let task = self.new_task(cx, tree, goal, head);
+                let task = self.new_task(cx, (bucket, self.partition), goal, head);
                 let has_news = task.cursor.walk.is_some() || task.cursor.position != goal;
                 self.task = Some(Box::new(task));
                 // A session may have a thousand buckets, so those without news must not deepen the stack.
@@ -358,7 +351,7 @@ impl Session {
 
 impl Task {
     /// Takes the peer's cursors where this replica has none, or one that is behind. It now has all that the peer had, and
-    /// so needs neither a walk nor the same writes from each other journal.
+    /// so needs neither a walk nor the same writes from each other journal. A copy first walks with a second replica.
     fn inherit_cursors(&mut self, cx: &mut SessionCx<'_, '_>) {
         let (topo, tree) = (cx.local.topo, self.tree);
         if !(self.may_save || topo.has(Mutant::CursorPassesRefusal))
@@ -366,6 +359,7 @@ impl Task {
         {
             return;
         }
+        let is_copy = cx.local.is_copy(tree);
         for passed in self.head.passed.iter().filter(|it| it.node != topo.node()) {
             let floor = passed.floor.max(self.cursor.floor).max(self.head.floor);
             let (position, own) = (passed.position, cx.local.cursor(tree, passed.node));
@@ -374,7 +368,9 @@ impl Task {
                 let Position { number, epoch } = own.position;
                 own.walk.is_none() && epoch == position.epoch && number < position.number
             };
-            if own.is_none_or(|own| is_behind(own) && floor <= cx.local.intake(tree)) {
+            if own.map_or(!is_copy, |own| {
+                is_behind(own) && floor <= cx.local.intake(tree)
+            }) {
                 let cursor = PeerCursor {
                     position,
                     floor,

@@ -157,7 +157,7 @@ impl Session {
             return Flow::Failed("floor");
         }
         let reached = reached.map(|(token, key)| cursor(token, key));
-        vote.is_copy = cx.local.audits_owed(tree) > 0;
+        vote.is_copy = cx.local.is_copy(tree);
         vote.add(floor, cx.entries(tree, entries), reached.as_ref());
         let mut repairs = Vec::new();
         for at in std::mem::take(&mut vote.keys) {

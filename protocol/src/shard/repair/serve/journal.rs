@@ -34,7 +34,7 @@ pub(super) fn heads(
                 cursor: cx.local.known.progress.stored_cursor(tree, asker.node),
                 floor: cx.local.floors.floor(tree),
                 whole: cx.is_whole(tree),
-                is_copy: cx.local.audits_owed(tree) > 0,
+                is_copy: cx.local.is_copy(tree),
                 passed: if with_cursors {
                     cx.local.passed(tree)
                 } else {

@@ -63,7 +63,6 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::StaleRegisterContinued
         | Mutant::StoredPromiseUnread
         | Mutant::AcceptOverwritesCopy
-        | Mutant::TruncatedWalTrusted
         | Mutant::RetryAppliedTwice
         | Mutant::OffsetAgesIdempotencyKeys
         | Mutant::UnchosenReceiptsArchived
@@ -71,6 +70,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::ExpiryWithoutConsensus => &[I::Order],
         // The lag check may notice a lost write before a client does.
         Mutant::PrepareSkipped => &[I::Order, I::Lag],
+        // So may the cursor check.
+        Mutant::TruncatedWalTrusted => &[I::Order, I::Cursors],
         Mutant::QuiesceIgnoresWrites | Mutant::ProposerIgnoresReadOnly => &[I::ReadOnly],
         // A ring change does not transfer what a comparison misses either.
         Mutant::LeafForgotten => &[I::Converge, I::Covered, I::Floors],

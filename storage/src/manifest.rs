@@ -9,16 +9,21 @@
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use torc_ring::Feature;
 
 use crate::error::StorageError;
 use crate::log_file::{self, Format, Tear};
-use crate::mark::MANIFEST_MASK;
+use crate::mark::{MANIFEST_MASK, Mark};
 use crate::place::DataDir;
 
 /// Maximum number of valid records in a torn tail. One sync covers a few: one for each column family.
 const TORN_RECORDS_MAX: usize = 32;
+/// The interval at which `CURRENT` is read while RocksDB opens, which reports no new MANIFEST.
+const NAME_EVERY: Duration = Duration::from_micros(250);
 
 /// The end of a MANIFEST, from its first invalid record on, if an interrupted write explains it.
 pub(crate) struct TornTail {
@@ -32,7 +37,7 @@ pub(crate) struct TornTail {
 /// # Errors
 /// When `CURRENT` or the MANIFEST is missing, unreadable, or damaged in another way.
 pub(crate) fn check(db: &Path, has_rebooted: bool) -> Result<Option<TornTail>, StorageError> {
-    let path = current(db)?;
+    let (path, _) = current(db)?;
     let mut later_records = 0;
     let count = |record: log_file::Record<'_>| later_records += usize::from(record.follows_fault);
     let fault = File::open(&path).and_then(|file| log_file::scan(file, Format::Manifest, count));
@@ -50,19 +55,19 @@ pub(crate) fn check(db: &Path, has_rebooted: bool) -> Result<Option<TornTail>, S
     }
 }
 
-/// Returns the MANIFEST that `CURRENT` names.
-fn current(db: &Path) -> Result<PathBuf, StorageError> {
+/// Returns the MANIFEST that `CURRENT` names, and its number.
+fn current(db: &Path) -> Result<(PathBuf, u64), StorageError> {
     let path = db.join("CURRENT");
     let bytes = fs::read(&path).map_err(StorageError::io("read", &path))?;
     let text = String::from_utf8_lossy(&bytes);
-    let name = text.strip_suffix('\n').filter(|name| {
-        let number = name.strip_prefix("MANIFEST-");
-        number.is_some_and(|number| number.parse::<u64>().is_ok())
+    let named = text.strip_suffix('\n').and_then(|name| {
+        let number = name.strip_prefix("MANIFEST-")?.parse().ok()?;
+        Some((db.join(name), number))
     });
-    match name.map(|name| db.join(name)) {
-        Some(manifest) if manifest.is_file() => Ok(manifest),
-        manifest => Err(StorageError::Damaged {
-            path: manifest.unwrap_or(path),
+    match named {
+        Some(named) if named.0.is_file() => Ok(named),
+        named => Err(StorageError::Damaged {
+            path: named.map_or(path, |it| it.0),
         }),
     }
 }
@@ -72,9 +77,27 @@ pub(crate) fn number(place: &DataDir) -> Option<u64> {
     if place.format() < Feature::LargeNodes.version() {
         return None;
     }
-    let text = fs::read_to_string(place.db().join("CURRENT")).ok()?;
-    let number: u64 = text.trim_end().strip_prefix("MANIFEST-")?.parse().ok()?;
+    let (_, number) = current(&place.db()).ok()?;
     Some(number & MANIFEST_MASK)
+}
+
+/// Calls `open`, and names each MANIFEST that it begins in the mark, so that the next start does not take it for another
+/// program's. After a kill between the two, the node recovers needlessly.
+pub(crate) fn name_during<T>(place: &DataDir, mark: &Mark, open: impl FnOnce() -> T) -> T {
+    // The start writes the mark again afterwards, and reports a failure then.
+    let name = || number(place).map(|it| mark.name_manifest(it));
+    let (running, ended) = mpsc::channel::<()>();
+    let opened = thread::scope(|scope| {
+        scope.spawn(move || {
+            while ended.recv_timeout(NAME_EVERY) == Err(RecvTimeoutError::Timeout) {
+                name();
+            }
+        });
+        let _running = running;
+        open()
+    });
+    name();
+    opened
 }
 
 impl TornTail {

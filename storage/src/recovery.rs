@@ -23,7 +23,7 @@ pub(crate) fn recover(
     boot: [u8; 16],
 ) -> Result<DB, StorageError> {
     let report = audit::check(place, options, *prior, boot)?;
-    let left = std::mem::take(&mut prior.manifest);
+    let left = prior.manifest;
     if left != 0 && manifest::number(place).is_some_and(|it| it != left) {
         let path = place.path().display();
         tracing::warn!(%path, "another program may have changed the database, so this node no longer trusts it");
@@ -36,16 +36,17 @@ pub(crate) fn recover(
         // A gap cannot always be told from lost data.
         prior.suspect |= report.has_gap;
     }
-    // Opening begins a new MANIFEST, which the next start must not take for another program's.
-    if left != 0 || prior.lost_power(boot) {
-        *prior = Mark::begin(place.path(), *prior)?.state();
-    }
+    let needs_mark = left != 0 || prior.lost_power(boot);
+    let mark = needs_mark
+        .then(|| Mark::begin(place.path(), *prior))
+        .transpose()?;
     if let Some(tail) = report.torn_tail.filter(TornTail::needs_repair) {
         tail.repair()?;
     }
     let unused_files = |place: &DataDir| audit::unused_files(place, options, *prior, boot);
     let open = || open::database(place, options, rocks, cache, unused_files);
-    let opened = open().and_then(|db| {
+    let open_flushed = || {
+        let db = open()?;
         if !report.has_unflushed {
             return Ok(db);
         }
@@ -54,11 +55,11 @@ pub(crate) fn recover(
         // snapshot at the start of a new MANIFEST, which RocksDB accepts only as a whole.
         drop(db);
         open()
-    });
-    if opened.is_err() && left != 0 {
-        // A failed start is when an operator is most likely to try another program. The first error matters more.
-        prior.manifest = manifest::number(place).unwrap_or(0);
-        let _ = Mark::begin(place.path(), *prior);
-    }
+    };
+    let Some(mark) = mark else {
+        return open_flushed();
+    };
+    let opened = manifest::name_during(place, &mark, open_flushed);
+    *prior = mark.state();
     opened
 }

@@ -2,12 +2,15 @@
 
 use std::fs;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use rocksdb::DB;
 use torc_ring::{ClusterVersion, Feature};
 
 use super::{Files, Image, numbered, open, read_files, temporary};
+use crate::manifest;
 use crate::mark::Mark;
+use crate::place::DataDir;
 use crate::schema::FAMILIES;
 use crate::testing::{Writer, record};
 use torc_protocol::store::Write;
@@ -22,12 +25,16 @@ fn images(format: ClusterVersion) -> [Image; 2] {
     store.inner().db.flush_all().unwrap();
     let killed = read_files(root.path());
     store.close().unwrap();
-    [killed, read_files(root.path())].map(|files: Files| Image {
+    [killed, read_files(root.path())].map(image_of)
+}
+
+fn image_of(files: Files) -> Image {
+    Image {
         files,
         puts: 0,
         states: Vec::new(),
         marks: Vec::new(),
-    })
+    }
 }
 
 fn open_for_writing(db: &Path) {
@@ -85,6 +92,34 @@ fn failed_start_neither_counts_as_a_change_nor_hides_one() {
             open_for_writing(&root.path().join("db"));
         }
         assert_eq!(open(root.path()).unwrap().1.dirty_boot, is_changed);
+    }
+}
+
+#[test]
+fn start_that_is_killed_while_opening_neither_counts_as_a_change_nor_hides_one() {
+    let [_, image] = images(ClusterVersion::LATEST);
+    let root = image.directory();
+    let place = DataDir::enter(root.path()).unwrap();
+    let state = || Mark::read(root.path()).unwrap().unwrap();
+    let mark = Mark::begin(root.path(), state()).unwrap();
+    let killed = manifest::name_during(&place, &mark, || {
+        let before = read_files(root.path());
+        open_for_writing(&place.db());
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while Some(state().manifest) != manifest::number(&place) {
+            assert!(Instant::now() < deadline, "the new MANIFEST is not named");
+            std::thread::yield_now();
+        }
+        [before, read_files(root.path())]
+    });
+    for image in killed.map(image_of) {
+        for is_changed in [false, true] {
+            let root = image.directory();
+            if is_changed {
+                open_for_writing(&root.path().join("db"));
+            }
+            assert_eq!(open(root.path()).unwrap().1.dirty_boot, is_changed);
+        }
     }
 }
 

@@ -509,6 +509,7 @@ impl Metrics {
             // Not counted here: the handle keeps the gauges, and `Event::Replica` already counts repairs.
             Event::Hints { .. }
             | Event::HintReplaced { .. }
+            | Event::KeptUndecided { .. }
             | Event::Rebuilt { .. }
             | Event::RebuildFailed { .. }
             | Event::Floors { .. }

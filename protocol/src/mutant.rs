@@ -473,8 +473,12 @@ mutants! {
     WalkTrustsMinority = 410,
     /// A read returns a value at or below the floor although most replicas lack it.
     ReadTrustsMinority = 411,
-    /// A replica that has merged from only one other takes over that one's cursors, and counts as lacking a value.
+    /// A replica that has merged from only one other counts as lacking a value.
     OneSourceSuffices = 412,
-    /// A replica keeps its cursors although a rebuild drops records that they cover.
+    /// A replica keeps its cursors although a rebuild has made it a copy of one peer.
     RebuildKeepsCursors = 413,
+    /// A transfer copies a value at or below the floor although most replicas lack it.
+    TransferTrustsMinority = 414,
+    /// A vote ignores the deletions that the floor hides.
+    VoteIgnoresDeletions = 415,
 }

@@ -288,9 +288,9 @@ pub(crate) fn payload_len(message: &PeerMessage) -> usize {
                 ask: SyncAsk::Push { entries, .. },
                 ..
             }
-            | SyncBody::Answer(SyncAnswer::Records { entries, .. }) => {
-                entries.iter().map(SyncEntry::weight).sum()
-            }
+            | SyncBody::Answer(
+                SyncAnswer::Records { entries, .. } | SyncAnswer::Vote { entries, .. },
+            ) => entries.iter().map(SyncEntry::weight).sum(),
             SyncBody::Answer(
                 SyncAnswer::Digests { entries, .. } | SyncAnswer::Names { entries, .. },
             ) => 48 * entries.len(),

@@ -10,7 +10,7 @@ use crate::wire::journal::{Entry, Position};
 use crate::wire::sync::SYNC_BYTES_MAX;
 
 /// Length of an encoded [`Progress`] without its cursors, and of each cursor.
-const HEADER_LEN: usize = 24;
+const HEADER_LEN: usize = 25;
 const CURSOR_LEN: usize = 49;
 
 /// The first and the last entry of a stored journal.
@@ -82,6 +82,8 @@ pub struct Progress {
     pub audited_at: u64,
     /// The first token that the current audit has not completed.
     pub audit_token: Token,
+    /// Whether the replica has merged from fewer than two peers since it was created or rebuilt.
+    pub is_copy: bool,
     /// The cursor into each peer's journal.
     pub cursors: BTreeMap<NodeId, PeerCursor>,
 }
@@ -94,6 +96,7 @@ impl Progress {
         for number in [self.clock_offset, self.audited_at, self.audit_token.0] {
             out.put_u64(number);
         }
+        out.put_u8(u8::from(self.is_copy));
         for (peer, cursor) in &self.cursors {
             let Position { number, epoch } = cursor.position;
             for number in [peer.0, number, epoch, cursor.floor.0, cursor.matches_after] {
@@ -115,6 +118,7 @@ impl Progress {
             clock_offset: bytes.get_u64(),
             audited_at: bytes.get_u64(),
             audit_token: Token(bytes.get_u64()),
+            is_copy: Some(bytes.get_u8()).filter(|&it| it < 2)? == 1,
             cursors: BTreeMap::new(),
         };
         while bytes.has_remaining() {
@@ -155,7 +159,7 @@ mod tests {
         ) {
             let bytes = &bytes[..HEADER_LEN + cursors * CURSOR_LEN + extra];
             let kinds = bytes.iter().skip(HEADER_LEN + CURSOR_LEN - 1).step_by(CURSOR_LEN);
-            let is_valid = extra == 0 && kinds.into_iter().all(|&kind| kind < 3);
+            let is_valid = extra == 0 && bytes[HEADER_LEN - 1] < 2 && kinds.into_iter().all(|&kind| kind < 3);
             let decoded = Progress::decode(bytes);
             prop_assert_eq!(decoded.is_some(), is_valid);
             if let Some(progress) = decoded {

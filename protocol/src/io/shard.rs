@@ -427,6 +427,15 @@ pub enum Event {
         /// The number of keys.
         keys: u64,
     },
+    /// A new or recovering replica has kept old values that another one lacks, because no majority could decide about them.
+    KeptUndecided {
+        /// The bucket.
+        bucket: BucketId,
+        /// The partition.
+        partition: PartitionId,
+        /// The number of keys.
+        keys: u64,
+    },
     /// This replica has no usable cursor into a peer's journal, and begins to compare all records of a partition.
     WalkBegun,
     /// Repair has read from this node's disk.

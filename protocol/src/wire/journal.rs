@@ -2,7 +2,7 @@
 //!
 //! All of this needs [`torc_ring::Feature::LargeNodes`].
 
-use torc_ring::{BucketId, NodeId};
+use torc_ring::BucketId;
 
 use crate::types::hlc::Hlc;
 use crate::types::version::Digest;
@@ -55,20 +55,8 @@ impl Entry {
     }
 }
 
-/// A replica has all that another one stored up to a position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
-pub struct Passed {
-    /// The other replica.
-    #[bincode(with_serde)]
-    pub node: NodeId,
-    /// The position in its journal.
-    pub position: Position,
-    /// This holds from this floor on.
-    pub floor: Hlc,
-}
-
 /// The state of a replica's journal.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
 pub struct Head {
     /// The last committed entry; `None` if the replica has no record.
     pub position: Option<Position>,
@@ -78,10 +66,6 @@ pub struct Head {
     pub floor: Hlc,
     /// The replica is complete: it is neither receiving the partition in a ring change nor rebuilding it.
     pub whole: bool,
-    /// It may lack a value only because the replica from which it copied the partition had lost it.
-    pub is_copy: bool,
-    /// Its cursors into the journals of the other replicas, if they were requested.
-    pub passed: Vec<Passed>,
 }
 
 /// A request for the page of a journal that follows a position.

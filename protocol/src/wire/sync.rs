@@ -160,8 +160,6 @@ pub enum SyncAsk {
         /// At most [`torc_ring::config::BUCKETS_MAX`].
         #[bincode(with_serde)]
         buckets: Vec<BucketId>,
-        /// Also fill in [`Head::passed`].
-        with_cursors: bool,
     },
     /// A page of a journal.
     Journal(PageRequest),
@@ -175,6 +173,14 @@ pub enum SyncAsk {
         /// The request is part of an audit, and so no sign that the sender is behind.
         is_audit: bool,
     },
+    /// Like [`Self::Pull`], for keys in which replicas differ at or below their floor.
+    Vote {
+        /// Bucket.
+        #[bincode(with_serde)]
+        bucket: BucketId,
+        /// In order, at most [`KEYS_MAX`].
+        keys: Vec<Cursor>,
+    },
 }
 
 impl SyncAsk {
@@ -185,6 +191,7 @@ impl SyncAsk {
             Self::Sums { bucket, .. }
             | Self::Digests { bucket, .. }
             | Self::Pull { bucket, .. }
+            | Self::Vote { bucket, .. }
             | Self::Push { bucket, .. }
             | Self::Page { bucket, .. }
             | Self::Journal(PageRequest { bucket, .. })
@@ -258,6 +265,15 @@ pub enum SyncAnswer {
         entries: Vec<(Cursor, Digest)>,
         /// The last entry that was examined.
         reached: Position,
+    },
+    /// Response to [`SyncAsk::Vote`].
+    Vote {
+        /// In (token, key) order, including the records that the floor hides.
+        entries: Vec<SyncEntry>,
+        /// Where the responder stopped; `None` at the end.
+        reached: Option<Cursor>,
+        /// It may lack a value only because the replica from which it copied the partition had lost it.
+        is_copy: bool,
     },
 }
 

@@ -1,19 +1,30 @@
 //! A replica silently loses deletions or values that the floor then passes, and the majority decides.
 
+use std::collections::BTreeSet;
+
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
 use torc_protocol::mutant::Mutant;
 use torc_protocol::record::Record;
 use torc_protocol::register::{Action, Update};
+use torc_protocol::rng::Rng;
 use torc_protocol::shard::ShardSettings;
 use torc_protocol::shard_io::{Event, Input, View};
 use torc_protocol::siblings::Causal;
 use torc_protocol::time::{MS, SECOND};
 use torc_ring::ConflictMode::{Linearizable, Lww, Siblings};
-use torc_ring::{ClusterVersion, ConflictMode, NodeId, Quorum};
+use torc_ring::{ClusterVersion, Config, ConflictMode, NodeId, Quorum};
 
 use crate::nodes::{A, B, C, Cluster, D, Tune, delete, get, put, stored};
 
 const MODES: [ConflictMode; 3] = [Lww, Siblings, Linearizable];
+const ORDERS: [[NodeId; 3]; 6] = [
+    [A, B, C],
+    [A, C, B],
+    [B, A, C],
+    [B, C, A],
+    [C, A, B],
+    [C, B, A],
+];
 /// Long enough for the floor to pass a deletion and its receipts, in seconds.
 const RAISE: u64 = 400;
 /// Long enough for the next audit, in seconds.
@@ -32,6 +43,7 @@ fn key(number: usize) -> Vec<u8> {
 struct Bed {
     cluster: Cluster,
     mode: ConflictMode,
+    coordinator: NodeId,
     /// The record of each key before any deletion.
     written: Vec<Record>,
 }
@@ -56,13 +68,65 @@ impl Bed {
         let mut bed = Self {
             cluster,
             mode,
+            coordinator: A,
             written,
         };
-        for number in 0..keys {
-            bed.change(put(&key(number), value), Causal::new());
-            bed.written.extend(bed.cluster.stored(A, &key(number)));
-        }
+        (0..keys).for_each(|_| bed.add(value));
         bed
+    }
+
+    /// Builds `nodes` nodes, of which three are replicas that have followed each other's journals.
+    fn with_spare_nodes(nodes: u64, mode: ConflictMode, keys: usize, tune: Tune) -> Self {
+        let mut cluster = Cluster::build(nodes, 0, tune);
+        cluster.rings(&[A, B, C], None);
+        let mut bed = Self::on(cluster, 3, mode, keys, b"v");
+        bed.pass(100);
+        bed
+    }
+
+    fn add(&mut self, value: &[u8]) {
+        let key = key(self.written.len());
+        self.change(put(&key, value), Causal::new());
+        let record = self.cluster.stored(self.coordinator, &key);
+        self.written.push(record.unwrap());
+    }
+
+    fn apply(&mut self, config: &Config) {
+        let view = View::new(config.clone());
+        for node in self.cluster.ids() {
+            self.cluster.apply_view(node, &view);
+        }
+    }
+
+    /// Completes a ring change, which abandons the `dead` replica.
+    fn move_ring(
+        &mut self,
+        mut current: [NodeId; 3],
+        mut target: [NodeId; 3],
+        dead: Option<NodeId>,
+    ) {
+        current.sort_unstable();
+        target.sort_unstable();
+        let mut config = self
+            .cluster
+            .next_rings(&current, Some(&target))
+            .config
+            .clone();
+        if let Some(node) = dead {
+            self.stop(node);
+            config.abandoned.push(node);
+        }
+        self.apply(&config);
+        self.cluster.repair();
+        self.pass(100);
+        for node in target {
+            let done = (node, self.cluster.ring(node));
+            assert!(self.cluster.covered.contains(&done));
+        }
+        let mut config = config.reissued();
+        config.current = config.target.take().unwrap();
+        config.abandoned.clear();
+        self.apply(&config);
     }
 
     fn run(&mut self, node: NodeId, op: ClientOp) -> ClientReply {
@@ -76,7 +140,8 @@ impl Bed {
 
     fn change(&mut self, op: ClientOp, seen: Causal) {
         let is_set = self.mode == Siblings;
-        let reply = self.run(A, if is_set { op.replacing(seen) } else { op });
+        let op = if is_set { op.replacing(seen) } else { op };
+        let reply = self.run(self.coordinator, op);
         assert!(stored(Some(reply.clone())).is_some(), "{reply:?}");
     }
 
@@ -311,18 +376,8 @@ fn audit_does_not_report_sets_that_differ_only_in_collected_writes() {
 
 /// Returns whether key 1 survives, in each of the cases in which one replica has lost it.
 fn survivals(mode: ConflictMode, tune: Tune, event: fn(&mut Bed, [NodeId; 3])) -> [bool; 6] {
-    let orders = [
-        [A, B, C],
-        [A, C, B],
-        [B, A, C],
-        [B, C, A],
-        [C, A, B],
-        [C, B, A],
-    ];
-    orders.map(|order| {
-        let mut cluster = Cluster::build(4, 0, tune);
-        cluster.rings(&[A, B, C], None);
-        let mut bed = Bed::on(cluster, 3, mode, 3, b"v");
+    ORDERS.map(|order| {
+        let mut bed = Bed::with_spare_nodes(4, mode, 3, tune);
         bed.delete(0);
         bed.pass(RAISE);
         bed.cluster.lose(order[0], &key(1));
@@ -336,23 +391,12 @@ fn survivals(mode: ConflictMode, tune: Tune, event: fn(&mut Bed, [NodeId; 3])) -
 #[test]
 fn new_replica_gets_a_value_that_one_source_has_lost() {
     fn replace(bed: &mut Bed, [damaged, leaving, sound]: [NodeId; 3]) {
-        let mut target = [damaged, sound, D];
-        target.sort_unstable();
-        bed.stop(leaving);
-        bed.cluster.rings(&[A, B, C], Some(&target));
-        bed.cluster.repair();
-        bed.pass(100);
-        bed.cluster.rings(&target, None);
+        bed.move_ring([A, B, C], [damaged, sound, D], Some(leaving));
         bed.cluster.lose(leaving, &key(1));
     }
     for mode in MODES {
         assert_eq!(survivals(mode, tune, replace), [true; 6], "{mode:?}");
     }
-    let broken: Tune = |node, settings| {
-        tune(node, settings);
-        settings.mutant = Some(Mutant::OneSourceSuffices);
-    };
-    assert_ne!(survivals(Lww, broken, replace), [true; 6]);
 }
 
 #[test]
@@ -369,6 +413,11 @@ fn rebuild_does_not_give_up_a_value_that_its_peer_has_lost() {
     let broken: Tune = |node, settings| {
         tune(node, settings);
         settings.mutant = Some(Mutant::RebuildKeepsCursors);
+    };
+    assert_ne!(survivals(Lww, broken, rebuild), [true; 6]);
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::OneSourceSuffices);
     };
     assert_ne!(survivals(Lww, broken, rebuild), [true; 6]);
 }
@@ -417,4 +466,173 @@ fn losses_on_every_replica_heal_if_each_key_has_a_sound_majority() {
             assert_eq!(bed.holders(number).len(), expected, "{mode:?} {number}");
         }
     }
+}
+
+#[test]
+fn replica_that_catches_up_from_a_damaged_one_does_not_outvote_the_last_copy() {
+    let without_hints: Tune = |node, settings| {
+        tune(node, settings);
+        settings.hint_bytes_max = 0;
+    };
+    for mode in MODES {
+        for [damaged, away] in [[B, C], [C, B]] {
+            let mut bed = Bed::new(3, mode, 1, b"v", without_hints);
+            bed.pass(100);
+            bed.stop(away);
+            bed.change(put(&key(1), b"v"), Causal::new());
+            bed.pass(100);
+            bed.cluster.lose(damaged, &key(1));
+            bed.resume();
+            bed.cluster.cut(A, away);
+            bed.cluster.restart(away);
+            bed.pass(10);
+            bed.cluster.heal();
+            bed.delete(0);
+            bed.pass(RAISE + 2 * AUDIT);
+            assert_eq!(bed.holders(1), [A, B, C], "{mode:?}");
+        }
+    }
+}
+
+/// Returns whether key 0 stays deleted, in each of the cases in which one replica has lost its deletion and another one
+/// gives its place to `D`.
+fn stays_deleted(mode: ConflictMode, tune: Tune, is_leaving_dead: bool) -> [bool; 6] {
+    ORDERS.map(|[damaged, leaving, sound]| {
+        let mut bed = Bed::with_spare_nodes(4, mode, 40, tune);
+        // The second deletion gives the damaged replica a reason to raise the floor too.
+        (0..2).for_each(|number| bed.delete(number));
+        bed.cluster.repair();
+        bed.lose_deletion(damaged, 0);
+        bed.cluster.restart(damaged);
+        bed.pass(RAISE);
+        assert!(bed.cluster.mark(sound).floor > bed.written[0].version().hlc);
+        let dead = is_leaving_dead.then_some(leaving);
+        bed.move_ring([A, B, C], [damaged, sound, D], dead);
+        bed.pass(2 * AUDIT);
+        bed.holders(0).iter().all(|&it| it == leaving)
+    })
+}
+
+#[test]
+fn join_does_not_spread_a_value_whose_deletion_one_replica_has_lost() {
+    for mode in MODES {
+        assert_eq!(stays_deleted(mode, tune, false), [true; 6], "{mode:?}");
+    }
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::TransferTrustsMinority);
+    };
+    assert_ne!(stays_deleted(Lww, broken, false), [true; 6]);
+}
+
+#[test]
+fn uncollected_deletion_decides_when_the_third_replica_is_dead() {
+    fn large(node: NodeId, settings: &mut ShardSettings) {
+        tune(node, settings);
+        settings.small_partition_bytes = 0;
+    }
+    for mode in MODES {
+        assert_eq!(stays_deleted(mode, large, true), [true; 6], "{mode:?}");
+    }
+    let broken: Tune = |node, settings| {
+        large(node, settings);
+        settings.mutant = Some(Mutant::VoteIgnoresDeletions);
+    };
+    assert_ne!(stays_deleted(Lww, broken, true), [true; 6]);
+}
+
+#[test]
+fn audit_goes_on_without_a_hung_third_replica() {
+    let mut bed = damaged(Lww, tune);
+    bed.cluster.hold_reads(B);
+    bed.pass(AUDIT);
+    let age = |event: &Event| match event {
+        Event::Upkeep { audit_age_us, .. } => Some(*audit_age_us),
+        _ => None,
+    };
+    let age = bed.cluster.events(C).iter().rev().find_map(age);
+    assert!(age.unwrap() < AUDIT * SECOND);
+    assert_eq!((bed.holders(0), bed.holders(1)), (vec![C], vec![A, B]));
+}
+
+#[test]
+fn new_replica_waits_for_a_deciding_replica_that_is_cut_off() {
+    for order @ [damaged, leaving, sound] in ORDERS {
+        let mut bed = Bed::with_spare_nodes(4, Lww, 3, tune);
+        bed.delete(0);
+        bed.pass(RAISE);
+        bed.lose_deletion(damaged, 0);
+        bed.cluster.cut(D, sound);
+        let mut target = [damaged, sound, D];
+        target.sort_unstable();
+        bed.cluster.rings(&[A, B, C], Some(&target));
+        bed.pass(100);
+        bed.cluster.heal();
+        bed.move_ring([A, B, C], target, None);
+        bed.pass(2 * AUDIT);
+        assert!(bed.holders(0).iter().all(|&it| it == leaving), "{order:?}");
+    }
+}
+
+/// Runs random writes, outages, joins and raises, while one replica keeps losing values and deletions.
+fn check_random_losses(seed: u64) {
+    let mut rng = Rng::new(seed);
+    let mut pick = |count: usize| rng.between(0, count as u64) as usize;
+    let mode = MODES[pick(3)];
+    let mut bed = Bed::with_spare_nodes(6, mode, 3, |node, settings| {
+        tune(node, settings);
+        (settings.hint_bytes_max, settings.journal_bytes_max) = (0, 1_000);
+    });
+    let (mut ring, mut spare) = ([A, B, C], bed.cluster.ids().split_off(3));
+    let (damaged, mut away) = (ring[pick(3)], None);
+    let (mut deleted, mut lost) = (BTreeSet::new(), BTreeSet::new());
+    for _ in 0..40 {
+        let (node, number) = (ring[pick(3)], pick(bed.written.len()));
+        let is_sound = |it: &NodeId| *it != damaged && Some(*it) != away;
+        bed.coordinator = ring.into_iter().find(is_sound).unwrap();
+        match (pick(8), away) {
+            (0 | 1, _) => bed.add(b"v"),
+            (2, _) if !lost.contains(&number) && deleted.insert(number) => bed.delete(number),
+            (3, _) if ring.contains(&damaged) => {
+                let number = [number, bed.written.len() - 1][pick(2)];
+                lost.insert(number);
+                if deleted.contains(&number) {
+                    bed.lose_deletion(damaged, number);
+                } else {
+                    bed.cluster.lose(damaged, &key(number));
+                }
+            }
+            (4, None) => {
+                bed.stop(node);
+                away = Some(node);
+            }
+            (4, Some(back)) => {
+                bed.resume();
+                bed.cluster.cut(back, node);
+                bed.cluster.restart(back);
+                bed.pass(10);
+                bed.cluster.heal();
+                away = None;
+            }
+            (5, None) if !spare.is_empty() => {
+                let target = ring.map(|it| if it == node { spare.remove(0) } else { it });
+                bed.move_ring(std::mem::replace(&mut ring, target), target, None);
+            }
+            (6, _) => bed.pass(RAISE),
+            _ => bed.pass(60),
+        }
+    }
+    bed.resume();
+    bed.pass(3 * AUDIT);
+    for number in 0..bed.written.len() {
+        let holders = bed.holders(number);
+        let has = ring.map(|it| holders.contains(&it));
+        let expected = [!deleted.contains(&number); 3];
+        assert_eq!(has, expected, "seed {seed}, {mode:?}, key {number}");
+    }
+}
+
+#[test]
+fn losses_of_one_replica_never_change_a_key() {
+    (0..30).for_each(check_random_losses);
 }

@@ -179,7 +179,7 @@ fn journal_stops_waiting_for_a_dead_replica_at_its_limit() {
     bring_back(&mut cluster, C);
     cluster.advance(20 * SECOND);
     assert_equal(&cluster, &[B, C]);
-    assert_eq!(walks(&cluster), 1);
+    assert_eq!(walks(&cluster), 2, "one with each peer");
 }
 
 #[test]
@@ -335,10 +335,10 @@ fn bytes_to_catch_up(mut cluster: Cluster, missed: impl FnOnce(&mut Cluster)) ->
 }
 
 #[test]
-fn returning_replica_follows_only_one_journal() {
+fn returning_replica_gets_only_fingerprints_from_the_second_journal() {
     let cluster = loaded(0, without_hints_or_audit);
     let [lower, _] = bytes_to_catch_up(cluster, |it| write(it, 0..STORED));
-    assert!(lower < STORED, "{lower} bytes");
+    assert!((8 * STORED..9 * STORED).contains(&lower), "{lower} bytes");
 }
 
 #[test]

@@ -4,8 +4,8 @@ use torc_protocol::floor_message::{FloorAnswer, FloorAsk, FloorBody, FloorMessag
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::{Cursor, OpId, PeerBody};
 use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody};
-use torc_protocol::wire::journal::{Head, Page, PageRequest, Passed, Position, RangeSum};
-use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
+use torc_protocol::wire::journal::{Head, Page, PageRequest, Position, RangeSum};
+use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
 use super::samples::{blob, digest, sync};
 
@@ -32,12 +32,6 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
         cursor: Some(Position::ORIGIN),
         floor: Hlc(4),
         whole: true,
-        is_copy: false,
-        passed: vec![Passed {
-            node: NodeId(2),
-            position,
-            floor: Hlc(1),
-        }],
     };
     let names = PageRequest {
         bucket,
@@ -51,15 +45,15 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
     };
     let sums = [Some(after.clone()), None].map(|last| RangeSum { last, sum: 6 });
     let (entries, reached) = (vec![(after.clone(), digest())], position);
+    let keys = vec![after.clone()];
+    let vote = SyncAnswer::Vote {
+        entries: Vec::new(),
+        reached: Some(after.clone()),
+        is_copy: true,
+    };
     let (buckets, to) = (vec![bucket], Hlc(9));
     vec![
-        (
-            "sync heads",
-            request(SyncAsk::Heads {
-                buckets,
-                with_cursors: true,
-            }),
-        ),
+        ("sync heads", request(SyncAsk::Heads { buckets })),
         (
             "sync heads response",
             response(SyncAnswer::Heads(vec![head])),
@@ -87,5 +81,7 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
             "sync journal names",
             response(SyncAnswer::Names { entries, reached }),
         ),
+        ("sync vote", request(SyncAsk::Vote { bucket, keys })),
+        ("sync vote response", response(vote)),
     ]
 }

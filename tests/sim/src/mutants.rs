@@ -127,9 +127,11 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         ],
         Mutant::ReadIgnoresFloor => &[I::Deleted, I::Order],
         Mutant::RecoveringCounts => &[I::Readable, I::Order, I::Durable, I::Covered],
-        Mutant::RebuildRaisesFirst | Mutant::WalkTrustsMinority | Mutant::ReadTrustsMinority => {
-            &[I::Deleted]
-        }
+        Mutant::RebuildRaisesFirst
+        | Mutant::WalkTrustsMinority
+        | Mutant::ReadTrustsMinority
+        | Mutant::TransferTrustsMinority
+        | Mutant::VoteIgnoresDeletions => &[I::Deleted],
         // The mark on disk is wrong before it causes any loss.
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
@@ -356,6 +358,8 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::ReadTrustsMinority,
     Mutant::OneSourceSuffices,
     Mutant::RebuildKeepsCursors,
+    Mutant::TransferTrustsMinority,
+    Mutant::VoteIgnoresDeletions,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

@@ -101,7 +101,11 @@ fn feature_of(body: &PeerBody) -> Option<Feature> {
             }
             | SyncBody::Answer(SyncAnswer::Inventory { .. }) => Feature::LargeClusters,
             SyncBody::Ask {
-                ask: SyncAsk::Heads { .. } | SyncAsk::Journal(_) | SyncAsk::Ranges { .. },
+                ask:
+                    SyncAsk::Heads { .. }
+                    | SyncAsk::Journal(_)
+                    | SyncAsk::Ranges { .. }
+                    | SyncAsk::Vote { .. },
                 ..
             } => Feature::LargeNodes,
             _ => return None,

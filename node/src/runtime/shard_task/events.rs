@@ -86,6 +86,22 @@ impl Task {
                     );
                 }
             }
+            Event::KeptUndecided {
+                bucket,
+                partition,
+                keys,
+            } => {
+                let second = handle.now().mono.0 / torc_protocol::time::SECOND;
+                if let Some(left_out) = self.audit_warnings.admits(second) {
+                    warn!(
+                        bucket = bucket.0,
+                        partition = partition.0,
+                        keys,
+                        left_out,
+                        "replicas disagree about whether keys were deleted, and no majority decides; keeping the values"
+                    );
+                }
+            }
             Event::Background(report) => handle.set_background(self.tools.index, *report),
             Event::Synced {
                 bytes,

@@ -329,7 +329,7 @@ impl TombstoneGc {
         cx.floors.estimate_mut(tree).end_scan(small_bytes);
         self.requested.remove(&tree);
         match self.scans_until_walk.remove(&tree) {
-            Some(1) => cx.void_cursors(tree),
+            Some(1) => cx.void_cursors(tree, None),
             Some(scans) => {
                 self.scans_until_walk.insert(tree, scans - 1);
                 self.want_collection(tree);

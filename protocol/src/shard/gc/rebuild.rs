@@ -131,9 +131,10 @@ impl TombstoneGc {
         floor: Hlc,
         found: Option<DropSet>,
     ) {
-        if cx.topo.closing || self.rebuilds.get(&tree).is_none_or(|r| r.floor != floor) {
+        let rebuild = self.rebuilds.get(&tree).filter(|it| it.floor == floor);
+        let (Some(&Rebuild { peer, .. }), false) = (rebuild, cx.topo.closing) else {
             return;
-        }
+        };
         let Some(doom) = found else {
             // The peer may have lost that floor since. Any replica that has it will report it again.
             cx.floors.unhear(tree);
@@ -168,9 +169,7 @@ impl TombstoneGc {
                 writes.push(Write::merge(key, record));
             }
         }
-        if !writes.is_empty() {
-            cx.on_rebuild_drops(tree);
-        }
+        cx.on_rebuild_from(tree, peer);
         for write in &writes {
             if let Write::Merge { key, record, .. } = write {
                 cx.floors.touch(tree, key, record);

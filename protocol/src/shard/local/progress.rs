@@ -16,7 +16,7 @@ use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
-use crate::wire::journal::{Passed, Position};
+use crate::wire::journal::Position;
 
 /// The repair state of a shard's trees.
 #[derive(Debug, Default)]
@@ -92,6 +92,7 @@ impl LocalCx<'_> {
                 clock_offset,
                 audited_at,
                 audit_token: Token(0),
+                is_copy: true,
                 cursors: BTreeMap::new(),
             },
             stored: Vec::new(),
@@ -103,37 +104,29 @@ impl LocalCx<'_> {
         progress
     }
 
-    /// Returns the cursors that a peer may take over once it has merged from this replica.
-    pub(crate) fn passed(&self, tree: TreeId) -> Vec<Passed> {
-        let passed = peers(self.topo, tree).filter_map(|node| {
-            let cursor = self.cursor(tree, node).filter(|it| it.walk.is_none())?;
-            Some(Passed {
-                node,
-                position: cursor.position,
-                floor: cursor.floor,
-            })
-        });
-        passed.collect()
-    }
-
-    /// Returns whether this replica may rest on a single other one, and so may lack whatever that one has silently lost.
+    /// Returns whether this replica is new, or may rest on a single other one and lack whatever that one has silently lost.
     pub(crate) fn is_copy(&self, tree: TreeId) -> bool {
-        let is_merged = |&peer: &NodeId| {
-            let cursor = self.cursor(tree, peer);
-            cursor.is_some_and(|it| it.walk.is_none() && it.position != Position::NOWHERE)
+        self.topo.is_gained(tree) || self.known.progress.of(tree).is_none_or(|it| it.is_copy)
+    }
+
+    /// Returns whether this replica has just stopped being a copy. That lasts even if one of its two sources leaves.
+    pub(crate) fn end_copy_if_merged_twice(&mut self, tree: TreeId) -> bool {
+        let needed = if self.topo.has(Mutant::OneSourceSuffices) {
+            1
+        } else {
+            2
         };
-        let mut merged = peers(self.topo, tree).filter(is_merged);
-        let first = merged.next();
-        merged.all(|peer| Some(peer) == first) && !self.topo.has(Mutant::OneSourceSuffices)
+        let (topo, progress) = (self.topo, self.progress_mut(tree));
+        let is_merged = |&(&peer, it): &(&NodeId, &PeerCursor)| {
+            it.walk.is_none() && it.position != Position::NOWHERE && topo.owns_both(tree, peer)
+        };
+        let ends = progress.is_copy && progress.cursors.iter().filter(is_merged).count() >= needed;
+        progress.is_copy &= !ends;
+        ends
     }
 
-    /// Returns whether there is a replica into whose journal this one has no cursor.
-    pub(crate) fn lacks_cursor(&self, tree: TreeId) -> bool {
-        peers(self.topo, tree).any(|peer| self.cursor(tree, peer).is_none())
-    }
-
-    /// Makes this replica walk with every peer, because it no longer has all that it once merged.
-    pub(crate) fn void_cursors(&mut self, tree: TreeId) {
+    /// Makes this replica walk with every peer but `kept`, because it no longer has all that it once merged.
+    pub(crate) fn void_cursors(&mut self, tree: TreeId, kept: Option<NodeId>) {
         let topo = self.topo;
         if !topo.has_journals() || !topo.owns_both(tree, topo.node()) {
             return;
@@ -144,16 +137,20 @@ impl LocalCx<'_> {
             walk: None,
             matches_after: 0,
         };
-        self.progress_mut(tree).cursors = peers(topo, tree).map(|peer| (peer, void)).collect();
-        self.store_progress(tree);
+        let progress = self.progress_mut(tree);
+        let mut has_changed = !std::mem::replace(&mut progress.is_copy, true);
+        for peer in peers(topo, tree).filter(|&it| Some(it) != kept) {
+            has_changed |= progress.cursors.insert(peer, void) != Some(void);
+        }
+        if has_changed {
+            self.store_progress(tree);
+        }
     }
 
-    /// Handles values that a rebuild is about to drop. Its peer may have lost them, so the others get their turn again.
-    pub(crate) fn on_rebuild_drops(&mut self, tree: TreeId) {
-        let is_void =
-            |peer| self.cursor(tree, peer).map(|it| it.position) == Some(Position::NOWHERE);
-        if !peers(self.topo, tree).all(is_void) && !self.topo.has(Mutant::RebuildKeepsCursors) {
-            self.void_cursors(tree);
+    /// Handles a rebuild, which makes this replica a copy of `peer`. What that one has lost must show against the others.
+    pub(crate) fn on_rebuild_from(&mut self, tree: TreeId, peer: NodeId) {
+        if !self.topo.has(Mutant::RebuildKeepsCursors) {
+            self.void_cursors(tree, Some(peer));
         }
     }
 

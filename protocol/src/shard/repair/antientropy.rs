@@ -170,10 +170,6 @@ impl Schedule {
         self.doubts.iter().map(|&(_, id)| id)
     }
 
-    pub(super) fn has_doubt(&self, id: PairId) -> bool {
-        self.pairs.get(&id).is_some_and(|it| it.doubt.is_some())
-    }
-
     /// Returns whether the partition has all that one of its other replicas had at `since`.
     pub(super) fn has_merged_any(&self, partition: PartitionId, since: Mono) -> bool {
         let pairs = (partition, NodeId(0))..=(partition, NodeId(u64::MAX));

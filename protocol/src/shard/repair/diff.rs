@@ -84,7 +84,7 @@ pub(super) struct Diff {
     /// The number of keys in which this side lacks a version before `lacked_before`.
     pub(super) lacked: u64,
     pub(super) lacked_before: Hlc,
-    /// Whether a difference at or below a common floor goes to a vote, and the keys that wait for one, in order.
+    /// Whether a difference at or below the floor goes to a vote, and the keys that wait for one, in order.
     pub(super) has_votes: bool,
     disputed: Vec<Cursor>,
 }
@@ -114,9 +114,9 @@ impl Floors {
         (version <= self.upto || holds) && (version > self.theirs || self.ours >= self.theirs)
     }
 
-    /// Whether both sides have the same floor, and so should agree about `version`.
+    /// Whether this side should have `version` already, unless it was deleted.
     fn cover(&self, version: Hlc) -> bool {
-        self.theirs == self.ours && self.intake == self.ours && version <= self.ours
+        self.intake == self.ours && version <= self.ours
     }
 
     fn dooms(&self, version: Hlc) -> bool {
@@ -307,6 +307,7 @@ impl Diff {
             let merge = self.both && left.is_some() && right.is_some();
             let floors = self.floors;
             if self.has_votes
+                && floors.theirs == floors.ours
                 && left
                     .max(right)
                     .is_some_and(|it| floors.cover(it.version.hlc))
@@ -386,7 +387,7 @@ impl Diff {
                 self.read_for_push(cx, session, &keys);
                 return Next::Wait;
             }
-            if self.disputed.len() == BATCH || (over && !self.disputed.is_empty()) {
+            if self.disputed.len() >= BATCH || (over && !self.disputed.is_empty()) {
                 return Next::Vote(std::mem::take(&mut self.disputed));
             }
             if !over {
@@ -531,6 +532,17 @@ impl Diff {
             }
             _ => true,
         });
+        entries
+    }
+
+    /// Takes the records that need a vote out of a batch. The peer's floor or journal may not have shown that they do.
+    pub(super) fn dispute_older(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
+        if self.has_votes {
+            let floors = self.floors;
+            let older = entries.extract_if(.., |it| floors.cover(it.record.version().hlc));
+            self.disputed.extend(older.map(|it| it.at));
+            self.disputed.sort_unstable();
+        }
         entries
     }
 

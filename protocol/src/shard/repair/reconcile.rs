@@ -108,7 +108,7 @@ impl Reconcile {
             // A rebuild: the peer knows which of the local values are gone.
             merged = merged.map(|ours| without_collected(&ours, self.peer_floor, &theirs));
             if merged != ours {
-                cx.local.on_rebuild_drops(self.tree);
+                cx.local.on_rebuild_from(self.tree, self.peer);
             }
         }
         if let Some(theirs) = theirs {

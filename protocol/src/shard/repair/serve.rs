@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use torc_ring::{BucketId, NodeId, PartitionId, RingVersion, Token};
 
 use super::diff::{cursor, record_key};
-use super::{Continuation, Reader, Requester, SessionCx, walk};
+use super::{Continuation, Reader, Requester, SessionCx, receive, walk};
 use crate::io::store::{DigestEntry, Found, Query, StoreError};
 use crate::shard::effects::{Owner, Step};
 use crate::shard::local::LocalCx;
@@ -50,6 +50,7 @@ pub(super) enum Response {
     /// Its digests or records.
     Plain,
     Sums,
+    Vote,
     Journal(PageRequest),
 }
 
@@ -151,11 +152,8 @@ pub(super) fn on_question(
             };
             read(cx, asker, query, Response::Plain);
         }
-        SyncAsk::Heads {
-            buckets,
-            with_cursors,
-        } => {
-            let answer = journal::heads(cx, &asker, &buckets, with_cursors);
+        SyncAsk::Heads { buckets } => {
+            let answer = journal::heads(cx, &asker, &buckets);
             asker.answer(cx.local, answer);
         }
         SyncAsk::Journal(request) => {
@@ -187,13 +185,8 @@ pub(super) fn on_question(
             };
             read(cx, asker, query, Response::Sums);
         }
-        SyncAsk::Pull { bucket, keys } => {
-            let query = Query::Keys {
-                keys: keys.iter().map(|at| record_key(bucket, at)).collect(),
-                bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
-            };
-            read(cx, asker, query, Response::Plain);
-        }
+        SyncAsk::Pull { bucket, keys } => read_keys(cx, asker, bucket, &keys, Response::Plain),
+        SyncAsk::Vote { bucket, keys } => read_keys(cx, asker, bucket, &keys, Response::Vote),
         SyncAsk::Page { bucket, after } => {
             let bits = cx.local.topo.partition_bits();
             let query = Query::Page {
@@ -274,6 +267,20 @@ fn busy(after: u64) -> SyncAnswer {
     })
 }
 
+fn read_keys(
+    cx: &mut SessionCx<'_, '_>,
+    asker: Requester,
+    bucket: BucketId,
+    keys: &[Cursor],
+    response: Response,
+) {
+    let query = Query::Keys {
+        keys: keys.iter().map(|at| record_key(bucket, at)).collect(),
+        bytes: cx.shared.budgets.handing_out(cx.local).piece() as usize,
+    };
+    read(cx, asker, query, response);
+}
+
 fn read(cx: &mut SessionCx<'_, '_>, mut asker: Requester, query: Query, response: Response) {
     let budget = cx.shared.budgets.handing_out(cx.local);
     asker.reckoned = budget.piece();
@@ -292,9 +299,10 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
     let has_other_config = match question.ask {
         SyncAsk::Inventory { config, .. } => cx.local.topo.is_behind(config),
         SyncAsk::Roots { .. } | SyncAsk::Sums { .. } => cx.local.topo.has_journals(),
-        SyncAsk::Heads { .. } | SyncAsk::Journal(_) | SyncAsk::Ranges { .. } => {
-            !cx.local.topo.has_journals()
-        }
+        SyncAsk::Heads { .. }
+        | SyncAsk::Journal(_)
+        | SyncAsk::Ranges { .. }
+        | SyncAsk::Vote { .. } => !cx.local.topo.has_journals(),
         _ => false,
     };
     if question.ring != cx.local.topo.ring_version() || has_other_config {
@@ -319,12 +327,13 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
     let partition = question.partition;
     let owns = |bucket: BucketId| cx.owns(bucket, partition);
     let owned = match &question.ask {
-        SyncAsk::Roots { buckets } | SyncAsk::Heads { buckets, .. } => {
+        SyncAsk::Roots { buckets } | SyncAsk::Heads { buckets } => {
             buckets.iter().all(|&bucket| owns(bucket))
         }
         SyncAsk::Sums { bucket, .. }
         | SyncAsk::Digests { bucket, .. }
         | SyncAsk::Pull { bucket, .. }
+        | SyncAsk::Vote { bucket, .. }
         | SyncAsk::Push { bucket, .. }
         | SyncAsk::Journal(PageRequest { bucket, .. })
         | SyncAsk::Ranges { bucket, .. }
@@ -345,7 +354,7 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         SyncAsk::Digests { range, .. } => range.0 <= range.1 && inside(range.0) && inside(range.1),
         SyncAsk::Journal(request) => request.fingerprints.len() <= ENTRIES_MAX,
         SyncAsk::Ranges { after, .. } => inside(after.token),
-        SyncAsk::Pull { keys, .. } => {
+        SyncAsk::Pull { keys, .. } | SyncAsk::Vote { keys, .. } => {
             keys.len() <= KEYS_MAX
                 && keys
                     .iter()
@@ -360,6 +369,7 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         question.ask,
         SyncAsk::Digests { .. }
             | SyncAsk::Pull { .. }
+            | SyncAsk::Vote { .. }
             | SyncAsk::Page { .. }
             | SyncAsk::Push { .. }
             | SyncAsk::Journal(_)
@@ -374,7 +384,10 @@ fn admit(cx: &mut SessionCx<'_, '_>, question: &SyncRequest) -> Result<(), SyncR
         }
         let now = cx.local.now.mono;
         let budget = cx.shared.budgets.handing_out(cx.local);
-        let is_urgent = matches!(question.ask, SyncAsk::Journal(_) | SyncAsk::Pull { .. });
+        let is_urgent = matches!(
+            question.ask,
+            SyncAsk::Journal(_) | SyncAsk::Pull { .. } | SyncAsk::Vote { .. }
+        );
         if !budget.admits(now, is_urgent) {
             return Err(later(budget.appoint(now)));
         }
@@ -476,6 +489,11 @@ pub(super) fn on_read(
             let alive = |entry: &DigestEntry| entry.dead_at.is_none_or(|at| at > floor);
             digests(entries.into_iter().filter(alive).collect(), reached)
         }
+        (Ok(Found::Records { entries, reached }), Response::Vote) => SyncAnswer::Vote {
+            entries: entries.into_iter().map(receive::entry).collect(),
+            reached: reached.map(|(token, key)| cursor(token, key)),
+            is_copy: tree.is_none_or(|tree| cx.local.is_copy(tree)),
+        },
         (Ok(Found::Records { entries, reached }), _) => {
             let entries: Vec<SyncEntry> = match tree {
                 Some(tree) => cx.entries(tree, entries),

@@ -73,8 +73,6 @@ pub(crate) struct Session {
     /// The buckets that have yet to be merged from the peer's journals, and the current one.
     pub(super) heads: VecDeque<(BucketId, Head)>,
     pub(super) task: Option<Box<Task>>,
-    /// Whether the replica is likely to have missed writes.
-    pub(super) is_behind: bool,
     /// Whether it counts as a running walk.
     pub(super) is_walking: bool,
     /// The number of steps that its audit has begun; `None` if it is to take no further one.
@@ -147,7 +145,6 @@ impl Session {
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
             heads: VecDeque::new(),
             task: None,
-            is_behind: purpose == Purpose::CatchUp,
             is_walking: false,
             audit: (purpose == Purpose::Audit).then_some(0),
             delayed: None,
@@ -220,7 +217,9 @@ impl Session {
         let left = self.timer.map_or(0, |due| due.since(cx.local.now.mono));
         self.observe(cx, ASK_DEADLINE.saturating_sub(left));
         let used: usize = match &answer {
-            SyncAnswer::Records { entries, .. } => entries.iter().map(SyncEntry::weight).sum(),
+            SyncAnswer::Records { entries, .. } | SyncAnswer::Vote { entries, .. } => {
+                entries.iter().map(SyncEntry::weight).sum()
+            }
             _ => 0,
         };
         let reckoned = std::mem::take(&mut self.reckoned);
@@ -274,12 +273,21 @@ impl Session {
                     return Flow::Going;
                 }
                 let entries = diff.keep_replacements(entries);
+                let entries = diff.dispute_older(entries);
                 let entries = diff.postpone_newer(entries);
                 self.store(cx, floor, entries)
             }
-            (SyncAnswer::Heads(heads), Stage::Vote(_)) => self.on_voter(cx, &heads),
-            (SyncAnswer::Records { entries, reached }, Stage::Vote(_)) => {
-                self.on_vote(cx, floor, entries, reached.as_ref())
+            (
+                SyncAnswer::Vote {
+                    entries,
+                    reached,
+                    is_copy,
+                },
+                Stage::Vote(vote),
+            ) => {
+                vote.add(floor, is_copy, entries, reached.as_ref());
+                vote.voters.pop();
+                self.ask_next_voter(cx)
             }
             (SyncAnswer::Stored, Stage::Diff(diff)) => {
                 diff.on_stored(Direction::Push);
@@ -313,6 +321,7 @@ impl Session {
                 self.arm(cx, None);
                 self.go_on(cx)
             }
+            SyncRefusal::Failed if self.addressee() != self.peer => self.skip_voter(cx),
             SyncRefusal::Failed => Flow::Failed("peer"),
         }
     }
@@ -402,9 +411,11 @@ impl Session {
         let doomed_max = topo.settings.rebuild_drops_max;
         // Each step of a walk has a comparison of its own, and all of them share the limit.
         let doomed_max = doomed_max.saturating_sub(self.doom.records.len());
-        Box::new(Diff::new(
-            bucket, ranges, both, exchange, floors, doomed_max,
-        ))
+        let mut diff = Diff::new(bucket, ranges, both, exchange, floors, doomed_max);
+        let trusts_minority = topo.has(Mutant::WalkTrustsMinority)
+            || (self.purpose == Purpose::Cover && topo.has(Mutant::TransferTrustsMinority));
+        diff.has_votes = topo.has_journals() && floors.rebuild.is_none() && !trusts_minority;
+        Box::new(diff)
     }
 
     /// Reads from the local disk, now or as soon as the budget allows.
@@ -551,6 +562,16 @@ impl Session {
         }
     }
 
+    /// Continues a vote without a third replica that is hung or cut off.
+    fn skip_voter(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+        if let Stage::Vote(vote) = &mut self.stage {
+            vote.has_failed_voter = vote.voters.pop().is_some();
+        }
+        (self.open, self.patience) = (None, 0);
+        self.arm(cx, None);
+        self.ask_next_voter(cx)
+    }
+
     /// Skips a refused batch if the session can succeed without it. Returns whether it did.
     fn goes_on_without(&mut self) -> bool {
         match &mut self.stage {
@@ -566,6 +587,7 @@ impl Session {
                 self.waits = false;
                 self.ask(cx, ask)
             }
+            Some(_) if self.addressee() != self.peer => self.skip_voter(cx),
             Some(_) => {
                 self.observe(cx, ASK_DEADLINE);
                 Flow::Failed("timeout")
@@ -586,7 +608,10 @@ impl Session {
             return Flow::Failed("floor");
         }
         let now = cx.local.now.mono;
-        let costs = matches!(ask, SyncAsk::Page { .. } | SyncAsk::Pull { .. });
+        let costs = matches!(
+            ask,
+            SyncAsk::Page { .. } | SyncAsk::Pull { .. } | SyncAsk::Vote { .. }
+        );
         let budget = cx.shared.budgets.of(self.purpose);
         if costs && !budget.admits(now, true) {
             let wait = budget.appoint(now);

@@ -154,8 +154,7 @@ impl Repair {
             shared: &mut self.shared,
             coverage: self.coverage.as_ref(),
         };
-        let mut session = Session::new(session_cx, purpose, peer, partition, buckets, &young);
-        session.is_behind |= self.schedule.has_doubt(pair);
+        let session = Session::new(session_cx, purpose, peer, partition, buckets, &young);
         let id = session.id;
         self.sessions.insert(id, session);
         self.drive(cx, id, |session, cx| session.begin(cx, inventory));

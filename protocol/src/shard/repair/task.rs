@@ -2,7 +2,8 @@
 //! replica's cursor (`follow.rs`). Without a usable cursor, it first reads all records (`walk.rs`, `bulk.rs`).
 //!
 //! Invariants: a task ends only when its cursor has reached the head that the peer reported in this session. A cursor is
-//! saved after the records that it covers are stored, and never after one of them was skipped.
+//! saved after the records that it covers are stored, and never after one of them was skipped. Only a session with a peer
+//! moves the cursor into its journal: a third replica may have silently lost what its own cursor has passed.
 
 use torc_ring::{BucketId, Token};
 
@@ -81,15 +82,7 @@ impl Session {
         }
         self.stage = Stage::Heads;
         let buckets = self.compared.clone();
-        let lacks_cursor = |&bucket: &BucketId| cx.local.lacks_cursor((bucket, self.partition));
-        let with_cursors = self.is_behind || buckets.iter().any(lacks_cursor);
-        self.ask(
-            cx,
-            SyncAsk::Heads {
-                buckets,
-                with_cursors,
-            },
-        )
+        self.ask(cx, SyncAsk::Heads { buckets })
     }
 
     pub(super) fn on_heads(&mut self, cx: &mut SessionCx<'_, '_>, heads: Vec<Head>) -> Flow {
@@ -208,7 +201,7 @@ impl Session {
         };
         if cx.local.cursor(task.tree, self.peer) != task.saved {
             // Another session has moved it, and the peer has trimmed up to there.
-            self.heads.push_front((task.tree.0, task.head.clone()));
+            self.heads.push_front((task.tree.0, task.head));
             return self.next_task(cx);
         }
         let token = self.partition.first_token(cx.local.topo.partition_bits());
@@ -309,6 +302,7 @@ impl Session {
             let cursors = &mut cx.local.progress_mut(task.tree).cursors;
             cursors.insert(self.peer, new);
             task.saved = Some(new);
+            task.is_stored &= !cx.local.end_copy_if_merged_twice(task.tree);
         }
         if !task.is_stored && (is_final || now.since(task.stored_at) >= STORE_EVERY) {
             (task.is_stored, task.stored_at) = (true, now);
@@ -322,7 +316,6 @@ impl Session {
             task.cursor.matches_after = task.head.cursor.map_or(0, |it| it.number);
             cx.local
                 .on_journal_read(task.tree, self.peer, task.head.cursor);
-            task.inherit_cursors(cx);
         }
         self.suspend(cx);
     }
@@ -346,42 +339,6 @@ impl Session {
 
     pub(super) fn task_bucket(&self) -> Option<BucketId> {
         self.task.as_ref().map(|task| task.tree.0)
-    }
-}
-
-impl Task {
-    /// Takes the peer's cursors where this replica has none, or one that is behind. It now has all that the peer had, and
-    /// so needs neither a walk nor the same writes from each other journal. A copy first walks with a second replica.
-    fn inherit_cursors(&mut self, cx: &mut SessionCx<'_, '_>) {
-        let (topo, tree) = (cx.local.topo, self.tree);
-        if !(self.may_save || topo.has(Mutant::CursorPassesRefusal))
-            || !topo.owns_both(tree, topo.node())
-        {
-            return;
-        }
-        let is_copy = cx.local.is_copy(tree);
-        for passed in self.head.passed.iter().filter(|it| it.node != topo.node()) {
-            let floor = passed.floor.max(self.cursor.floor).max(self.head.floor);
-            let (position, own) = (passed.position, cx.local.cursor(tree, passed.node));
-            // Numbers of different epochs may be those of a disk that was rolled back.
-            let is_behind = |own: PeerCursor| {
-                let Position { number, epoch } = own.position;
-                own.walk.is_none() && epoch == position.epoch && number < position.number
-            };
-            if own.map_or(!is_copy, |own| {
-                is_behind(own) && floor <= cx.local.intake(tree)
-            }) {
-                let cursor = PeerCursor {
-                    position,
-                    floor,
-                    walk: None,
-                    matches_after: own.map_or(0, |it| it.matches_after),
-                };
-                let cursors = &mut cx.local.progress_mut(tree).cursors;
-                cursors.insert(passed.node, cursor);
-                self.is_stored = false;
-            }
-        }
     }
 }
 

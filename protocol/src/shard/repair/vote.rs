@@ -1,22 +1,25 @@
-//! Asks all replicas about the keys in which a walk has found a difference at or below the floor, and stores what the
-//! majority decides (`conflict/dispute.rs`).
+//! Asks all replicas about the keys in which a session has found a difference at or below the floor. A deletion that one of
+//! them has not collected yet decides, and otherwise the majority (`conflict/dispute.rs`).
 //!
-//! Invariants: a key that the live replicas cannot decide is neither copied nor deleted, and the next audit meets it again.
-//! A replica that may have copied another one's loss does not count as lacking a value.
+//! Invariants: a copy, which may have taken over another replica's loss, does not count as lacking a value. It keeps a value
+//! that all live replicas leave open, because it will count later. Any other replica leaves such a key to the next audit.
 //! Bounds: one page of records from each replica.
 
 use std::collections::BTreeMap;
 
 use torc_ring::NodeId;
 
-use super::SessionCx;
 use super::diff::{Diff, cursor, record_key};
 use super::session::{Flow, Session, Stage};
+use super::{SessionCx, receive};
 use crate::conflict::dispute::{self, Ruling, Witness};
+use crate::io::shard::Event;
 use crate::io::store::{Found, Query, StoreError};
+use crate::mutant::Mutant;
+use crate::shard::local::LocalCx;
+use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
-use crate::wire::journal::Head;
 use crate::wire::message::Cursor;
 use crate::wire::sync::{SYNC_BYTES_MAX, SyncAsk, SyncEntry};
 
@@ -25,11 +28,12 @@ pub(super) struct Vote {
     /// The comparison that continues afterwards.
     diff: Box<Diff>,
     keys: Vec<Cursor>,
+    /// The number of replicas in the current ring.
     replicas: usize,
     /// The replicas that have yet to respond. The last one is being asked.
     pub(super) voters: Vec<NodeId>,
-    /// Whether the replica that is being asked is a copy.
-    is_copy: bool,
+    /// Whether a replica that is not dead has failed to respond.
+    pub(super) has_failed_voter: bool,
     responses: Vec<Response>,
 }
 
@@ -42,7 +46,13 @@ struct Response {
 
 impl Vote {
     /// Adds a response that ends at `reached`, and leaves the later keys to the next vote.
-    fn add(&mut self, floor: Hlc, entries: Vec<SyncEntry>, reached: Option<&Cursor>) {
+    pub(super) fn add(
+        &mut self,
+        floor: Hlc,
+        is_copy: bool,
+        entries: Vec<SyncEntry>,
+        reached: Option<&Cursor>,
+    ) {
         if let Some(reached) = reached {
             let covered = self.keys.partition_point(|at| at <= reached).max(1);
             self.diff.dispute_again(self.keys.split_off(covered));
@@ -50,31 +60,43 @@ impl Vote {
         let records = entries.into_iter().map(|it| (it.at, it.record));
         self.responses.push(Response {
             floor,
-            is_copy: self.is_copy,
+            is_copy,
             records: records.collect(),
         });
     }
 
-    /// Returns what this replica must merge into a key, and whether that changes its values. Its own response is the last.
-    fn repair(&self, at: &Cursor, floor: Hlc) -> Option<(Record, bool)> {
-        // A replica with another floor may show what this one has collected, or the reverse.
-        let equals = self.responses.iter().filter(|it| it.floor == floor);
-        let witnesses: Vec<Witness<'_>> = equals
-            .map(|it| (if it.is_copy { Hlc(0) } else { floor }, it.records.get(at)))
-            .collect();
-        let mut records = witnesses.iter().filter_map(|it| it.1.cloned());
+    /// Returns the merge of a key's records, and the ruling on it.
+    fn judge(&self, cx: &LocalCx<'_>, tree: TreeId, at: &Cursor) -> Option<(Record, Ruling)> {
+        let floor = cx.floors.floor(tree);
+        // A replica with a lower floor may show what this one has collected.
+        let valid = || self.responses.iter().filter(|it| it.floor >= floor);
+        let counts =
+            |it: &&Record| is_alive(cx, tree, it) || !cx.topo.has(Mutant::VoteIgnoresDeletions);
+        let mut records = valid()
+            .filter_map(|it| it.records.get(at))
+            .filter(counts)
+            .cloned();
         let first = records.next()?;
         let merged = records.try_fold(first, Record::merge).ok()?;
-        let ours = witnesses.last()?.1;
-        let right = match dispute::judge(&merged, &witnesses, self.replicas) {
-            Ruling::Open => return None,
-            Ruling::Stands => merged,
-            Ruling::Deleted(it) if ours.is_none() && it.is_deletion() => return None,
-            Ruling::Deleted(it) => it,
-        };
-        let is_loss = ours.is_none_or(|it| !dispute::has_same_values(it, &right));
-        (ours.map(Record::digest) != Some(right.digest())).then_some((right, is_loss))
+        if !is_alive(cx, tree, &merged) {
+            return Some((merged, Ruling::Stands));
+        }
+        let witnesses: Vec<Witness<'_>> = valid()
+            .filter(|it| !it.is_copy)
+            .map(|it| {
+                (
+                    it.floor,
+                    it.records.get(at).filter(|it| is_alive(cx, tree, it)),
+                )
+            })
+            .collect();
+        let ruling = dispute::judge(&merged, &witnesses, self.replicas);
+        Some((merged, ruling))
     }
+}
+
+fn is_alive(cx: &LocalCx<'_>, tree: TreeId, record: &Record) -> bool {
+    !cx.floors.is_dead(tree, cx.floors.dead_at(record))
 }
 
 impl Session {
@@ -83,61 +105,42 @@ impl Session {
             return Flow::Failed("peer");
         };
         let topo = cx.local.topo;
-        let Some(owners) = topo.steady_owners((diff.bucket, self.partition)) else {
+        let view = topo.view.as_ref();
+        let Some((view, bucket)) = view.and_then(|it| Some((it, it.bucket(diff.bucket)?))) else {
             return Flow::Failed("ring_version");
         };
-        let is_voter = |node: &NodeId| *node != topo.node() && !topo.dead.contains(node);
+        let owners = view.ring.owners_of(bucket, self.partition).current;
+        let is_voter = |&node: &NodeId| {
+            node != topo.node()
+                && !topo.dead.contains(&node)
+                && !topo.is_abandoned(&view.config, node)
+        };
+        let others = owners.iter().copied().filter(|&it| it != self.peer);
         self.stage = Stage::Vote(Box::new(Vote {
             diff,
             keys,
             replicas: owners.len(),
-            voters: owners.iter().copied().filter(is_voter).collect(),
-            is_copy: false,
+            voters: others.filter(is_voter).chain([self.peer]).collect(),
+            has_failed_voter: false,
             responses: Vec::new(),
         }));
         self.ask_next_voter(cx)
     }
 
-    fn ask_next_voter(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
+    pub(super) fn ask_next_voter(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         let Stage::Vote(vote) = &self.stage else {
             return Flow::Failed("peer");
         };
         let bucket = vote.diff.bucket;
         if !vote.voters.is_empty() {
-            let request = SyncAsk::Heads {
-                buckets: vec![bucket],
-                with_cursors: false,
-            };
-            return self.ask(cx, request);
+            let keys = vote.keys.clone();
+            return self.ask(cx, SyncAsk::Vote { bucket, keys });
         }
         let query = Query::Keys {
             keys: vote.keys.iter().map(|at| record_key(bucket, at)).collect(),
             bytes: SYNC_BYTES_MAX,
         };
         self.read(cx, query)
-    }
-
-    pub(super) fn on_voter(&mut self, cx: &mut SessionCx<'_, '_>, heads: &[Head]) -> Flow {
-        let (Stage::Vote(vote), [head]) = (&mut self.stage, heads) else {
-            return Flow::Failed("peer");
-        };
-        vote.is_copy = head.is_copy;
-        let (bucket, keys) = (vote.diff.bucket, vote.keys.clone());
-        self.ask(cx, SyncAsk::Pull { bucket, keys })
-    }
-
-    pub(super) fn on_vote(
-        &mut self,
-        cx: &mut SessionCx<'_, '_>,
-        floor: Hlc,
-        entries: Vec<SyncEntry>,
-        reached: Option<&Cursor>,
-    ) -> Flow {
-        if let Stage::Vote(vote) = &mut self.stage {
-            vote.voters.pop();
-            vote.add(floor, entries, reached);
-        }
-        self.ask_next_voter(cx)
     }
 
     /// Handles the local records, which complete the vote.
@@ -157,15 +160,40 @@ impl Session {
             return Flow::Failed("floor");
         }
         let reached = reached.map(|(token, key)| cursor(token, key));
-        vote.is_copy = cx.local.is_copy(tree);
-        vote.add(floor, cx.entries(tree, entries), reached.as_ref());
-        let mut repairs = Vec::new();
+        let is_copy = cx.local.is_copy(tree);
+        let entries = entries.into_iter().map(receive::entry).collect();
+        vote.add(floor, is_copy, entries, reached.as_ref());
+        let (mut repairs, mut undecided) = (Vec::new(), 0);
         for at in std::mem::take(&mut vote.keys) {
-            if let Some((record, is_loss)) = vote.repair(&at, floor) {
-                let is_old = record.version().hlc < vote.diff.lacked_before;
-                vote.diff.lacked += u64::from(is_loss && is_old);
-                repairs.push(SyncEntry { at, record });
-            }
+            let record = match vote.judge(cx.local, tree, &at) {
+                Some((right, Ruling::Stands) | (_, Ruling::Deleted(right))) => right,
+                Some((_, Ruling::Open)) if is_copy && vote.has_failed_voter => {
+                    return Flow::Failed("timeout");
+                }
+                Some((merged, Ruling::Open)) if is_copy => {
+                    undecided += 1;
+                    merged
+                }
+                Some((_, Ruling::Open)) | None => continue,
+            };
+            let ours = vote.responses.last().and_then(|it| it.records.get(&at));
+            let shows = |it: &&Record| is_alive(cx.local, tree, it);
+            let is_loss = match (ours.filter(shows), Some(&record).filter(shows)) {
+                (None, None) => continue,
+                (Some(ours), Some(right)) if ours.digest() == right.digest() => continue,
+                (Some(ours), Some(right)) => !dispute::has_same_values(ours, right),
+                _ => true,
+            };
+            let is_old = record.version().hlc < vote.diff.lacked_before;
+            vote.diff.lacked += u64::from(is_loss && is_old);
+            repairs.push(SyncEntry { at, record });
+        }
+        if undecided > 0 {
+            cx.local.fx.event(Event::KeptUndecided {
+                bucket: tree.0,
+                partition: tree.1,
+                keys: undecided,
+            });
         }
         self.stage = Stage::Diff(vote.diff);
         self.store(cx, floor, repairs)

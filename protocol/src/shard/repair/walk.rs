@@ -13,7 +13,6 @@ use super::task::Step;
 use super::{Purpose, SessionCx};
 use crate::io::shard::Event;
 use crate::io::store::{DigestEntry, Found, Query, StoreError};
-use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::shard::topology::TreeId;
 use crate::types::hlc::Hlc;
@@ -244,10 +243,6 @@ impl Session {
             return self.advance(cx);
         }
         let mut diff = self.new_diff(cx, bucket, differing);
-        let topo = cx.local.topo;
-        diff.has_votes = topo.steady_owners((bucket, self.partition)).is_some()
-            && self.purpose.rebuilds().is_none()
-            && !topo.has(Mutant::WalkTrustsMinority);
         if is_audit {
             // A later write may still be on its way.
             let margin = cx.local.topo.settings.floor_margin;

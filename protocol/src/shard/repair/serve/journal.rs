@@ -21,7 +21,6 @@ pub(super) fn heads(
     cx: &mut SessionCx<'_, '_>,
     asker: &Requester,
     buckets: &[BucketId],
-    with_cursors: bool,
 ) -> SyncAnswer {
     let (mut heads, mut markers) = (Vec::new(), Vec::new());
     for &bucket in buckets {
@@ -34,12 +33,6 @@ pub(super) fn heads(
                 cursor: cx.local.known.progress.stored_cursor(tree, asker.node),
                 floor: cx.local.floors.floor(tree),
                 whole: cx.is_whole(tree),
-                is_copy: cx.local.is_copy(tree),
-                passed: if with_cursors {
-                    cx.local.passed(tree)
-                } else {
-                    Vec::new()
-                },
             });
         } else if occupancy.is_occupied(tree)
             && cx.may_store()

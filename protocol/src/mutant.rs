@@ -481,4 +481,6 @@ mutants! {
     TransferTrustsMinority = 414,
     /// A vote ignores the deletions that the floor hides.
     VoteIgnoresDeletions = 415,
+    /// A replica adopts a floor without a rebuild, although it has not prepared for it.
+    AnyFloorAdopted = 416,
 }

@@ -10,7 +10,7 @@ use crate::wire::journal::{Entry, Position};
 use crate::wire::sync::SYNC_BYTES_MAX;
 
 /// Length of an encoded [`Progress`] without its cursors, and of each cursor.
-const HEADER_LEN: usize = 25;
+const HEADER_LEN: usize = 33;
 const CURSOR_LEN: usize = 49;
 
 /// The first and the last entry of a stored journal.
@@ -82,6 +82,8 @@ pub struct Progress {
     pub audited_at: u64,
     /// The first token that the current audit has not completed.
     pub audit_token: Token,
+    /// The floor of an unfinished raise in which the replica has merged from all others; 0 if there is none.
+    pub prepared_floor: Hlc,
     /// Whether the replica has merged from fewer than two peers since it was created or rebuilt.
     pub is_copy: bool,
     /// The cursor into each peer's journal.
@@ -96,6 +98,7 @@ impl Progress {
         for number in [self.clock_offset, self.audited_at, self.audit_token.0] {
             out.put_u64(number);
         }
+        out.put_u64(self.prepared_floor.0);
         out.put_u8(u8::from(self.is_copy));
         for (peer, cursor) in &self.cursors {
             let Position { number, epoch } = cursor.position;
@@ -118,6 +121,7 @@ impl Progress {
             clock_offset: bytes.get_u64(),
             audited_at: bytes.get_u64(),
             audit_token: Token(bytes.get_u64()),
+            prepared_floor: Hlc(bytes.get_u64()),
             is_copy: Some(bytes.get_u8()).filter(|&it| it < 2)? == 1,
             cursors: BTreeMap::new(),
         };

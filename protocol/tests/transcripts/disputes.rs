@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use torc_protocol::client::{ClientError, ClientOp, ClientReply};
+use torc_protocol::floor_message::{FloorAsk, FloorBody};
+use torc_protocol::message::PeerBody;
 use torc_protocol::mutant::Mutant;
 use torc_protocol::record::Record;
 use torc_protocol::register::{Action, Update};
@@ -542,6 +544,47 @@ fn uncollected_deletion_decides_when_the_third_replica_is_dead() {
 }
 
 #[test]
+fn replica_that_misses_only_the_last_step_of_a_raise_reads_nothing() {
+    for node in [A, B, C] {
+        let mut bed = Bed::with_spare_nodes(3, Lww, 3, tune);
+        bed.cluster.lose = Some((node, |message| match &message.body {
+            PeerBody::Floor(it) => matches!(it.body, FloorBody::Ask(FloorAsk::Raise { .. })),
+            _ => false,
+        }));
+        bed.delete(0);
+        // Only a rebuild or the audit would fetch this again.
+        bed.cluster.lose(node, &key(1));
+        bed.pass(RAISE / 4);
+        bed.cluster.restart(node);
+        bed.pass(RAISE);
+        assert_eq!(bed.holders(1).len(), 2);
+        let floors = [A, B, C].map(|it| bed.cluster.mark(it).floor);
+        assert!(floors.iter().all(|&it| it > bed.written[0].version().hlc));
+    }
+}
+
+#[test]
+fn replica_that_is_rolled_back_before_a_raise_rebuilds() {
+    let holders = |tune| {
+        let mut bed = Bed::with_spare_nodes(3, Lww, 3, tune);
+        let image = bed.cluster.image(C);
+        bed.delete(0);
+        bed.pass(RAISE);
+        bed.cluster.roll_back(C, image);
+        bed.cluster.restart(C);
+        bed.stop(B);
+        bed.pass(100);
+        bed.holders(0)
+    };
+    assert_eq!(holders(tune), []);
+    let broken: Tune = |node, settings| {
+        tune(node, settings);
+        settings.mutant = Some(Mutant::AnyFloorAdopted);
+    };
+    assert_eq!(holders(broken), [C]);
+}
+
+#[test]
 fn audit_goes_on_without_a_hung_third_replica() {
     let mut bed = damaged(Lww, tune);
     bed.cluster.hold_reads(B);
@@ -634,5 +677,6 @@ fn check_random_losses(seed: u64) {
 
 #[test]
 fn losses_of_one_replica_never_change_a_key() {
-    (0..30).for_each(check_random_losses);
+    // In world 912, a replica misses the last step of a raise.
+    (0..30).chain([912]).for_each(check_random_losses);
 }

@@ -131,7 +131,8 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::WalkTrustsMinority
         | Mutant::ReadTrustsMinority
         | Mutant::TransferTrustsMinority
-        | Mutant::VoteIgnoresDeletions => &[I::Deleted],
+        | Mutant::VoteIgnoresDeletions
+        | Mutant::AnyFloorAdopted => &[I::Deleted],
         // The mark on disk is wrong before it causes any loss.
         Mutant::CloseNotInherited
         | Mutant::ClosesNotAwaited
@@ -360,6 +361,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::RebuildKeepsCursors,
     Mutant::TransferTrustsMinority,
     Mutant::VoteIgnoresDeletions,
+    Mutant::AnyFloorAdopted,
     Mutant::CollectionForgetsIds,
     Mutant::RetryWhenTooOld,
     Mutant::AbsentIgnoresFloor,

@@ -286,9 +286,10 @@ impl TombstoneGc {
         let Some(compare) = self.compares.get(&tree) else {
             return;
         };
-        let asker = compare.asker;
+        let (asker, to) = (compare.asker, compare.to);
         if compare.left.is_empty() {
             self.compares.remove(&tree);
+            cx.set_prepared(tree, to);
             asker.answer(cx, FloorAnswer::Done);
         } else if compare.tries >= TRIES {
             self.compares.remove(&tree);
@@ -349,6 +350,7 @@ impl TombstoneGc {
             return;
         }
         cx.floors.raise(asker.tree, to);
+        cx.set_prepared(asker.tree, Hlc(0));
         if cx.topo.has_journals() {
             cx.known.journals.due_everywhere.insert(asker.tree.1);
         }

@@ -1,6 +1,7 @@
 //! Rebuilds a replica that missed a raise. It compares the whole partition with a replica that has the
 //! higher floor, merging everything and discarding nothing. Then, in one durable commit, it raises its
-//! floor and drops every version up to it that the other replica lacks.
+//! floor and drops every version up to it that the other replica lacks. A replica that has missed only the last step of
+//! the raise adopts the floor without comparing.
 //!
 //! Until that commit it reports its old floor, and accepts versions up to the new one only from replicas
 //! that have the new floor. Keys that are written meanwhile with later versions are kept.
@@ -86,6 +87,10 @@ impl TombstoneGc {
                 continue;
             }
             if busy {
+                continue;
+            }
+            if cx.is_prepared(tree, floor) {
+                self.commit_floor(cx, tree, floor, (Vec::new(), Vec::new()));
                 continue;
             }
             waiting -= usize::from(is_waiting);
@@ -186,6 +191,17 @@ impl TombstoneGc {
             }
             return;
         }
+        self.commit_floor(cx, tree, floor, (writes, keys));
+    }
+
+    /// Stores the floor in one commit with the writes that drop these keys.
+    fn commit_floor(
+        &mut self,
+        cx: &mut LocalCx<'_>,
+        tree: TreeId,
+        floor: Hlc,
+        (writes, keys): (Vec<Write>, Vec<RecordKey>),
+    ) {
         let mut mark = cx.floors.mark(tree);
         mark.floor = mark.floor.max(floor);
         let id = cx.store_mark_as(tree, mark, writes);
@@ -214,6 +230,7 @@ impl TombstoneGc {
         let view = cx.topo.view.as_ref();
         if view.is_some_and(|view| view.keeps(cx.topo.node(), tree.0, tree.1)) {
             cx.floors.raise(tree, floor);
+            cx.set_prepared(tree, Hlc(0));
         }
         if ours {
             self.end_rebuild(cx, tree);

@@ -92,6 +92,7 @@ impl LocalCx<'_> {
                 clock_offset,
                 audited_at,
                 audit_token: Token(0),
+                prepared_floor: Hlc(0),
                 is_copy: true,
                 cursors: BTreeMap::new(),
             },
@@ -100,8 +101,26 @@ impl LocalCx<'_> {
         let progress = &mut tracked.progress;
         if std::mem::replace(&mut progress.clock_offset, clock_offset) != clock_offset {
             progress.cursors.clear();
+            progress.prepared_floor = Hlc(0);
         }
         progress
+    }
+
+    /// Stores the floor that [`Self::is_prepared`] accepts; 0 for none.
+    pub(crate) fn set_prepared(&mut self, tree: TreeId, floor: Hlc) {
+        let known = self.known.progress.of(tree).map(|it| it.prepared_floor);
+        if self.topo.has_journals() && known.unwrap_or_default() != floor {
+            self.progress_mut(tree).prepared_floor = floor;
+            self.store_progress(tree);
+        }
+    }
+
+    /// Returns whether this replica has done its part of the raise to `floor`, and has missed only the last step.
+    pub(crate) fn is_prepared(&self, tree: TreeId, floor: Hlc) -> bool {
+        self.known.progress.of(tree).is_some_and(|it| {
+            (it.prepared_floor == floor || self.topo.has(Mutant::AnyFloorAdopted))
+                && it.clock_offset == self.topo.clock_offset()
+        })
     }
 
     /// Returns whether this replica is new, or may rest on a single other one and lack whatever that one has silently lost.
@@ -138,7 +157,8 @@ impl LocalCx<'_> {
             matches_after: 0,
         };
         let progress = self.progress_mut(tree);
-        let mut has_changed = !std::mem::replace(&mut progress.is_copy, true);
+        let mut has_changed = !progress.is_copy || progress.prepared_floor > Hlc(0);
+        (progress.is_copy, progress.prepared_floor) = (true, Hlc(0));
         for peer in peers(topo, tree).filter(|&it| Some(it) != kept) {
             has_changed |= progress.cursors.insert(peer, void) != Some(void);
         }

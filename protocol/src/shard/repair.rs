@@ -642,6 +642,7 @@ impl Repair {
                 if let Some(coverage) = &mut self.coverage
                     && session.ring == self.ring
                 {
+                    coverage.await_voters(pair, session.awaited_voters);
                     coverage.ended(cx, pair, &session.buckets, flow);
                 }
             }

@@ -38,6 +38,12 @@ fn tune(_: NodeId, settings: &mut ShardSettings) {
     settings.antientropy_age_target = 200 * SECOND;
 }
 
+/// Keeps dead records on disk below the floor, as a large partition does.
+fn large(node: NodeId, settings: &mut ShardSettings) {
+    tune(node, settings);
+    settings.small_partition_bytes = 0;
+}
+
 fn key(number: usize) -> Vec<u8> {
     format!("key-{number}").into_bytes()
 }
@@ -529,10 +535,6 @@ fn join_does_not_spread_a_value_whose_deletion_one_replica_has_lost() {
 
 #[test]
 fn uncollected_deletion_decides_when_the_third_replica_is_dead() {
-    fn large(node: NodeId, settings: &mut ShardSettings) {
-        tune(node, settings);
-        settings.small_partition_bytes = 0;
-    }
     for mode in MODES {
         assert_eq!(stays_deleted(mode, large, true), [true; 6], "{mode:?}");
     }
@@ -599,21 +601,27 @@ fn audit_goes_on_without_a_hung_third_replica() {
 }
 
 #[test]
-fn new_replica_waits_for_a_deciding_replica_that_is_cut_off() {
-    for order @ [damaged, leaving, sound] in ORDERS {
-        let mut bed = Bed::with_spare_nodes(4, Lww, 3, tune);
-        bed.delete(0);
-        bed.pass(RAISE);
-        bed.lose_deletion(damaged, 0);
-        bed.cluster.cut(D, sound);
-        let mut target = [damaged, sound, D];
-        target.sort_unstable();
-        bed.cluster.rings(&[A, B, C], Some(&target));
-        bed.pass(100);
-        bed.cluster.heal();
-        bed.move_ring([A, B, C], target, None);
-        bed.pass(2 * AUDIT);
-        assert!(bed.holders(0).iter().all(|&it| it == leaving), "{order:?}");
+fn new_replica_waits_for_a_deciding_replica_and_names_it() {
+    for is_dead in [false, true] {
+        for order @ [damaged, leaving, sound] in ORDERS {
+            let mut bed = Bed::with_spare_nodes(4, Lww, 3, tune);
+            bed.delete(0);
+            bed.pass(RAISE);
+            bed.lose_deletion(damaged, 0);
+            bed.cluster.cut(D, sound);
+            if is_dead {
+                bed.stop(sound);
+            }
+            let mut target = [damaged, sound, D];
+            target.sort_unstable();
+            bed.cluster.rings(&[A, B, C], Some(&target));
+            bed.pass(100);
+            assert_eq!(bed.cluster.obstacles[&D].nodes, [sound].into(), "{order:?}");
+            bed.resume();
+            bed.move_ring([A, B, C], target, None);
+            bed.pass(2 * AUDIT);
+            assert!(bed.holders(0).iter().all(|&it| it == leaving), "{order:?}");
+        }
     }
 }
 

@@ -45,6 +45,8 @@ pub(crate) const HIGHER_FLOOR: &str = "higher_floor";
 pub(crate) const INCOMPLETE: &str = "incomplete";
 /// Failure reason: the session needs a walk, and too many are running.
 pub(super) const WALK_POSTPONED: &str = "walk_postponed";
+/// Failure reason: a vote needs a third replica that does not respond.
+pub(super) const UNDECIDED: &str = "undecided";
 /// Failure reason: the local disk is full.
 pub(crate) const FULL: &str = "disk_full";
 
@@ -73,6 +75,8 @@ pub(crate) struct Session {
     /// The buckets that have yet to be merged from the peer's journals, and the current one.
     pub(super) heads: VecDeque<(BucketId, Head)>,
     pub(super) task: Option<Box<Task>>,
+    /// The replicas for lack of which it has failed as [`UNDECIDED`].
+    pub(super) awaited_voters: Vec<NodeId>,
     /// Whether it counts as a running walk.
     pub(super) is_walking: bool,
     /// The number of steps that its audit has begun; `None` if it is to take no further one.
@@ -145,6 +149,7 @@ impl Session {
             todo: young.iter().map(|&bucket| (bucket, None)).collect(),
             heads: VecDeque::new(),
             task: None,
+            awaited_voters: Vec::new(),
             is_walking: false,
             audit: (purpose == Purpose::Audit).then_some(0),
             delayed: None,
@@ -565,7 +570,7 @@ impl Session {
     /// Continues a vote without a third replica that is hung or cut off.
     fn skip_voter(&mut self, cx: &mut SessionCx<'_, '_>) -> Flow {
         if let Stage::Vote(vote) = &mut self.stage {
-            vote.has_failed_voter = vote.voters.pop().is_some();
+            vote.silent.extend(vote.voters.pop());
         }
         (self.open, self.patience) = (None, 0);
         self.arm(cx, None);

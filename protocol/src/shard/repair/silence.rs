@@ -35,6 +35,7 @@ impl Repair {
                     !matches!(
                         ask,
                         SyncAsk::Pull { .. }
+                            | SyncAsk::Vote { .. }
                             | SyncAsk::Page { .. }
                             | SyncAsk::Push { .. }
                             | SyncAsk::Verified { .. }

@@ -31,6 +31,7 @@ use crate::mutant::Mutant;
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::shard::repair::antientropy::PairId;
+use crate::shard::repair::session::UNDECIDED;
 use crate::shard::repair::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE, NO_SPACE};
 use crate::shard::topology::{Topology, TreeId, TreeSet, placement_groups, shard_partitions};
 use crate::types::partition_set::Stripe;
@@ -64,6 +65,8 @@ pub(crate) struct Coverage {
     /// The backoff and the number of failures of sources that have not applied this ring version. They would refuse the
     /// other partitions of the stripe too.
     unready: BTreeMap<(Stripe, NodeId), (Mono, u32)>,
+    /// The third replicas without which the last session with a source could not decide a key.
+    awaited_voters: BTreeMap<PairId, Vec<NodeId>>,
     /// The obstacles that were last reported.
     obstacles: Obstacles,
     /// New replicas that are not copied from before the given time, because they were not complete.
@@ -167,6 +170,7 @@ impl Coverage {
             unready: BTreeMap::new(),
             backoff: BTreeMap::new(),
             failures: BTreeMap::new(),
+            awaited_voters: BTreeMap::new(),
             obstacles: Obstacles::default(),
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),
@@ -317,6 +321,15 @@ impl Coverage {
         }
     }
 
+    /// Notes whom a session with a source lacked for a vote, so that the transfer names those and not the source.
+    pub(super) fn await_voters(&mut self, pair: PairId, voters: Vec<NodeId>) {
+        if voters.is_empty() {
+            self.awaited_voters.remove(&pair);
+        } else {
+            self.awaited_voters.insert(pair, voters);
+        }
+    }
+
     /// A session with a source ended.
     pub(crate) fn ended(
         &mut self,
@@ -358,7 +371,7 @@ impl Coverage {
         if let Flow::Failed(reason) = flow {
             let again = cx.now.mono.plus(BACKOFF);
             self.backoff.insert(pair, again);
-            if ![FULL, HIGHER_FLOOR, NO_SPACE].contains(&reason) {
+            if ![FULL, HIGHER_FLOOR, NO_SPACE, UNDECIDED].contains(&reason) {
                 *self.failures.entry(pair).or_default() += 1;
             }
             if reason == HIGHER_FLOOR {
@@ -459,6 +472,9 @@ impl Coverage {
                 nodes: self.missing_sources(cx.topo),
                 disk_space: is_paused && !self.items.is_empty(),
             };
+            let is_open = |pair: &PairId| self.items_of(pair.0).next().is_some();
+            let awaited = self.awaited_voters.iter().filter(|it| is_open(it.0));
+            obstacles.nodes.extend(awaited.flat_map(|it| it.1));
             if awaits_hints(cx.topo) {
                 let down = hinted.iter().filter(|node| cx.topo.dead.contains(node));
                 obstacles.nodes.extend(down);
@@ -590,6 +606,7 @@ mod tests {
             unready: BTreeMap::new(),
             backoff: BTreeMap::new(),
             failures: BTreeMap::new(),
+            awaited_voters: BTreeMap::new(),
             obstacles: Obstacles::default(),
             pauses: BTreeMap::new(),
             seed_pauses: BTreeMap::new(),

@@ -1,8 +1,9 @@
 //! Asks all replicas about the keys in which a session has found a difference at or below the floor. A deletion that one of
 //! them has not collected yet decides, and otherwise the majority (`conflict/dispute.rs`).
 //!
-//! Invariants: a copy, which may have taken over another replica's loss, does not count as lacking a value. It keeps a value
-//! that all live replicas leave open, because it will count later. Any other replica leaves such a key to the next audit.
+//! Invariants: a copy, which may have taken over another replica's loss, does not count as lacking a value. It will count
+//! later, so it waits for the replicas that could decide a key, and keeps the value if there is none. Any other replica leaves
+//! an open key to the next audit.
 //! Bounds: one page of records from each replica.
 
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use std::collections::BTreeMap;
 use torc_ring::NodeId;
 
 use super::diff::{Diff, cursor, record_key};
-use super::session::{Flow, Session, Stage};
+use super::session::{Flow, Session, Stage, UNDECIDED};
 use super::{SessionCx, receive};
 use crate::conflict::dispute::{self, Ruling, Witness};
 use crate::io::shard::Event;
@@ -32,8 +33,8 @@ pub(super) struct Vote {
     replicas: usize,
     /// The replicas that have yet to respond. The last one is being asked.
     pub(super) voters: Vec<NodeId>,
-    /// Whether a replica that is not dead has failed to respond.
-    pub(super) has_failed_voter: bool,
+    /// The replicas that are dead or have failed to respond, and that the cluster has not given up.
+    pub(super) silent: Vec<NodeId>,
     responses: Vec<Response>,
 }
 
@@ -110,18 +111,18 @@ impl Session {
             return Flow::Failed("ring_version");
         };
         let owners = view.ring.owners_of(bucket, self.partition).current;
-        let is_voter = |&node: &NodeId| {
-            node != topo.node()
-                && !topo.dead.contains(&node)
-                && !topo.is_abandoned(&view.config, node)
+        let is_other = |&node: &NodeId| {
+            ![topo.node(), self.peer].contains(&node) && !topo.is_abandoned(&view.config, node)
         };
-        let others = owners.iter().copied().filter(|&it| it != self.peer);
+        let others = owners.iter().copied().filter(is_other);
+        let (silent, mut voters): (_, Vec<_>) = others.partition(|it| topo.dead.contains(it));
+        voters.push(self.peer);
         self.stage = Stage::Vote(Box::new(Vote {
             diff,
             keys,
             replicas: owners.len(),
-            voters: others.filter(is_voter).chain([self.peer]).collect(),
-            has_failed_voter: false,
+            voters,
+            silent,
             responses: Vec::new(),
         }));
         self.ask_next_voter(cx)
@@ -167,8 +168,9 @@ impl Session {
         for at in std::mem::take(&mut vote.keys) {
             let record = match vote.judge(cx.local, tree, &at) {
                 Some((right, Ruling::Stands) | (_, Ruling::Deleted(right))) => right,
-                Some((_, Ruling::Open)) if is_copy && vote.has_failed_voter => {
-                    return Flow::Failed("timeout");
+                Some((_, Ruling::Open)) if is_copy && !vote.silent.is_empty() => {
+                    self.awaited_voters = vote.silent;
+                    return Flow::Failed(UNDECIDED);
                 }
                 Some((merged, Ruling::Open)) if is_copy => {
                     undecided += 1;

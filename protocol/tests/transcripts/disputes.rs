@@ -625,6 +625,29 @@ fn new_replica_waits_for_a_deciding_replica_and_names_it() {
     }
 }
 
+#[test]
+fn rebuild_from_a_damaged_peer_makes_no_deletion() {
+    for mode in MODES {
+        for order @ [damaged, behind, _] in ORDERS {
+            let mut bed = Bed::with_spare_nodes(3, mode, 40, large);
+            bed.change(put(&key(2), b"new"), bed.written[2].sibling_context());
+            bed.delete(0);
+            bed.pass(RAISE);
+            let sound = bed.cluster.stored(A, &key(2)).unwrap();
+            bed.cluster.lose(damaged, &key(1));
+            bed.lose_deletion(damaged, 2);
+            bed.cluster.lose_floor(behind);
+            bed.cluster.restart(behind);
+            bed.pass(2 * AUDIT);
+            assert_eq!(bed.holders(1), [A, B, C], "{mode:?} {order:?}");
+            for node in order {
+                let stored = bed.cluster.stored(node, &key(2));
+                assert_eq!(stored.as_ref(), Some(&sound), "{mode:?} {order:?}");
+            }
+        }
+    }
+}
+
 /// Runs random writes, outages, joins and raises, while one replica keeps losing values and deletions.
 fn check_random_losses(seed: u64) {
     let mut rng = Rng::new(seed);

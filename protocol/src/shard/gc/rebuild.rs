@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use torc_ring::NodeId;
 
 use super::state::{Pending, REBUILDS_MAX, TombstoneGc};
+use crate::conflict;
 use crate::io::shard::Event;
 use crate::io::store::{Sync, Write};
 use crate::mutant::Mutant;
@@ -149,10 +150,12 @@ impl TombstoneGc {
         let (mut writes, mut keys) = (Vec::new(), Vec::new());
         let (mut unwatched, mut is_busy) = (BTreeSet::new(), false);
         let watch = cx.floors.watched(tree);
+        let bucket = cx.topo.view.as_ref().and_then(|it| it.bucket(tree.0));
+        let has_sets = bucket.is_some_and(|it| conflict::needs_both_states(it.conflict));
         for (at, doomed) in doom.records {
             match watch.map_or(Touched::Unknown, |it| it.touched(&at)) {
-                // A newer version has replaced it.
-                Touched::Yes(version) if version > floor => continue,
+                // A newer version has replaced it. In a set, the old values would remain.
+                Touched::Yes(version) if version > floor && !has_sets => continue,
                 Touched::Yes(_) => {
                     is_busy = true;
                     continue;

@@ -315,8 +315,11 @@ impl Diff {
                 self.disputed.extend(ours.or(theirs).map(|(at, ..)| at));
                 continue;
             }
+            // An old set that is ahead of the peer's is replaced as a whole, below. Removing only its values would leave a
+            // deletion that nobody has made, and that would spread if the peer has merely lost them.
             if self.reconciles()
                 && let Some((at, digest, _)) = &ours
+                && !(left > right && floors.dooms(digest.version.hlc))
             {
                 // The peer's set, or its absence, tells which of the local values are gone.
                 self.want(Direction::Pull, digest.version.hlc, at.clone());
@@ -329,6 +332,10 @@ impl Diff {
             let doomed = ours.as_ref().is_some_and(|(_, digest, lifetime)| {
                 left > right && floors.dooms(digest.version.hlc) && (!dies || lifetime.expires)
             });
+            self.doom.overflowed |= doomed && self.doom.records.len() >= self.doomed_max;
+            if doomed && self.doom.overflowed {
+                continue;
+            }
             if let Some((at, digest, _)) = &theirs
                 && (right > left || merge || doomed)
                 && floors.takes(
@@ -345,16 +352,13 @@ impl Diff {
                 continue;
             };
             if doomed {
-                self.doom.overflowed |= self.doom.records.len() >= self.doomed_max;
-                if !self.doom.overflowed {
-                    // Copy the key, so that a long-lived entry does not keep its whole page in memory.
-                    let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
-                    let record = RecordToDrop {
-                        digest,
-                        instead: None,
-                    };
-                    self.doom.records.insert(at, record);
-                }
+                // Copy the key, so that a long-lived entry does not keep its whole page in memory.
+                let at = cursor(at.token, Bytes::copy_from_slice(&at.key.0));
+                let record = RecordToDrop {
+                    digest,
+                    instead: None,
+                };
+                self.doom.records.insert(at, record);
             } else if (left > right || merge)
                 && self.exchange == Exchange::Both
                 && floors.gives(digest.version.hlc, right.is_some())
@@ -500,12 +504,12 @@ impl Diff {
         self.disputed.splice(..0, keys);
     }
 
-    /// Whether this rebuilds sibling sets, which are not dropped as a whole.
+    /// Whether this rebuilds sibling sets, most of which are compared value by value.
     pub(super) fn reconciles(&self) -> bool {
         self.both && self.floors.rebuild.is_some()
     }
 
-    /// Returns each key that the last pull has answered, with the peer's record if it has one.
+    /// Returns each key that the last pull has answered and that is not doomed, with the peer's record if it has one.
     pub(super) fn pulled(&self, entries: Vec<SyncEntry>) -> Vec<(RecordKey, Option<Record>)> {
         let Moving::Keys { done, .. } = self.moving else {
             return Vec::new();
@@ -518,6 +522,7 @@ impl Diff {
             .pull
             .iter()
             .take(done)
+            .filter(|at| !self.doom.records.contains_key(at))
             .map(|at| (record_key(self.bucket, at), records.remove(at)))
             .collect()
     }
@@ -526,7 +531,7 @@ impl Diff {
     /// change nothing, and would look like a concurrent write to the key. Returns the other entries.
     pub(super) fn keep_replacements(&mut self, mut entries: Vec<SyncEntry>) -> Vec<SyncEntry> {
         entries.retain(|entry| match self.doom.records.get_mut(&entry.at) {
-            Some(doomed) if entry.record.digest() <= doomed.digest => {
+            Some(doomed) if self.both || entry.record.digest() <= doomed.digest => {
                 doomed.instead = Some(entry.record.clone());
                 false
             }

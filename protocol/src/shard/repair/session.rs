@@ -269,6 +269,7 @@ impl Session {
             }
             (SyncAnswer::Records { entries, reached }, Stage::Diff(diff)) => {
                 diff.on_records(reached.as_ref());
+                let entries = diff.keep_replacements(entries);
                 if diff.reconciles() {
                     let (tree, then) = (
                         (diff.bucket, self.partition),
@@ -277,7 +278,6 @@ impl Session {
                     cx.reconcile(tree, self.peer, floor, false, diff.pulled(entries), then);
                     return Flow::Going;
                 }
-                let entries = diff.keep_replacements(entries);
                 let entries = diff.dispute_older(entries);
                 let entries = diff.postpone_newer(entries);
                 self.store(cx, floor, entries)

@@ -81,7 +81,10 @@ impl Get {
     pub(super) fn ruling(&self, cx: &OpCx<'_>, merged: &Record) -> Ruling {
         // Only a proposer may delete a register.
         let tree = cx.topo.tree_of(&self.fanout.query.key);
-        if cx.topo.has_registers(tree.0) || cx.topo.has(Mutant::ReadTrustsMinority) {
+        if cx.topo.has_registers(tree.0)
+            || cx.topo.has(Mutant::ReadTrustsMinority)
+            || cx.topo.has(Mutant::ReadIgnoresFloor)
+        {
             return Ruling::Stands;
         }
         let replicas = self.replicas(cx);

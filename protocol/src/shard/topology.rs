@@ -358,6 +358,13 @@ impl Topology {
         bucket.is_some_and(|bucket| bucket.conflict == ConflictMode::Linearizable)
     }
 
+    /// Returns a partition's replicas in the current ring, in all regions. Only these decide a difference below the floor.
+    pub(crate) fn current_owners(&self, (bucket, partition): TreeId) -> &[NodeId] {
+        let view = self.view.as_ref();
+        let owners = view.and_then(|it| Some(it.ring.owners_of(it.bucket(bucket)?, partition)));
+        owners.map_or(&[], |it| it.current)
+    }
+
     /// Returns a partition's replicas if it is not moving, this node is one of them, and none is recovering.
     pub(crate) fn steady_owners(&self, (bucket, partition): TreeId) -> Option<&[NodeId]> {
         let view = self.view.as_ref()?;

@@ -626,6 +626,37 @@ fn new_replica_waits_for_a_deciding_replica_and_names_it() {
 }
 
 #[test]
+fn read_during_a_join_does_not_count_the_new_replica() {
+    for mode in MODES {
+        for order @ [damaged, leaving, sound] in ORDERS {
+            let mut bed = Bed::with_spare_nodes(4, mode, 3, tune);
+            bed.delete(0);
+            bed.pass(RAISE);
+            bed.lose_deletion(damaged, 0);
+            bed.stop(sound);
+            let mut target = [damaged, sound, D];
+            target.sort_unstable();
+            bed.cluster.rings(&[A, B, C], Some(&target));
+            bed.pass(100);
+            for node in [damaged, leaving, D] {
+                let found = bed.is_found(node, get(&key(1)));
+                assert_eq!(found, Ok(true), "{mode:?} {order:?}");
+                let found = bed.is_found(node, get(&key(0)));
+                assert!(found.is_err(), "{mode:?} {order:?}: {found:?}");
+            }
+            bed.resume();
+            bed.move_ring([A, B, C], target, None);
+            bed.pass(2 * AUDIT);
+            let holders = bed.holders(0);
+            assert!(
+                holders.iter().all(|&it| it == leaving),
+                "{mode:?} {order:?}"
+            );
+        }
+    }
+}
+
+#[test]
 fn rebuild_from_a_damaged_peer_makes_no_deletion() {
     for mode in MODES {
         for order @ [damaged, behind, _] in ORDERS {

@@ -71,10 +71,8 @@ impl Get {
 
     /// Returns the key's replicas in the current ring, in all regions.
     fn replicas(&self, cx: &OpCx<'_>) -> PerReplica<NodeId> {
-        let (bucket, partition) = cx.topo.tree_of(&self.fanout.query.key);
-        let view = cx.topo.view.as_ref();
-        let owners = view.and_then(|it| Some(it.ring.owners_of(it.bucket(bucket)?, partition)));
-        owners.map(|it| it.current.into()).unwrap_or_default()
+        let tree = cx.topo.tree_of(&self.fanout.query.key);
+        cx.topo.current_owners(tree).into()
     }
 
     /// Judges the merge of the responses. A replica that has sent only a digest does not lack the record.

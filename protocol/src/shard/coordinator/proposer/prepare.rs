@@ -4,7 +4,7 @@
 //! ballot can then exist anywhere, now or later. With only a majority such a state could be copied, and the acceptors would
 //! need a stored promise to know that it is no vote.
 
-use torc_ring::Feature;
+use torc_ring::{Feature, NodeId};
 
 use crate::conflict::dispute::{self, Ruling};
 use crate::conflict::register::State;
@@ -18,6 +18,14 @@ use crate::wire::message::RecordKey;
 
 /// The least time that a quick prepare waits for the other acceptors once a majority has promised, in microseconds.
 const STRAGGLER_WAIT_MIN: u64 = 5 * MS;
+
+/// What an acceptor reports with its promise.
+#[derive(Debug)]
+pub(super) struct Promise {
+    pub(super) node: NodeId,
+    pub(super) floor: Hlc,
+    pub(super) record: Option<Record>,
+}
 
 /// Returns whether every replica of the key is an acceptor that is likely to reply at once.
 pub(super) fn can_be_quick(cx: &OpCx<'_>, key: &RecordKey) -> bool {
@@ -46,42 +54,37 @@ pub(super) fn straggler_deadline(began: Mono, now: Mono) -> Mono {
 
 /// Returns the highest floor, and the register with the highest ballot. At or below that floor, only acceptors with that
 /// floor count: the others' records there may have been deleted.
-fn latest(promises: &[(Hlc, Option<Record>)]) -> (Hlc, Option<&Record>) {
-    let highest = promises.iter().map(|(floor, _)| *floor).max();
+fn latest(promises: &[Promise]) -> (Hlc, Option<&Record>) {
+    let highest = promises.iter().map(|it| it.floor).max();
     let highest = highest.unwrap_or_default();
-    let valid = promises.iter().filter_map(|(floor, record)| {
-        record
-            .as_ref()
-            .filter(|record| *floor == highest || record.version().hlc > highest)
+    let valid = promises.iter().filter_map(|it| {
+        let record = it.record.as_ref();
+        record.filter(|record| it.floor == highest || record.version().hlc > highest)
     });
     (highest, valid.max_by_key(|record| record.version()))
 }
 
-/// Judges the latest register, which an acceptor may show because it has lost the deletion.
-pub(super) fn ruling(
-    cx: &OpCx<'_>,
-    promises: &[(Hlc, Option<Record>)],
-    acceptors: &Need,
-) -> Ruling {
+/// Judges the latest register, which an acceptor may show because it has lost the deletion. A new replica does not count,
+/// and a recovering one counts as silent.
+pub(super) fn ruling(cx: &OpCx<'_>, key: &RecordKey, promises: &[Promise]) -> Ruling {
     let (highest, record) = latest(promises);
     let old = record.filter(|it| it.version().hlc <= highest);
     let Some(record) = old.filter(|_| !cx.topo.has(Mutant::ReadTrustsMinority)) else {
         return Ruling::Stands;
     };
-    let witnesses: PerReplica<_> = promises.iter().map(|it| (it.0, it.1.as_ref())).collect();
-    dispute::judge(record, &witnesses, acceptors.nodes().len())
+    let replicas = cx.topo.current_owners(cx.topo.tree_of(key));
+    let counted = promises.iter().filter(|it| replicas.contains(&it.node));
+    let witnesses: PerReplica<_> = counted.map(|it| (it.floor, it.record.as_ref())).collect();
+    dispute::judge(record, &witnesses, replicas.len())
 }
 
-/// Returns the state to continue from, or `None` if that cannot be decoded.
-pub(super) fn latest_state(
-    cx: &OpCx<'_>,
-    promises: &[(Hlc, Option<Record>)],
-    acceptors: &Need,
-) -> Option<State> {
+/// Returns the state to continue from, or `None` if that is undecided or cannot be decoded.
+pub(super) fn latest_state(cx: &OpCx<'_>, key: &RecordKey, promises: &[Promise]) -> Option<State> {
     let (highest, record) = latest(promises);
-    match record.filter(|_| ruling(cx, promises, acceptors) == Ruling::Stands) {
-        Some(record) => State::decode(record),
-        None if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
-        None => Some(State::absent(highest)),
+    match (record, ruling(cx, key, promises)) {
+        (_, Ruling::Open) => None,
+        (Some(record), Ruling::Stands) => State::decode(record),
+        _ if cx.topo.has(Mutant::CollectionForgetsIds) => Some(State::absent(Hlc(0))),
+        _ => Some(State::absent(highest)),
     }
 }

@@ -88,8 +88,7 @@ pub(super) struct Proposal {
     tally: Tally,
     /// The acceptors that were asked to pass the last accept on within their regions.
     relays: Vec<NodeId>,
-    /// The floor and the register of each acceptor that has promised.
-    promises: Vec<(Hlc, Option<Record>)>,
+    promises: Vec<prepare::Promise>,
     /// While the archive is consulted: the state to continue from, and the receipts found so far.
     archiving: Option<(State, Vec<KeyedReceipt>)>,
     disk_full: bool,
@@ -453,7 +452,7 @@ impl Proposal {
         let verdict = self.tally.verdict();
         let is_open = verdict == Verdict::Met
             && matches!(self.phase, Phase::Asking(AcceptorRequest::Prepare { .. }))
-            && prepare::ruling(cx, &self.promises, &self.acceptors) == Ruling::Open;
+            && prepare::ruling(cx, &self.key, &self.promises) == Ruling::Open;
         if !is_open {
             return verdict;
         }
@@ -531,7 +530,11 @@ impl Proposal {
         ) {
             (ReplyKind::Register(RegisterReply::Promised(record)), true) => {
                 self.register_bytes = self.register_bytes.max(record.as_ref().map(Record::len));
-                self.promises.push((reply.floor, record));
+                self.promises.push(prepare::Promise {
+                    node: from,
+                    floor: reply.floor,
+                    record,
+                });
                 self.tally.ack(from);
                 if self.is_preparing_quickly() {
                     cx.latency.mark_punctual(from);
@@ -585,7 +588,7 @@ impl Proposal {
                 | AcceptorRequest::QuickPrepare { ballot, .. },
             ) => {
                 let promises = std::mem::take(&mut self.promises);
-                return match prepare::latest_state(cx, &promises, &self.acceptors) {
+                return match prepare::latest_state(cx, &self.key, &promises) {
                     Some(state) => {
                         let is_chosen = cx.topo.has(Mutant::UnchosenReceiptsArchived);
                         self.continue_from(cx, ballot, state, is_chosen);

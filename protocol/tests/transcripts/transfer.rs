@@ -478,6 +478,28 @@ fn transfer_skips_a_dead_minority_source() {
 }
 
 #[test]
+fn transfer_leaves_a_source_as_soon_as_it_is_known_to_be_dead() {
+    for dead in [A, B, C] {
+        let mut cluster = ring(&[A, B, C]);
+        for id in [A, B, C] {
+            cluster.plant(id, b"k", record(9, b"v"));
+        }
+        cluster.isolate(dead);
+        cluster.rings(&[A, B, C], Some(&[D, E, F]));
+        cluster.advance(SECOND);
+        for id in cluster.ids().into_iter().filter(|&it| it != dead) {
+            cluster.believe_dead(id, &[dead]);
+        }
+        cluster.advance(5 * SECOND);
+        let version = cluster.ring(D);
+        for id in [D, E, F] {
+            assert!(covered(&cluster, version).contains(&id), "{dead} {id}");
+            assert!(cluster.value(id, b"k").is_some(), "{dead} {id}");
+        }
+    }
+}
+
+#[test]
 fn transfer_does_not_wait_for_a_full_replica() {
     let mut cluster = ring(&[A, B, C]);
     for id in [A, B] {

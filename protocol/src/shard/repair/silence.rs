@@ -1,4 +1,4 @@
-//! Frees comparisons whose messages were lost in a cut or a restart. Until they time out, they hold all the slots.
+//! Frees sessions whose messages were lost in a cut or a restart. Until they time out, they hold all the slots.
 
 use super::session::Flow;
 use super::{Purpose, Repair};
@@ -11,22 +11,19 @@ use crate::wire::sync::SyncAsk;
 const RESEND_AFTER: u64 = 2 * SECOND;
 
 impl Repair {
-    fn comparisons(&self) -> Vec<OpId> {
-        let sessions = self.sessions.values();
-        let compares = sessions.filter(|it| {
-            matches!(
-                it.purpose,
-                Purpose::Compare | Purpose::CatchUp | Purpose::Audit
-            )
-        });
-        compares.map(|it| it.id).collect()
-    }
-
-    /// Ends the comparisons with dead peers, and repeats the requests of silent ones.
+    /// Ends the sessions with dead peers, and repeats the requests of comparisons with silent ones.
     pub(super) fn check_silent_peers(&mut self, cx: &mut LocalCx<'_>) {
-        for id in self.comparisons() {
+        let ids: Vec<OpId> = self.sessions.keys().copied().collect();
+        for id in ids {
             self.drive(cx, id, |session, cx| {
-                if cx.local.topo.dead.contains(&session.addressee()) {
+                let compares = matches!(
+                    session.purpose,
+                    Purpose::Compare | Purpose::CatchUp | Purpose::Audit
+                );
+                let is_silent = session.in_flight().is_some()
+                    && cx.local.now.mono.since(session.sent) >= RESEND_AFTER;
+                // A transfer or a rebuild has more to lose, so it goes on while the peer responds.
+                if (compares || is_silent) && cx.local.topo.dead.contains(&session.addressee()) {
                     return Flow::Failed("timeout");
                 }
                 // Records are not requested twice, because the link may only be slow. A repeated `Verified` would
@@ -41,7 +38,7 @@ impl Repair {
                             | SyncAsk::Verified { .. }
                     )
                 });
-                if may_repeat && cx.local.now.mono.since(session.sent) >= RESEND_AFTER {
+                if compares && may_repeat && is_silent {
                     session.send(cx);
                 }
                 Flow::Going

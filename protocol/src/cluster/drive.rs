@@ -32,6 +32,8 @@ const DRIVE_AFTER: (u64, u64) = (2 * SECOND, 4 * SECOND);
 const ASK_MEMBERS: u64 = 64;
 /// Timeout for aborting a joint phase with unreachable target replicas, in microseconds.
 const TARGET_TIMEOUT: u64 = 10 * SECOND;
+/// A check that is this many microseconds late shows that this node was paused.
+const PAUSED_AFTER: u64 = 3 * SECOND;
 /// Time for which a status request keeps this node polling progress, in microseconds.
 const WATCH: u64 = 10 * SECOND;
 
@@ -55,6 +57,8 @@ pub(super) struct Drive {
     /// The distinct pairs of current and target replica sets of the moving partitions.
     owners: Vec<(Owners, Owners)>,
     check_at: Mono,
+    /// When this node was last paused or cut off. Others' silence until then says nothing about them.
+    deaf_at: Option<Mono>,
     own: Own,
     changed: bool,
 }
@@ -107,6 +111,7 @@ impl Drive {
             joint: None,
             owners: Vec::new(),
             check_at: now,
+            deaf_at: None,
             own: Own::default(),
             changed: false,
         }
@@ -159,6 +164,10 @@ impl Drive {
         };
         let earlier = std::mem::replace(self, Self::new(cx.now.mono));
         (self.ring, self.begun, self.own) = (ring, begun, earlier.own);
+        self.deaf_at = earlier.deaf_at;
+        if earlier.ring > RingVersion(0) && cx.now.mono.since(earlier.check_at) > PAUSED_AFTER {
+            self.deaf_at = Some(cx.now.mono);
+        }
         (self.take_over_at, self.check_at) = (take_over_at, cx.now.mono.plus(SECOND));
         self.joint = Some(Arc::clone(config));
         if continues && cx.fx.has(Mutant::AmendmentKeepsReports) {
@@ -280,16 +289,30 @@ impl Drive {
             self.propose_switch(cx, votes, &latest);
         }
         if self.check_at <= cx.now.mono {
+            let may_blame = self.has_listened(cx, &latest);
             self.check_at = cx.now.mono.plus(SECOND);
             if acts {
-                self.check_target(cx, votes, &latest);
+                self.check_target(cx, votes, &latest, may_blame);
             }
             if self.driving {
                 self.propose_switch(cx, votes, &latest);
-                let began = self.begun.map(|(_, at)| at);
-                self.amend(cx, votes, &latest, began);
+                if may_blame {
+                    let began = self.begun.map(|(_, at)| at);
+                    self.amend(cx, votes, &latest, began);
+                }
             }
         }
+    }
+
+    /// Returns whether every live member has had time to reach this node since it was last paused or cut off.
+    fn has_listened(&mut self, cx: &Context, latest: &Config) -> bool {
+        let now = cx.now.mono;
+        if now.since(self.check_at) > PAUSED_AFTER
+            || !Self::hears_majority(cx, latest.current.iter().map(|m| m.id))
+        {
+            self.deaf_at = Some(now);
+        }
+        self.deaf_at.is_none_or(|at| now.since(at) > patience(cx))
     }
 
     /// Proposes a plan without the members for which the change has waited too long. Returns whether there is one.
@@ -364,16 +387,20 @@ impl Drive {
     /// Amends or else aborts the change if a partition's target replicas stay unreachable, which makes it
     /// unavailable. Does neither if its current replicas could not serve it either. Relies only
     /// on this node's own view of liveness, and only while it reaches a majority that could decide.
-    fn check_target(&mut self, cx: &mut Context, votes: &mut Votes, latest: &Arc<Config>) {
-        // Wait long enough to have heard from every live member.
-        let patience = TARGET_TIMEOUT.max(3 * cx.peers.ping_every());
+    fn check_target(
+        &mut self,
+        cx: &mut Context,
+        votes: &mut Votes,
+        latest: &Arc<Config>,
+        may_blame: bool,
+    ) {
         // Skip the computation while all members are reachable.
         let silent = latest.all_members().any(|m| !hears(cx, m.id));
-        let waited = silent && cx.now.mono.since(self.since) > patience;
+        let waited = silent && cx.now.mono.since(self.since) > patience(cx);
         if waited && let Some(joint) = self.joint.take() {
             self.owners = moving_owners(&joint, cx.node);
         }
-        let lost = waited && Self::hears_majority(cx, latest.current.iter().map(|m| m.id)) && {
+        let lost = waited && may_blame && {
             let reached = |(owners, need): &Owners| {
                 owners.iter().filter(|&&node| hears(cx, node)).count() >= *need
             };
@@ -405,6 +432,11 @@ impl Drive {
         }
         heard > all / 2
     }
+}
+
+/// Returns how long it takes to have heard from every live member, in microseconds.
+fn patience(cx: &Context) -> u64 {
+    TARGET_TIMEOUT.max(3 * cx.peers.ping_every())
 }
 
 fn hears(cx: &Context, node: NodeId) -> bool {

@@ -124,6 +124,33 @@ fn only_an_unreachable_target_aborts_a_change() {
 }
 
 #[test]
+fn node_that_was_cut_off_does_not_blame_those_that_it_hears_last() {
+    for form in [formed, formed_unamendable] {
+        let mut world = form(44, 3);
+        let late = slow_joiner(&mut world);
+        world.run(15 * SECOND);
+        let ids: Vec<_> = world.nodes.iter().map(|it| it.id).collect();
+        let links = |other: usize| [(ids[0], ids[other]), (ids[other], ids[0])];
+        world.cut.extend([1, 2, late].into_iter().flat_map(links));
+        world.run(25 * SECOND);
+        world.nodes[0].events.clear();
+        world.cut.retain(|it| !links(1).contains(it));
+        world.run(3 * SECOND);
+        world.cut.clear();
+        world.run(20 * SECOND);
+        let blames = |event: &ClusterEvent| {
+            matches!(
+                event,
+                ClusterEvent::TargetLost { .. } | ClusterEvent::Amending { .. }
+            )
+        };
+        let events = &world.nodes[0].events;
+        assert!(!events.iter().any(blames), "{events:?}");
+        assert!(is_joint(&world), "{}", world.account());
+    }
+}
+
+#[test]
 fn one_dead_replica_does_not_abort_a_change() {
     let mut world = formed_unamendable(28, 4);
     let late = world.add(Flags::Join(vec![0]), 0);

@@ -54,7 +54,7 @@ impl Task {
             } => {
                 let second = handle.now().mono.0 / torc_protocol::time::SECOND;
                 if let Some(left_out) = self.hint_warnings.admits(second) {
-                    warn!(%target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
+                    warn!(peer = %target, count, reason, partition = partition.0, left_out, "hints dropped; the partition needs repair");
                 }
             }
             Event::Agreement {

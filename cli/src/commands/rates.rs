@@ -58,7 +58,9 @@ pub(crate) async fn run(command: RatesCommand) -> anyhow::Result<ExitCode> {
             limit,
             admin,
         } => {
-            let done = format!("{setting} is {limit} on every node");
+            let done = format!(
+                "{setting} is {limit} on every node; a node that is down applies it when it returns"
+            );
             update.set.insert(setting, limit);
             (admin, done)
         }

@@ -54,7 +54,7 @@ pub(crate) struct StatusArgs {
 /// What `torc status --until` waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Until {
-    /// Every member is alive and has caught up, and nothing is pending
+    /// Every member is alive, nothing is pending, and no replica is more than 10 s behind
     Healthy,
     /// Every replica, in every region, has all writes that were acknowledged before this command began
     Synced,

@@ -442,6 +442,8 @@ impl Coverage {
 
     fn say(&mut self, cx: &mut LocalCx<'_>) {
         self.end = End::Announced;
+        // No report follows, and the node's other shards may take much longer.
+        self.set_obstacles(cx, Obstacles::default());
         self.tell(cx);
         cx.fx.emit(Output::Covered(self.ring));
     }
@@ -479,11 +481,15 @@ impl Coverage {
                 let down = hinted.iter().filter(|node| cx.topo.dead.contains(node));
                 obstacles.nodes.extend(down);
             }
-            if obstacles != self.obstacles {
-                self.obstacles.clone_from(&obstacles);
-                cx.fx.emit(Output::Obstacles(self.ring, obstacles));
-            }
+            self.set_obstacles(cx, obstacles);
             self.tell(cx);
+        }
+    }
+
+    fn set_obstacles(&mut self, cx: &mut LocalCx<'_>, obstacles: Obstacles) {
+        if obstacles != self.obstacles {
+            self.obstacles.clone_from(&obstacles);
+            cx.fx.emit(Output::Obstacles(self.ring, obstacles));
         }
     }
 
@@ -584,7 +590,7 @@ impl EmptyGains {
 mod tests {
     use super::*;
 
-    use crate::fixture::{START, events, local_cx};
+    use crate::fixture::{START, events, local_cx, outputs};
 
     /// Builds a coverage from tuples of partition, bucket, source node and urgency.
     fn coverage(items: &[(u16, u32, u64, bool)]) -> Coverage {
@@ -647,6 +653,17 @@ mod tests {
         assert_eq!(next(&coverage, &[]), Some((0, 1, 2)));
         coverage.pauses.insert(PartitionId(1), START.mono);
         assert_eq!(next(&coverage, &[]), Some((1, 3, 1)), "the pause is over");
+    }
+
+    #[test]
+    fn a_complete_transfer_withdraws_its_obstacles() {
+        let mut cx = local_cx(3);
+        let mut coverage = coverage(&[]);
+        coverage.obstacles.nodes.insert(NodeId(1));
+        coverage.say(&mut cx);
+        let is_withdrawal =
+            |it: &Output| matches!(it, Output::Obstacles(_, left) if left.nodes.is_empty());
+        assert!(outputs(cx.fx).iter().any(is_withdrawal));
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::nodes::{A, B, C, Cluster, delete, get, put, stored};
 use bytes::Bytes;
-use torc_protocol::client::{ClientOp, Value};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, Value};
 use torc_protocol::floor::{FloorHeld, FloorStatus};
 use torc_protocol::floor_message::FloorAsk;
 use torc_protocol::hlc::Hlc;
@@ -551,6 +551,35 @@ fn full_disk_collects_despite_stale_versions() {
     cluster.fill_disk(C, false);
     cluster.advance(2 * WHILE);
     assert_eq!(cluster.value(C, b"hot"), cluster.value(A, b"hot"));
+}
+
+#[test]
+fn unacknowledged_write_above_the_floor_does_not_make_a_key_absent() {
+    let mut cluster = Cluster::build(3, 0, |_, _| {});
+    cluster.write(A, b"key", b"old");
+    cluster.advance(SECOND);
+    let mut mark = cluster.mark(A);
+    mark.floor = cluster.stored(A, b"key").expect("written").version().hlc;
+    (mark.close, mark.promise) = (mark.floor, mark.floor);
+    cluster.set_mark(A, mark);
+    for id in [B, C] {
+        cluster.fill_disk(id, true);
+    }
+    cluster.advance(SECOND);
+    let unacknowledged = cluster.record(9, b"new");
+    cluster.plant(A, b"key", unacknowledged);
+    // Only A could tell whether the old value was deleted, and it has overwritten the key.
+    let read = cluster.client(A, get(b"key"));
+    cluster.settle();
+    cluster.advance(600 * MS);
+    let reply = cluster.reply(read);
+    let is_refused = matches!(reply, Some(ClientReply::Failed(ClientError::Quorum { .. })));
+    assert!(is_refused, "{reply:?}");
+    cluster.fill_disk(B, false);
+    assert_eq!(
+        read_at(&mut cluster, A, b"key").as_deref(),
+        Some(&b"new"[..])
+    );
 }
 
 #[test]

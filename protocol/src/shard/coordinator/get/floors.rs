@@ -28,7 +28,7 @@ impl Get {
     }
 
     /// Returns the floor of the replica's last response.
-    fn floor_of(&self, node: NodeId) -> Option<Hlc> {
+    pub(super) fn floor_of(&self, node: NodeId) -> Option<Hlc> {
         let known = self.floors.iter().find(|(of, _)| *of == node);
         known.map(|(_, floor)| *floor)
     }

@@ -5,6 +5,8 @@
 //! highest state that n−r+1 replicas have reached is at least as new, and no later read finds an older one. It is
 //! returned only if it meets the usual repair quorum, which it does not when half of an even n holds the newer state.
 
+use torc_ring::NodeId;
+
 use super::{Answer, Get, Outcome, Phase};
 use crate::conflict;
 use crate::shard::coordinator::context::OpCx;
@@ -59,9 +61,33 @@ impl Get {
             let error = no_quorum(enough, held as u8);
             return self.finish(cx, Err(error));
         }
+        if self.may_hide_a_live_value(cx, &judged, state) {
+            return self.finish(cx, Err(no_quorum(enough, 0)));
+        }
         let record = self
             .fulls(&judged)
             .find(|record| Some(record.digest()) == state);
         self.finish(cx, Ok(record))
+    }
+
+    /// Whether the floor hides a version newer than `state` without proof of its deletion. The proof is a replica that
+    /// has the floor and lacks the key. One that has overwritten the key no longer shows what it held before.
+    fn may_hide_a_live_value(
+        &self,
+        cx: &OpCx<'_>,
+        judged: &[(NodeId, Option<Digest>)],
+        state: Option<Digest>,
+    ) -> bool {
+        let floor = self.floor(cx);
+        let digests = || {
+            self.fanout
+                .responses()
+                .map(|(node, it)| (node, it.digest()))
+        };
+        let is_hidden = |(node, digest)| digest > state && judged.contains(&(node, None));
+        let is_proof = |(node, digest): (NodeId, Option<Digest>)| {
+            digest.is_none() && self.floor_of(node) == Some(floor)
+        };
+        digests().any(is_hidden) && !digests().any(is_proof)
     }
 }

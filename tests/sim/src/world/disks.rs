@@ -76,6 +76,14 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, at: Place, id: CommitId, batch: Batch) {
+        if let Some(placed) = self.placed_at(at) {
+            for write in &batch.writes {
+                if let Write::HintDelete { at: hint } = write {
+                    let deletions = &mut self.nodes[at.node].hint_deletions;
+                    deletions.insert(*hint, Arc::clone(&placed));
+                }
+            }
+        }
         if self.plan.mutant == Some(Mutant::GatheredWriteSkipped)
             && self.nodes[at.node].disk.gathers
             && matches!(batch.writes.first(), Some(Write::Merge { .. }))
@@ -216,7 +224,8 @@ impl World {
     /// Accounts for removed hints. A counted one may go only once its write is handed over.
     fn check_removed_hints(&mut self, node: usize, removed: &[(HintKey, Hint)]) {
         for (at, hint) in removed {
-            if self.is_handed_over(node, at.target, hint)
+            let placed = self.nodes[node].hint_deletions.remove(at);
+            if self.is_handed_over(node, at.target, hint, placed.as_ref())
                 || self.is_replaced(node, *at, hint, removed)
             {
                 self.nodes[node].books.handed_over += 1;
@@ -257,7 +266,13 @@ impl World {
 
     /// Returns whether a hint's target has the write, or no longer needs it because the key or its bucket was deleted.
     /// If the hint's holder knows that the target no longer owns the key, returns whether any replica has the write.
-    fn is_handed_over(&self, node: usize, target: NodeId, hint: &Hint) -> bool {
+    fn is_handed_over(
+        &self,
+        node: usize,
+        target: NodeId,
+        hint: &Hint,
+        placed: Option<&Arc<Placed>>,
+    ) -> bool {
         let has = |id: NodeId| {
             self.index_of(id).is_some_and(|at| {
                 let stored = self.nodes[at].disk.visible.records.get(&hint.key);
@@ -266,9 +281,6 @@ impl World {
             })
         };
         let this = &self.nodes[node];
-        let partition = usize::from(hint.key.token.partition(self.plan.bits).0);
-        let slot = this.slots.get(partition % this.slots.len().max(1));
-        let placed = slot.and_then(|slot| slot.placed.as_ref());
         let exists = |placed: &Arc<Placed>| {
             let config = &placed.view.config;
             config.bucket_by_id(hint.key.bucket).is_some()
@@ -283,24 +295,19 @@ impl World {
         let owns = owns && !placed.is_some_and(gives_up);
         let since = placed.map_or(ConfigVersion(0), |placed| placed.view.config.version);
         let since = ConfigVersion(since.0.saturating_sub(1));
-        let dropped = self
-            .index_of(target)
-            .is_none_or(|at| self.may_have_dropped(at, &hint.key, since));
+        let has_dropped = |id: NodeId| {
+            let at = self.index_of(id);
+            at.is_none_or(|at| self.may_have_dropped(at, &hint.key, since))
+        };
         // A leaving node cannot wait for the target, and gives the write to a majority of each ring instead.
         let has_left_it = placed.is_some_and(|placed| {
             let config = &placed.view.config;
             let has_majority = |set: &crate::place::Set<'_>| {
                 let there = set.nodes.iter().filter(|it| !config.abandoned.contains(it));
-                let holders = there
-                    .clone()
-                    .filter(|id| self.index_of(**id).is_none() || has(**id));
+                let holders = there.clone().filter(|id| has(**id) || has_dropped(**id));
                 holders.count() >= there.count().min(set.nodes.len() / 2 + 1)
             };
-            // A slow disk may remove the hint after the shard has learned that the change was aborted.
-            let on_disk = self.agreed.at(this.disk.visible.applied());
-            let mut leaving = config
-                .departing()
-                .chain(on_disk.into_iter().flat_map(|it| it.departing()));
+            let mut leaving = config.departing();
             // So does a member that returns while it is being removed as dead.
             let is_abandoned = config.abandoned.contains(&this.member.id);
             (is_abandoned || leaving.any(|it| it == this.member.id))
@@ -308,7 +315,7 @@ impl World {
         });
         has(target)
             || has_left_it
-            || dropped
+            || has_dropped(target)
             || (!owns && sets.iter().any(|set| set.nodes.iter().any(|id| has(*id))))
     }
 

@@ -154,6 +154,8 @@ pub(crate) struct Node {
     pub(crate) books: Hints,
     /// The hints that it removed while their target lacked the write.
     pub(crate) dropped_hints: Vec<(HintKey, Hint)>,
+    /// The placement under which a shard asked to delete each hint. A slow disk may do so under a later one.
+    pub(crate) hint_deletions: BTreeMap<HintKey, Arc<Placed>>,
 }
 
 impl Node {
@@ -183,6 +185,7 @@ impl Node {
             believed_dead: BTreeSet::new(),
             books: Hints::default(),
             dropped_hints: Vec::new(),
+            hint_deletions: BTreeMap::new(),
         }
     }
 

@@ -125,14 +125,12 @@ impl Args {
     /// Returns the command that replays a seed with further overrides.
     fn replay(&self, seed: u64, set: &[(&'static str, u64)], skip: &BTreeSet<u64>) -> String {
         let mut command = format!("cargo run --release -p torc-sim -- --seed {seed}");
-        let ops = set.iter().find(|(name, _)| *name == "ops");
-        let _ = write!(command, " --ops {}", ops.map_or(self.ops, |(_, ops)| *ops));
+        // The plan is drawn for this number, so a smaller one must be an override.
+        let _ = write!(command, " --ops {}", self.ops);
         let nodes = self.nodes.map(|nodes| ("nodes", nodes));
         let known = nodes.into_iter().chain(self.set.iter().copied());
         for (name, value) in known.chain(set.iter().copied()) {
-            if name != "ops" {
-                let _ = write!(command, " --set {name}={value}");
-            }
+            let _ = write!(command, " --set {name}={value}");
         }
         if !skip.is_empty() {
             let numbers: Vec<String> = skip.iter().map(u64::to_string).collect();

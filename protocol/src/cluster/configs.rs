@@ -43,8 +43,8 @@ pub(super) struct Configs {
     waiters: Vec<(NodeId, ConfigVersion)>,
     /// A peer, possibly not a known member, that is known to have this version.
     hint: Option<(NodeId, ConfigVersion)>,
-    /// The deadline of the fetch in flight.
-    fetching: Option<Mono>,
+    /// The peer and the deadline of the fetch in flight.
+    fetching: Option<(NodeId, Mono)>,
     fetch_due: bool,
 }
 
@@ -122,7 +122,7 @@ impl Configs {
     }
 
     pub(super) fn deadline(&self) -> Option<Mono> {
-        self.fetching
+        self.fetching.map(|(_, until)| until)
     }
 
     /// Stores this node's first config: the bootstrap config, or the one that admitted it.
@@ -366,9 +366,9 @@ impl Configs {
     }
 
     pub(super) fn tick(&mut self, fx: &mut Effects, peers: &Peers, now: Now) {
-        if self.fetching.is_some_and(|until| until <= now.mono) {
-            self.fetching = None;
-            self.hint = None;
+        if let Some((silent, _)) = self.fetching.take_if(|(_, until)| *until <= now.mono) {
+            // Another peer's hint stays, because all known members may have left.
+            self.hint.take_if(|(peer, _)| *peer == silent);
             self.fetch_due = true;
         }
         let have = self.latest_version();
@@ -383,7 +383,7 @@ impl Configs {
         let pick = fx.rng.next_u64();
         let source = self.hint.map(|(peer, _)| peer);
         if let Some(peer) = source.or_else(|| peers.ahead_of(have, pick)) {
-            self.fetching = Some(now.mono.plus(FETCH_WAIT));
+            self.fetching = Some((peer, now.mono.plus(FETCH_WAIT)));
             fx.send(peer, ClusterMessage::Fetch { after: Some(have) });
         }
     }
@@ -474,6 +474,24 @@ mod tests {
         assert_eq!(fetched(1), (4, true));
         assert_eq!(fetched(5_000), (2, true));
         assert_eq!(fetched(20_000), (1, false));
+    }
+
+    #[test]
+    fn hint_survives_the_timeout_of_a_fetch_from_another_peer() {
+        let mut cluster = Cluster::serving(&config(3));
+        let newer = ConfigVersion(config(3).version.0 + 3);
+        let (departed, stranger) = (NodeId(2), NodeId(9));
+        cluster.cx.peers.on_learned(departed, newer);
+        cluster.cx.configs.on_newer_version(departed, newer);
+        let mut now = crate::fixture::START;
+        let asked = [(); 3].map(|()| {
+            let cx = &mut cluster.cx;
+            cx.configs.tick(&mut cx.fx, &cx.peers, now);
+            cx.configs.on_newer_version(stranger, newer);
+            now.mono = now.mono.plus(FETCH_WAIT);
+            cluster.sent().pop().map(|(to, _)| to)
+        });
+        assert_eq!(asked, [departed, departed, stranger].map(Some));
     }
 
     #[test]

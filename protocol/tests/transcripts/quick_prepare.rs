@@ -1,6 +1,7 @@
 //! Writes of registers whose ballot is not cached: promises in memory, and what keeps them.
 
 use torc_protocol::client::ClientReply;
+use torc_protocol::floor::Mark;
 use torc_protocol::hlc::Hlc;
 use torc_protocol::message::ReplyKind;
 use torc_protocol::mutant::Mutant;
@@ -181,24 +182,59 @@ fn new_replica_inherits_quick_promises() {
         ),
     ];
     for (tune, is_broken) in tunes {
-        let mut cluster = Cluster::build(4, 0, tune);
-        let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
-        config.buckets[0].conflict = ConflictMode::Linearizable;
-        let view = View::new(config);
-        for node in cluster.ids() {
-            cluster.apply_view(node, &view);
+        for close in [Hlc(0), Hlc(1)] {
+            let (mut cluster, [lower, ..]) = moved_after_a_promise(tune, close);
+            assert_eq!(accepts(&mut cluster, D, lower), is_broken);
         }
-        cluster.repair();
-        cluster.rings(&[A, B, C], None);
-        let (lower, promised) = (ballot(&cluster, 1), ballot(&cluster, 2));
-        for node in [A, B, C] {
-            let reply = promise_quickly(&mut cluster, node, promised);
-            assert_eq!(reply, RegisterReply::Promised(None));
-        }
-        cluster.rings(&[A, B, C], Some(&[B, C, D]));
-        cluster.advance(5 * SECOND);
-        assert_eq!(accepts(&mut cluster, D, lower), is_broken);
     }
+}
+
+#[test]
+fn inherited_promise_refuses_no_proposer_whose_clock_is_behind_it() {
+    for close in [Hlc(0), Hlc(1)] {
+        let (mut cluster, [lower, _, higher]) = moved_after_a_promise(|_, _| {}, close);
+        let (record, clock) = (register(higher), Hlc(lower.hlc.0 - 1));
+        let reply = ask(&mut cluster, D, AcceptorRequest::Accept { record, clock });
+        assert_eq!(reply, RegisterReply::Accepted);
+    }
+}
+
+/// Makes D a new replica, after the others have quickly promised the second of the returned ballots.
+fn moved_after_a_promise(tune: Tune, close: Hlc) -> (Cluster, [Version; 3]) {
+    let mut cluster = Cluster::build(4, 0, tune);
+    let mut config = cluster.view(A).config.finalized(ClusterVersion::LATEST);
+    config.buckets[0].conflict = ConflictMode::Linearizable;
+    let view = View::new(config);
+    for node in cluster.ids() {
+        cluster.apply_view(node, &view);
+    }
+    cluster.repair();
+    cluster.rings(&[A, B, C], None);
+    if close > Hlc(0) {
+        for node in [A, B, C] {
+            cluster.set_mark(
+                node,
+                Mark {
+                    close,
+                    ..Mark::default()
+                },
+            );
+        }
+        // Beyond the clock bounds from before the restarts, and then with new ones.
+        cluster.advance(5 * SECOND);
+        let early = ballot(&cluster, 0);
+        for node in [A, B, C] {
+            promise_quickly(&mut cluster, node, early);
+        }
+    }
+    let ballots = [1, 2, 3].map(|micros| ballot(&cluster, micros));
+    for node in [A, B, C] {
+        let reply = promise_quickly(&mut cluster, node, ballots[1]);
+        assert_eq!(reply, RegisterReply::Promised(None));
+    }
+    cluster.rings(&[A, B, C], Some(&[B, C, D]));
+    cluster.advance(5 * SECOND);
+    (cluster, ballots)
 }
 
 #[test]

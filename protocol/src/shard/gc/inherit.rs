@@ -154,8 +154,9 @@ impl TombstoneGc {
                 return Self::send_stripe_marks(cx, asker);
             }
             let mut upto = cx.floors.mark(asker.tree).close;
-            // Transfers copy only stored promises.
+            // Transfers copy only stored promises. With stripes, the asker has the quick ones already.
             if cx.topo.has_registers(asker.tree.0)
+                && !cx.topo.supports(Feature::LargeClusters)
                 && !cx.topo.has(Mutant::QuickPromisesNotInherited)
             {
                 upto = cx

@@ -626,9 +626,7 @@ impl LocalCx<'_> {
                 if self.floors.inheriting.contains(tree) {
                     return Err(Refusal::Inheriting);
                 }
-                let is_closed = version.hlc <= self.floors.mark(tree).close
-                    || (version.hlc <= self.floors.inherited_promise(tree.1)
-                        && self.topo.has_registers(tree.0));
+                let is_closed = version.hlc <= self.floors.mark(tree).close;
                 if is_closed && !self.topo.has(Mutant::FloorBeforeCloses) {
                     return Err(Refusal::Closed);
                 }

@@ -128,7 +128,7 @@ impl Coordinator {
         // Each has its arguments, and later its output.
         let has_room = 2 * DELEGATED_BYTES_MAX * transactions.origins.len()
             < topo.settings.queued_bytes_max
-            && transactions.load() < topo.settings.ops_max;
+            && transactions.origins.len().max(transactions.load()) < topo.settings.ops_max;
         let can_write = topo.serving
             && topo.clock_fit
             && topo.has_registers(bucket)

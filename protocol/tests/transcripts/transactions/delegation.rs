@@ -85,7 +85,11 @@ fn is_verdict(message: &PeerMessage) -> bool {
 impl Bed {
     /// Runs four clients on each node, and returns the number of their increments.
     fn busy_at(version: ClusterVersion, keys: &'static str) -> (Self, usize) {
-        let (mut bed, op) = (Self::at(version, collect_quickly), || count(keys));
+        Self::at(version, collect_quickly).made_busy(keys)
+    }
+
+    fn made_busy(self, keys: &'static str) -> (Self, usize) {
+        let (mut bed, op) = (self, || count(keys));
         bed.cluster.set_decoder(&(Arc::new(Counters) as _));
         (bed.cluster.timeout, bed.cluster.overtime) = (2 * SECOND, 10 * SECOND);
         let clients: Vec<_> = bed
@@ -249,6 +253,33 @@ fn a_withdrawn_program_gets_no_consent() {
     bed.expect_end(total, 1);
     assert!(
         matches!(bed.cluster.reply(request), Some(ClientReply::Failed(it)) if !it.may_have_applied())
+    );
+}
+
+#[test]
+fn a_home_takes_no_more_programs_than_a_shard_may_have_requests() {
+    let bed = Bed::at(ClusterVersion::LATEST, |_, it| it.ops_max = 40);
+    let (mut bed, total) = bed.made_busy("a");
+    let (home, mut requests) = (bed.replicas[0], Vec::new());
+    let (nodes, mut most) = (bed.cluster.ids(), 0);
+    bed.cluster.hold_commits(&nodes);
+    for &node in nodes.iter().filter(|&&it| it != home) {
+        for _ in 0..30 {
+            requests.push(bed.cluster.client(node, count("a")));
+        }
+    }
+    for _ in 0..100 {
+        bed.cluster.advance(MS / 10);
+        most = most.max(bed.cluster.open(home));
+    }
+    assert_eq!(most, 40);
+    for &node in &nodes {
+        bed.cluster.release_commits(node);
+    }
+    bed.cluster.advance(SECOND);
+    assert_eq!(
+        requests.iter().map(|&it| bed.sum(it)).max(),
+        Some(total + requests.len())
     );
 }
 

@@ -5,7 +5,7 @@ use std::ops::Range;
 use rocksdb::WriteBatch;
 use torc_protocol::io::journal::{Extent, page};
 use torc_protocol::store::{Found, StoreError};
-use torc_protocol::wire::journal::ENTRIES_MAX;
+use torc_protocol::wire::journal::{ENTRIES_MAX, Entry};
 use torc_ring::{BucketId, PartitionId};
 
 use crate::database::Database;
@@ -64,7 +64,9 @@ impl Database {
         let mut stored = self.raw_iterator_cf_opt(self.family(CHANGES), options);
         let (mut extents, mut arena) = (Vec::new(), Arena::with_chunk_size(KEYS_CHUNK));
         stored.seek([journal::TAG]);
-        while let Some(key) = stored.key() {
+        while let Some((key, value)) = stored.item() {
+            let begins_with_marker =
+                journal::parse(key, value, &mut arena).is_some_and(|it| it.1 == Entry::Marker);
             let (bucket, partition, first) =
                 journal::parse_key(key).ok_or(StorageError::UnknownState)?;
             stored.seek_for_prev(journal::key(bucket, partition, u64::MAX));
@@ -77,6 +79,7 @@ impl Database {
                 first,
                 last: journal::parse_key(key).ok_or(StorageError::UnknownState)?.2,
                 epoch: journal::parse(key, value, &mut arena).map(|it| it.0.epoch),
+                begins_with_marker,
             });
             stored.next();
         }

@@ -26,6 +26,8 @@ pub struct Extent {
     pub last: u64,
     /// The epoch of the last entry; `None` if that is corrupt.
     pub epoch: Option<u64>,
+    /// Whether the first entry is [`Entry::Marker`].
+    pub begins_with_marker: bool,
 }
 
 /// Takes one page from a journal's entries. It has at least two, so that a page after a cursor makes progress.

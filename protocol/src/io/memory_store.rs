@@ -160,10 +160,12 @@ impl Tables {
         journals
             .filter_map(|(&(bucket, partition), entries)| {
                 let (&last, &(epoch, _)) = entries.last_key_value()?;
+                let (&first, (_, entry)) = entries.first_key_value()?;
                 Some(Extent {
                     bucket,
                     partition,
-                    first: *entries.keys().next()?,
+                    first,
+                    begins_with_marker: *entry == Entry::Marker,
                     last,
                     epoch: Some(epoch),
                 })

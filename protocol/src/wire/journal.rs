@@ -36,9 +36,9 @@ impl Position {
 /// An entry of a journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Entry {
-    /// Only gives cursors a position.
+    /// Gives cursors a position. Every peer has had the records before it.
     Marker,
-    /// Records were stored without entries, so no cursor may pass this one.
+    /// Records before it have no entries, so a cursor may be at this one, but may not pass it.
     Gap,
     /// A record with this digest was merged into the key.
     Record(Cursor, Digest),

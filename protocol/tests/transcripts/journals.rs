@@ -183,6 +183,38 @@ fn journal_stops_waiting_for_a_dead_replica_at_its_limit() {
 }
 
 #[test]
+fn journal_has_a_gap_until_the_replica_that_it_gave_up_on_has_walked() {
+    let mut cluster = loaded(0, |node, settings| {
+        without_hints_or_audit(node, settings);
+        settings.journal_bytes_max = 20_000;
+    });
+    take_down(&mut cluster, C);
+    write(&mut cluster, STORED..STORED + 10);
+    cluster.advance(3 * ROUND);
+    assert!(cluster.has_complete_journals(A));
+    write(&mut cluster, STORED..STORED + 1_000);
+    cluster.advance(3 * ROUND);
+    cluster.restart(A);
+    cluster.advance(3 * ROUND);
+    assert!(!cluster.has_complete_journals(A) && !cluster.has_complete_journals(B));
+    bring_back(&mut cluster, C);
+    cluster.advance(3 * ROUND);
+    assert!(cluster.has_complete_journals(A) && cluster.has_complete_journals(B));
+}
+
+#[test]
+fn journal_of_older_records_has_a_gap_until_every_peer_has_walked() {
+    let mut cluster = released(0, without_hints_or_audit);
+    take_down(&mut cluster, C);
+    finalize(&mut cluster, ClusterVersion::LATEST);
+    cluster.advance(3 * ROUND);
+    assert!(!cluster.has_complete_journals(A));
+    bring_back(&mut cluster, C);
+    cluster.advance(3 * ROUND);
+    assert!(cluster.has_complete_journals(A));
+}
+
+#[test]
 fn upgrade_walks_once_and_keeps_its_place_across_a_kill() {
     let mut cluster = released(0, |node, settings| {
         without_hints_or_audit(node, settings);

@@ -2,7 +2,9 @@
 //!
 //! Invariants: once a tree has a journal, each of its records is committed with an entry or a gap. A shard's batches
 //! commit in order, so all entries below a committed one are on disk or were refused with their records. The entry at a
-//! cursor proves that the cursor belongs to this journal, so trimming leaves a marker in the place of its last entry.
+//! cursor proves that the cursor belongs to this journal, so trimming leaves a marker in the place of its last entry. It
+//! leaves a gap instead if some peer has not read that far. So a journal that begins with a marker, and has no gap, lists
+//! every record that a peer may lack. Healing relies on that.
 //! Bounds: see [`Journals::limits`].
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -67,6 +69,7 @@ struct Journal {
     next: u64,
     /// The last committed entry.
     head: Option<Position>,
+    begins_with_marker: bool,
     /// Each peer's cursor into this journal, as of the last complete session with that peer.
     readers: Vec<(NodeId, Position)>,
     recent: Fingerprints,
@@ -113,6 +116,7 @@ impl Journals {
             first: extent.first,
             next: number + 1,
             head: extent.epoch.map(|epoch| Position { number, epoch }),
+            begins_with_marker: extent.begins_with_marker,
             ..self.create()
         };
         self.entries += journal.next - journal.first;
@@ -126,13 +130,17 @@ impl Journals {
             first: 0,
             next: 1,
             head: None,
+            begins_with_marker: false,
             readers: Vec::new(),
             recent: Fingerprints::default(),
         }
     }
 
-    fn begin(&mut self, tree: TreeId) {
-        let journal = self.create();
+    fn begin(&mut self, tree: TreeId, begins_with_marker: bool) {
+        let journal = Journal {
+            begins_with_marker,
+            ..self.create()
+        };
         self.entries += journal.next;
         self.trees.insert(tree, journal);
     }
@@ -191,7 +199,7 @@ impl Journals {
     /// Returns the write of an entry without a record. Begins the tree's journal if necessary.
     pub(crate) fn append(&mut self, tree: TreeId, entry: Entry) -> Write {
         if !self.trees.contains_key(&tree) {
-            self.begin(tree);
+            self.begin(tree, false);
         }
         self.next(tree, entry, 0)
     }
@@ -202,6 +210,7 @@ impl Journals {
         {
             self.entries += journal.first.saturating_sub(first);
             journal.first = journal.first.min(first);
+            journal.begins_with_marker = false;
         }
         let at = self.open.partition_point(|it| it.0 < id);
         while let Some(&(_, tree, position)) = self.open.get(at).filter(|it| it.0 == id) {
@@ -305,8 +314,9 @@ impl LocalCx<'_> {
             let fingerprint = self.fingerprint(token, &key.0, &digest);
             let journals = &mut self.known.journals;
             if !has_begun {
-                journals.begin(tree);
-                if is_first || topo.has(Mutant::JournalClaimsOrigin) {
+                let has_origin = is_first || topo.has(Mutant::JournalClaimsOrigin);
+                journals.begin(tree, has_origin);
+                if has_origin {
                     writes.push(put(tree, Position::ORIGIN, Entry::Marker));
                 }
             }
@@ -363,13 +373,20 @@ impl LocalCx<'_> {
                 None => return,
             }
         }
-        if last.number > journal.first && !self.topo.closing {
+        let has_read = |peer| {
+            let mut readers = journal.readers.iter();
+            readers.any(|&(node, it)| node == peer && it.number >= last.number && journal.has(it))
+        };
+        let is_read = peers(self.topo, tree).all(has_read);
+        let closes_gap = is_read && !journal.begins_with_marker && last.number == journal.first;
+        if (last.number > journal.first || closes_gap) && !self.topo.closing {
+            journal.begins_with_marker = is_read;
             let first = std::mem::replace(&mut journal.first, last.number);
             journals.entries -= last.number - first;
             journal.remember(&mut journals.remembered, |it| it.forget(last.number));
             let writes = vec![
                 trim(tree, first..last.number),
-                put(tree, last, Entry::Marker),
+                put(tree, last, if is_read { Entry::Marker } else { Entry::Gap }),
             ];
             let (id, sync) = (self.fx.new_commit(Owner::Journal), Sync::Policy);
             journals.trims.insert(id, (tree, first));

@@ -149,6 +149,14 @@ impl Cluster {
             .count()
     }
 
+    /// Returns whether the node's journals list every record that a peer may lack.
+    pub fn has_complete_journals(&self, id: NodeId) -> bool {
+        self.peek(id).tables.journals.values().all(|journal| {
+            let mut entries = journal.values().map(|it| &it.1);
+            entries.next() == Some(&Entry::Marker) && entries.all(|it| *it != Entry::Gap)
+        })
+    }
+
     fn progress(&self, id: NodeId) -> impl Iterator<Item = (PartitionId, Progress)> {
         let states = self.peek(id).tables.states.iter();
         states.filter_map(|(key, value)| match key {

@@ -22,7 +22,7 @@ pub(super) fn heads(
     asker: &Requester,
     buckets: &[BucketId],
 ) -> SyncAnswer {
-    let (mut heads, mut markers) = (Vec::new(), Vec::new());
+    let (mut heads, mut gaps) = (Vec::new(), Vec::new());
     for &bucket in buckets {
         let tree = (bucket, asker.partition);
         let position = cx.local.known.journals.head(tree);
@@ -38,11 +38,11 @@ pub(super) fn heads(
             && cx.may_store()
             && !cx.local.known.journals.is_writing(tree)
         {
-            markers.push(cx.local.known.journals.append(tree, Entry::Marker));
+            gaps.push(cx.local.known.journals.append(tree, Entry::Gap));
         }
     }
-    if !markers.is_empty() {
-        cx.local.commit(Owner::Journal, markers, Sync::Policy);
+    if !gaps.is_empty() {
+        cx.local.commit(Owner::Journal, gaps, Sync::Policy);
     }
     if heads.len() < buckets.len() {
         return busy(HEAD_PENDING_FOR);

@@ -98,7 +98,7 @@ impl Cluster {
             start: start::StartCheck::default(),
             joiner: join::Joiner::default(),
             leaver: leave::Leaver::default(),
-            recovery: recovery::Recovery::new(ring.filter(|_| cx.settings.lost)),
+            recovery: recovery::Recovery::new(ring, cx.settings.lost, persisted.holes),
             drive: drive::Drive::new(now.mono),
             holders: holders::Holders::default(),
             admin: admin::Admin::new(now.mono),
@@ -403,6 +403,9 @@ impl Cluster {
             } => self.drive.on_progress(cx, from, ring, progress, obstacles),
             M::HintsCleared { ring } => self.holders.on_report(cx, from, ring),
             M::Lost { above } => recovery::Recovery::on_lost(cx, votes, from, above),
+            M::Damaged { above, holes } => {
+                recovery::Recovery::on_damaged(cx, votes, from, above, &holes);
+            }
             M::Recovered { ring } => recovery::Recovery::on_recovered(cx, votes, from, ring),
         }
     }
@@ -549,6 +552,7 @@ impl Cluster {
             }
             After::Bound => cx.fx.hlc.on_bound_durable(cx.ordering_time(cx.now)),
             After::PeerBounds(bounds) => cx.peers.on_bounds_durable(&bounds),
+            After::Healed => {}
         }
     }
 
@@ -557,7 +561,7 @@ impl Cluster {
         cx.fx.event(ClusterEvent::StoreFailed { error });
         match after {
             // The request is resent, and the bounds are stored again on a later tick.
-            After::Send(..) | After::PeerBounds(_) => {}
+            After::Send(..) | After::PeerBounds(_) | After::Healed => {}
             After::Base(_) => {
                 cx.configs.storing_failed();
                 if cx.phase == Phase::Bootstrapping {
@@ -605,6 +609,7 @@ impl Cluster {
             | M::Waiting { .. }
             | M::HintsCleared { .. }
             | M::Lost { .. }
+            | M::Damaged { .. }
             | M::Recovered { .. } => self
                 .latest()
                 .is_none_or(|config| config.member(from).is_some()),
@@ -624,6 +629,7 @@ impl Cluster {
             acceptors: Vec::new(),
             own_bound: Hlc(0),
             peer_bounds: Vec::new(),
+            holes: None,
         };
         let settings = ClusterSettings::new(1);
         let mut cluster = Self::new(persisted, settings, crate::fixture::START);

@@ -483,4 +483,10 @@ mutants! {
     VoteIgnoresDeletions = 415,
     /// A replica adopts a floor without a rebuild, although it has not prepared for it.
     AnyFloorAdopted = 416,
+    /// A replica counts for reads, promises and transfers in the partitions of its holes.
+    HoleCounts = 417,
+    /// A replica keeps its cursors in the partitions of its holes.
+    HoleKeepsCursors = 418,
+    /// A ring change waits for a member that reports that it cannot serve.
+    SickMemberAwaited = 419,
 }

@@ -163,6 +163,8 @@ impl Config {
         next.first_region = self.first_region_of(&target);
         next.current = target;
         next.recovering.clone_from(&self.recovering);
+        next.extensions.holes.clone_from(&self.extensions.holes);
+        next.extensions.holes.lost = self.losses();
         next.prune_recovering();
         let holders = &mut next.extensions.hint_holders;
         holders.retain(|node| next.current.iter().any(|member| member.id == node));
@@ -205,6 +207,7 @@ impl Config {
     fn prune_recovering(&mut self) {
         let mut recovering = std::mem::take(&mut self.recovering);
         recovering.retain(|&id| self.member(id).is_some());
+        self.extensions.holes.retain(&recovering);
         self.recovering = recovering;
     }
 
@@ -217,6 +220,7 @@ impl Config {
         if let Err(at) = next.recovering.binary_search(&node) {
             next.recovering.insert(at, node);
         }
+        next.extensions.holes.widen(node);
         next.extensions.change_logs.count_failure();
         next.record_lost_logs(&[node]);
         Some(next)
@@ -229,6 +233,8 @@ impl Config {
         let at = self.recovering.binary_search(&node).ok()?;
         let mut next = self.reissued();
         next.recovering.remove(at);
+        next.extensions.holes.lost = self.losses();
+        next.prune_recovering();
         Some(next)
     }
 

@@ -138,6 +138,7 @@ sections! {
     running_change: crate::change::RunningChange,
     hint_holders: crate::hint_holders::HintHolders,
     rates: crate::rates::Rates,
+    holes: crate::holes::Holes,
 }
 
 impl<'de> Deserialize<'de> for Extensions {

@@ -99,6 +99,7 @@ features! {
     LargeClusters => "the messages that keep large clusters and busy keys cheap",
     SiblingCopies => "copying a key that has more siblings than a write may create",
     LargeNodes => "repair from journals, and background work that resumes",
+    Healing => "healing damaged files",
 }
 
 impl Feature {
@@ -145,8 +146,8 @@ impl Config {
     /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
     /// a record in a new format before it has applied this config.
     ///
-    /// A step that adds only [`Feature::SiblingCopies`] or [`Feature::LargeNodes`] has no such format. It keeps the ring
-    /// version, because a new one ends the change stream cursors that have skipped a zone.
+    /// A step that adds only features from [`Feature::SiblingCopies`] to [`Feature::Healing`] has no such format. It keeps
+    /// the ring version, because a new one ends the change stream cursors that have skipped a zone.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
         let mut next = Self {
@@ -155,7 +156,7 @@ impl Config {
         };
         if self.supports(Feature::LargeClusters)
             && cluster_version > self.cluster_version
-            && cluster_version <= Feature::LargeNodes.version()
+            && cluster_version <= Feature::Healing.version()
         {
             next.ring_version = self.ring_version;
         }

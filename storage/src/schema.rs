@@ -53,6 +53,9 @@ const ESTIMATE: u8 = 9;
 const INDEX_SWEEP: u8 = 10;
 const PROGRESS: u8 = 11;
 const PAGE_AUDIT: u8 = 13;
+const HOLES: u8 = 14;
+/// The writes that a refill must bring back. They are deleted with the holes.
+pub(crate) const EXPECTED: u8 = 15;
 
 /// A group of [`StateKey`]s that can be read together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -301,6 +304,7 @@ pub(crate) fn state_key(key: StateKey) -> (&'static str, SmallVec<[u8; 16]>) {
         StateKey::Applied => (AGREEMENT, tagged(APPLIED, &[])),
         StateKey::Identity => (STATE, tagged(IDENTITY, &[])),
         StateKey::Index => (STATE, tagged(INDEX_STATE, &[])),
+        StateKey::Holes => (STATE, tagged(HOLES, &[])),
         StateKey::IndexSweep => (STATE, tagged(INDEX_SWEEP, &[])),
         StateKey::Estimate(bucket, partition) => (STATE, of_partition(ESTIMATE, bucket, partition)),
         StateKey::HlcBound(shard) => (STATE, tagged(HLC_BOUND, &[&[shard]])),
@@ -335,6 +339,7 @@ pub(crate) fn parse_state_key(family: &str, bytes: &[u8]) -> Option<StateKey> {
         (AGREEMENT, APPLIED, 0) => Some(StateKey::Applied),
         (STATE, IDENTITY, 0) => Some(StateKey::Identity),
         (STATE, INDEX_STATE, 0) => Some(StateKey::Index),
+        (STATE, HOLES, 0) => Some(StateKey::Holes),
         (STATE, INDEX_SWEEP, 0) => Some(StateKey::IndexSweep),
         (STATE, HLC_BOUND, 1) => Some(StateKey::HlcBound(rest[0])),
         (STATE, NEWEST_BOUND, 1) => Some(StateKey::NewestBound(rest[0])),
@@ -399,6 +404,7 @@ mod tests {
             Just(StateKey::Applied),
             Just(StateKey::Index),
             Just(StateKey::IndexSweep),
+            Just(StateKey::Holes),
             any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Estimate(BucketId(b), PartitionId(p))),
             any::<(u32, u16)>().prop_map(|(b, p)| StateKey::Progress(BucketId(b), PartitionId(p))),
             any::<u32>().prop_map(|n| StateKey::PageAudit(BucketId(n))),

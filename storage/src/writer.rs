@@ -170,6 +170,13 @@ impl Writer {
             Write::StateDelete { key } => {
                 let (family, at) = schema::state_key(*key);
                 out.delete_cf(inner.db.family(family), at);
+                if *key == torc_protocol::store::StateKey::Holes {
+                    out.delete_range_cf(
+                        inner.db.family(family),
+                        [schema::EXPECTED],
+                        [schema::EXPECTED + 1],
+                    );
+                }
             }
             Write::IndexPut { key } => {
                 inner.gaps.begin_write(key.bucket, &key.key);

@@ -156,6 +156,7 @@ pub(super) fn not_written(error: ClientError) -> Error {
         ClientError::ReadOnly => Error::new(READONLY_STATUS, "READONLY", error),
         ClientError::NotFinalized(_) => limit(409, error),
         ClientError::NoBucket => limit(404, error),
+        ClientError::DataLost => Error::new(500, "DAMAGED", error),
         ClientError::InvalidTransaction(_) | ClientError::Mode | ClientError::NotOrdered => {
             Error::limit(error)
         }

@@ -35,6 +35,8 @@ pub(super) enum After {
     Bound,
     /// Bounds of peers.
     PeerBounds(Vec<(NodeId, Hlc)>),
+    /// The stored holes are deleted. If that fails, the next start refills them again.
+    Healed,
 }
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! Recovery of a member that may have lost records, after a power cut without fsync or a corrupt file.
+//! Recovery of a member that may have lost records, after a power cut without fsync or a damaged file.
 //!
 //! Invariants:
 //! - it serves only under a ring version above all that were on its disk at startup, in a config
@@ -8,15 +8,18 @@
 //!
 //! Each run that may have lost records requests its own ring version. A member that is listed as
 //! recovering needlessly, because of a late duplicate request, still merges from the others and is
-//! then unlisted. Source: protocol, section 4, "Recovering".
+//! then unlisted. Source: protocol, section 4, "Recovering" and "Healing".
 
 use std::sync::Arc;
 
+use torc_ring::spans::Spans;
 use torc_ring::{Config, NodeId, RingVersion};
 
 use super::context::Context;
+use super::effects::After;
 use super::vote::Votes;
 use crate::io::cluster::{ClusterEvent, ClusterOutput};
+use crate::io::store::{StateKey, Write};
 use crate::types::time::{MS, Mono};
 use crate::wire::cluster::ClusterMessage;
 
@@ -26,6 +29,9 @@ const ASK_AGAIN: (u64, u64) = (300 * MS, 700 * MS);
 #[derive(Debug)]
 pub(super) struct Recovery {
     lost: Lost,
+    /// Any record may be lost, and not only those in `holes`.
+    may_lack_any: bool,
+    holes: Option<Spans>,
     /// The shards were told to serve.
     serves: bool,
     /// The newest ring version under which this node's shards completed their transfers.
@@ -45,10 +51,13 @@ enum Lost {
 }
 
 impl Recovery {
-    /// `lost` is the newest ring version on the disk of a node that may have lost records.
-    pub(super) fn new(lost: Option<RingVersion>) -> Self {
+    /// `ring` is the newest ring version on the node's disk.
+    pub(super) fn new(ring: Option<RingVersion>, may_lack_any: bool, holes: Option<Spans>) -> Self {
+        let lost = ring.filter(|_| may_lack_any || holes.is_some());
         Self {
             lost: lost.map_or(Lost::Nothing, Lost::Unreported),
+            may_lack_any,
+            holes,
             serves: false,
             covered: RingVersion(0),
             ask_at: None,
@@ -77,7 +86,7 @@ impl Recovery {
     pub(super) fn on_applied(&mut self, cx: &mut Context, config: &Config) {
         let recovers = config.recovers(cx.node);
         match self.lost {
-            Lost::Unreported(above) if recovers && config.ring_version > above => {
+            Lost::Unreported(above) if self.report(cx.node, config, above).is_none() => {
                 self.lost = Lost::Reported;
                 let ring = config.ring_version;
                 cx.fx.event(ClusterEvent::Recovering { ring });
@@ -85,9 +94,27 @@ impl Recovery {
             Lost::Reported if !recovers => {
                 self.lost = Lost::Nothing;
                 cx.fx.output(ClusterOutput::Recovered);
+                if self.holes.take().is_some() {
+                    let key = StateKey::Holes;
+                    cx.fx
+                        .commit(vec![Write::StateDelete { key }], After::Healed);
+                }
             }
             Lost::Nothing | Lost::Unreported(_) | Lost::Reported => {}
         }
+    }
+
+    /// Returns the request that reports what `config` does not yet say of this run's loss.
+    fn report(&self, node: NodeId, config: &Config, above: RingVersion) -> Option<ClusterMessage> {
+        let holes = self.holes.as_ref();
+        if let Some(holes) = holes
+            .filter(|it| !lists_holes(config, node, above, it))
+            .cloned()
+        {
+            return Some(ClusterMessage::Damaged { above, holes });
+        }
+        let is_missing = self.may_lack_any && !lists_loss(config, node, above);
+        is_missing.then_some(ClusterMessage::Lost { above })
     }
 
     /// Records that this node's shards have completed their transfers under `ring`.
@@ -102,10 +129,7 @@ impl Recovery {
         let (ring, recovers) = (latest.ring_version, latest.recovers(cx.node));
         latest.member(cx.node)?;
         match self.lost {
-            Lost::Unreported(above) => {
-                let reported = recovers && ring > above;
-                (!reported).then_some(ClusterMessage::Lost { above })
-            }
+            Lost::Unreported(above) => self.report(cx.node, latest, above),
             Lost::Nothing | Lost::Reported => {
                 let covered = recovers && self.covered == ring;
                 covered.then_some(ClusterMessage::Recovered { ring })
@@ -140,9 +164,26 @@ impl Recovery {
 
     /// Proposes to list `from` as recovering: it may have lost records up to ring version `above`.
     pub(super) fn on_lost(cx: &mut Context, votes: &mut Votes, from: NodeId, above: RingVersion) {
-        let reported = |latest: &Config| latest.recovers(from) && latest.ring_version > above;
-        if let Some(latest) = cx.acting().filter(|latest| !reported(latest))
+        if let Some(latest) = cx.acting().filter(|it| !lists_loss(it, from, above))
             && let Some(next) = latest.with_recovering(from)
+        {
+            votes.propose(cx, Arc::new(next));
+        }
+    }
+
+    /// Like [`Self::on_lost`], for a member that lacks only the records in `holes`.
+    pub(super) fn on_damaged(
+        cx: &mut Context,
+        votes: &mut Votes,
+        from: NodeId,
+        above: RingVersion,
+        holes: &Spans,
+    ) {
+        if holes.is_valid()
+            && let Some(latest) = cx
+                .acting()
+                .filter(|it| !lists_holes(it, from, above, holes))
+            && let Some(next) = latest.with_holes(from, holes)
         {
             votes.propose(cx, Arc::new(next));
         }
@@ -163,6 +204,15 @@ impl Recovery {
     }
 }
 
+fn lists_loss(config: &Config, node: NodeId, above: RingVersion) -> bool {
+    config.ring_version > above && config.recovers_all(node)
+}
+
+fn lists_holes(config: &Config, node: NodeId, above: RingVersion, holes: &Spans) -> bool {
+    let listed = config.extensions.holes.of(node);
+    config.ring_version > above && listed.is_some_and(|it| it.covers(holes))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -175,6 +225,7 @@ mod tests {
         let lost = config(3).with_recovering(NodeId(1)).expect("a member");
         let (before, ring) = (RingVersion(lost.ring_version.0 - 1), lost.ring_version);
         let mut cluster = Cluster::serving(&lost);
+        cluster.recovery.may_lack_any = true;
         let mut after = |state: Lost, config: &Config| {
             cluster.recovery.lost = state;
             cluster.recovery.on_applied(&mut cluster.cx, config);
@@ -199,6 +250,7 @@ mod tests {
         let lost = config(3).with_recovering(NodeId(1)).expect("a member");
         let ring = lost.ring_version;
         let mut cluster = Cluster::serving(&lost);
+        cluster.recovery.may_lack_any = true;
         let mut proposed = |state: Lost, covered: RingVersion| {
             (cluster.recovery.lost, cluster.recovery.covered) = (state, covered);
             cluster.recovery.pending_request(&cluster.cx)

@@ -678,6 +678,11 @@ pub enum ClientError {
     /// A snapshot cannot be taken or read.
     #[error(transparent)]
     Snapshot(SnapshotError),
+    /// The request would read a partition in which every replica has lost the same records; nothing was sent.
+    #[error(
+        "every replica has lost some of these keys to damaged files: `torc status` names the partitions, and how to go on"
+    )]
+    DataLost,
 }
 
 impl ClientError {

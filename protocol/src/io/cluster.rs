@@ -30,6 +30,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_ring::config::Secret;
+use torc_ring::spans::Spans;
 use torc_ring::{ClusterId, ClusterVersion, Config, ConfigVersion, Member, NodeId, RingVersion};
 
 use crate::io::admin::{AdminError, AdminId, AdminReply, AdminRequest, Progress};
@@ -110,6 +111,8 @@ pub struct Persisted {
     pub own_bound: Hlc,
     /// The clock bounds that this node remembers of its peers.
     pub peer_bounds: Vec<(NodeId, Hlc)>,
+    /// The records that it must refill, if it has healed its files. Without any, only its change logs have gaps.
+    pub holes: Option<Spans>,
 }
 
 /// Why the state on disk cannot be used.
@@ -148,6 +151,9 @@ pub enum PersistedError {
         /// The cause.
         source: AcceptorError,
     },
+    /// The holes cannot be decoded.
+    #[error("cannot decode the stored list of damaged ranges")]
+    Holes,
 }
 
 impl Persisted {
@@ -162,6 +168,7 @@ impl Persisted {
             acceptors: Vec::new(),
             own_bound: Hlc(0),
             peer_bounds: Vec::new(),
+            holes: None,
         }
     }
 
@@ -191,6 +198,9 @@ impl Persisted {
                 | StateKey::Floor(..) => {}
                 StateKey::PeerBound(peer) => {
                     found.peer_bounds.push((peer, Hlc(number(key, &value)?)));
+                }
+                StateKey::Holes => {
+                    found.holes = Some(Spans::decode(&value).ok_or(PersistedError::Holes)?);
                 }
                 StateKey::Applied => found.applied = ConfigVersion(number(key, &value)?),
                 StateKey::Acceptor(version) => {

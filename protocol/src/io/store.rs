@@ -330,6 +330,8 @@ pub enum StateKey {
     Progress(BucketId, PartitionId),
     /// The progress of a long audit of the pages of a bucket's collections.
     PageAudit(BucketId),
+    /// The records that this node has lost to damaged files and must refill, as [`torc_ring::spans::Spans`].
+    Holes,
 }
 
 /// A storage query.

@@ -31,6 +31,8 @@ pub struct ShardSettings {
     pub is_first_run: bool,
     /// This node may have lost stored records, so missing records below its floors do not count as deletions.
     pub lost: bool,
+    /// The records that this node has lost to damaged files.
+    pub holes: torc_ring::spans::Spans,
     /// A random number, new at each start, that separates this run's operation ids and dots from earlier ones.
     pub seed: u64,
     /// Allowed clock drift, in microseconds.
@@ -130,6 +132,7 @@ impl ShardSettings {
             store_empty: false,
             is_first_run: false,
             lost: false,
+            holes: torc_ring::spans::Spans::default(),
             seed: 0,
             drift_max: 60 * SECOND,
             hint_after: SECOND,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use torc_ring::layout::IndexOrigin;
 use torc_ring::rates::Rate;
+use torc_ring::spans::Span;
 use torc_ring::{
     Bucket, BucketId, Config, ConfigVersion, ConflictMode, NodeId, Owners, PartitionId, Quorum,
     RingVersion,
@@ -126,6 +127,20 @@ impl Topology {
     /// Whether the member is being removed as dead, so that nothing waits for it.
     pub(crate) fn is_abandoned(&self, config: &Config, node: NodeId) -> bool {
         config.abandoned.contains(&node) && !self.has(Mutant::AbandonedAwaited)
+    }
+
+    /// Whether a member may lack acknowledged records of the partition.
+    pub(crate) fn lacks(&self, node: NodeId, (bucket, partition): TreeId) -> bool {
+        self.view.as_ref().is_some_and(|view| {
+            view.config.lacks(node, bucket, partition)
+                && (view.config.recovers_all(node) || !self.has(Mutant::HoleCounts))
+        })
+    }
+
+    /// Whether this node started with a hole in the partition.
+    pub(crate) fn started_with_hole(&self, (bucket, partition): TreeId) -> bool {
+        let span = Span::of_partition(bucket, partition, self.partition_bits());
+        self.settings.holes.touches(span)
     }
 
     /// Whether the running ring change takes this node out of the ring.
@@ -257,17 +272,18 @@ impl Topology {
             .unwrap_or_else(|| Need::new(owners, required))
     }
 
-    /// Returns the quorum for a read. Recovering replicas do not count, however few others remain. They do
+    /// Returns the quorum for a read. Replicas that may lack records do not count, however few others remain. They do
     /// count for writes, since they keep everything stored since the loss.
     pub(crate) fn need_to_read(&self, bucket: &Bucket, partition: PartitionId, r: Quorum) -> Need {
         let need = self
             .regional_read_need(bucket, partition, r)
             .unwrap_or_else(|| self.counted_read_need(bucket, partition, |n| r.required(n)));
         match self.view.as_ref() {
+            Some(view) if view.config.is_lost(bucket.id, partition) => need.only(|_| false),
             Some(view)
                 if !view.config.recovering.is_empty() && !self.has(Mutant::RecoveringCounts) =>
             {
-                need.only(|node| !view.config.recovers(node))
+                need.only(|node| !self.lacks(node, (bucket.id, partition)))
             }
             _ => need,
         }
@@ -365,14 +381,16 @@ impl Topology {
         owners.map_or(&[], |it| it.current)
     }
 
-    /// Returns a partition's replicas if it is not moving, this node is one of them, and none is recovering.
+    /// Returns a partition's replicas if it is not moving, this node is one of them, and none may lack records.
     pub(crate) fn steady_owners(&self, (bucket, partition): TreeId) -> Option<&[NodeId]> {
         let view = self.view.as_ref()?;
-        let bucket = view.bucket(bucket)?;
-        let owners = view.ring.owners_of(bucket, partition);
+        let owners = view.ring.owners_of(view.bucket(bucket)?, partition);
         let steady = owners.target.is_none()
             && owners.current.contains(&self.node())
-            && !owners.current.iter().any(|&o| view.config.recovers(o));
+            && !owners
+                .current
+                .iter()
+                .any(|&o| self.lacks(o, (bucket, partition)));
         steady.then_some(owners.current)
     }
 

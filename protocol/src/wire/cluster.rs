@@ -234,6 +234,15 @@ pub enum ClusterMessage {
         #[bincode(with_serde)]
         ring: RingVersion,
     },
+    /// Like [`Self::Lost`], from a member that lacks only some records. Needs [`torc_ring::Feature::Healing`].
+    Damaged {
+        /// The newest ring version on its disk.
+        #[bincode(with_serde)]
+        above: RingVersion,
+        /// The records that it lacks.
+        #[bincode(with_serde)]
+        holes: torc_ring::spans::Spans,
+    },
 }
 
 /// The sender's state, included in every ping and pong.

@@ -48,6 +48,13 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
             "hints cleared",
             PeerBody::Cluster(ClusterMessage::HintsCleared { ring }),
         ),
+        (
+            "damaged",
+            PeerBody::Cluster(ClusterMessage::Damaged {
+                above: ring,
+                holes: holes(),
+            }),
+        ),
         ("floor promised", PeerBody::Floor(promised)),
         (
             "join refused being replaced",
@@ -59,6 +66,38 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerBody)> {
             }),
         ),
     ]
+}
+
+fn holes() -> torc_ring::spans::Spans {
+    [torc_ring::spans::Span::of_bucket(BucketId(1))]
+        .into_iter()
+        .collect()
+}
+
+#[test]
+fn holes_keep_their_bytes() {
+    let finalized = config().finalized(Feature::Healing.version());
+    let node = finalized.current[0].id;
+    let holed = finalized.with_holes(node, &holes()).expect("a member");
+    let bytes = wire::encode_config(&holed).expect("encodes");
+    assert_eq!(wire::decode_config(&bytes).expect("decodes"), holed);
+    let number = |it: u64| hex(&it.to_le_bytes());
+    let span = format!("01000000{}01000000{}", number(0), number(u64::MAX));
+    let section = [
+        hex(b"holes"),
+        number(1),
+        number(node.0),
+        number(1),
+        span,
+        "00".into(),
+        number(0),
+    ]
+    .concat();
+    assert!(
+        hex(&bytes).contains(&section),
+        "{section} in {}",
+        hex(&bytes)
+    );
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod absent;
 mod history;
+mod holes;
 mod placement;
 mod regions;
 mod support;

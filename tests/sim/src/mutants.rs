@@ -126,7 +126,10 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
             I::Covered,
         ],
         Mutant::ReadIgnoresFloor => &[I::Deleted, I::Order],
-        Mutant::RecoveringCounts => &[I::Readable, I::Order, I::Durable, I::Covered],
+        Mutant::RecoveringCounts | Mutant::HoleCounts => {
+            &[I::Readable, I::Order, I::Durable, I::Covered]
+        }
+        Mutant::HoleKeepsCursors => &[I::Cursors],
         Mutant::RebuildRaisesFirst
         | Mutant::WalkTrustsMinority
         | Mutant::ReadTrustsMinority
@@ -170,6 +173,7 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         | Mutant::StopIgnoresProbes
         | Mutant::SlowMinterChosen
         | Mutant::SwitchAwaitsAbsent
+        | Mutant::SickMemberAwaited
         | Mutant::TargetMajorityUnchecked
         | Mutant::JoinerAwaitsAbsent
         | Mutant::SilentMemberPresumed

@@ -104,7 +104,14 @@ impl Backoff {
     /// Waits before the next attempt, or returns the error if it is permanent or has lasted too long.
     pub(crate) async fn retry(&mut self, error: ClientError) -> Result<(), ClientError> {
         let is_disk_full = has_status(&error, &[507]);
-        if !error.is_clusters_fault() || is_disk_full || self.started.elapsed() > self.timeout {
+        let is_lost = error
+            .problem()
+            .is_some_and(|it| it.kind.ends_with(":data-lost"));
+        if !error.is_clusters_fault()
+            || is_disk_full
+            || is_lost
+            || self.started.elapsed() > self.timeout
+        {
             return Err(error);
         }
         tokio::time::sleep(Duration::from_millis(50 << self.failures.min(6))).await;

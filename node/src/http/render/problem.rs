@@ -271,6 +271,7 @@ impl Problem {
                 )
             }
             ClientError::ReadOnly => Self::read_only(StatusCode::LOCKED),
+            ClientError::DataLost => told(Self::data_lost(text), false),
             ClientError::NoChangeLog => Self::no_change_log("NAME"),
             ClientError::ForeignCursor => Self::foreign_cursor(),
             ClientError::CursorGap => Self::cursor_gap(),

@@ -157,6 +157,7 @@ fn outcome_of(reply: &ClientReply) -> &'static str {
                 E::TooManySiblings => "too_many_siblings",
                 E::Snapshot(_) => "snapshot",
                 E::CursorGap => "cursor_gap",
+                E::DataLost => "data_lost",
                 E::ClockDrift => "clock",
                 E::Overloaded => "overloaded",
                 E::NotReady | E::Indexing { .. } => "not_ready",

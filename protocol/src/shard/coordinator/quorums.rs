@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use torc_ring::{Bucket, ConfigVersion, NodeId, PartitionId, Quorum, Replicas};
+use torc_ring::{Bucket, BucketId, ConfigVersion, NodeId, PartitionId, Quorum, Replicas};
 
 use crate::io::shard::View;
 use crate::mutant::Mutant;
@@ -37,7 +37,7 @@ impl PartitionCounts {
     }
 }
 
-/// Partitions grouped by their replicas. A small cluster has few groups, however many partitions it has.
+/// Partitions grouped by their replicas, and by those that count. A small cluster has few groups, however many partitions it has.
 #[derive(Debug)]
 struct Groups {
     /// One partition of each group.
@@ -58,7 +58,10 @@ impl Groups {
         let group_of = |index| {
             let partition = PartitionId(index as u16);
             let owners = view.ring.owners_of(bucket, partition);
-            let replicas = (sorted(owners.current), owners.target.map(sorted));
+            let mut lacking = view.config.recovering.clone();
+            lacking.retain(|&node| view.config.lacks(node, bucket.id, partition));
+            let holes = (lacking, view.config.is_lost(bucket.id, partition));
+            let replicas = (sorted(owners.current), owners.target.map(sorted), holes);
             *known.entry(replicas).or_insert_with(|| {
                 representatives.push(partition);
                 representatives.len() - 1
@@ -72,11 +75,14 @@ impl Groups {
     }
 }
 
-/// The groups under one config, by a bucket's current and target replica settings.
+/// A bucket's current and target replica settings, and its id if it has holes.
+type GroupsKey = (u8, u8, Replicas, Replicas, Option<BucketId>);
+
+/// The groups under one config.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumCache {
     version: ConfigVersion,
-    groups: BTreeMap<(u8, u8, Replicas, Replicas), Arc<Groups>>,
+    groups: BTreeMap<GroupsKey, Arc<Groups>>,
 }
 
 impl QuorumCache {
@@ -85,9 +91,10 @@ impl QuorumCache {
             self.groups.clear();
         }
         let (n, target_n, current, target) = placement_key(&view.config, bucket);
+        let id = view.config.has_holes(bucket.id).then_some(bucket.id);
         let groups = self
             .groups
-            .entry((n, target_n, current.clone(), target.clone()));
+            .entry((n, target_n, current.clone(), target.clone(), id));
         Arc::clone(groups.or_insert_with(|| Arc::new(Groups::new(view, bucket))))
     }
 }

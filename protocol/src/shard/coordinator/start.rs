@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use torc_ring::spans::Span;
 use torc_ring::{Bucket, Feature, Quorum};
 
 use crate::conflict::register::Update;
@@ -112,6 +113,9 @@ impl Coordinator {
         let Some(bucket) = view.bucket(request.bucket) else {
             return Err(ClientError::NoBucket);
         };
+        if reads_lost_keys(view, bucket, &request.op) {
+            return Err(ClientError::DataLost);
+        }
         let has_siblings = conflict::needs_both_states(bucket.conflict);
         match quorum_of(&request.op, bucket) {
             Quorum::LOCAL if has_registers(bucket) => return Err(ClientError::Mode),
@@ -193,6 +197,36 @@ impl Coordinator {
             return Err(ClientError::ClockDrift);
         }
         Ok(bucket)
+    }
+}
+
+/// Returns whether an operation is known to need a lost partition. Any other read of one finds no replica that counts.
+fn reads_lost_keys(view: &View, bucket: &Bucket, op: &ClientOp) -> bool {
+    let config = &view.config;
+    if !config
+        .extensions
+        .holes
+        .lost
+        .touches(Span::of_bucket(bucket.id))
+    {
+        return false;
+    }
+    let partition = |key: &Bytes| {
+        view.ring
+            .token(bucket.id, key)
+            .partition(config.partition_bits)
+    };
+    let is_lost = |key: &Bytes| config.is_lost(bucket.id, partition(key));
+    match op {
+        ClientOp::Get { key, .. } | ClientOp::Watch { key, .. } | ClientOp::Update { key, .. } => {
+            is_lost(key)
+        }
+        ClientOp::Put { key, .. } => has_registers(bucket) && is_lost(key),
+        ClientOp::Transact(transaction) => transaction.ops.iter().any(|it| is_lost(&it.key)),
+        ClientOp::Execute(program) => program.keys.keys().any(is_lost),
+        ClientOp::List { partition, .. } => config.is_lost(bucket.id, *partition),
+        ClientOp::Scan(_) => true,
+        _ => false,
     }
 }
 

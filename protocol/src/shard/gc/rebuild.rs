@@ -75,11 +75,7 @@ impl TombstoneGc {
                 view.is_some_and(|view| view.keeps(node, tree.0, tree.1))
             };
             // A recovering replica's missing keys do not count as deletions.
-            let recovers = |node| {
-                let view = cx.topo.view.as_ref();
-                view.is_some_and(|view| view.config.recovers(node))
-            };
-            if !keeps(cx.topo.node()) || !keeps(peer) || recovers(peer) {
+            if !keeps(cx.topo.node()) || !keeps(peer) || cx.topo.lacks(peer, tree) {
                 cx.floors.unhear(tree);
                 continue;
             }

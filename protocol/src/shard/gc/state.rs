@@ -387,7 +387,7 @@ impl TombstoneGc {
         if deleted {
             self.forget_deleted(&view);
         }
-        self.clear_lost(cx, &view);
+        self.clear_lost(cx, &view, before.is_none());
         self.requested
             .retain(|tree| view.keeps(cx.topo.node(), tree.0, tree.1));
         let saves = |view: &Arc<View>| view.config.supports(Feature::LargeNodes);
@@ -456,8 +456,11 @@ impl TombstoneGc {
     }
 
     /// Resets the floor of partitions that this node no longer holds or may lack records of. Closes and promises stay.
-    fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View) {
+    /// A floor in a hole is only suspended.
+    fn clear_lost(&mut self, cx: &mut LocalCx<'_>, view: &View, is_first_config: bool) {
         let node = cx.topo.node();
+        // A node with holes serves only once a config lists it as recovering.
+        let is_refilled = cx.topo.serving && !view.config.recovers(node);
         let lost = std::mem::take(&mut self.lost);
         for tree in cx.floors.changed_trees(&cx.topo.own) {
             let exists = view.bucket(tree.0).is_some();
@@ -470,11 +473,17 @@ impl TombstoneGc {
                     .fx
                     .commit(Owner::Gc, Write::StateDelete { key }, Sync::Fsync);
                 self.falling.insert(id);
-            } else if (lost || !view.keeps(node, tree.0, tree.1))
-                && (cx.floors.fall(tree) || self.pending.values().any(|p| p.must_drain(tree)))
-            {
-                let id = cx.store_mark(tree);
-                self.falling.insert(id);
+            } else if lost || !view.keeps(node, tree.0, tree.1) {
+                if cx.floors.fall(tree) || self.pending.values().any(|p| p.must_drain(tree)) {
+                    let id = cx.store_mark(tree);
+                    self.falling.insert(id);
+                }
+            } else if is_first_config {
+                if cx.topo.started_with_hole(tree) {
+                    cx.floors.suspend(tree);
+                }
+            } else if is_refilled {
+                cx.floors.resume(tree);
             }
         }
     }

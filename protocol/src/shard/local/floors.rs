@@ -162,6 +162,8 @@ pub(crate) struct Floors {
 #[derive(Debug, Default)]
 pub(crate) struct Place {
     pub(crate) mark: Mark,
+    /// The stored floor of a partition with a hole. It is not in force, because a missing record is no deletion there.
+    suspended: Hlc,
     /// Versions up to this timestamp are accepted only from replicas with at least this floor. It equals
     /// the floor, or the target floor during a rebuild.
     intake: Hlc,
@@ -355,11 +357,30 @@ impl Floors {
     pub(crate) fn fall(&mut self, tree: TreeId) -> bool {
         self.unhear(tree);
         let place = self.place_mut(tree);
-        let had = place.mark.floor > Hlc(0);
-        (place.mark.floor, place.intake) = (Hlc(0), Hlc(0));
+        let had = place.mark.floor.max(place.suspended) > Hlc(0);
+        (place.mark.floor, place.intake, place.suspended) = (Hlc(0), Hlc(0), Hlc(0));
         (place.expiry, place.watch) = (Expiry::default(), None);
         *self.estimate_mut(tree) = Estimate::default();
         had
+    }
+
+    /// Resets the floor in memory only, until [`Self::resume`]. The replica then rebuilds from one without a hole, if there
+    /// is any. Otherwise the floor would be lost with the other replicas' floors, and revisions could start again.
+    pub(crate) fn suspend(&mut self, tree: TreeId) {
+        let floor = self.floor(tree);
+        self.fall(tree);
+        self.place_mut(tree).suspended = floor;
+    }
+
+    /// Puts a suspended floor in force again, now that the hole is refilled.
+    pub(crate) fn resume(&mut self, tree: TreeId) {
+        let suspended = self
+            .places
+            .get_mut(&tree)
+            .map(|it| std::mem::take(&mut it.suspended));
+        if let Some(floor) = suspended.filter(|&it| it > self.floor(tree)) {
+            self.raise(tree, floor);
+        }
     }
 
     /// Whether this node must inherit the replicas' close before it may act as a fallback replica.
@@ -602,10 +623,12 @@ impl LocalCx<'_> {
         mark: Mark,
         with: Vec<Write>,
     ) -> CommitId {
+        let place = self.floors.place((bucket, partition));
+        let floor = place.map_or(mark.floor, |it| it.suspended.max(mark.floor));
         let mut writes = with;
         writes.push(Write::StatePut {
             key: StateKey::Floor(bucket, partition),
-            value: mark.encode(),
+            value: Mark { floor, ..mark }.encode(),
         });
         self.commit_copies(Owner::Gc, writes, Sync::Fsync, mark.floor)
     }

@@ -191,11 +191,15 @@ impl LocalCx<'_> {
     }
 
     /// Deletes the journals and cursors of the trees that the latest config took from this node. At the first config
-    /// after records may have been lost, it deletes all of them.
+    /// it also deletes those of the trees that may have lost records.
     pub(crate) fn discard_journals(&mut self, is_first_config: bool) {
         let topo = self.topo;
-        let is_lost = is_first_config && topo.settings.lost && !topo.has(Mutant::LossKeepsJournals);
-        let is_kept = |tree| !is_lost && topo.owns_both(tree, topo.node());
+        let is_lost = |tree| {
+            (topo.settings.lost && !topo.has(Mutant::LossKeepsJournals))
+                || (topo.started_with_hole(tree) && !topo.has(Mutant::HoleKeepsCursors))
+        };
+        let is_kept =
+            |tree| !(is_first_config && is_lost(tree)) && topo.owns_both(tree, topo.node());
         let mut writes = self.known.journals.discard(topo, is_kept);
         let trees = &mut self.known.progress.trees;
         for tree in topo.own.changed_keys(trees) {

@@ -1,7 +1,7 @@
 //! Tracks the transfers that a shard needs. Before a ring change may switch, the shard must merge from a
 //! majority of the current replicas, for each moving partition that it gains or keeps in the target ring.
 //! Before a recovering node counts again, it must merge from half of the replicas (rounded up, not counting
-//! itself) of each of its partitions. If too few are healthy, because they are recovering too or are being
+//! itself) of each partition in which it may lack records. If too few are healthy, because they are recovering too or are being
 //! removed as dead, it merges from all that remain.
 //!
 //! Invariant: a source counts only after a complete session at this joint ring version, which both sides have durably
@@ -121,8 +121,7 @@ impl Coverage {
     pub(crate) fn new(cx: &mut LocalCx<'_>) -> Option<Self> {
         let view = cx.topo.view.clone()?;
         let node = cx.topo.node();
-        let recovers = view.config.recovers(node);
-        if view.config.target.is_none() && !recovers {
+        if view.config.target.is_none() && !view.config.recovers(node) {
             return None;
         }
         let (mut items, mut volume) = (BTreeMap::new(), Volume::default());
@@ -141,12 +140,18 @@ impl Coverage {
                 // Only a moving partition has target replicas.
                 let owners = view.ring.owners_of(buckets[0], partition);
                 let gains = owners.target.is_some_and(|target| target.contains(&node));
-                let lacks = recovers && owners.current.contains(&node);
-                if !(gains || lacks) {
+                let lacks = |node| {
+                    view.config.recovers(node)
+                        && buckets
+                            .iter()
+                            .any(|it| cx.topo.lacks(node, (it.id, partition)))
+                };
+                if !(gains || (owners.current.contains(&node) && lacks(node))) {
                     continue;
                 }
-
-                if let Some(item) = Item::new(cx.topo, &view, owners, by_region[group], partition) {
+                if let Some(item) =
+                    Item::new(cx.topo, &view, owners, by_region[group], partition, lacks)
+                {
                     items.insert((partition, group), item);
                     if !owners.current.contains(&node) {
                         volume.expect((partition, group));

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use torc_ring::spans::Span;
 use torc_ring::{BucketId, NodeId};
 
 use super::holder::HOLD_MAX;
@@ -83,7 +84,13 @@ impl Take {
             alike.retain(|bucket| self.buckets.contains(&bucket.id));
             let Some(first) = alike.first() else { continue };
             let needed = Groups::majorities(&view, first);
-            match needed.check_alive(may_count) {
+            let lost = &view.config.extensions.holes.lost;
+            let checked = if alike.iter().any(|it| lost.touches(Span::of_bucket(it.id))) {
+                Err(ClientError::DataLost)
+            } else {
+                needed.check_alive(may_count)
+            };
+            match checked {
                 Ok(()) => {
                     groups.add(needed);
                     buckets.extend(alike.iter().map(|bucket| (bucket.id, bucket.w)));

@@ -72,7 +72,10 @@ pub(crate) struct Placement {
 impl Placement {
     pub(super) fn new(settings: &ShardSettings, view: &View, before: Option<&View>) -> Self {
         let mut placement = Self::default();
-        let before = before.filter(|before| before.config.recovering == view.config.recovering);
+        let before = before.filter(|before| {
+            let (old, new) = (&before.config, &view.config);
+            old.recovering == new.recovering && old.extensions.holes == new.extensions.holes
+        });
         for group in placement_groups(&view.config) {
             placement.groups.push(group[0].id);
             let owned = |&partition: &PartitionId| {

@@ -226,6 +226,7 @@ pub(super) fn refusal(error: ClientError) -> &'static str {
         ClientError::CursorGap => "op: cursor gap",
         ClientError::Snapshot(_) => "op: snapshot refused",
         ClientError::ForeignCursor => "refused: foreign cursor",
+        ClientError::DataLost => "refused: data lost",
         ClientError::Mode => "refused: mode",
         ClientError::NotFinalized(_) => "refused: not finalized",
         ClientError::NoBucket => "refused: no bucket",

@@ -5,6 +5,15 @@ use http::StatusCode;
 use super::{Problem, Refused};
 
 impl Problem {
+    pub(crate) fn data_lost(detail: String) -> Self {
+        Self::new(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            "data-lost",
+            "Data lost",
+            detail,
+        )
+    }
+
     pub(crate) fn compaction_running() -> Refused {
         let detail =
             "this node is still running a requested compaction; retry when it has finished";

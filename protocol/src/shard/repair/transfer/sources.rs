@@ -39,17 +39,19 @@ struct Quota {
 
 impl Item {
     /// Returns `None` if the partition needs no transfer. Without `by_region`, all writes are on a majority of all replicas.
+    /// `lacks` tells whether a replica may lack records of the partition.
     pub(super) fn new(
         topo: &Topology,
         view: &View,
         owners: Owners<'_>,
         by_region: bool,
         partition: PartitionId,
+        lacks: impl Fn(NodeId) -> bool,
     ) -> Option<Self> {
         let (node, config, ring) = (topo.node(), &view.config, &view.ring);
         let (current, target) = (owners.current, owners.target.unwrap_or_default());
         let retained = current.contains(&node);
-        let counts = |o: NodeId| !config.recovers(o) || topo.has(Mutant::RecoveringCounts);
+        let counts = |o: NodeId| !lacks(o) || topo.has(Mutant::RecoveringCounts);
         let is_there = |o: &NodeId| *o != node && !topo.is_abandoned(config, *o);
         let quota = |set: &[NodeId]| Quota {
             among: set
@@ -133,7 +135,7 @@ impl Item {
             sources,
             quotas,
             seed: first_here.filter(|&first| is_new_region && first != node),
-            may_lack: retained && !config.recovers(node) && !shrinks,
+            may_lack: retained && !lacks(node) && !shrinks,
             urgent: 2 * new.count() > target.len(),
         };
         let is_needed = item.wanted().next().is_some();

@@ -26,7 +26,7 @@ LAYERS = {
     ),
     "node/src/http/routes": "route document self",
     "node/src/http/server": "tls socket watchdog request_id cors access trace router listeners self",
-    "protocol/src": "mutant types conflict paxos wire io scan shard cluster self fixture",
+    "protocol/src": "mutant types conflict paxos wire io fitness scan shard cluster self fixture",
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
         "agree clocks effects peers configs context apply history vote trust start join leave"

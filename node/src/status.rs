@@ -361,9 +361,18 @@ pub enum NotReady {
         /// Duration of the stall.
         seconds: u64,
     },
-    /// A write or fsync does not complete.
+    /// A write, an fsync or a read does not complete.
     #[error("this node's disk is stalled")]
     DiskStalled,
+    /// Every read of its files fails.
+    #[error("this node cannot read its disk")]
+    DiskUnreadable,
+    /// Its store refuses writes until it has healed.
+    #[error("this node has damaged files, and cannot write")]
+    Damaged,
+    /// It cannot serve, and lacks a config that the others have.
+    #[error("this node has missed a change of the cluster's config")]
+    Behind,
     /// It is stopping.
     #[error("this node is shutting down")]
     Stopping,

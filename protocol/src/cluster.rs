@@ -32,6 +32,7 @@ mod start;
 mod trust;
 mod vote;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use torc_ring::{ClusterVersion, Config, ConfigVersion, Feature, NodeId};
@@ -86,6 +87,8 @@ impl Cluster {
             phase: Phase::Blank,
             clock_trusted: true,
             has_round_trips: false,
+            sick: BTreeMap::new(),
+            relayed: Vec::new(),
             configs: configs::Configs::new(persisted.decided, persisted.applied),
             peers: peers::Peers::new(persisted.peer_bounds, now.mono),
         };
@@ -187,6 +190,7 @@ impl Cluster {
                 self.admin().on_request(id, request);
             }
             ClusterInput::Suspects(nodes) => cx.peers.set_suspects(nodes),
+            ClusterInput::Fitness { sick, relayed } => cx.set_fitness(&sick, relayed),
             ClusterInput::PeerBounds(bounds) => cx.peers.on_bounds(&bounds),
             ClusterInput::Dialled(node, reached) => self.probes.on_dialled(cx, node, reached),
             ClusterInput::Propose(config) => {

@@ -5,6 +5,7 @@
 
 pub mod cluster;
 mod conflict;
+pub mod fitness;
 #[cfg(test)]
 mod fixture;
 pub mod io;

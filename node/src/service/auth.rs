@@ -229,13 +229,15 @@ impl Caller {
 
     /// Refuses a request unless the node had confirmed that its tokens are current.
     pub(crate) fn require_current_tokens(&self, access: Access) -> Result<(), KeyError> {
-        if self.freshness == Freshness::Current {
-            return Ok(());
-        }
+        let reason = match self.freshness {
+            Freshness::Current => return Ok(()),
+            Freshness::Behind => NotReady::Behind,
+            Freshness::CatchingUp | Freshness::Unconfirmed => NotReady::StartCheck,
+        };
         Err(KeyError::Failed {
             error: ClientError::NotReady,
             access,
-            readiness: Err(NotReady::StartCheck),
+            readiness: Err(reason),
             lacking_regions: Box::default(),
         })
     }

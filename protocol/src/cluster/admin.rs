@@ -272,7 +272,7 @@ impl Handler<'_> {
     ) -> Result<Config, AdminError> {
         for change in changes {
             if let RingChange::Remove { node } | RingChange::Replace { dead: node, .. } = change
-                && self.cx.is_alive(*node)
+                && !self.cx.is_gone(*node)
             {
                 return Err(AdminError::Alive { node: *node });
             }

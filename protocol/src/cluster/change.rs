@@ -227,7 +227,7 @@ impl Changes {
             member,
             replaces,
         } = request;
-        let Some(latest) = cx.acting() else {
+        let Some(latest) = cx.acting().filter(|_| !cx.is_sick()) else {
             cx.fx.send(from, ClusterMessage::JoinBusy);
             return;
         };
@@ -309,10 +309,10 @@ impl Changes {
         let Some(dead) = members.find(|m| m.name == name || Some(m.id) == id) else {
             return Err(JoinRefusal::NoSuchMember { name });
         };
-        if cx.is_alive(dead.id) {
+        if !cx.is_gone(dead.id) {
             return Err(JoinRefusal::Alive { name });
         }
-        let earlier = config.replacement_of(dead.id).filter(|&it| cx.is_alive(it));
+        let earlier = config.replacement_of(dead.id).filter(|&it| !cx.is_gone(it));
         match earlier.and_then(|it| config.member(it)) {
             Some(joiner) => Err(JoinRefusal::BeingReplaced {
                 name,

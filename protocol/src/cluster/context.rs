@@ -1,6 +1,6 @@
 //! The state that every protocol component borrows for a call, and the queries that they share.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use torc_ring::{ClusterId, Config, Member, NodeId};
@@ -17,6 +17,9 @@ use crate::wire::{self, Blob};
 
 /// A node counts as alive this long after its last message, in microseconds.
 pub(super) const ALIVE: u64 = 5 * SECOND;
+/// A member is absent once it has reported for this long that it cannot serve, in microseconds. It takes the member the
+/// rest of [`ALIVE`] to notice.
+const SICK_FOR: u64 = 3 * SECOND;
 /// Resend interval for unanswered messages, in microseconds.
 pub(super) const RESEND: u64 = 250 * MS;
 /// The fixed timeouts cover shorter round trips than this, in microseconds.
@@ -55,6 +58,10 @@ pub(super) struct Context {
     pub(super) clock_trusted: bool,
     /// Whether the last list of round trips for the shards had any entry.
     pub(super) has_round_trips: bool,
+    /// Since when each member has reported that it cannot serve. It may include this node.
+    pub(super) sick: BTreeMap<NodeId, Mono>,
+    /// The members that this node hears only through others.
+    pub(super) relayed: Vec<NodeId>,
     pub(super) configs: Configs,
     pub(super) peers: Peers,
     pub(super) fx: Effects,
@@ -81,10 +88,35 @@ impl Context {
         node == self.node || self.peers.heard_within(node, ALIVE, self.now.mono)
     }
 
-    /// Returns since when the member has been silent or stalled; `None` if it takes part.
+    pub(super) fn set_fitness(&mut self, sick: &[NodeId], relayed: Vec<NodeId>) {
+        let since = |node| self.sick.get(node).copied().unwrap_or(self.now.mono);
+        self.sick = sick.iter().map(|node| (*node, since(node))).collect();
+        self.relayed = relayed;
+    }
+
+    /// Whether this node cannot serve, and so leaves ring changes to the others.
+    pub(super) fn is_sick(&self) -> bool {
+        self.sick.contains_key(&self.node) && !self.fx.has(Mutant::SickMemberAwaited)
+    }
+
+    fn sick_since(&self, node: NodeId) -> Option<Mono> {
+        let since = self.sick.get(&node).copied();
+        since.filter(|&it| {
+            self.now.mono.since(it) >= SICK_FOR && !self.fx.has(Mutant::SickMemberAwaited)
+        })
+    }
+
+    /// Whether a member may be removed by force or replaced: no member hears it, or it says itself that it cannot serve.
+    pub(super) fn is_gone(&self, node: NodeId) -> bool {
+        let is_heard = self.is_alive(node) || self.relayed.contains(&node);
+        !is_heard || (node != self.node && self.sick_since(node).is_some())
+    }
+
+    /// Returns since when the member has been silent, sick or stalled; `None` if it takes part.
     pub(super) fn absent_since(&self, node: NodeId) -> Option<Mono> {
         if self.is_alive(node) {
-            return self.peers.stalled_since(node, self.now.mono);
+            let stalled_since = || self.peers.stalled_since(node, self.now.mono);
+            return self.sick_since(node).or_else(stalled_since);
         }
         let since = self.peers.alive_at(node).or(self.peers.behind_since(node));
         Some(since.unwrap_or(self.now.mono))

@@ -271,8 +271,8 @@ impl Drive {
         let Some(latest) = cx.configs.latest().cloned() else {
             return;
         };
-        // A joiner, or a node that is not serving yet, only observes.
-        let acts = cx.acting().is_some();
+        // A joiner, or a node that does not serve, only observes.
+        let acts = cx.acting().is_some() && !cx.is_sick();
         self.driving &= acts;
         if !self.driving && self.take_over_at <= cx.now.mono {
             self.driving = acts;
@@ -440,7 +440,11 @@ fn patience(cx: &Context) -> u64 {
 }
 
 fn hears(cx: &Context, node: NodeId) -> bool {
-    node == cx.node || cx.peers.heard_within(node, TARGET_TIMEOUT, cx.now.mono)
+    let is_sick = cx
+        .sick
+        .get(&node)
+        .is_some_and(|&since| cx.now.mono.since(since) > TARGET_TIMEOUT);
+    node == cx.node || (!is_sick && cx.peers.heard_within(node, TARGET_TIMEOUT, cx.now.mono))
 }
 
 /// Always true, except for a deliberate bug: an abort waits for the members of the target.

@@ -67,7 +67,9 @@ impl Holders {
             propose_at: cx.now.mono.plus(COLLECT_WAIT),
         });
         collected.nodes.insert(from);
-        let is_awaited = |node: NodeId| cx.is_alive(node) && !collected.nodes.contains(&node);
+        let is_awaited = |node: NodeId| {
+            cx.is_alive(node) && !cx.sick.contains_key(&node) && !collected.nodes.contains(&node)
+        };
         if !holders.nodes().any(is_awaited) {
             collected.propose_at = collected.propose_at.min(cx.now.mono.plus(MS));
         }
@@ -102,7 +104,9 @@ impl Holders {
         }
         self.report_at = Some(cx.now.mono.plus(REPORT_EVERY));
         let voters = latest.voters().map(|member| member.id);
-        let alive: Vec<NodeId> = voters.filter(|&node| cx.is_alive(node)).collect();
+        let alive: Vec<NodeId> = voters
+            .filter(|&node| cx.is_alive(node) && !cx.sick.contains_key(&node))
+            .collect();
         let turn = self.reports_sent / REPORTS_PER_COLLECTOR;
         self.reports_sent += 1;
         if let Some(&collector) = alive.get(turn % alive.len().max(1)) {

@@ -34,6 +34,8 @@ pub enum Freshness {
     /// The start check has not passed, but no reachable member has a newer config. Operators must be able
     /// to inspect and recover such a node.
     Unconfirmed,
+    /// The node cannot serve, and a member has a newer config, which this node may be unable to store.
+    Behind,
     /// The start check is over.
     #[default]
     Current,
@@ -65,6 +67,9 @@ impl StartCheck {
             Phase::Checking => Freshness::Unconfirmed,
             // Its disk was rolled back.
             Phase::Halted => Freshness::CatchingUp,
+            _ if cx.is_sick() && cx.peers.ahead_of(cx.configs.latest_version(), 0).is_some() => {
+                Freshness::Behind
+            }
             _ => Freshness::Current,
         }
     }

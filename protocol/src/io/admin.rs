@@ -232,7 +232,7 @@ pub struct Status {
 pub enum ChangeWait {
     /// It needs this member, which does not respond.
     Down(NodeId),
-    /// It needs this member, which responds but applies no config.
+    /// It needs this member, which responds but is sick or applies no config.
     Stalled(NodeId),
     /// A member cannot exchange data with another one that it needs.
     Unreachable {

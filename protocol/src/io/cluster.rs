@@ -281,6 +281,13 @@ pub enum ClusterInput {
     NewerConfig(NodeId, ConfigVersion),
     /// The members that gossip marks down, or that have no connection with this node. It replaces the previous list.
     Suspects(Vec<NodeId>),
+    /// What gossip says of the members. It replaces the previous lists.
+    Fitness {
+        /// The members that report that they cannot serve. It may include this node.
+        sick: Vec<NodeId>,
+        /// The members that have no connection with this node, but that other members still hear.
+        relayed: Vec<NodeId>,
+    },
     /// Durable clock bounds of members, from gossip. Pings alone bring them too seldom in a large cluster.
     PeerBounds(Vec<(NodeId, Hlc)>),
     /// The outcome of [`ClusterOutput::Commit`].

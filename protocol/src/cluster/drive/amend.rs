@@ -24,6 +24,8 @@ pub(super) struct Amender {
     /// An attempt for which no better plan exists.
     in_vain: Option<Attempt>,
     forecast: RefCell<Option<Forecast>>,
+    /// The members that could not copy from a leaving one, in the change that began at this time.
+    avoided: (Option<Mono>, BTreeSet<NodeId>),
 }
 
 /// The members that an amendment plans around.
@@ -56,6 +58,9 @@ impl Amender {
         if !latest.is_amendable() || cx.fx.has(Mutant::ChangeNotAmended) {
             return None;
         }
+        if began.is_some() && began != self.avoided.0 {
+            self.avoided = (began, BTreeSet::new());
+        }
         let blockers = reports.blockers(cx, latest);
         let is_overdue = |since: Mono| {
             let ran_for = began.map_or(0, |began| since.since(began));
@@ -64,7 +69,9 @@ impl Amender {
         if !blockers.values().any(|&since| is_overdue(since)) {
             return None;
         }
-        let attempt = Attempt::new(cx, latest, &blockers, is_overdue);
+        let hindered = reports.hindered_by_leavers(cx, latest);
+        self.avoided.1.extend(hindered);
+        let attempt = Attempt::new(cx, latest, &blockers, &self.avoided.1, is_overdue);
         if self.in_vain.as_ref() == Some(&attempt) {
             return None;
         }
@@ -89,7 +96,8 @@ impl Amender {
         if blockers.is_empty() {
             return BTreeSet::new();
         }
-        let attempt = Attempt::new(cx, latest, &blockers, |_| true);
+        let avoided = &self.avoided.1 | &reports.hindered_by_leavers(cx, latest);
+        let attempt = Attempt::new(cx, latest, &blockers, &avoided, |_| true);
         let mut cached = self.forecast.borrow_mut();
         cached.take_if(|it| it.version != latest.version || it.attempt != attempt);
         let forecast = cached.get_or_insert_with(|| Forecast {
@@ -110,6 +118,7 @@ impl Attempt {
         cx: &Context,
         latest: &Config,
         blockers: &BTreeMap<NodeId, Mono>,
+        avoided: &BTreeSet<NodeId>,
         is_overdue: impl Fn(Mono) -> bool,
     ) -> Self {
         // Other parts of the change may depend on a joiner's capacity.
@@ -122,7 +131,9 @@ impl Attempt {
             .map(|(&node, _)| RingChange::Remove { node })
             .collect();
         let mut absent = cx.absent_members(latest);
-        absent.extend(blockers.keys());
+        // No plan can do without a member that leaves, so it avoids the other end of a cut link.
+        let stays = |node: &&NodeId| latest.departing().all(|it| it != **node);
+        absent.extend(blockers.keys().filter(stays).chain(avoided));
         Self { absent, dropped }
     }
 

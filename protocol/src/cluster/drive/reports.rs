@@ -130,13 +130,35 @@ impl Reports {
         blockers
     }
 
+    /// Returns the obstacles of the members that take part. A sick one fails to copy from anyone, through no fault of theirs.
+    fn present_obstacles<'a>(
+        &'a self,
+        cx: &'a Context,
+    ) -> impl Iterator<Item = (NodeId, &'a Obstacles)> {
+        let all = self.obstacles.iter().map(|(&by, it)| (by, it));
+        all.filter(|&(by, _)| cx.absent_since(by).is_none())
+    }
+
     /// Returns the nodes that live members need in vain, each with the time since which it has been missed.
     fn missed<'a>(&'a self, cx: &'a Context) -> impl Iterator<Item = (NodeId, Mono)> + 'a {
-        let live = self.obstacles.iter().filter(|(by, _)| cx.is_alive(**by));
-        live.flat_map(|(_, it)| &it.nodes).filter_map(|&node| {
-            let since = cx.absent_since(node);
-            Some((node, since.or(self.missed_since.get(&node).copied())?))
-        })
+        self.present_obstacles(cx)
+            .flat_map(|(_, it)| &it.nodes)
+            .filter_map(|&node| {
+                let since = cx.absent_since(node);
+                Some((node, since.or(self.missed_since.get(&node).copied())?))
+            })
+    }
+
+    /// Returns the members that cannot copy from a leaving member, although that is not absent.
+    pub(super) fn hindered_by_leavers(&self, cx: &Context, config: &Config) -> BTreeSet<NodeId> {
+        let leavers = config.departing();
+        let leavers: BTreeSet<NodeId> = leavers
+            .filter(|&it| cx.absent_since(it).is_none())
+            .collect();
+        let hindered = self
+            .present_obstacles(cx)
+            .filter(|(_, it)| !it.nodes.is_disjoint(&leavers));
+        hindered.map(|(by, _)| by).collect()
     }
 
     /// Returns what the change waits for, other than transfers that are making progress.
@@ -150,8 +172,8 @@ impl Reports {
             if cx.absent_since(node).is_some() {
                 return Some(ChangeWait::Stalled(node));
             }
-            let mut obstacles = self.obstacles.iter();
-            let (&by, _) = obstacles.find(|(_, it)| it.nodes.contains(&node))?;
+            let mut obstacles = self.present_obstacles(cx);
+            let (by, _) = obstacles.find(|(_, it)| it.nodes.contains(&node))?;
             Some(ChangeWait::Unreachable { node, by })
         };
         let paused = self.obstacles.iter();

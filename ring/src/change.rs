@@ -139,6 +139,10 @@ pub enum StageError {
     RegionInUse { region: String, bucket: String },
     #[error("bucket `{bucket}` spans regions: set its replicas by region instead of n")]
     SpansRegions { bucket: String },
+    #[error(
+        "with the new replicas, some keys would have no quorum while members are down: start those members, or remove them first"
+    )]
+    TooFewUp,
     #[error(transparent)]
     Config(#[from] ConfigError),
     #[error(transparent)]

@@ -84,7 +84,7 @@ pub(crate) fn target_tables(
         } else if !needs_table(&after, n, bits, stored_owners) {
             None
         } else if from == 0 {
-            Some(fresh_table(&after, n, bits))
+            Some(fresh_table(&after, n, bits, absent))
         } else {
             Some(planner.next_table(&region, (&before, from), (&after, n)))
         };
@@ -105,7 +105,7 @@ pub(crate) fn fresh_tables(config: &Config) -> Vec<OwnerTable> {
         let members = members_in(&config.current, &region);
         if needs_table(&members, n, bits, stored_owners) {
             stored_owners += usize::from(n) << bits;
-            tables.push(fresh_table(&members, n, bits).in_region(&region));
+            tables.push(fresh_table(&members, n, bits, &BTreeSet::new()).in_region(&region));
         }
     }
     tables
@@ -115,17 +115,27 @@ fn needs_table(members: &[Member], n: u8, bits: u8, stored_owners: usize) -> boo
     members.len() > usize::from(n) && OwnerTable::has_room(n, bits, stored_owners)
 }
 
-/// Spreads the owners as evenly as possible, since no data is in place.
-fn fresh_table(members: &[Member], n: u8, bits: u8) -> OwnerTable {
-    let (sites, each) = (sites(members), usize::from(n));
+/// Spreads the owners as evenly as possible, since no data is in place. An absent member gets only what no other can take.
+fn fresh_table(members: &[Member], n: u8, bits: u8, absent: &BTreeSet<NodeId>) -> OwnerTable {
+    let mut up = members.to_vec();
+    up.retain(|member| !absent.contains(&member.id));
+    let (all, up) = (
+        sites(members),
+        sites(if up.is_empty() { members } else { &up }),
+    );
+    let each = usize::from(n).min(up.len());
     let present = CurrentPlacement {
-        sites: &sites,
-        rows: &assign(&sites, each, bits).owners,
+        sites: &up,
+        rows: &assign(&up, each, bits).owners,
         each,
         is_empty: true,
     };
-    let rows = rebalance(&present, &sites, each, bits, &Constraints::default());
-    OwnerTable::pack(n, &rows, sites.len())
+    let constraints = Constraints {
+        pinned: all.iter().map(|site| absent.contains(&site.id)).collect(),
+        ..Constraints::default()
+    };
+    let rows = rebalance(&present, &all, usize::from(n), bits, &constraints);
+    OwnerTable::pack(n, &rows, all.len())
 }
 
 /// Returns the owners of each partition as positions in `sites`, from `stored` or else computed.

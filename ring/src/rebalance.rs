@@ -13,7 +13,7 @@
 //!
 //! Each move in step 3 brings two nodes closer to their fair shares, so loads stay within one replica of them
 //! and leave headroom for the next change. Zone diversity comes first, then leaving the partitions of absent members
-//! alone, then load.
+//! alone unless they would keep half of a partition, then load.
 
 use std::collections::BTreeSet;
 
@@ -193,12 +193,15 @@ impl<'a> Rebalancer<'a> {
                         > 1
                 };
                 let repeats = self.zones_of(&row) < row.len();
+                // With fewer replicas, keeping the absent ones could leave no majority.
+                let pinned = row.iter().filter(|&&site| self.is_pinned(site)).count();
+                let drops_pinned = width > self.each && 2 * pinned >= self.each;
                 let goes = (0..row.len())
                     .filter(|&at| !repeats || is_second(row[at]))
                     .max_by_key(|&at| {
                         let site = row[at] as usize;
-                        let is_free = !self.is_pinned(row[at]);
-                        (is_free, loads[site] - self.fair[site], self.ties[site])
+                        let is_preferred = self.is_pinned(row[at]) == drops_pinned;
+                        (is_preferred, loads[site] - self.fair[site], self.ties[site])
                     });
                 let Some(goes) = goes else { break };
                 loads[row.remove(goes) as usize] -= REPLICA;

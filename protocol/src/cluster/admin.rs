@@ -278,8 +278,24 @@ impl Handler<'_> {
             }
         }
         let waiting = self.admin.waiting(self.cx.now.mono);
-        match stage_around(latest, changes, &waiting, &self.cx.absent_members(latest)) {
+        let mut absent = self.cx.absent_members(latest);
+        let resizes = changes
+            .iter()
+            .any(|it| matches!(it, RingChange::Replicas { .. } | RingChange::Regions { .. }));
+        if resizes {
+            // Requests would fail at once, so it does not wait until a silent member counts as absent.
+            absent.extend(
+                self.cx
+                    .peers
+                    .suspects()
+                    .filter(|it| !self.cx.relayed.contains(it)),
+            );
+        }
+        match stage_around(latest, changes, &waiting, &absent) {
             Err(StageError::Running) => Err(AdminError::Busy(Box::new(self.status(latest)))),
+            Ok(joint) if resizes && drive::loses_quorum(&joint, self.cx.node, &absent) => {
+                Err(StageError::TooFewUp.into())
+            }
             staged => Ok(staged?),
         }
     }
@@ -490,6 +506,36 @@ mod tests {
         config.abandoned = vec![NodeId(3)];
         let expected = [Role::Stays, Role::Leaves, Role::Removed, Role::Joins];
         assert_eq!(roles(&config), expected);
+    }
+
+    #[test]
+    fn resize_is_refused_only_if_it_would_cost_a_quorum() {
+        let mut latest = config(3);
+        (latest.cluster_version, latest.buckets[0].n) = (torc_ring::ClusterVersion::LATEST, 1);
+        let (mut cluster, latest) = (Cluster::serving(&latest), Arc::new(latest));
+        let now = cluster.cx.now.mono;
+        for node in [2, 3].map(NodeId) {
+            cluster.cx.peers.heard(node, now);
+        }
+        let mut resize = |n, suspects: &[u64], relayed: &[u64]| {
+            cluster
+                .cx
+                .peers
+                .set_suspects(suspects.iter().copied().map(NodeId).collect());
+            cluster.cx.relayed = relayed.iter().copied().map(NodeId).collect();
+            let bucket = "default".to_owned();
+            cluster
+                .admin()
+                .staged(&latest, &[RingChange::Replicas { bucket, n }])
+                .err()
+                .map(|it| it.to_string())
+        };
+        assert_eq!(resize(3, &[2], &[]), None);
+        assert_eq!(resize(3, &[2, 3], &[3]), None);
+        assert_eq!(
+            resize(3, &[2, 3], &[]),
+            Some(StageError::TooFewUp.to_string())
+        );
     }
 
     #[test]

@@ -400,13 +400,7 @@ impl Drive {
         if waited && let Some(joint) = self.joint.take() {
             self.owners = moving_owners(&joint, cx.node);
         }
-        let lost = waited && may_blame && {
-            let reached = |(owners, need): &Owners| {
-                owners.iter().filter(|&&node| hears(cx, node)).count() >= *need
-            };
-            let mut owners = self.owners.iter();
-            owners.any(|(current, target)| reached(current) && !reached(target))
-        };
+        let lost = waited && may_blame && is_target_lost(&self.owners, |node| hears(cx, node));
         let Some(back) = latest.aborted(ChangeEnd::NoTargetQuorum) else {
             return;
         };
@@ -451,6 +445,20 @@ fn hears(cx: &Context, node: NodeId) -> bool {
 pub(super) fn may_abort(cx: &Context, latest: &Config) -> bool {
     let mut target = latest.target.iter().flatten();
     !cx.fx.has(Mutant::AbortNeedsTarget) || target.all(|member| hears(cx, member.id))
+}
+
+/// Returns whether some partition has a quorum among its current replicas, but none among its target replicas.
+fn is_target_lost(owners: &[(Owners, Owners)], is_up: impl Fn(NodeId) -> bool) -> bool {
+    let reached =
+        |(owners, need): &Owners| owners.iter().filter(|&&node| is_up(node)).count() >= *need;
+    owners
+        .iter()
+        .any(|(current, target)| reached(current) && !reached(target))
+}
+
+/// Returns whether a joint config would fail requests through `node` that succeed now, although `absent` are down.
+pub(super) fn loses_quorum(joint: &Config, node: NodeId, absent: &BTreeSet<NodeId>) -> bool {
+    !absent.is_empty() && is_target_lost(&moving_owners(joint, node), |it| !absent.contains(&it))
 }
 
 /// Returns the distinct pairs of current and target replica sets of the moving partitions, as `node` needs them.

@@ -250,6 +250,10 @@ impl Peers {
         self.suspects = suspects.into_iter().collect();
     }
 
+    pub(super) fn suspects(&self) -> impl Iterator<Item = NodeId> {
+        self.suspects.iter().copied()
+    }
+
     /// Lets the next few rounds ping every member.
     pub(super) fn watch_all(&mut self, now: Mono) {
         self.watch_until = now.plus(WATCH_TIME);

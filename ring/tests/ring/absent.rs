@@ -121,6 +121,32 @@ proptest! {
     }
 
     #[test]
+    fn fewer_replicas_leave_out_a_zone_that_is_down(seed: u64, count in 3..16_u64) {
+        let config = cluster(seed, count, 3, 6);
+        let absent: Vec<NodeId> = config.current.iter().filter(|it| it.zone == "z0").map(|it| it.id).collect();
+        let joint = next(&config, &[RingChange::Replicas { bucket: "default".into(), n: 2 }], &[], &absent);
+        let ring = Ring::compute(&complete(&joint));
+        for index in 0..64 {
+            prop_assert!(ring.owners(2, PartitionId(index)).iter().all(|it| !absent.contains(it)));
+        }
+    }
+
+    #[test]
+    fn new_region_gets_no_partition_on_an_absent_member(seed: u64, count in 4..10_u64) {
+        let config = cluster(seed, 3, 1, 6);
+        let remote: Vec<Member> = (3..3 + count).map(|it| Member { region: "us".to_owned(), ..node(seed, it, 1) }).collect();
+        let (absent, config) = ([remote[0].id], config.regrouped([&config.current[..], &remote].concat()));
+        let replicas = format!("{}=3,us=3", torc_ring::DEFAULT_REGION).parse().expect("valid");
+        let joint = next(&config, &[RingChange::Regions { bucket: "default".into(), replicas, r: None, w: None }], &[], &absent);
+        let done = complete(&joint);
+        let ring = Ring::compute(&done);
+        for index in 0..64 {
+            let owners = ring.owners_of(&done.buckets[0], PartitionId(index));
+            prop_assert!(owners.current.len() == 6 && !owners.contains(absent[0]));
+        }
+    }
+
+    #[test]
     fn joins_that_amend_a_change_move_the_minimum(seed: u64, count in 4..16_u64, zones in prop::sample::select(vec![1, 3])) {
         let mut joint = cluster(seed, count, zones, 8);
         let first = node(seed, count, zones);

@@ -380,6 +380,7 @@ pub const TRANSCRIPT_ONLY: &[Mutant] = &[
     Mutant::AcceptOverwritesCopy,
     Mutant::LoserUnread,
     Mutant::TargetMajorityUnchecked,
+    Mutant::ShrinkUnchecked,
     Mutant::NoFallbacksWhileMoving,
     Mutant::FallbacksUnasked,
     Mutant::StaleHolderReport,

@@ -240,6 +240,25 @@ mod mutants {
     }
 
     #[test]
+    fn switch_needs_a_majority_of_each_shrunk_partition() {
+        for mutant in [None, Some(Mutant::ShrinkUnchecked)] {
+            // This member holds every partition, before and after, so it neither gains nor loses one.
+            let mut world = formed_with(9, 5, mutant);
+            let (node, weight) = (id(&world, 4), 1_000);
+            let reweigh = commit(vec![RingChange::Reweigh { node, weight }]);
+            assert!(world.ask(0, reweigh).is_ok());
+            assert!(world.run_till(20 * SECOND, World::is_formed));
+            world.cover_delay = 3 * SECOND;
+            world.checks_switches = false;
+            let bucket = "default".to_owned();
+            let shrink = commit(vec![RingChange::Replicas { bucket, n: 2 }]);
+            assert!(world.ask(0, shrink).is_ok());
+            world.crash(4);
+            assert_eq!(switches(&mut world), mutant.is_some());
+        }
+    }
+
+    #[test]
     fn switch_needs_a_majority_of_the_new_ring() {
         for mutant in [None, Some(Mutant::TargetMajorityUnchecked)] {
             // With one replica, the dead members have no part in the leavers' partitions.

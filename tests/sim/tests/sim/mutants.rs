@@ -80,10 +80,6 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             let deletes_much = plan.keys >= 20 && plan.clients >= 6 && plan.mix[2] >= 2;
             plan.conflict == ConflictMode::Lww && plan.n > 2 && deletes_much
         }
-        // Only a new config lowers the replica count.
-        Mutant::ShrinkUnchecked => {
-            changes_often_around_absent(plan) && plan.faults.configs > 0 && plan.n > 2
-        }
         Mutant::SwitchSkipsGainer | Mutant::SwitchSkipsLoser | Mutant::AmendmentKeepsReports => {
             changes_often_around_absent(plan)
         }

@@ -165,7 +165,7 @@ impl<P> Watcher<P> {
         match result {
             _ if number <= self.arrived_after => {}
             Ok(page) if is_known(&page) => self.unchanged = Some(page),
-            Err(error) if self.unchanged.is_some() && !is_permanent(error) => {}
+            Err(error) if self.unchanged.is_some() && !ends_watch(error) => {}
             result => return Some(result),
         }
         None
@@ -181,6 +181,11 @@ impl<P> Watcher<P> {
     }
 }
 
-fn is_permanent(error: ClientError) -> bool {
-    matches!(error, ClientError::NoBucket | ClientError::NotOrdered)
+/// Returns whether the next scans would fail too, so that a change would go unnoticed.
+fn ends_watch(error: ClientError) -> bool {
+    use ClientError as E;
+    matches!(
+        error,
+        E::NoBucket | E::NotOrdered | E::Unavailable { .. } | E::DataLost
+    )
 }

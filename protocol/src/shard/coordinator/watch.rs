@@ -6,7 +6,7 @@
 //! so the watch also reads when a value is due to expire.
 //!
 //! Invariant: a client is answered only from a read that began after it arrived, so a watch has the same
-//! consistency as a read.
+//! consistency as a read. It fails once too few replicas are up to report a change.
 
 use torc_ring::{NodeId, Quorum};
 
@@ -153,6 +153,10 @@ impl Watch {
     pub(super) fn on_outcome(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) {
         self.reading = false;
         self.error = outcome.as_ref().err().copied();
+        if let Some(error @ (ClientError::Unavailable { .. } | ClientError::DataLost)) = self.error
+        {
+            return self.fail(cx, error);
+        }
         let Ok(record) = outcome else {
             self.read_at = Some(self.renew_at);
             return;
@@ -250,36 +254,27 @@ impl Watch {
         self.renew_at = now.plus(RENEW);
         self.header.request.ring = cx.topo.ring_version();
         self.header.request.deadline = self.renew_at.plus(SECOND);
-        for node in self.live_owners(cx) {
-            let kind = RequestKind::Watch {
-                key: self.key.clone(),
-                known: self.expected,
-            };
-            cx.fx.request(cx.now, node, &self.header.request, kind);
-        }
-        // The physical clock may have stepped since the last read.
-        self.read_at_expiry(cx);
-    }
-
-    fn live_owners(&self, cx: &OpCx<'_>) -> Vec<NodeId> {
-        let Some(bucket) = cx
+        let bucket = cx
             .topo
             .view
             .as_ref()
-            .and_then(|view| view.bucket(self.key.bucket))
-        else {
-            return Vec::new();
-        };
-        let owners = cx.topo.need_to_read(
-            bucket,
-            cx.topo.partition(&self.key),
-            self.r.unwrap_or(bucket.r),
-        );
-        owners
-            .nodes()
-            .iter()
-            .copied()
-            .filter(|node| !cx.topo.dead.contains(node))
-            .collect()
+            .and_then(|view| view.bucket(self.key.bucket));
+        if let Some(bucket) = bucket {
+            let (partition, r) = (cx.topo.partition(&self.key), self.r.unwrap_or(bucket.r));
+            let need = cx.topo.need_to_read(bucket, partition, r);
+            let is_up = |node: NodeId| !cx.topo.dead.contains(&node);
+            if need.shortage(is_up, 0).is_some() {
+                self.read_by(now);
+            }
+            for &node in need.nodes().iter().filter(|&&it| is_up(it)) {
+                let kind = RequestKind::Watch {
+                    key: self.key.clone(),
+                    known: self.expected,
+                };
+                cx.fx.request(cx.now, node, &self.header.request, kind);
+            }
+        }
+        // The physical clock may have stepped since the last read.
+        self.read_at_expiry(cx);
     }
 }

@@ -247,7 +247,7 @@ impl World {
         if let Some(newcomer) = self.newcomer() {
             node = newcomer;
         }
-        if !self.nodes[node].is_open() {
+        if !self.takes_clients(node) {
             self.schedule(MS, Ev::Client { client });
             return;
         }
@@ -675,9 +675,19 @@ impl World {
         }
         self.on_iteration_reply(id, reply);
         if let Some(client) = op.client {
-            let after = self.rng.below(2 * self.plan.think + 1);
+            let after = self.draw_pause(client);
             self.schedule(after, Ev::Client { client });
         }
+    }
+
+    /// Returns the time until a client's next request. A backup beside a sick node hardly pauses.
+    fn draw_pause(&mut self, client: usize) -> u64 {
+        let is_backup = self.patient.is_some() && self.clients.is_auditing(client);
+        self.rng.below(if is_backup {
+            MS
+        } else {
+            2 * self.plan.think + 1
+        })
     }
 
     /// Returns the ring version that the partition's shard uses.

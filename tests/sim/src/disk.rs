@@ -16,6 +16,7 @@ use torc_protocol::store::{
     Sync, Write,
 };
 use torc_protocol::version::Version;
+use torc_ring::spans::{Place, Span, Spans};
 use torc_ring::{BucketId, ConfigVersion, PartitionId, Token};
 
 use crate::rng::Rng;
@@ -92,8 +93,14 @@ pub(crate) struct Disk {
     pub(crate) refused: u64,
     /// The parity of the tokens whose keys can no longer be read.
     pub(crate) corrupt_parity: Option<u64>,
-    /// Whether a power cut lost data that has not been recovered yet. The store is aware of the loss.
+    /// The records that cannot be read until the node heals.
+    pub(crate) damaged: Option<Span>,
+    /// The newest hole, until the node serves with it.
+    pub(crate) unreported: Option<Span>,
+    /// Whether it has lost data that has not been recovered yet. The store is aware of the loss.
     pub(crate) lost: bool,
+    /// Whether that may be any data, as after a power cut, and not only that of its holes.
+    pub(crate) lost_any: bool,
     mutant: Option<Mutant>,
 }
 
@@ -113,7 +120,10 @@ impl Disk {
             has_reserve: false,
             refused: 0,
             corrupt_parity: None,
+            damaged: None,
+            unreported: None,
             lost: false,
+            lost_any: false,
             mutant,
         }
     }
@@ -226,10 +236,13 @@ impl Disk {
 
     /// Returns whether the query has to read corrupt data.
     pub(crate) fn is_corrupt(&self, query: &Query) -> bool {
-        let Some(parity) = self.corrupt_parity else {
+        if self.corrupt_parity.is_none() && self.damaged.is_none() {
             return false;
+        }
+        let bad = |token: Token| {
+            let is_damaged = |it: Span| (it.first.1..=it.last.1).contains(&token);
+            self.corrupt_parity == Some(token.0 & 1) || self.damaged.is_some_and(is_damaged)
         };
-        let bad = |token: Token| token.0 & 1 == parity;
         match query {
             Query::Record(key) => bad(key.token),
             Query::Keys { keys, .. } => keys.iter().any(|key| bad(key.token)),
@@ -253,6 +266,21 @@ impl Disk {
     pub(crate) fn plant(&mut self, write: Write) {
         self.durable.apply(write.clone(), self.mutant);
         self.visible.apply(write, self.mutant);
+    }
+
+    /// Removes records as a healing does, and stores the holes. The index keeps their entries.
+    pub(crate) fn lose_records(&mut self, holes: &Spans, mut is_lost: impl FnMut(Place) -> bool) {
+        self.sync();
+        self.take_trees();
+        self.visible
+            .records
+            .retain(|key, _| !is_lost((key.bucket, key.token)));
+        self.durable
+            .records
+            .retain(|key, _| self.visible.records.contains_key(key));
+        let (key, value) = (StateKey::Holes, holes.encode().into());
+        self.plant(Write::StatePut { key, value });
+        self.lost = true;
     }
 
     /// Loses a file and exposes an older one, so deleted values whose tombstones were collected reappear. The store

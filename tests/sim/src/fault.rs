@@ -76,6 +76,9 @@ impl World {
                 3 => self.fill_disk(node),
                 4 => self.jump(node),
                 5 => self.new_configs(node),
+                6 if self.faults.holes > 0 && self.rng.chance(self.faults.holes) => {
+                    self.damage(node);
+                }
                 6 => self.prepare_power_cut(node),
                 7 => self.lose_data(node),
                 8 => self.take_or_restore_image(node),
@@ -222,8 +225,7 @@ impl World {
         if self.faults.power == 0
             || !are_others_intact
             || !self.nodes[node].is_up()
-            || replicas_min(latest) < 2
-            || self.regional_losses_max(node) == 0
+            || !self.may_recover(node)
         {
             return;
         }
@@ -232,6 +234,12 @@ impl World {
         self.hide_neighbour(node);
         let down = self.rng.tailed(200 * MS);
         self.schedule(down, Ev::Restart { node });
+    }
+
+    /// Returns whether other replicas have what a majority acknowledged, should this node lose it.
+    pub(crate) fn may_recover(&self, node: usize) -> bool {
+        self.agreed.latest().is_some_and(|it| replicas_min(it) >= 2)
+            && self.regional_losses_max(node) > 0
     }
 
     pub(crate) fn jump(&mut self, node: usize) {

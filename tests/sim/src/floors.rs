@@ -71,7 +71,7 @@ impl World {
         // The mark may have been in flight since the previous config.
         let since = ConfigVersion(before.map_or(0, |(_, since)| since.saturating_sub(2)));
         // If records may be lost, so is the floor that covered them.
-        let lost = self.nodes[node].disk.lost;
+        let lost = self.nodes[node].disk.lost_any;
         let was_dropped = lost || self.has_dropped(node, BUCKET, partition, since);
         let risen = self.marks.stored(
             self.nodes[node].member.id,

@@ -2,6 +2,7 @@
 
 use torc_protocol::cluster::PINGS_PER_SECOND;
 use torc_protocol::cluster_io::ClusterInput;
+use torc_protocol::fitness;
 use torc_protocol::shard_io::Input;
 use torc_protocol::time::MS;
 use torc_ring::NodeId;
@@ -28,7 +29,9 @@ impl World {
         }
         self.gossip_addresses(node);
         self.update_liveness(node);
-        self.gossip_config_version(node);
+        if self.nodes[node].is_up() {
+            self.gossip_config_version(node);
+        }
     }
 
     fn update_liveness(&mut self, node: usize) {
@@ -41,9 +44,15 @@ impl World {
             .collect();
         let mut believed = self.nodes[node].believed_dead.clone();
         believed.retain(|id| members.contains(id));
+        let (own, sick) = (self.nodes[node].member.id, self.gossip_fitness(node));
+        let Some(latest) = self.nodes[node].latest() else {
+            return;
+        };
+        let sick = fitness::down(latest, own, &[], &sick);
         for &id in &members {
             let gone = self.index_of(id).is_none_or(|other| {
                 !self.nodes[other].is_up()
+                    || sick.contains(&id)
                     || self.nodes[other].paused_until > self.now
                     || self.is_cut(other, node)
             });

@@ -479,6 +479,8 @@ impl World {
         for node in over {
             let recovery = self.recoveries.remove(&node);
             let at = self.index_of(node).filter(|at| self.has_its_data(*at));
+            // Damage after its report begins another recovery, before which it does not serve.
+            let at = at.filter(|&at| self.nodes[at].disk.unreported.is_none());
             let (Some(recovery), Some(at)) = (recovery, at) else {
                 continue;
             };
@@ -493,6 +495,11 @@ impl World {
             let placed = self.placed(config);
             for (key, floor) in recovery.required {
                 let record_key = self.record_key(key);
+                let partition = record_key.token.partition(self.plan.bits);
+                if !began.lacks(node, record_key.bucket, partition) {
+                    // It has no hole there, and has counted as a replica all along.
+                    continue;
+                }
                 let groups = placed.groups(&record_key);
                 let own = groups.iter().filter(|set| set.nodes.contains(&node));
                 let Some(required) = own.filter_map(|set| floor.majority(set.id.scope)).max()

@@ -348,6 +348,8 @@ pub fn first_seed(mutant: Mutant) -> u64 {
         | Mutant::FloorAwaitsAllMembers => crate::plan::LARGE_SEEDS.start,
         // Only slow links leave time for a write between the read of a page and its arrival.
         Mutant::TransferOverwrites => crate::plan::REGION_SEEDS.start,
+        Mutant::HoleCounts | Mutant::HoleKeepsCursors => crate::plan::HEALING_SEEDS.start,
+        Mutant::SickMemberAwaited => crate::plan::SICK_SEEDS.start,
         Mutant::JournalClaimsOrigin => crate::plan::UPGRADE_SEEDS.start,
         _ => 0,
     }

@@ -19,6 +19,7 @@ mod regions;
 mod registers;
 mod scans;
 mod siblings;
+mod sickness;
 mod snapshots;
 mod themes;
 mod transactions;
@@ -34,6 +35,7 @@ pub use self::regions::{REGION_SEEDS, REGIONS, Region, Regions};
 pub use self::registers::{LINEARIZABLE_SEEDS, RECEIPT_SEEDS};
 pub use self::scans::{MULTI_STEP_SEEDS, SCAN_SEEDS};
 pub use self::siblings::SIBLINGS_SEEDS;
+pub use self::sickness::{CELLS, HEALING_SEEDS, Operation, SICK_SEEDS, Sickness};
 pub use self::snapshots::SNAPSHOT_SEEDS;
 pub use self::transactions::{BUSY_KEY_SEEDS, TRANSACTION_SEEDS};
 pub use self::upgrades::{RELEASED_VERSIONS, UPGRADE_SEEDS, Upgrade};
@@ -47,7 +49,7 @@ const MAJORITIES: (Quorum, Quorum) = (Quorum::Quorum, Quorum::Quorum);
 /// Everything that is drawn before a run begins.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed that everything else is derived from. With an upgrade, it is the offset in [`UPGRADE_SEEDS`].
+    /// The seed that everything else is derived from. With an upgrade or a sick node, it is that of the underlying world.
     pub seed: u64,
     /// The number of client operations.
     pub ops: u64,
@@ -122,12 +124,14 @@ pub struct Plan {
     pub regions: Option<Regions>,
     /// The upgrade, if the world has one.
     pub upgrade: Option<Upgrade>,
+    /// The cell of the table of sick nodes, if the world is one.
+    pub cell: Option<(Sickness, Operation)>,
     /// Set during a run, once a majority of the members is destroyed.
     pub majority_lost: bool,
 }
 
 /// The names of a plan's settable numbers. Those from `loss` on are fault rates, where 0 disables the fault.
-pub const NAMES: [&str; 59] = [
+pub const NAMES: [&str; 60] = [
     "nodes",
     "ops",
     "run",
@@ -187,6 +191,7 @@ pub const NAMES: [&str; 59] = [
     "relay_kills",
     "region_losses",
     "absences",
+    "holes",
 ];
 
 /// The error for a name that is not in [`NAMES`].
@@ -298,6 +303,8 @@ pub struct Faults {
     pub region_losses: u64,
     /// Weight of another member taking over as the absent one. Unless it is 0, some member is always absent.
     pub absences: u64,
+    /// Power cuts that damage a file instead, permille.
+    pub holes: u64,
 }
 
 impl Plan {
@@ -314,6 +321,12 @@ impl Plan {
     }
 
     fn draw_world(seed: u64, ops: u64, floors: bool) -> Self {
+        if HEALING_SEEDS.contains(&seed) {
+            return Self::draw_healing(seed, ops);
+        }
+        if SICK_SEEDS.contains(&seed) {
+            return Self::draw_cell(seed, ops);
+        }
         if UPGRADE_SEEDS.contains(&seed) {
             let mut plan = Self::draw_world(seed - UPGRADE_SEEDS.start, ops, floors);
             plan.draw_upgrade();
@@ -465,6 +478,7 @@ impl Plan {
             skip: BTreeSet::new(),
             regions: None,
             upgrade: None,
+            cell: None,
             majority_lost: false,
         };
         if gentle {
@@ -575,6 +589,7 @@ impl Plan {
             "relay_kills" => &mut faults.relay_kills,
             "region_losses" => &mut faults.region_losses,
             "absences" => &mut faults.absences,
+            "holes" => &mut faults.holes,
             "disaster" => &mut faults.disaster,
             _ => return Err(NoSuchName),
         };

@@ -31,6 +31,7 @@ use crate::place::{Placed, Places};
 use crate::plan::{Faults, Plan};
 use crate::queue::Queue;
 use crate::rng::Rng;
+use crate::sickness::Patient;
 use crate::tally::Tally;
 
 pub(crate) use self::node::{EPOCH, Fate, Node, Place, Slot, place_of};
@@ -100,6 +101,7 @@ pub fn run(plan: &Plan, trace: bool) -> Outcome {
     let mut world = World::new(plan, trace);
     let result = catch_unwind(AssertUnwindSafe(|| {
         world.form();
+        world.run_cell();
         world.live();
         world.check_registers();
         world.rehearse_absence();
@@ -232,6 +234,7 @@ pub(crate) struct World {
     pub(crate) lags: BTreeMap<(usize, usize), u64>,
     pub(crate) wan: wan::Wan,
     pub(crate) absences: Absences,
+    pub(crate) patient: Option<Patient>,
     /// Number of the next fault.
     pub(crate) next_fault: u64,
     /// Number of the operators' last request.
@@ -307,6 +310,7 @@ impl World {
             lags: BTreeMap::new(),
             wan: wan::Wan::default(),
             absences: Absences::new(),
+            patient: None,
             next_fault: 0,
             last_admin_id: 0,
             moving: None,

@@ -35,11 +35,11 @@ impl World {
         }
     }
 
-    fn config(&self) -> Arc<Config> {
+    pub(crate) fn config(&self) -> Arc<Config> {
         self.agreed.latest().cloned().expect("a formed cluster")
     }
 
-    fn id_of(&self, node: usize) -> NodeId {
+    pub(crate) fn id_of(&self, node: usize) -> NodeId {
         self.nodes[node].member.id
     }
 

@@ -172,6 +172,17 @@ impl World {
         self.send_attempt(None, node, attempt)
     }
 
+    /// Waits for a key to change from the state that was last read, as the checker's own request.
+    pub(crate) fn watch_register(&mut self, node: usize, key: u64) -> RequestId {
+        let attempt = self.begin_call(key, None);
+        let op = ClientOp::Watch {
+            key: self.record_key(key).key,
+            r: None,
+            known: self.history(key).calls.iter().rev().find_map(Call::seen),
+        };
+        self.ask(None, node, op, OpKind::Register(attempt))
+    }
+
     /// Adds a read or an update without a response to a key's history.
     pub(super) fn begin_call(&mut self, key: u64, update: Option<Update>) -> Attempt {
         let (begun, index) = (self.next_tick(), self.history(key).calls.len());

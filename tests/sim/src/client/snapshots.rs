@@ -66,6 +66,16 @@ pub(super) enum SnapshotRequest {
     Delete,
 }
 
+impl super::Clients {
+    /// Returns whether this client is reading a snapshot.
+    pub(super) fn is_auditing(&self, client: usize) -> bool {
+        self.snapshots
+            .auditors
+            .get(client)
+            .is_some_and(|it| it.audit.is_some())
+    }
+}
+
 impl World {
     /// Returns whether this client takes snapshots or writes the chain, and has sent its request.
     pub(super) fn snapshot_turn(&mut self, client: usize, node: usize) -> bool {
@@ -175,7 +185,7 @@ impl World {
             _ => {}
         }
         let node = self.rng.below(self.nodes.len() as u64) as usize;
-        if !self.nodes[node].is_open() {
+        if !self.takes_clients(node) {
             return false;
         }
         let Some(id) = ended.filter(|_| self.rng.chance(900)) else {

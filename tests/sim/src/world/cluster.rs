@@ -118,7 +118,8 @@ impl World {
             ClusterOutput::Serve => self.serve(node),
             ClusterOutput::Recovered => {
                 self.count("rare: recovered");
-                self.nodes[node].disk.lost = false;
+                let disk = &mut self.nodes[node].disk;
+                (disk.lost, disk.lost_any) = (false, false);
             }
             ClusterOutput::MajorityTime(time) => self.mail_all(node, || Input::MajorityTime(time)),
             ClusterOutput::TimeReached(time) => self.report_time(node, time),
@@ -295,6 +296,7 @@ impl World {
     fn serve(&mut self, node: usize) {
         let this = &mut self.nodes[node];
         let warned = this.machine.as_ref().is_some_and(|machine| machine.warned);
+        this.disk.unreported = None;
         if this.fate == Fate::SetBack {
             if warned {
                 let what = format!("n{node} serves from an old disk despite a warning");

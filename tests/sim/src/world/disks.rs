@@ -20,11 +20,14 @@ use super::{Ev, World, number_of_bytes};
 use crate::check::{Invariant, Violation};
 use crate::disk::CommitOutcome;
 use crate::place::Placed;
+use crate::plan::Sickness;
 
 /// The typical disk latency, in microseconds.
 const DISK_LATENCY: u64 = 200;
 /// The factor by which a very slow read result is delayed, which gives up to half a second.
 const SLOW_READ_FACTOR: u64 = 25_000;
+/// The interval at which a hung operation finds out whether the disk works again, in microseconds.
+const HANG_CHECK: u64 = 500 * MS;
 
 impl World {
     fn disk_time(&mut self) -> u64 {
@@ -45,8 +48,14 @@ impl World {
         if !self.alive(at.node, at.life) {
             return;
         }
+        if self.suffers(at.node, Sickness::HungReads) {
+            let query = query.clone();
+            return self.schedule(HANG_CHECK, Ev::ReadRun { at, id, query });
+        }
         let failed = self.rng.chance(self.faults.read_errors);
-        let result = if failed {
+        let result = if self.suffers(at.node, Sickness::ReadErrors) {
+            Err(StoreError::Failed)
+        } else if failed {
             self.count("fault: read error");
             Err(StoreError::Corrupt)
         } else if self.nodes[at.node].disk.is_corrupt(query) {
@@ -124,6 +133,9 @@ impl World {
     pub(super) fn flushed(&mut self, node: usize, life: u32) {
         if !self.alive(node, life) {
             return;
+        }
+        if self.suffers(node, Sickness::HungFsync) {
+            return self.schedule(HANG_CHECK, Ev::Flushed { node, life });
         }
         if std::mem::take(&mut self.nodes[node].disk.gathers) {
             return self.flush(node);

@@ -339,6 +339,8 @@ impl World {
         if this.is_up() || this.dormant || self.is_absent(node, Absence::Stopped) {
             return;
         }
+        // The deletion of its holes may not have reached the disk.
+        self.nodes[node].disk.lost |= self.holes_of(node).is_some();
         self.note_marks_found(node);
         self.check_indexed(node);
         if self.has_begun_to_gain(node) {
@@ -388,7 +390,7 @@ impl World {
     }
 
     fn start_shard(&mut self, node: usize, index: u8, count: u8, seed: u64, ledger: &Ledger) {
-        let now = self.clock(node);
+        let (now, holes) = (self.clock(node), self.holes_of(node));
         let plan = &self.plan;
         let this = &mut self.nodes[node];
         let totals = this.disk.visible.totals();
@@ -402,7 +404,8 @@ impl World {
         settings.durable_bound = this.disk.visible.shards_bound();
         settings.newest_bound = this.disk.visible.newest_bound();
         settings.store_empty = this.disk.visible.records.is_empty();
-        settings.lost = this.disk.lost;
+        settings.lost = this.disk.lost_any;
+        settings.holes = holes.unwrap_or_default();
         settings.change_feed = true;
         settings.change_logs = this.disk.visible.logs.keys().copied().collect();
         settings.always_fsyncs = plan.fsync;
@@ -488,7 +491,7 @@ impl World {
         let mut settings = ClusterSettings::new(seed);
         settings.drift_max = self.plan.drift_max;
         settings.mutant = self.plan.mutant;
-        settings.lost = self.nodes[node].disk.lost;
+        settings.lost = self.nodes[node].disk.lost_any;
         settings.replaces.clone_from(&self.nodes[node].replaces);
         let this = &mut self.nodes[node];
         let state = this.disk.visible.states.clone();
@@ -556,7 +559,7 @@ impl World {
         let rng = &mut self.rng;
         let this = &mut self.nodes[node];
         this.disk.crash(rng);
-        this.disk.lost = true;
+        (this.disk.lost, this.disk.lost_any) = (true, true);
         self.cut_at = Some(self.now);
         self.forget_fallback_writes();
         self.clients.forget(Floor::forget_one);

@@ -16,6 +16,7 @@ mod registers;
 mod regressions;
 mod scans;
 mod siblings;
+mod sickness;
 mod snapshots;
 mod stubs;
 mod swarm;

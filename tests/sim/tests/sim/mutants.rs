@@ -27,6 +27,7 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
             plan.faults.power > 0 && plan.faults.changes == 0 && plan.conflict == ConflictMode::Lww
         }
         Mutant::RecoveringCounts | Mutant::NumberReused => plan.faults.power > 0,
+        Mutant::HoleCounts | Mutant::HoleKeepsCursors => plan.conflict == ConflictMode::Lww,
         Mutant::EpochSurvivesRestart => plan.rolls_back_unnoticed() && plan.faults.images > 0,
         Mutant::RoleWithoutCloses => plan.sloppy && plan.floor_interval > 0,
         Mutant::PromiseMissesCopy

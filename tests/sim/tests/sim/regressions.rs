@@ -4,7 +4,12 @@
 use torc_sim::{Plan, run};
 
 /// Each entry has a seed, the number of operations, and the bug that the run exposed.
-const SEEDS: [(u64, u64, &str); 40] = [
+const SEEDS: [(u64, u64, &str); 41] = [
+    (
+        90_002_701_160_052,
+        500,
+        "a member that could not read its disk reported its sound sources as obstacles",
+    ),
     (
         2_369,
         500,

@@ -39,11 +39,27 @@ pub(crate) struct Report {
     pub(crate) has_unflushed: bool,
     /// The MANIFEST's torn tail, which no write needs.
     pub(crate) torn_tail: Option<TornTail>,
+    /// An SST or blob file that the MANIFEST names, and that does not exist.
+    missing: Option<PathBuf>,
 }
 
 /// Fails unless recovery will find every write that was durable according to `prior`, the last run's mark, or to
 /// the WALs.
 pub(crate) fn check(
+    place: &DataDir,
+    options: &Options,
+    prior: mark::State,
+    boot: [u8; 16],
+) -> Result<Report, StorageError> {
+    let mut report = check_for_healing(place, options, prior, boot)?;
+    match report.missing.take() {
+        Some(path) => Err(StorageError::Damaged { path }),
+        None => Ok(report),
+    }
+}
+
+/// Like [`check`], but allows missing SST and blob files, for which a healing leaves holes.
+pub(crate) fn check_for_healing(
     place: &DataDir,
     options: &Options,
     prior: mark::State,
@@ -89,7 +105,6 @@ fn count_writes(
     let (flushed, oldest_wal) = (view.db.latest_sequence_number(), view.oldest_wal()?);
     drop(view);
     let replayed = View::open(place, manifest, &place.db(), options)?;
-    replayed.check_files()?;
     let last = replayed.db.latest_sequence_number();
     let mut found = last.min(flushed + replayed.memtable_entries()?);
     let mut has_gap = found < last;
@@ -124,6 +139,7 @@ fn count_writes(
         has_gap,
         has_unflushed: last > flushed,
         torn_tail: None,
+        missing: replayed.missing_file()?,
     })
 }
 
@@ -188,7 +204,7 @@ impl View {
         let failed = || StorageError::rocks("open the database", &options.path);
         let directory = place.db();
         let cache = tune::cache(options);
-        let mut rocks = tune::database(options);
+        let mut rocks = tune::damaged_database(options);
         rocks.create_if_missing(false);
         rocks.set_wal_dir(wals);
         rocks.set_db_paths(&[DBPath::new(&directory, u64::MAX).map_err(failed())?]);
@@ -228,13 +244,13 @@ impl View {
     }
 
     /// RocksDB opens only some SST files and no blob files at startup, and would miss the others at their first read.
-    fn check_files(&self) -> Result<(), StorageError> {
+    fn missing_file(&self) -> Result<Option<PathBuf>, StorageError> {
         for path in self.files()? {
             if !path.try_exists().map_err(StorageError::io("find", &path))? {
-                return Err(StorageError::Damaged { path });
+                return Ok(Some(path));
             }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// A read-only database never switches memtables, so the active ones hold everything that was replayed.

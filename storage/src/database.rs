@@ -7,6 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rocksdb::{ColumnFamily, DB, FlushOptions, Range, ReadOptions, properties};
 
 use crate::blobs::BlobBytes;
+use crate::damage::FileHealth;
+use crate::place;
 use crate::schema::{FAMILIES, RECORDS};
 
 pub(crate) struct Database {
@@ -15,6 +17,7 @@ pub(crate) struct Database {
     pub(crate) path: PathBuf,
     /// The options of a read that may use the disk.
     pub(crate) anywhere: ReadOptions,
+    pub(crate) health: FileHealth,
 }
 
 impl Deref for Database {
@@ -28,7 +31,13 @@ impl Deref for Database {
 impl Database {
     pub(crate) fn new(db: DB, path: PathBuf) -> Self {
         let anywhere = ReadOptions::default();
-        Self { db, path, anywhere }
+        let health = FileHealth::new(path.join(place::DB));
+        Self {
+            db,
+            path,
+            anywhere,
+            health,
+        }
     }
 
     pub(crate) fn family(&self, name: &str) -> &ColumnFamily {

@@ -6,8 +6,9 @@ use std::path::PathBuf;
 use torc_protocol::store::StateKey;
 
 /// The remedy for a data directory that must not serve again.
-const REMEDY: &str = "move the data directory aside and join as a replacement, or restore a backup if no other \
-    node has the data (docs/guides/disaster-recovery.md)";
+const REMEDY: &str = "move the data directory aside and join as a replacement, with `torc serve --join ADDRESS --replace NAME`, \
+    or start a new node if this was the only one. Keys that no other node has are then absent, until you get them from a backup \
+    with `torc restore DEST --only-missing` (docs/guides/disaster-recovery.md)";
 
 /// An error from opening a store, or from an operation that the shell requested.
 #[derive(Debug, thiserror::Error)]
@@ -75,25 +76,23 @@ pub enum StorageError {
         found: u64,
     },
     /// RocksDB reported corruption, such as a checksum mismatch.
-    #[error("data in {path} is corrupt: {source}; {REMEDY}")]
+    #[error("cannot {what}: data in {path} is corrupt: {source}; {REMEDY}")]
     Corrupt {
+        /// The operation.
+        what: &'static str,
         /// The data directory.
         path: PathBuf,
         /// RocksDB's error, which names the file.
         source: rocksdb::Error,
     },
     /// A node state entry does not match its checksum.
-    #[error(
-        "stored state {key:?} is corrupt; move the data directory aside and join as a replacement"
-    )]
+    #[error("stored state {key:?} is corrupt; {REMEDY}")]
     CorruptState {
         /// The entry's key.
         key: StateKey,
     },
     /// The head or the last entry of a change log fails its checksum.
-    #[error(
-        "the change log of bucket {bucket} is corrupt; move the data directory aside and join as a replacement"
-    )]
+    #[error("the change log of bucket {bucket} is corrupt; {REMEDY}")]
     CorruptLog {
         /// The bucket's id.
         bucket: u32,
@@ -132,6 +131,23 @@ pub enum StorageError {
         /// The size of the WALs.
         needed_mib: u64,
     },
+    /// A damaged database cannot be healed, for this reason.
+    #[error("{0}")]
+    NotHealed(&'static str),
+    /// A healing would give up keys that have no other replica, in the buckets with these names.
+    #[error("it cannot read some keys that have no other replica (buckets: {})", .0.join(", "))]
+    OnlyCopyDamaged(Vec<String>),
+    /// The store cannot be opened because of damage that a healing would cure.
+    #[error("this node cannot heal by itself, because {reason}; {error}")]
+    CannotHeal {
+        /// What prevents the healing.
+        reason: String,
+        /// The damage.
+        error: Box<Self>,
+    },
+    /// [`crate::Options::cancel`] was set. The next start continues a healing.
+    #[error("the work on the damaged database was cancelled")]
+    Cancelled,
     /// The store's committer is already running.
     #[error("the store's committer is already running")]
     CommitterRuns,
@@ -153,7 +169,7 @@ impl StorageError {
     ) -> impl FnOnce(rocksdb::Error) -> Self {
         let path = path.into();
         move |source| match source.kind() {
-            rocksdb::ErrorKind::Corruption => Self::Corrupt { path, source },
+            rocksdb::ErrorKind::Corruption => Self::Corrupt { what, path, source },
             _ => Self::Rocks { what, path, source },
         }
     }

@@ -21,6 +21,8 @@ use crate::tune::{self, Sizes};
 pub(crate) const TICK: Duration = Duration::from_millis(100);
 /// How often the mark is rewritten, so that an idle store notices a hung disk too.
 const PROBE_EVERY: Duration = Duration::from_secs(2);
+/// How often the files are read at random places. Clients' reads are not timed, and may all hit caches.
+const READ_EVERY: Duration = Duration::from_millis(500);
 /// How often the compaction backlog is checked.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
@@ -63,6 +65,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
     let mut mark_due = Instant::now() + TICK;
     let mut log_due = interval.map(|every| Instant::now() + every);
     let mut probe_due = Instant::now() + PROBE_EVERY;
+    let mut read_due = Instant::now() + READ_EVERY;
     let mut look_due = Instant::now();
     let (mut backlog, mut resizer) = (Backlog::default(), Resizer::default());
     loop {
@@ -75,15 +78,17 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             }
         }
         let Some(inner) = inner.upgrade() else { return };
-        let pending = inner.pending.begin(Source::MaintenanceThread);
+        let timed = || inner.pending.begin(Source::MaintenanceThread);
         if let (Some(due), Some(every)) = (log_due, interval)
             && Instant::now() >= due
         {
+            let _pending = timed();
             sync_log(&inner);
             // Count from now, not from the due time, so that a slow disk is not synced back to back.
             log_due = Some(Instant::now() + every);
         }
         if Instant::now() >= mark_due {
+            let _pending = timed();
             let synced = inner
                 .injected(FatalStep::Mark)
                 .and_then(|()| inner.name_manifest())
@@ -93,10 +98,15 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             mark_due = Instant::now() + TICK;
         }
         if Instant::now() >= probe_due {
+            let _pending = timed();
             let _ = inner.judge_mark(inner.mark.probe());
             probe_due = Instant::now() + PROBE_EVERY;
         }
-        drop(pending);
+        if Instant::now() >= read_due {
+            let _pending = inner.pending.begin(Source::ReadProbe);
+            inner.db.health.probe();
+            read_due = Instant::now() + READ_EVERY;
+        }
         if Instant::now() >= look_due {
             look_due = Instant::now() + LOOK_EVERY;
             backlog.look(&inner);

@@ -72,6 +72,27 @@ fn current(db: &Path) -> Result<(PathBuf, u64), StorageError> {
     }
 }
 
+/// Writes `CURRENT` again if it is damaged, and can only have named the MANIFEST that the mark has as `marked`.
+pub(crate) fn repair_current(place: &DataDir, marked: u64) -> Result<(), StorageError> {
+    let (db, name) = (place.db(), format!("MANIFEST-{marked:06}"));
+    if !place.has_db() || !matches!(current(&db), Err(StorageError::Damaged { .. })) {
+        return Ok(());
+    }
+    let path = db.join("CURRENT");
+    let repair = || {
+        let names = fs::read_dir(&db)?.map(|it| Ok(it?.file_name()));
+        let mut names = names.collect::<io::Result<Vec<_>>>()?;
+        names.retain(|it| it.as_encoded_bytes().starts_with(b"MANIFEST-"));
+        if names == [name.as_str()] {
+            tracing::warn!(path = %path.display(), "this file is damaged; writing it again");
+            fs::write(&path, format!("{name}\n"))?;
+            File::open(&path)?.sync_all()?;
+        }
+        Ok(())
+    };
+    repair().map_err(StorageError::io("repair", &path))
+}
+
 /// Returns the number of the current MANIFEST, as the mark keeps it. `None` if it is unreadable, or the format is too old.
 pub(crate) fn number(place: &DataDir) -> Option<u64> {
     if place.format() < Feature::LargeNodes.version() {

@@ -71,6 +71,8 @@ impl MemStore {
     pub fn opened(&self) -> Opened {
         let data = self.shared.data.lock();
         Opened {
+            journals: data.tables.journal_extents(),
+            healing: None,
             hints: HintCounter::count(&data.tables.hints),
             dirty_boot: false,
             created: false,

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::error::{Fatal, FatalStep};
@@ -56,6 +57,8 @@ pub struct Options {
     pub on_fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
     /// Fault injection, for tests.
     pub inject: Option<Inject>,
+    /// Ends a healing or a survey early once it is set. Both read the whole database.
+    pub cancel: Arc<AtomicBool>,
 }
 
 /// A hook called before each durability step. If it returns an error, the step fails with that error.
@@ -81,6 +84,7 @@ impl Options {
             group_bytes: 4 << 20,
             on_fatal: Arc::new(abort_process),
             inject: None,
+            cancel: Arc::default(),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Times the writes and fsyncs in progress. A hung disk returns no error, so their age is the only sign of it.
+//! Times the writes, fsyncs and probes in progress. A hung disk returns no error, so their age is the only sign of it.
 //!
 //! Reading takes no lock: a thread that hangs on the disk may hold any of them.
 
@@ -14,6 +14,8 @@ pub(crate) enum Source {
     Syncer,
     /// The maintenance thread's periodic fsyncs.
     MaintenanceThread,
+    /// The maintenance thread's periodic reads.
+    ReadProbe,
 }
 
 const IDLE: u64 = u64::MAX;
@@ -21,7 +23,7 @@ const IDLE: u64 = u64::MAX;
 pub(crate) struct PendingWrites {
     epoch: Instant,
     /// Start of each source's operation in microseconds since `epoch`, or [`IDLE`].
-    started: [AtomicU64; 3],
+    started: [AtomicU64; 4],
 }
 
 /// An operation in progress, until it is dropped.
@@ -31,7 +33,7 @@ impl PendingWrites {
     pub(crate) fn new() -> Self {
         Self {
             epoch: Instant::now(),
-            started: [IDLE; 3].map(AtomicU64::new),
+            started: [IDLE; 4].map(AtomicU64::new),
         }
     }
 
@@ -46,6 +48,12 @@ impl PendingWrites {
         let now = self.now();
         let started = self.started.iter().map(|at| at.load(Relaxed));
         Duration::from_micros(now.saturating_sub(started.fold(IDLE, u64::min)))
+    }
+
+    /// Returns the age of a source's operation, or zero.
+    pub(crate) fn age(&self, source: Source) -> Duration {
+        let started = self.started[source as usize].load(Relaxed);
+        Duration::from_micros(self.now().saturating_sub(started))
     }
 
     fn now(&self) -> u64 {

@@ -7,6 +7,8 @@
 //! db/       RocksDB
 //! scratch/  only while a torn MANIFEST is checked at startup
 //! ```
+//!
+//! `heal.rs` adds further entries while it works.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};

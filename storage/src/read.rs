@@ -20,6 +20,8 @@ use crate::{index, key_list};
 
 /// Sizes of the shared buffers that keys, and records with their keys, are copied into.
 pub(crate) const KEYS_CHUNK: usize = 4 << 10;
+/// The most partitions in which a search for leftovers steps over damage.
+const FAILED_SEEKS_MAX: usize = 1 << 16;
 const RECORDS_CHUNK: usize = 64 << 10;
 
 /// The parameters of [`Query::List`] and [`Query::Page`].
@@ -350,18 +352,32 @@ impl Database {
     ) -> Result<Vec<Leftover>, StoreError> {
         let mut records = self.raw_iterator_cf_opt(self.family(RECORDS), ReadOptions::default());
         let mut arena = Arena::with_chunk_size(KEYS_CHUNK);
-        leftovers(bits, limit, keeps, |bucket, token| {
+        let mut failed_seeks = 0;
+        let found = leftovers(bits, limit, keeps, |bucket, token| {
             records.seek(schema::record_key(bucket, token, &[]));
             let Some(key) = records.key() else {
-                records
+                return match records
                     .status()
-                    .map_err(|error| ReadFailure::Rocks(error).classify(self))?;
-                return Ok(None);
+                    .map_err(|error| ReadFailure::Rocks(error).classify(self))
+                {
+                    Ok(()) => Ok(None),
+                    // A damaged block may have a record here. Dropping an empty range does no harm. No bucket has id 0.
+                    Err(StoreError::Corrupt) if failed_seeks < FAILED_SEEKS_MAX => {
+                        failed_seeks += 1;
+                        Ok(Some((bucket, token).max((BucketId(1), Token(0)))))
+                    }
+                    Err(error) => Err(error),
+                };
             };
             let at = schema::parse_record_key(key, &mut arena)
                 .ok_or_else(|| corrupt(key, "a record's key is malformed"))?;
             Ok(Some((at.bucket, at.token)))
-        })
+        })?;
+        // The caller would ask for the rest, and get the same ranges again.
+        if failed_seeks > 0 && found.len() >= limit {
+            return Err(StoreError::Corrupt);
+        }
+        Ok(found)
     }
 
     fn hints(
@@ -542,11 +558,13 @@ impl ReadFailure {
         match self {
             Self::Store(error) => error,
             Self::Rocks(error) => {
-                let path = db.path.display();
-                tracing::error!(%path, %error, "cannot read the database; if it is corrupt, move the data directory aside and join as a replacement");
-                match error.kind() {
-                    ErrorKind::Corruption => StoreError::Corrupt,
-                    _ => StoreError::Failed,
+                if !db.health.is_unreadable() && db.health.note_error(&error) {
+                    tracing::error!(path = %db.path.display(), %error, "cannot read the database");
+                }
+                if db.health.suggests_damage(&error) {
+                    StoreError::Corrupt
+                } else {
+                    StoreError::Failed
                 }
             }
         }

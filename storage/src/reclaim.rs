@@ -218,6 +218,7 @@ impl Reclaimer {
             }
         }
         self.erase_wals(inner)?;
+        crate::heal::delete_original(&inner.place)?;
         crate::erase::erase_info_logs(inner)
     }
 

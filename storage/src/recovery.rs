@@ -13,16 +13,20 @@ use crate::options::Options;
 use crate::place::DataDir;
 use crate::{audit, open};
 
-/// Audits, repairs and opens the database. Updates `prior`, the last run's mark, with what the audit found.
-pub(crate) fn recover(
+/// What [`prepare`] leaves to do.
+pub(crate) struct Prepared {
+    /// The mark, if it must follow the MANIFEST while the database is opened.
+    mark: Option<Mark>,
+    has_unflushed: bool,
+}
+
+/// Repairs the database, and updates `prior`, the last run's mark, with what its audit has found.
+pub(crate) fn prepare(
     place: &DataDir,
-    options: &Options,
-    rocks: &rocksdb::Options,
-    cache: &Cache,
+    report: audit::Report,
     prior: &mut mark::State,
     boot: [u8; 16],
-) -> Result<DB, StorageError> {
-    let report = audit::check(place, options, *prior, boot)?;
+) -> Result<Prepared, StorageError> {
     let left = prior.manifest;
     if left != 0 && manifest::number(place).is_some_and(|it| it != left) {
         let path = place.path().display();
@@ -43,11 +47,39 @@ pub(crate) fn recover(
     if let Some(tail) = report.torn_tail.filter(TornTail::needs_repair) {
         tail.repair()?;
     }
+    if let Some(mark) = &mark {
+        *prior = mark.state();
+    }
+    let has_unflushed = report.has_unflushed;
+    Ok(Prepared {
+        mark,
+        has_unflushed,
+    })
+}
+
+/// Audits, repairs and opens the database.
+pub(crate) fn recover(
+    place: &DataDir,
+    options: &Options,
+    rocks: &rocksdb::Options,
+    cache: &Cache,
+    prior: &mut mark::State,
+    boot: [u8; 16],
+) -> Result<DB, StorageError> {
+    let Prepared {
+        mark,
+        has_unflushed,
+    } = prepare(
+        place,
+        audit::check(place, options, *prior, boot)?,
+        prior,
+        boot,
+    )?;
     let unused_files = |place: &DataDir| audit::unused_files(place, options, *prior, boot);
     let open = || open::database(place, options, rocks, cache, unused_files);
     let open_flushed = || {
         let db = open()?;
-        if !report.has_unflushed {
+        if !has_unflushed {
             return Ok(db);
         }
         // Opening flushes each column family with its own edit, outside an atomic group. If the MANIFEST later lost

@@ -20,8 +20,10 @@ use torc_ring::{BucketId, PartitionId, Token};
 use crate::backlog;
 use crate::change_log::LogHeads;
 use crate::commit::{self, Committer, Deliver, Limits, Observe};
+use crate::damage::{Damage, is_missing_file, is_read_error};
 use crate::database::Database;
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
+use crate::heal::{self, Healing};
 use crate::index::Gaps;
 use crate::level0::Slowdown;
 use crate::lookup::Lookups;
@@ -30,7 +32,7 @@ use crate::manifest;
 use crate::mark::{self, Mark, Progress};
 use crate::open;
 use crate::options::{Durability, Options};
-use crate::pending::PendingWrites;
+use crate::pending::{PendingWrites, Source};
 use crate::pins::Pins;
 use crate::place::DataDir;
 use crate::properties::Properties;
@@ -66,6 +68,10 @@ pub struct Opened {
     pub created: bool,
     /// Whether the last run closed the store cleanly.
     pub clean: bool,
+    /// The extent of each journal.
+    pub journals: Vec<Extent>,
+    /// The result of the healing that was requested, or that opening needed.
+    pub healing: Option<Healing>,
 }
 
 /// Totals of the change feed entries in a lane.
@@ -120,50 +126,32 @@ impl Store {
     /// mean that this data directory must not serve again: the node joins as a replacement.
     pub fn open(options: Options) -> Result<(Self, Opened), StorageError> {
         let place = DataDir::enter(&options.path)?;
-        let prior = Mark::read(place.path())?;
+        let mut prior = Mark::read(place.path())?;
         if prior.is_none() && (place.used || place.has_db()) {
             return Err(place.mark_missing());
         }
         let boot = mark::boot_id();
-        let mut start = mark::State {
-            counter: 0,
-            written: 0,
-            synced: 0,
-            boot,
-            always_synced: options.durability == Durability::Fsync,
-            clean: false,
-            suspect: false,
-            manifest: 0,
+        let healing = match &mut prior {
+            Some(prior) => {
+                manifest::repair_current(&place, prior.manifest)?;
+                heal::run(&place, &options, prior, boot)?
+            }
+            None => None,
         };
-        if prior.is_none() {
-            Mark::begin(place.path(), start)?;
-        }
-        let cache = tune::cache(&options);
-        let rocks = tune::database(&options);
-        let db = if let Some(mut prior) = prior {
-            let db = recovery::recover(&place, &options, &rocks, &cache, &mut prior, boot)?;
-            (start.counter, start.suspect) = (prior.counter, prior.is_dirty(boot));
-            db
-        } else {
-            open::database(&place, &options, &rocks, &cache, |_| Ok(Vec::new()))?
-        };
-        let found = db.latest_sequence_number();
-        // Opening has flushed the replayed WAL to SST files, and synced them.
-        (start.written, start.synced) = (found, found);
-        start.manifest = manifest::number(&place).unwrap_or(0);
-        let mark = Mark::begin(place.path(), start)?;
-        if !place.used {
-            place.complete()?;
-        }
-        let opened = Opened {
-            hints: crate::hints::count(&db, place.path())?,
-            dirty_boot: start.suspect,
-            created: !place.used,
-            clean: prior.is_none_or(|state| state.clean),
-        };
+        let (rocks, cache) = (tune::database(&options), tune::cache(&options));
+        let (db, mark, opened, logs) =
+            match open_database(&place, &options, (&rocks, &cache), prior, boot) {
+                Ok(parts) => parts,
+                Err(error) => {
+                    heal::request_at_start(&place, &options, healing, error)?;
+                    drop(place);
+                    return Self::open(options);
+                }
+            };
+        let opened = Opened { healing, ..opened };
         let inner = Arc::new(Inner {
-            logs: LogHeads::load(&db, place.path())?,
-            db: Database::new(db, options.path.clone()),
+            logs,
+            db,
             rocks,
             cache,
             lookups: Lookups::new(RecordCache::new(options.record_cache)),
@@ -283,7 +271,7 @@ impl Store {
         self.inner.logs.sizes()
     }
 
-    /// Returns the extent of each journal. May block; meant for startup.
+    /// Returns the extent of each journal. May block.
     ///
     /// # Errors
     /// When they cannot be read.
@@ -311,13 +299,24 @@ impl Store {
         limit: usize,
         keeps: impl Fn(BucketId, PartitionId) -> bool,
     ) -> Result<Vec<Leftover>, StoreError> {
-        self.inner.db.leftovers(bits, limit, keeps)
+        let db = &self.inner.db;
+        let found = db
+            .leftovers(bits, limit, &keeps)
+            .or_else(|_| db.leftovers(bits, limit, &keeps));
+        if found == Err(StoreError::Corrupt) {
+            db.health.on_blocked();
+        }
+        found
     }
 
     /// Runs a query if memory alone can serve it: [`Query::Record`], [`Query::Log`] at the log's end, or a change of pins.
     pub fn query_cached(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
-            Query::Record(key) => self.inner.lookups.record_in_memory(&self.inner.db, key),
+            Query::Record(key) => self
+                .inner
+                .lookups
+                .record_in_memory(&self.inner.db, key)
+                .filter(Result::is_ok),
             Query::Log(request) => self.inner.logs.empty_page(request).map(Found::Log).map(Ok),
             Query::Pinned(id, query) => self.pins.change(*id, query).map(Ok),
             Query::List { .. }
@@ -342,10 +341,15 @@ impl Store {
 
     /// Runs a query for a thread that should not block: from memory, or from the disk while few reads
     /// block. Only a query for one record and a short [`Query::Scan`] read the disk. An occasional read may still block.
+    /// A read that fails is left to [`Self::query`].
     pub fn query_here(&self, query: &Query) -> Option<Result<Found, StoreError>> {
         match query {
             Query::Scan(request) => crate::index::short_scan(&self.inner, request).map(Ok),
-            Query::Record(key) => self.inner.lookups.record_here(&self.inner.db, key),
+            Query::Record(key) => self
+                .inner
+                .lookups
+                .record_here(&self.inner.db, key)
+                .filter(Result::is_ok),
             _ => match self.query_cached(query) {
                 None if query.is_for_one_record() => {
                     self.inner.lookups.pace.read(|| self.query(query))
@@ -360,10 +364,33 @@ impl Store {
     /// # Errors
     /// The error to report to the core; the details are logged.
     pub fn query(&self, query: &Query) -> Result<Found, StoreError> {
-        match query {
+        let run = || match query {
             Query::Pinned(id, query) => self.pins.query(*id, query),
             _ => crate::read::query(&self.inner, query),
+        };
+        let mut result = run();
+        if matches!(result, Err(StoreError::Corrupt)) {
+            result = run();
         }
+        if matches!(result, Err(StoreError::Corrupt)) {
+            self.inner.db.health.on_failed_read(query);
+        }
+        result
+    }
+
+    /// Returns the damage that reads, writes or compactions have found. It lasts until the store is healed.
+    pub fn damage(&self) -> Option<Damage> {
+        self.inner.db.health.damage()
+    }
+
+    /// Whether the last probe could read none of the files. Never blocks.
+    pub fn is_unreadable(&self) -> bool {
+        self.inner.db.health.is_unreadable()
+    }
+
+    /// Returns how long the probe's read has taken so far, or zero. Never blocks.
+    pub fn pending_read_age(&self) -> Duration {
+        self.inner.pending.age(Source::ReadProbe)
     }
 
     /// Whether client writes are refused for lack of disk space.
@@ -376,7 +403,7 @@ impl Store {
         self.inner.space.spare()
     }
 
-    /// Returns how long the oldest unfinished write or fsync has taken so far, or zero. Never blocks. An idle store
+    /// Returns how long the oldest unfinished write, fsync or probe has taken so far, or zero. Never blocks. An idle store
     /// probes its disk every two seconds.
     pub fn pending_write_age(&self) -> Duration {
         self.inner.pending.oldest()
@@ -468,6 +495,57 @@ impl Store {
             .name_manifest()
             .map_err(StorageError::io("write", mark.path()))
     }
+}
+
+/// Opens the database. Also reads what a start needs besides the node's state, so that damage there can be healed.
+fn open_database(
+    place: &DataDir,
+    options: &Options,
+    (rocks, cache): (&rocksdb::Options, &Cache),
+    prior: Option<mark::State>,
+    boot: [u8; 16],
+) -> Result<(Database, Mark, Opened, LogHeads), StorageError> {
+    let mut start = mark::State {
+        counter: 0,
+        written: 0,
+        synced: 0,
+        boot,
+        always_synced: options.durability == Durability::Fsync,
+        clean: false,
+        suspect: false,
+        manifest: 0,
+    };
+    if prior.is_none() {
+        Mark::begin(place.path(), start)?;
+    }
+    let db = if let Some(mut prior) = prior {
+        let db = recovery::recover(place, options, rocks, cache, &mut prior, boot)?;
+        (start.counter, start.suspect) = (prior.counter, prior.is_dirty(boot));
+        db
+    } else {
+        open::database(place, options, rocks, cache, |_| Ok(Vec::new()))?
+    };
+    let found = db.latest_sequence_number();
+    // Opening has flushed the replayed WAL to SST files, and synced them.
+    (start.written, start.synced) = (found, found);
+    start.manifest = manifest::number(place).unwrap_or(0);
+    let mark = Mark::begin(place.path(), start)?;
+    if !place.used {
+        place.complete()?;
+    }
+    let db = Database::new(db, options.path.clone());
+    db.count_changes(Lane::First)?;
+    db.count_changes(Lane::Later)?;
+    let opened = Opened {
+        hints: crate::hints::count(&db, place.path())?,
+        journals: db.journal_extents()?,
+        healing: None,
+        dirty_boot: start.suspect,
+        created: !place.used,
+        clean: prior.is_none_or(|state| state.clean),
+    };
+    let logs = LogHeads::load(&db, place.path())?;
+    Ok((db, mark, opened, logs))
 }
 
 impl Threads {
@@ -594,12 +672,17 @@ impl Inner {
                 self.space.note_refused();
                 StoreError::Failed
             }
-            Failure::Rocks(error) if error.kind() == ErrorKind::Corruption => {
+            // A compaction has failed to read, and RocksDB takes no writes until it is opened again.
+            Failure::Rocks(error)
+                if error.kind() == ErrorKind::Corruption
+                    || is_read_error(&error)
+                    || is_missing_file(&error) =>
+            {
                 if !self.corrupt.swap(true, Ordering::AcqRel) {
                     let path = self.options.path.display();
-                    tracing::error!(%path, %error, "RocksDB found corrupt data: refusing writes, \
-                        still serving reads. Move the data directory aside and join as a \
-                        replacement");
+                    tracing::error!(%path, %error, "RocksDB found corrupt data: refusing writes until it is healed");
+                    self.db.health.note_error(&error);
+                    self.db.health.on_blocked();
                 }
                 StoreError::Corrupt
             }

@@ -29,15 +29,20 @@ pub(crate) struct Stall {
     pub(crate) waited_micros: AtomicU64,
 }
 
+/// Returns whether writes should wait for a flush.
+pub(crate) fn has_full_memtables(db: &Database) -> bool {
+    FAMILIES.iter().any(|name| {
+        let count = db.property_int_value_cf(db.family(name), NUM_IMMUTABLE_MEM_TABLE);
+        matches!(count, Ok(Some(FULL_MEMTABLES_MAX..)))
+    })
+}
+
 impl Stall {
     pub(crate) fn memtables_are_full(&self, db: &Database) -> bool {
         if self.unchecked.load(Relaxed) < CHECK_EVERY {
             return false;
         }
-        let full = FAMILIES.iter().any(|name| {
-            let count = db.property_int_value_cf(db.family(name), NUM_IMMUTABLE_MEM_TABLE);
-            matches!(count, Ok(Some(FULL_MEMTABLES_MAX..)))
-        });
+        let full = has_full_memtables(db);
         if !full {
             self.unchecked.store(0, Relaxed);
         }

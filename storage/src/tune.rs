@@ -92,6 +92,13 @@ pub(crate) fn database(options: &Options) -> Rocks {
         .expect("RocksDB knows the option")
 }
 
+/// Options for reading a database that may be damaged. A file that cannot be opened fails only the reads that need it.
+pub(crate) fn damaged_database(options: &Options) -> Rocks {
+    database(options)
+        .get_options_from_string("open_files_async=true;skip_stats_update_on_db_open=true")
+        .expect("RocksDB knows the options")
+}
+
 /// Options of one column family.
 pub(crate) fn family(name: &str, options: &Options, cache: &Cache) -> Rocks {
     let mut rocks = Rocks::default();
@@ -248,7 +255,7 @@ pub fn write_buffer_max(path: &Path) -> u64 {
     free_bytes(path) / AMPLE_MEMTABLES
 }
 
-fn free_bytes(path: &Path) -> u64 {
+pub(crate) fn free_bytes(path: &Path) -> u64 {
     let path = std::path::absolute(path).unwrap_or_default();
     let free = path.ancestors().find_map(|it| space::free_bytes(it).ok());
     free.unwrap_or(0)

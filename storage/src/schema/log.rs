@@ -6,8 +6,8 @@ use torc_ring::BucketId;
 
 use super::{CHECKSUM_LEN, parse_state_value, state_checksum, state_value};
 
-const ENTRY: u8 = 3;
-const HEAD: u8 = 4;
+pub(crate) const ENTRY: u8 = 3;
+pub(crate) const HEAD: u8 = 4;
 /// Size of an entry's value without the key: checksum, segment bytes, version and record length.
 const ENTRY_HEAD: usize = 28;
 

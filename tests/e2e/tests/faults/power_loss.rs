@@ -411,6 +411,8 @@ enum Reaction {
     StartRefused,
     /// It started, and returned errors for some reads.
     ReadErrors,
+    /// It logged the damage and corrected it, and every value was correct.
+    Corrected,
     /// The bit is in data that is never read, and every value was correct.
     Harmless,
 }
@@ -502,7 +504,14 @@ fn reaction(node: &mut Node, written: &[usize], what: &str) -> Reaction {
         assert!(!output.contains("panicked"), "{what}: {output}");
         return Reaction::StartRefused;
     }
-    let mut reaction = Reaction::Harmless;
+    let mut reaction = if node
+        .log_since(before)
+        .contains("this file is damaged; writing it again")
+    {
+        Reaction::Corrected
+    } else {
+        Reaction::Harmless
+    };
     for number in written {
         match node.ask(&Request::get(&target(*number))) {
             Ok(response) if response.status == 200 => {

@@ -14,7 +14,7 @@ from pathlib import Path
 LAYERS = {
     "node/src": (
         "log_rate_limiter fair_pool memory_budget owned_task random scheduling tcp "
-        "regions zones absence transfer_space logs config pki status metrics monitor trace transport error"
+        "regions zones transfer_space logs config pki status absence metrics monitor trace transport error"
         " runtime side service http resp node self"
     ),
     "node/src/http": "context openapi render extract audit handlers routes server self",

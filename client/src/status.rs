@@ -220,8 +220,8 @@ impl Status {
         let recovering = ring.members.iter().filter(|m| m.state == RECOVERING);
         for member in recovering {
             reasons.push(format!(
-                "{} may have lost writes in a power failure or through another program: it is \
-                 recovering them from other replicas, and is excluded from reads until then.",
+                "{} may have lost writes in a power failure, to damaged files or through another program: it is \
+                 recovering them from other replicas, and is excluded from their reads until then.",
                 member.name
             ));
         }

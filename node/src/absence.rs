@@ -7,6 +7,8 @@ use torc_protocol::cluster_admin::ChangeWait;
 use torc_ring::change::Participants;
 use torc_ring::{Config, Feature, NodeId};
 
+use crate::status::{DamageStage, State};
+
 /// Names in one message.
 const NAMES_MAX: usize = 8;
 
@@ -68,7 +70,12 @@ fn continuation(config: &Config, node: NodeId) -> String {
 
 /// Describes one reason why the running change cannot finish yet. `is_dispensable` says that it will go on without the
 /// node.
-pub(crate) fn describe(config: &Config, wait: ChangeWait, is_dispensable: bool) -> api::ChangeWait {
+pub(crate) fn describe(
+    config: &Config,
+    state: &State,
+    wait: ChangeWait,
+    is_dispensable: bool,
+) -> api::ChangeWait {
     let advice = |node| {
         if is_dispensable {
             continuation(config, node)
@@ -77,6 +84,15 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait, is_dispensable: bool) 
         }
     };
     let (reason, node, message) = match wait {
+        ChangeWait::Down(node) if state.peer_damage.get(&node) == Some(&DamageStage::Healing) => (
+            "down",
+            node,
+            format!(
+                "The ring change waits for {}, which has stopped to heal damaged files, and returns by itself. If its \
+                 process has ended, its log says why.",
+                name(config, node)
+            ),
+        ),
         ChangeWait::Down(node) => (
             "down",
             node,
@@ -90,7 +106,7 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait, is_dispensable: bool) 
             "stalled",
             node,
             format!(
-                "The ring change waits for {}, which responds but applies no config: check its disk, or stop it. {}",
+                "The ring change waits for {}, which responds but cannot serve: check its disk, or stop it. {}",
                 name(config, node),
                 advice(node)
             ),
@@ -99,8 +115,8 @@ pub(crate) fn describe(config: &Config, wait: ChangeWait, is_dispensable: bool) 
             "unreachable",
             node,
             format!(
-                "The ring change waits for {}, with which {} cannot exchange data: check their link and their logs, \
-             or stop it. {}",
+                "The ring change waits for {}, with which {} cannot exchange data: check their link, and \
+             `torc status` for damaged files, or stop it. {}",
                 name(config, node),
                 name(config, by),
                 advice(node)

@@ -21,6 +21,9 @@ pub enum NodeError {
     /// Storage failed.
     #[error(transparent)]
     Storage(#[from] StorageError),
+    /// The node has stopped, and heals its damaged files when it starts again. A new process must do that at once.
+    #[error("the node has stopped in order to heal its damaged files; start it again")]
+    MustRestart,
     /// The persisted cluster state is unusable.
     #[error(transparent)]
     Persisted(#[from] PersistedError),

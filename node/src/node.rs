@@ -12,8 +12,10 @@ mod tests;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt as _;
 use rand::TryRngCore;
 use rand::rngs::OsRng;
 use tokio::sync::{mpsc, watch};
@@ -38,12 +40,12 @@ use crate::config::{MemoryShares, Settings, Start};
 pub use crate::error::NodeError;
 use crate::metrics::Metrics;
 use crate::runtime::cluster_task::{self, ClusterDependencies, ClusterMail, ClusterReceivers};
-use crate::runtime::join;
 use crate::runtime::shard_task::{
     self, Mail, SUBMISSIONS_MAX, ShardDependencies, ShardReceivers, ShardSenders,
 };
 use crate::runtime::switchboard::{Routing, Switchboard};
 use crate::runtime::{Mailboxes, Parts, RuntimeHandle, memory_limit, peer_queue};
+use crate::runtime::{healing, join};
 use crate::service::{Handle, checks, monitor, quotas, tokens};
 use crate::side::{self, changes};
 use crate::transport::{Transport, TransportSettings};
@@ -97,9 +99,21 @@ async fn run_with(
     }
     let settings = Arc::new(settings);
     let options = options::storage(&settings, files.tables);
-    let (store, opened) = tokio::task::spawn_blocking(move || Store::open(options))
-        .await
-        .map_err(|_| NodeError::Stopped)??;
+    let cancel = Arc::clone(&options.cancel);
+    let mut stop = Box::pin(stop.fuse());
+    let mut opening = tokio::task::spawn_blocking(move || Store::open(options));
+    let (store, opened) = tokio::select! {
+        biased;
+        opened = &mut opening => opened.map_err(|_| NodeError::Stopped)??,
+        // Healing can take hours.
+        () = &mut stop => {
+            cancel.store(true, Ordering::Relaxed);
+            if let Ok(Ok((store, _))) = opening.await {
+                let _ = tokio::task::spawn_blocking(move || store.close()).await;
+            }
+            return Ok(());
+        }
+    };
     let metrics = Arc::new(Metrics::default());
 
     let count = settings.shards;
@@ -114,7 +128,7 @@ async fn run_with(
     }
     let node = identity(&store, &settings, &committer, &mut cluster_mail_rx).await?;
     let mut persisted = read_state(&store, own_member(&settings, node))?;
-    check_start(&settings, &mut persisted)?;
+    check_start(&settings, &mut persisted, opened.healing.is_some())?;
 
     let (gossip_inbox, gossip_arrivals) = crate::transport::gossip::inbox();
     let switchboard = Switchboard {
@@ -181,9 +195,9 @@ async fn run_with(
     // Without estimates, the partitions are counted again.
     marks.extend(store.states(States::Estimate).unwrap_or_default());
     marks.extend(store.states(States::Progress)?);
-    let journals = store.journals()?;
     let trees = take_trees(&store, &settings, &committer, &mut cluster_mail_rx).await?;
-    let store_empty = store.is_empty()?;
+    // Damage here is found and healed like any other.
+    let store_empty = store.is_empty().unwrap_or(false);
     let (mut shards, ledger) = (JoinSet::new(), Ledger::default());
     for (index, outlets) in outlets.into_iter().enumerate() {
         let of_shard = ShardSettings {
@@ -193,11 +207,12 @@ async fn run_with(
             change_feed: handle.side().outbox.is_some(),
             change_logs: store.change_logs().iter().map(|log| log.bucket).collect(),
             lost: opened.dirty_boot,
+            holes: persisted.holes.clone().unwrap_or_default(),
             ..shard_settings(&settings, node, index, &bounds)
         };
         let mut shard = Shard::new(of_shard, &opened.hints, now);
         shard.set_decoder(Arc::new(handle.keys().clone()));
-        restore(&mut shard, &trees, &journals, &marks);
+        restore(&mut shard, &trees, &opened.journals, &marks);
         shards.spawn(shard_task::run(shard, tools(index), outlets));
     }
 
@@ -265,15 +280,15 @@ async fn run_with(
     let servers = listeners.serve_separately(handle.clone(), stopping, admin_stopping);
     info!(node = %node, name = %settings.name, http = %servers.addresses.http, admin = %servers.addresses.admin, peer = %transport.local_addr(), "node started");
 
-    tokio::pin!(stop);
     let result = tokio::select! {
         () = &mut stop => Ok(()),
+        () = healing::await_turn(handle.runtime(), store.clone(), opened.healing) => Err(NodeError::MustRestart),
         ended = &mut cluster_run => match ended {
             Ok(Ok(left)) => {
                 info!(version = left.version.0, "left the ring");
                 // The members soon stop serving this node's requests, and the flush can take minutes.
                 let _ = stop_clients.send(true);
-                stop::ending_watches(&inlets, flush_change_feed(&handle, stop)).await
+                stop::ending_watches(&inlets, flush_change_feed(&handle, &mut stop)).await
             }
             Ok(Err(error)) => Err(error),
             Err(_) => Err(NodeError::Stopped),
@@ -284,6 +299,7 @@ async fn run_with(
     if matches!(result, Err(NodeError::SecondCluster { .. })) {
         second_cluster::record(&settings.data);
     }
+    cancel.store(true, Ordering::Relaxed);
     let tasks = [
         watcher,
         certificate_watcher,
@@ -307,7 +323,11 @@ async fn run_with(
     parts
         .stop(settings.limits.shutdown, || cluster_run.abort())
         .await;
-    result
+    match result {
+        // An operator has stopped the node meanwhile.
+        Err(NodeError::MustRestart) if stop.now_or_never().is_some() => Ok(()),
+        result => result,
+    }
 }
 
 type Channels = (
@@ -475,13 +495,19 @@ fn read_state(store: &Store, member: Member) -> Result<Persisted, NodeError> {
     ] {
         state.extend(store.states(which)?);
     }
-    let key = StateKey::Applied;
-    state.extend(store.state(key)?.map(|value| (key, value)));
+    for key in [StateKey::Applied, StateKey::Holes] {
+        state.extend(store.state(key)?.map(|value| (key, value)));
+    }
     Ok(Persisted::read(member, state)?)
 }
 
 /// Checks that the start options are consistent with the persisted cluster state, and adopts the recorded region.
-fn check_start(settings: &Settings, persisted: &mut Persisted) -> Result<(), NodeError> {
+/// A node that `has_healed` has restarted itself, with the options of its first start.
+fn check_start(
+    settings: &Settings,
+    persisted: &mut Persisted,
+    has_healed: bool,
+) -> Result<(), NodeError> {
     second_cluster::check(settings)?;
     let Some(latest) = persisted.decided.last() else {
         return if settings.start == Start::Resume {
@@ -502,7 +528,7 @@ fn check_start(settings: &Settings, persisted: &mut Persisted) -> Result<(), Nod
     {
         return Err(NodeError::NotSingleNode);
     }
-    if settings.start == Start::Bootstrap {
+    if settings.start == Start::Bootstrap && !has_healed {
         return Err(NodeError::BootstrapRefused(BootstrapRefusal::Used {
             cluster: latest.cluster,
             version: latest.version,

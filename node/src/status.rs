@@ -1,6 +1,6 @@
 //! Plain data that describes a node, shared by gossip, metrics and health checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
 use serde::{Deserialize, Serialize};
@@ -22,8 +22,10 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "clock-ahead",
     "clock-untrusted",
     COLLECTION_DAMAGED,
+    "data-lost",
     "disk-slow",
     Finding::DISK_STALLED,
+    "disk-unreadable",
     "identity-conflict",
     INTENTS_STUCK,
     "keyspace-notifications",
@@ -47,7 +49,9 @@ pub(crate) const FINDING_KINDS: &[&str] = &[
     "ring-change-waiting",
     "ring-uneven",
     "script-limit",
-    "store-corrupt",
+    STORE_CORRUPT,
+    STORE_DAMAGED,
+    "store-healed",
     "upgrade-not-finalized",
     "writes-refused",
     "zone-missing",
@@ -61,12 +65,16 @@ pub(crate) const COLLECTION_DAMAGED: &str = "collection-damaged";
 /// Likewise for [`COLLECTION_DAMAGED`].
 pub(crate) const DAMAGED_HEADING: &str = " Keys: ";
 
+/// The kinds for damaged files, with and without refused writes. Their messages may end with [`DAMAGED_HEADING`] too.
+pub(crate) const STORE_CORRUPT: &str = "store-corrupt";
+pub(crate) const STORE_DAMAGED: &str = "store-damaged";
+
 /// Removes the names of keys from findings, for a caller that may not read every key.
 pub(crate) fn hide_keys(findings: &mut [Finding]) {
     for finding in findings {
         let heading = match &*finding.kind {
             INTENTS_STUCK => KEYS_HEADING,
-            COLLECTION_DAMAGED => DAMAGED_HEADING,
+            COLLECTION_DAMAGED | STORE_CORRUPT | STORE_DAMAGED => DAMAGED_HEADING,
             _ => continue,
         };
         if let Some(at) = finding.message.find(heading) {
@@ -89,6 +97,53 @@ pub struct Report {
     /// By bucket id, its parts of the buckets that have a quota.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub bucket_parts: BTreeMap<u32, BucketPart>,
+    /// Whether it cannot serve as a replica.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_sick: bool,
+    /// What it does about its damaged files, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<DamageStage>,
+    /// The checks of records that it requests, and that it has done.
+    #[serde(skip_serializing_if = "Checks::is_empty")]
+    pub checks: Checks,
+}
+
+/// Before a node discards its records to heal, the other replicas check that they can read theirs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Checks {
+    /// The random id of this node's request.
+    pub requested: Option<u64>,
+    /// The peers' requests for which this node has found no damage.
+    pub passed: BTreeSet<u64>,
+}
+
+impl Checks {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.requested.is_none() && self.passed.is_empty()
+    }
+}
+
+/// What a node does about its damaged files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DamageStage {
+    /// It has the only copy of damaged keys, and waits for an operator to give them up.
+    NeedsConsent,
+    /// It is about to stop for its healing, or does not serve again yet.
+    Healing,
+    /// It waits for something else.
+    #[serde(other)]
+    Waiting,
+}
+
+/// This node's damaged files.
+#[derive(Clone, Debug)]
+pub struct OwnDamage {
+    /// What it does about them.
+    pub stage: DamageStage,
+    /// The message of its finding.
+    pub message: String,
 }
 
 /// What one node counts of a bucket: its own replicas, and those of dead nodes that it counts in their place. The names
@@ -168,8 +223,10 @@ pub struct HttpsCertificate {
 pub struct State {
     /// The reason that the node is not ready; `None` when it is.
     pub not_ready: Option<NotReady>,
-    /// Nodes that are believed to be dead, as seen from here.
+    /// Nodes that are believed to be dead, as seen from here, or that report that they cannot serve.
     pub dead: Vec<NodeId>,
+    /// Nodes that are alive, but that this node cannot reach.
+    pub unreachable: Vec<NodeId>,
     /// Since when each of them is.
     pub dead_since: BTreeMap<NodeId, Instant>,
     /// The nodes that have recently returned, and when.
@@ -178,6 +235,18 @@ pub struct State {
     pub disk_full: bool,
     /// The store has found corrupt data and refuses writes.
     pub disk_corrupt: bool,
+    /// The damage that the store has found.
+    pub damage: Option<OwnDamage>,
+    /// An operator has let this node give up damaged keys that have no other replica.
+    pub accepts_loss: bool,
+    /// When this run began with a healing, and the error that led to it.
+    pub healed: Option<(Instant, String)>,
+    /// The members whose last report names damage, dead ones too.
+    pub peer_damage: BTreeMap<NodeId, DamageStage>,
+    /// This node's checks of records.
+    pub checks: Checks,
+    /// Those of the live peers that report any.
+    pub peer_checks: BTreeMap<NodeId, Checks>,
     /// This node's clock is within the allowed drift.
     pub clock_trusted: bool,
     /// Clock faults that prevent minting versions, by shard.
@@ -241,6 +310,24 @@ impl State {
             .chain(&self.dead)
             .copied()
             .collect()
+    }
+
+    /// Returns whether this node's requests and transfers must do without a member.
+    pub(crate) fn is_down(&self, node: NodeId) -> bool {
+        self.dead.contains(&node) || self.unreachable.contains(&node)
+    }
+
+    /// Returns the members for which [`Self::is_down`] holds.
+    pub(crate) fn down(&self) -> Vec<NodeId> {
+        [&self.dead[..], &self.unreachable].concat()
+    }
+
+    pub(crate) fn lost_majority(&self, members: &[Member]) -> Option<NotReady> {
+        let (alive, members) = (
+            members.iter().filter(|it| !self.is_down(it.id)).count(),
+            members.len(),
+        );
+        (2 * alive <= members).then_some(NotReady::NoMajority { alive, members })
     }
 
     pub(crate) fn set_dead(&mut self, dead: Vec<NodeId>) {

@@ -89,6 +89,17 @@ async fn compact(args: &CompactArgs) -> anyhow::Result<Compaction> {
         {
             bail!("{node}: {}", status.error.unwrap_or_default())
         }
+        CompactionState::Failed
+            if status
+                .error
+                .as_ref()
+                .is_some_and(|it| it.contains("Corruption")) =>
+        {
+            bail!(
+                "compaction failed on {node}: {}. It has damaged files; `torc status` says how it heals",
+                status.error.unwrap_or_default()
+            )
+        }
         CompactionState::Failed => bail!(
             "compaction failed on {node}: {}. The disk has {free} free; to free more, enlarge it or run `torc bucket delete`",
             status.error.unwrap_or_default()

@@ -221,10 +221,11 @@ impl Reports {
     }
 }
 
-/// A node that cannot coordinate writes may have failing storage.
+/// A node that cannot coordinate writes may have failing storage. One with damaged files lacks some keys, and will stop.
 fn suspected_condition(finding: &Finding) -> Condition {
     match finding.kind.as_str() {
         "writes-refused" => Condition::NoWrites,
+        "store-damaged" => Condition::Unconfirmed,
         _ => condition(finding),
     }
 }

@@ -76,7 +76,9 @@ fn named<'a>(ring: &'a RingView, name: &'a str) -> impl Iterator<Item = usize> +
 /// Returns the condition of the node that reports `finding`.
 pub(crate) fn condition(finding: &Finding) -> Condition {
     match finding.kind.as_str() {
-        Finding::NOT_READY | Finding::DISK_STALLED | "store-corrupt" => Condition::Down,
+        Finding::NOT_READY | Finding::DISK_STALLED | "disk-unreadable" | "store-corrupt" => {
+            Condition::Down
+        }
         // It has more cut links than it lists.
         Finding::PEER_UNREACHABLE if finding.unreachable_peer().is_none() => Condition::Down,
         "clock-untrusted" | "clock-ahead" => Condition::NoWrites,

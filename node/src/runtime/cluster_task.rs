@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use torc_protocol::cluster::Cluster;
 use torc_protocol::cluster_admin::{AdminError, AdminId, AdminReply, AdminRequest};
 use torc_protocol::cluster_io::{ClusterEvent, ClusterInput, ClusterOutput, LEFTOVERS_MAX};
+use torc_protocol::fitness;
 use torc_protocol::message::{PeerBody, PeerMessage};
 use torc_protocol::shard_io::{Input, View};
 use torc_protocol::store::{CommitId, StoreError};
@@ -25,7 +26,7 @@ use crate::runtime::load::Meter;
 use crate::runtime::ring_findings::RingFindings;
 use crate::runtime::shard_tally::ShardTally;
 use crate::runtime::shard_task::{Mail, ShardNotice, ShardSenders};
-use crate::status::{BucketPart, NotReady, Report};
+use crate::status::{BucketPart, DamageStage, NotReady, Report, STORE_CORRUPT, STORE_DAMAGED};
 use crate::transport::Transport;
 use crate::transport::gossip::{Arrivals, Gossip, GossipSettings, GossipView, News};
 
@@ -91,7 +92,9 @@ pub(crate) async fn run(
         tally: ShardTally::default(),
         gossip: None,
         dead: Vec::new(),
+        unreachable: Vec::new(),
         suspects: Vec::new(),
+        fitness: Default::default(),
         meter: Meter::default(),
         applied: ConfigVersion(0),
         operators: BTreeMap::new(),
@@ -173,7 +176,12 @@ struct ClusterTask {
     view: Option<Arc<View>>,
     tally: ShardTally,
     gossip: Option<(Gossip, watch::Receiver<GossipView>)>,
+    /// The members that gossip marks down, or that are sick.
     dead: Vec<NodeId>,
+    /// The members that only other nodes can reach.
+    unreachable: Vec<NodeId>,
+    /// The sick and the relayed members, as the state machine knows them.
+    fitness: (Vec<NodeId>, Vec<NodeId>),
     /// The members that are dead or have no working connection.
     suspects: Vec<NodeId>,
     meter: Meter,
@@ -202,8 +210,24 @@ impl ClusterTask {
     }
 
     fn on_shard(&mut self, notice: ShardNotice) {
-        if let Some(input) = self.tally.add(notice, self.tools.shards.len()) {
-            self.input(input);
+        let (handle, view) = (&self.tools.handle, self.view.as_ref());
+        let has_holes =
+            view.is_some_and(|it| it.config.extensions.holes.of(handle.node()).is_some());
+        match self.tally.add(notice, self.tools.shards.len()) {
+            Some(ClusterInput::Covered(ring)) if has_holes => {
+                let (handle, store, mail) = (
+                    handle.clone(),
+                    self.tools.store.clone(),
+                    self.tools.mail.clone(),
+                );
+                tokio::spawn(async move {
+                    if super::healing::record_losses(&handle, &store, ring).await {
+                        let _ = mail.send(ClusterMail::Input(ClusterInput::Covered(ring)));
+                    }
+                });
+            }
+            Some(input) => self.input(input),
+            None => {}
         }
     }
 
@@ -384,7 +408,7 @@ impl ClusterTask {
 
     /// Updates liveness and the peers' status from gossip.
     fn on_gossip(&mut self) {
-        let (Some((gossip, receiver)), Some(view)) = (&mut self.gossip, &self.view) else {
+        let (Some((gossip, receiver)), Some(view)) = (&mut self.gossip, self.view.clone()) else {
             return;
         };
         let mut seen = receiver.borrow_and_update().clone();
@@ -404,7 +428,7 @@ impl ClusterTask {
             .map(|&n| (n, false))
             .chain(seen.live.iter().map(|&n| (n, true)))
             .collect();
-        let dead: Vec<NodeId> = view
+        let silent: Vec<NodeId> = view
             .config
             .all_members()
             .map(|member| member.id)
@@ -417,35 +441,61 @@ impl ClusterTask {
             .filter(|(_, news)| news.known > self.applied)
             .map(|(&node, news)| (node, news.known))
             .collect();
-        if dead != self.dead {
-            for node in &self.dead {
-                if !dead.contains(node) && view.config.member(*node).is_some() {
-                    info!(peer = %node, "peer is up again");
-                }
-            }
-            for node in &dead {
-                if !self.dead.contains(node) {
-                    warn!(peer = %node, "peer marked down");
-                }
-            }
-            self.dead.clone_from(&dead);
-            self.to_shards(|| Input::Liveness(dead.clone()));
-            self.tools.handle.update_state(|state| state.set_dead(dead));
-        }
+        let is_sick = |id: &NodeId| match seen.reports.get(id) {
+            _ if *id == own => self.tools.handle.ailment().is_some(),
+            report => !silent.contains(id) && report.is_some_and(|it| it.is_sick),
+        };
+        let members = view.config.all_members().map(|member| member.id);
+        let sick: Vec<NodeId> = members.filter(is_sick).collect();
         self.input(ClusterInput::PeerBounds(seen.bounds));
-        self.check_links();
-        self.exchange_reports(seen.reports);
+        self.check_links(&silent);
+        self.judge_peers(&view.config, &silent, &sick);
+        let relayed = self
+            .suspects
+            .iter()
+            .filter(|it| heard.get(it) == Some(&true));
+        let fitness = (sick, relayed.copied().collect());
+        if fitness != self.fitness {
+            self.fitness.clone_from(&fitness);
+            let (sick, relayed) = fitness;
+            self.input(ClusterInput::Fitness { sick, relayed });
+        }
+        self.exchange_reports(seen.reports, &silent);
         for (node, version) in newer {
             self.input(ClusterInput::NewerConfig(node, version));
         }
     }
 
+    /// Decides which members this node must do without, for the shards and for everything that reads the state.
+    fn judge_peers(&mut self, config: &Config, silent: &[NodeId], sick: &[NodeId]) {
+        let (handle, transport) = (&self.tools.handle, &self.tools.transport);
+        let unreachable = self.detector.unreachable(handle, transport, config, silent);
+        let dead = fitness::down(config, handle.node(), silent, sick);
+        if dead == self.dead && unreachable == self.unreachable {
+            return;
+        }
+        for node in &self.dead {
+            if !dead.contains(node) && config.member(*node).is_some() {
+                info!(peer = %node, "peer is up again");
+            }
+        }
+        for node in dead.iter().filter(|it| !self.dead.contains(it)) {
+            warn!(peer = %node, sick = sick.contains(node), "peer marked down");
+        }
+        self.to_shards(|| Input::Liveness([&dead[..], &unreachable].concat()));
+        handle.update_state(|state| {
+            state.set_dead(dead.clone());
+            state.unreachable.clone_from(&unreachable);
+        });
+        (self.dead, self.unreachable) = (dead, unreachable);
+    }
+
     /// Tells the state machine which members to ping in every round, and the detector when each was last reached.
-    fn check_links(&mut self) {
+    fn check_links(&mut self, silent: &[NodeId]) {
         let (now, instant) = (self.tools.handle.now().mono, Instant::now());
         let (own, mut suspects) = (self.tools.handle.node(), Vec::new());
         for id in self.dialled.iter().map(|it| it.id).filter(|id| *id != own) {
-            if self.dead.contains(&id) || !self.tools.transport.is_responsive(id) {
+            if silent.contains(&id) || !self.tools.transport.is_responsive(id) {
                 suspects.push(id);
             }
             let silence = self.cluster.reached_at(id).map(|at| now.since(at));
@@ -485,7 +535,7 @@ impl ClusterTask {
     }
 
     /// Publishes this node's address and findings, and collects those of its peers.
-    fn exchange_reports(&mut self, mut reports: BTreeMap<NodeId, Report>) {
+    fn exchange_reports(&mut self, mut reports: BTreeMap<NodeId, Report>, silent: &[NodeId]) {
         let (Some((gossip, _)), Some(view)) = (&self.gossip, self.view.clone()) else {
             return;
         };
@@ -500,7 +550,24 @@ impl ClusterTask {
             }
             sums
         });
-        reports.retain(|node, _| !self.dead.contains(node));
+        let stages = reports
+            .iter()
+            .filter(|it| view.config.member(*it.0).is_some());
+        let peer_damage: BTreeMap<_, _> = stages
+            .filter_map(|(&node, it)| Some((node, it.damage?)))
+            .collect();
+        // A node that has stopped to heal is silent for as long as it copies.
+        let healing = reports.iter().filter(|(node, _)| {
+            silent.contains(node) && peer_damage.get(node) == Some(&DamageStage::Healing)
+        });
+        let healing = healing.flat_map(|(_, report)| &report.findings);
+        let healing: Vec<_> = healing
+            .filter(|it| [STORE_CORRUPT, STORE_DAMAGED].contains(&&*it.kind))
+            .cloned()
+            .collect();
+        reports.retain(|node, _| !silent.contains(node));
+        let state = handle.state();
+        let is_returning = state.healed.is_some() && state.not_ready.is_some();
         let lag = handle.region_lag().into_iter();
         let lag = lag.map(|(region, age)| (region, age.as_secs()));
         let mut own = Report {
@@ -509,11 +576,19 @@ impl ClusterTask {
                 .detector
                 .check(handle, &self.tools.transport, &view.config, &reports),
             region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
-            bucket_parts: handle.state().bucket_parts,
+            bucket_parts: state.bucket_parts.clone(),
+            // After the findings, so that no peer learns of a stall without counting this node as down.
+            is_sick: handle.ailment().is_some(),
+            damage: state
+                .damage
+                .as_ref()
+                .map(|it| it.stage)
+                .or(is_returning.then_some(DamageStage::Healing)),
+            checks: state.checks.clone(),
         };
         let (name, ring) = (&handle.settings().name, &mut self.ring_findings);
         own.findings
-            .extend(ring.check(name, &self.cluster, &view, &self.dead));
+            .extend(ring.check(name, &self.cluster, &view, &state));
         gossip.set_report(&own);
         handle.update_state(|state| {
             state.findings = own.findings;
@@ -524,9 +599,13 @@ impl ClusterTask {
             }
             state.peer_bucket_parts = peer_parts;
             state.dead_bucket_parts = dead_parts;
+            state.peer_damage = peer_damage;
+            let checks = reports.iter().filter(|it| !it.1.checks.is_empty());
+            state.peer_checks = checks.map(|(&id, it)| (id, it.checks.clone())).collect();
             state.peer_findings = reports
                 .into_values()
                 .flat_map(|report| report.findings)
+                .chain(healing)
                 .collect();
         });
         self.connect_members(&view.config);

@@ -13,12 +13,14 @@ use torc_protocol::transaction::{IntentStatus, StuckIntent};
 use torc_ring::{Bucket, ClusterVersion, Config, Feature, NodeId};
 
 use super::RuntimeHandle;
+use super::fitness::DISK_STALLED_AFTER;
+use super::healing;
 use super::links::{LinkMonitor, PeerState};
 use super::published::STALLED_AFTER;
 use super::slow_disk::{self, SlowDisk};
 use crate::status::{
-    COLLECTION_DAMAGED, DAMAGED_HEADING, INTENTS_STUCK, KEYS_HEADING, Load, QueueFault, Report,
-    State,
+    COLLECTION_DAMAGED, DAMAGED_HEADING, INTENTS_STUCK, KEYS_HEADING, Load, NotReady, QueueFault,
+    Report, STORE_CORRUPT, STORE_DAMAGED, State,
 };
 use crate::transport::gossip::GossipView;
 use crate::transport::{Reason, Transport};
@@ -48,8 +50,14 @@ const SCRIPTS_MAX: usize = 2;
 const KEY_SHOWN_MAX: usize = 48;
 /// How long dropped log lines are reported.
 const LOG_DROPS_SHOWN: Duration = Duration::from_secs(60);
+/// How long a healing is reported, so that an operator checks the disk.
+const HEALED_SHOWN: Duration = Duration::from_secs(24 * 3600);
 /// Kinds that are logged when they appear. The others are logged where they are detected.
-const LOGGED_KINDS: [&str; 7] = [
+const LOGGED_KINDS: [&str; 11] = [
+    "data-lost",
+    "disk-unreadable",
+    STORE_CORRUPT,
+    STORE_DAMAGED,
     "admin-token-expired",
     "admin-token-expiring",
     "disk-slow",
@@ -88,6 +96,29 @@ impl Detector {
             .on_sample(own.commit_micros, others.map(|it| it.commit_micros));
     }
 
+    /// Returns the members that gossip hears, but that this node cannot reach. Call it at least once a second.
+    pub(super) fn unreachable(
+        &mut self,
+        handle: &RuntimeHandle,
+        transport: &Transport,
+        config: &Config,
+        dead: &[NodeId],
+    ) -> Vec<NodeId> {
+        let links = transport.peers();
+        let peer_state = |id| PeerState {
+            id,
+            alive: !dead.contains(&id),
+            connected: links
+                .binary_search_by_key(&id, |link| link.node)
+                .is_ok_and(|at| links[at].rtt.is_some()),
+        };
+        let peers = config.all_members().map(|member| member.id);
+        let peers = peers.filter(|&id| id != handle.node() && !config.is_excluded(id));
+        let peers: Vec<_> = peers.map(peer_state).collect();
+        let gossip_interval = handle.settings().gossip_interval;
+        self.links.check(&peers, gossip_interval, Instant::now())
+    }
+
     /// Returns this node's findings. `reports` are those of the other live members.
     pub(super) fn check(
         &mut self,
@@ -100,19 +131,7 @@ impl Detector {
             self.ready_at = Instant::now();
         }
         let state = handle.state();
-        let links = transport.peers();
-        let peer_state = |id| PeerState {
-            id,
-            alive: !state.dead.contains(&id),
-            connected: links
-                .binary_search_by_key(&id, |link| link.node)
-                .is_ok_and(|at| links[at].rtt.is_some()),
-        };
-        let peers = config.all_members().map(|member| member.id);
-        let peers = peers.filter(|&id| id != handle.node() && !config.is_excluded(id));
-        let peers: Vec<_> = peers.map(peer_state).collect();
-        let gossip_interval = handle.settings().gossip_interval;
-        let mut silent = self.links.check(&peers, gossip_interval, Instant::now());
+        let mut silent = state.unreachable.clone();
         // A stalled disk can block a node's messages too, and is the better explanation.
         silent.retain(|id| {
             let mut findings = reports.get(id).into_iter().flat_map(|it| &it.findings);
@@ -185,14 +204,9 @@ fn local<'a>(
             majority_lost(&mut found, &state, config, handle.node());
         }
     }
-    if handle.is_disk_stalled() {
-        found.problem(Finding::DISK_STALLED, format!("The disk of {node} is stalled: a write or fsync has not completed within {STALLED_AFTER} s. Check its volume and kernel log; the node resumes when the disk does."));
-    }
+    disk(&mut found, handle, &state, config);
     if let Some(warning) = zones::missing_zone_warning(config) {
         found.notice("zone-missing", warning);
-    }
-    if state.disk_corrupt {
-        found.problem("store-corrupt", format!("{node} has corrupt data and refuses writes: empty its data directory and start it with `--join ADDRESS --replace {node}`."));
     }
     if config.cluster_version < ClusterVersion::LATEST {
         found.notice("upgrade-not-finalized", format!("The upgrade from cluster version {} to {} is not finalized: once every node runs the new binary, run `torc upgrade finalize --yes`.", config.cluster_version, ClusterVersion::LATEST));
@@ -230,6 +244,37 @@ fn local<'a>(
     found
 }
 
+fn disk(found: &mut Findings<'_>, handle: &RuntimeHandle, state: &State, config: &Config) {
+    let (node, seconds) = (found.node, DISK_STALLED_AFTER.as_secs());
+    match handle.ailment() {
+        Some(NotReady::DiskStalled) => found.problem(Finding::DISK_STALLED, format!("The disk of {node} is stalled: a write, fsync or read has not completed within {seconds} s. Check its volume and kernel log; the node resumes when the disk does.")),
+        Some(NotReady::DiskUnreadable) => found.problem("disk-unreadable", format!("{node} cannot read its disk, and counts as down. Check its volume and kernel log; the node resumes when the disk does. If the disk is lost, start a new node with `--join ADDRESS --replace {node}`.")),
+        _ => {}
+    }
+    if let Some(damage) = &state.damage {
+        let kind = if state.disk_corrupt {
+            STORE_CORRUPT
+        } else {
+            STORE_DAMAGED
+        };
+        found.problem(kind, damage.message.clone());
+    }
+    if let Some((_, cause)) = state
+        .healed
+        .as_ref()
+        .filter(|it| Instant::from_std(it.0).elapsed() < HEALED_SHOWN)
+    {
+        found.notice(
+            "store-healed",
+            format!("{node} has healed damaged files ({cause}): check its disk and its memory."),
+        );
+    }
+    // It names no node, so that `torc status` shows it once.
+    if let Some(message) = healing::loss_message(config) {
+        found.problem("data-lost", message);
+    }
+}
+
 /// Only a note, because any client can cause it.
 fn stopped_scripts(found: &mut Findings<'_>, handle: &RuntimeHandle) {
     let scripts = handle
@@ -265,7 +310,7 @@ fn lost_buckets(found: &mut Findings<'_>, names: &[String]) {
     }
 }
 
-fn shown(key: &[u8]) -> String {
+pub(super) fn shown(key: &[u8]) -> String {
     match key.split_at_checked(KEY_SHOWN_MAX) {
         Some((start, [_, ..])) => format!("`{}`…", start.escape_ascii()),
         _ => format!("`{}`", key.escape_ascii()),

@@ -345,8 +345,8 @@ impl RuntimeHandle {
                 return ClientReply::Failed(error);
             }
         };
-        // A write needs its coordinator's disk. Refused now, it is safe to retry through another node.
-        if is_write && permit.is_some() && self.is_disk_stalled() {
+        // Refused now, a request is safe to retry through another node.
+        if (!is_write || permit.is_some()) && self.declines(is_write, left) {
             return ClientReply::Failed(ClientError::NotReady);
         }
         let (reply, answer) = oneshot::channel();

@@ -26,7 +26,7 @@ use super::tokens::TokenIndex;
 use crate::monitor::events::EventLog;
 use crate::status::{Agreement, Load, NotReady, State, TransferProgress};
 
-/// Seconds after which an unfinished disk write, or a shard without a turn, counts as stalled.
+/// Seconds after which a shard without a turn, or an unfinished write of the log, counts as stalled.
 pub(super) const STALLED_AFTER: u64 = 5;
 
 #[derive(Debug, Default)]
@@ -419,26 +419,13 @@ impl RuntimeHandle {
     /// The missing precondition: a working disk, a config, the start check, or a live majority of the members or
     /// of this node's region.
     pub fn ready(&self) -> Result<(), NotReady> {
+        let ailment = self.ailment();
         let state = self.published().state.read();
         if state.stopping {
             return Err(NotReady::Stopping);
         }
-        if self.is_disk_stalled() {
-            return Err(NotReady::DiskStalled);
-        }
-        if let Some(reason) = &state.not_ready {
-            return Err(reason.clone());
-        }
-        let now = self.now().mono.0;
-        let turns = self
-            .published()
-            .turns
-            .iter()
-            .map(|turn| turn.load(Ordering::Relaxed));
-        let oldest = turns.filter(|&turn| turn > 0).min().unwrap_or(now);
-        let seconds = now.saturating_sub(oldest) / SECOND;
-        if seconds >= STALLED_AFTER {
-            return Err(NotReady::Stalled { seconds });
+        if let Some(reason) = ailment.or_else(|| state.not_ready.clone()) {
+            return Err(reason);
         }
         let view = self.published().view.read();
         // A joiner that was dropped from its change keeps running, and joins again.
@@ -449,16 +436,35 @@ impl RuntimeHandle {
             return Err(NotReady::Removed);
         }
         let current = view.as_ref().map_or(&[][..], |view| &view.config.current);
-        let (alive, members) = (state.alive(current), current.len());
         let has_region = |view: &Arc<View>| {
-            let is_alive = |id| !state.dead.contains(&id);
+            let is_alive = |id| !state.is_down(id);
             view.ring.has_regions() && view.config.has_serving_majority(self.node(), is_alive)
         };
-        if 2 * alive > members || view.as_ref().is_some_and(has_region) {
-            Ok(())
-        } else {
-            Err(NotReady::NoMajority { alive, members })
+        match state.lost_majority(current) {
+            Some(reason) if !view.as_ref().is_some_and(has_region) => Err(reason),
+            _ => Ok(()),
         }
+    }
+
+    /// Returns the reason if this node reaches no majority of all members.
+    pub(super) fn lost_majority(&self) -> Option<NotReady> {
+        let view = self.view()?;
+        self.published()
+            .state
+            .read()
+            .lost_majority(&view.config.current)
+    }
+
+    pub(super) fn stalled_shard(&self) -> Option<NotReady> {
+        let now = self.now().mono.0;
+        let turns = self
+            .published()
+            .turns
+            .iter()
+            .map(|turn| turn.load(Ordering::Relaxed));
+        let oldest = turns.filter(|&turn| turn > 0).min().unwrap_or(now);
+        let seconds = now.saturating_sub(oldest) / SECOND;
+        (seconds >= STALLED_AFTER).then_some(NotReady::Stalled { seconds })
     }
 
     /// Like [`Self::ready`], for health checks: clients that follow them must find every port open.
@@ -471,11 +477,6 @@ impl RuntimeHandle {
             return Err(NotReady::RespClosed);
         }
         Ok(())
-    }
-
-    pub(crate) fn is_disk_stalled(&self) -> bool {
-        self.parts()
-            .is_some_and(|parts| parts.store.pending_write_age().as_secs() >= STALLED_AFTER)
     }
 
     pub(crate) fn is_clock_trusted(&self) -> bool {

@@ -8,6 +8,7 @@ use torc_protocol::shard_io::View;
 use torc_ring::{ConfigVersion, NodeId};
 
 use crate::absence;
+use crate::status::State;
 
 /// Waits that one node names, which bounds its gossip.
 const WAITS_MAX: usize = 8;
@@ -26,8 +27,9 @@ impl RingFindings {
         name: &str,
         cluster: &Cluster,
         view: &View,
-        dead: &[NodeId],
+        state: &State,
     ) -> Vec<Finding> {
+        let dead = &state.dead[..];
         let finding = |kind: &str, unhealthy, message| Finding {
             kind: kind.to_owned(),
             node: name.to_owned(),
@@ -41,7 +43,7 @@ impl RingFindings {
         let waits = cluster.change_waits().into_iter().take(WAITS_MAX);
         let waits = waits.filter_map(|wait| {
             let is_dispensable = cluster.is_dispensable(wait.node());
-            Some(absence::describe(cluster.latest()?, wait, is_dispensable).message)
+            Some(absence::describe(cluster.latest()?, state, wait, is_dispensable).message)
         });
         let uneven = self
             .uneven

@@ -273,10 +273,10 @@ pub(crate) async fn change(handle: &Handle) -> Result<api::ChangeReport, Failure
     } else {
         handle.0.plans.running(&status.config).await?
     };
-    let waits = status.waits.iter();
+    let (waits, state) = (status.waits.iter(), handle.state());
     let waits = waits.map(|&wait| {
         let is_dispensable = status.dispensable.contains(&wait.node());
-        crate::absence::describe(&status.config, wait, is_dispensable)
+        crate::absence::describe(&status.config, &state, wait, is_dispensable)
     });
     let change = views::change(handle, &status, plan.as_deref());
     Ok(api::ChangeReport::new(change, waits.collect()))

@@ -5,7 +5,7 @@ use torc_client::api::{Component, Components, Health, HealthStatus, Membership};
 use super::Handle;
 use crate::metrics::{Scrape, SideGauges};
 use crate::side::Side;
-use crate::status::{CacheState, Condition, State};
+use crate::status::{CacheState, Condition, NotReady, State};
 use crate::transport::Build;
 
 impl Handle {
@@ -32,8 +32,13 @@ impl Handle {
         let store = if self.keys().runtime().is_disk_stalled() {
             let reason = "disk stalled: writes do not complete".to_owned();
             component(&Condition::Down { reason })
+        } else if self.keys().runtime().ailment() == Some(NotReady::DiskUnreadable) {
+            let reason = "disk unreadable: every read fails".to_owned();
+            component(&Condition::Down { reason })
         } else if state.disk_corrupt {
-            degraded("corrupt data: writes are refused, reads served; replace this node")
+            degraded("corrupt data: writes are refused until it is healed; see the findings")
+        } else if state.damage.is_some() {
+            degraded("corrupt data: some reads fail until it is healed; see the findings")
         } else if state.disk_full {
             degraded(
                 "disk full: writes are refused, reads served. Enlarge the disk, delete data (`torc bucket list`, `torc bucket delete NAME`), or run `torc compact` on this node. Expired values are freed after a few minutes (plus queue.lifetime with a queue), if a majority of the members is up",

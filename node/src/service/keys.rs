@@ -549,7 +549,7 @@ impl Keys {
         KeyError::Failed {
             error,
             access,
-            readiness: self.runtime().ready(),
+            readiness: self.runtime().ready_for_writes(),
             lacking_regions: Box::default(),
         }
     }
@@ -571,7 +571,7 @@ impl Keys {
                 ..
             } = &mut error
         {
-            let dead = self.runtime().state().dead;
+            let dead = self.runtime().state().down();
             *lacking_regions = bucket.regions_without_majority(partition, &dead);
         }
         error

@@ -3,19 +3,19 @@
 mod runtime;
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::io::{self, BufRead as _};
 use std::net::SocketAddr;
+use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
-use std::process::ExitCode;
-use std::thread;
+use std::process::{self, ExitCode};
 use std::time::Duration;
+use std::{env, fs, thread};
 
 use anyhow::Context as _;
 use clap::{Args, Command, FromArgMatches as _};
 use tokio::sync::{oneshot, watch};
 use torc_node::config::{Layers, SettingsError};
-use torc_node::node::Cuts;
+use torc_node::node::{Cuts, NodeError};
 
 use crate::support::daemon;
 
@@ -119,14 +119,34 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
         None => (None, None),
     };
     let runtime = runtime::start(settings.durability).context("cannot start the runtime")?;
-    runtime.block_on(async {
+    let ended = runtime.block_on(async {
         let stop = daemon::stop(parent)?;
-        torc_node::node::run(settings, stop, cuts).await?;
-        anyhow::Ok(())
+        anyhow::Ok(torc_node::node::run(settings, stop, cuts).await)
     })?;
+    if matches!(ended, Err(NodeError::MustRestart)) {
+        return Err(restart()).context(NodeError::MustRestart);
+    }
+    ended?;
     // Do not wait long for tasks that still block a thread: graceful shutdown is over.
     runtime.shutdown_timeout(Duration::from_secs(1));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Replaces this process with a new run of its command, under the same process id. Returns only if that fails.
+fn restart() -> io::Error {
+    torc_node::logs::flush();
+    // The binary's path names the process, but an upgrade may have replaced that file.
+    let binary = env::current_exe().ok().filter(|path| path.exists());
+    let mut command = process::Command::new(binary.unwrap_or_else(|| "/proc/self/exe".into()));
+    if let Ok(seed) = env::var("TORC_TEST_SEED") {
+        // Two runs of a node must not draw the same numbers.
+        command.env("TORC_TEST_SEED", seed + "+");
+    }
+    let mut args = env::args_os();
+    command
+        .arg0(args.next().unwrap_or_default())
+        .args(args)
+        .exec()
 }
 
 /// Returns the address of the data API, if the container's main process is a node.
@@ -203,7 +223,7 @@ fn watch_parent() -> anyhow::Result<(oneshot::Receiver<()>, Cuts)> {
             }
             let _ = parent_exited.send(());
             thread::sleep(ORPHAN_SHUTDOWN_TIMEOUT);
-            std::process::exit(1);
+            process::exit(1);
         })
         .context("cannot start a thread")?;
     Ok((parent, cuts))

@@ -142,14 +142,14 @@ fn set_large_values(client: &mut Client, count: usize) {
     }
 }
 
-/// Returns a cluster whose nodes 0 and 2 are down. Node 0 has the writes of `before`, and has missed 1 MiB and the
+/// Returns a cluster whose nodes 0 and 2 are down. Node 0 has the writes of `before`, and has missed 2 MiB and the
 /// commands `missed`.
 fn behind_beside_a_dead_node(before: impl FnOnce(&mut Client), missed: &str) -> Cluster {
     let cluster = Cluster::start(3, "[antientropy]\nrate = '32KiB'");
     before(&mut cluster.client(0));
     cluster.kill(0);
     let mut client = cluster.client(1);
-    set_large_values(&mut client, 64);
+    set_large_values(&mut client, 128);
     client.expect(missed);
     cluster.kill(2);
     cluster

@@ -1,0 +1,63 @@
+//! Reads this node's copies of a peer's records, before that peer discards its own to heal without disk space.
+//!
+//! Invariant: this node confirms a request only after it has read all those records since the request, and found no damage.
+
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use torc_protocol::fitness;
+use torc_ring::NodeId;
+use torc_storage::Store;
+
+use super::RuntimeHandle;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A read that takes longer is followed by a pause of the same length, which leaves the disk to requests.
+const SHORT_READ: Duration = Duration::from_millis(10);
+
+/// Serves the peers' requests, one at a time, for as long as it is polled.
+pub(super) async fn serve(handle: &RuntimeHandle, store: &Store) {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let state = handle.state();
+        for (&peer, checks) in &state.peer_checks {
+            if let Some(request) = checks
+                .requested
+                .filter(|it| !state.checks.passed.contains(it))
+                && is_sound(handle, store, peer).await
+            {
+                handle.update_state(|state| {
+                    let open = || state.peer_checks.values().filter_map(|it| it.requested);
+                    state
+                        .checks
+                        .passed
+                        .retain(|&old| open().any(|it| it == old));
+                    state.checks.passed.insert(request);
+                });
+            }
+        }
+    }
+}
+
+/// Returns whether all records that `peer` may discard can be read here.
+async fn is_sound(handle: &RuntimeHandle, store: &Store, peer: NodeId) -> bool {
+    let Some(view) = handle.view() else {
+        return false;
+    };
+    for span in fitness::shared_spares(&view, [handle.node(), peer]) {
+        if store.damage().is_some() || store.is_unreadable() {
+            return false;
+        }
+        let (store, began) = (store.clone(), Instant::now());
+        let result = spawn_blocking(move || store.check_records(span)).await;
+        if !matches!(result, Ok(Ok(()))) {
+            tracing::warn!(?result, "failed to check the records of a damaged peer");
+            return false;
+        }
+        if began.elapsed() > SHORT_READ {
+            sleep(began.elapsed()).await;
+        }
+    }
+    store.damage().is_none()
+}

@@ -158,6 +158,19 @@ impl Admin {
         response.json("the anti-entropy status")
     }
 
+    /// Gives up the keys that no replica can read. A node that has the only copy of damaged keys must be asked itself.
+    ///
+    /// # Errors
+    /// Like [`Admin::ring`], and with status 409 if no keys are lost, or their replicas are still healing.
+    pub async fn accept_loss(&self) -> Result<(), Error> {
+        let call = Call {
+            method: Method::POST,
+            ..Call::get("/repair/accept-loss".to_owned())
+        };
+        let operation = self.client.operation(call, Retry::IfNotWritten);
+        require_found(self.client.run(&operation, None).await?).map(drop)
+    }
+
     /// Returns the node's anti-entropy status: how recently its replicas were verified against their peers.
     ///
     /// # Errors

@@ -1,5 +1,7 @@
 //! `torc repair`: makes a node compare its data with the other replicas now.
 
+use std::collections::BTreeSet;
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -8,6 +10,7 @@ use clap::Args;
 use torc_client::{Admin, Agreement, plural};
 
 use crate::support::args::{AdminArgs, time};
+use crate::support::confirm::confirm_on_cluster;
 use crate::support::connect;
 use crate::support::errors::Unreachable;
 use crate::support::progress::Progress;
@@ -27,9 +30,44 @@ pub(crate) struct RepairArgs {
     /// Maximum time to wait [default: until 10m pass without progress]
     #[arg(long, value_name = "TIME", value_parser = time)]
     timeout: Option<Duration>,
+    /// Instead of repairing, give up the damaged keys that no replica can read, as `torc status` lists them
+    #[arg(long, conflicts_with_all = ["no_wait", "timeout"])]
+    accept_loss: bool,
+    /// Do not ask for confirmation of --accept-loss
+    #[arg(short, long, requires = "accept_loss")]
+    yes: bool,
+}
+
+/// Returns the messages of the findings about damaged files and lost keys.
+async fn damage(admin: &Admin) -> anyhow::Result<BTreeSet<String>> {
+    let kinds = ["data-lost", "store-corrupt", "store-damaged"];
+    let findings = admin.cluster().await?.findings.into_iter();
+    Ok(findings
+        .filter(|it| kinds.contains(&&*it.kind))
+        .map(|it| it.message)
+        .collect())
+}
+
+async fn accept_loss(args: &RepairArgs) -> anyhow::Result<()> {
+    let admin = connect::admin(args.admin.admin.clone(), DEADLINE)?;
+    let damage = damage(&admin).await?;
+    if !damage.is_empty() {
+        let mut stderr = io::stderr();
+        damage.iter().try_for_each(|it| writeln!(stderr, "{it}"))?;
+        let question = "Give up these keys, and delete the damaged files that may still hold some?";
+        confirm_on_cluster(args.yes, "giving up keys cannot be undone", question).await?;
+    }
+    admin.accept_loss().await?;
+    let text = "loss accepted. Once `torc status` is healthy, restore the keys from a backup";
+    args.admin
+        .output
+        .print(&serde_json::json!({ "accepted": true }), text)
 }
 
 pub(crate) async fn run(args: RepairArgs) -> anyhow::Result<ExitCode> {
+    if args.accept_loss {
+        return accept_loss(&args).await.map(|()| ExitCode::SUCCESS);
+    }
     // All requests must go to the same node.
     let mut error = None;
     for address in &args.admin.admin {
@@ -76,6 +114,12 @@ async fn follow(
         status = admin.agreement().await?;
     }
     progress.finish();
+    // A repair compares replicas, so it says nothing of what no replica can read.
+    if !args.no_wait
+        && let Some(message) = damage(admin).await?.first()
+    {
+        bail!("the repair has ended, but damage remains. {message}");
+    }
     let pairs = plural(status.pairs, "replica pair");
     let text = if args.no_wait {
         format!("repair started for {pairs}")

@@ -65,6 +65,7 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Admin, Administer => cluster::verify(call).await;
         Admin, Monitor => cluster::agreement(call);
         Admin, Administer => cluster::repair(call);
+        Admin, Administer => storage::accept_loss(call).await;
         Admin, Administer => backup::report(call, body).await;
         Admin, Monitor => backup::restores(call).await;
         Admin, Administer => backup::report_restore(call, body).await;

@@ -15,6 +15,7 @@ mod health;
 pub(crate) mod initial_buckets;
 pub(crate) mod keys;
 mod logins;
+pub(crate) mod losses;
 pub(crate) mod monitor;
 mod outbox;
 pub(crate) mod partitions;

@@ -1,4 +1,4 @@
-//! Routes for disk usage and compaction.
+//! Routes for disk usage, compaction and damage.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use torc_storage::Store;
 use crate::http::context::Call;
 use crate::http::extract::query::{self, no_parameters};
 use crate::http::render::problem::{Problem, Refused};
-use crate::http::render::response::{Reply, json_response, json_status};
-use crate::service::{compaction, quotas, storage};
+use crate::http::render::response::{Reply, json_response, json_status, no_content};
+use crate::service::{compaction, losses, quotas, storage};
 use crate::status::NotReady;
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -98,6 +98,23 @@ pub(crate) fn compact(call: &Call<'_>) -> Reply {
         return Err(Problem::compaction_running());
     }
     Ok(json_status(StatusCode::ACCEPTED, &started))
+}
+
+/// Give up the keys that no replica can read
+///
+/// Each is absent afterwards, or has an older value from a replica that had missed its last write or delete. Their partitions
+/// can be read again. A node that has the only copy of damaged keys must get this request itself, and then restarts to heal.
+#[utoipa::path(post, path = "/repair/accept-loss", tag = "cluster",
+    responses(
+        (status = 204, description = "Accepted"),
+        (status = 409, description = "No keys are lost, or their replicas are still healing"),
+    ),
+)]
+pub(crate) async fn accept_loss(call: &Call<'_>) -> Reply {
+    no_parameters(call)?;
+    let accepted = losses::accept(call.handle(), call.requester()).await?;
+    accepted.map_err(|refusal| Problem::loss_not_accepted(&refusal))?;
+    Ok(no_content())
 }
 
 fn store(call: &Call<'_>) -> Result<Store, Refused> {

@@ -110,6 +110,7 @@ def call_admin_routes(api):
     for path in "compact", "repair", "auth/rotate-secret", "auth/revoke-old-secrets", "auth/disable", "auth/enable":
         api(f"POST /{path}")
     api("POST /ring/abort", body={}, refusal=409)
+    api("POST /repair/accept-loss", refusal=409)
     api("DELETE /buckets/{bucket}", "b")
     changes = {"changes": [{"change": "replicas", "bucket": "default", "replicas": {"default": 1}}]}
     api("POST /ring/plan", body=changes)

@@ -14,6 +14,16 @@ impl Problem {
         )
     }
 
+    pub(crate) fn loss_not_accepted(refusal: &crate::service::losses::Refusal) -> Refused {
+        Self::new(
+            StatusCode::CONFLICT,
+            "loss-not-accepted",
+            "Loss not accepted",
+            refusal.to_string(),
+        )
+        .boxed()
+    }
+
     pub(crate) fn compaction_running() -> Refused {
         let detail =
             "this node is still running a requested compaction; retry when it has finished";

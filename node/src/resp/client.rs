@@ -9,6 +9,7 @@ use super::commands::{Command, Kind};
 use super::error::WRONGDB_STATUS;
 use super::info::REDIS_VERSION;
 use super::session::Session;
+use crate::service::auth::Denial;
 use crate::service::keys::Access;
 use crate::status::NotReady;
 
@@ -112,8 +113,8 @@ fn log_in(session: &mut Session, user: Option<&[u8]>, secret: &[u8]) -> Result<(
     if caller.freshness == Freshness::CatchingUp {
         return Err(NotReady::StartCheck.into());
     }
-    if caller.is_throttled {
-        caller.authenticate()?;
+    if let Err(denial @ (Denial::Throttled | Denial::Unverified(_))) = caller.authenticate() {
+        return Err(denial.into());
     }
     match (caller.token(), caller.enforced, user) {
         (Some(_), ..) => {

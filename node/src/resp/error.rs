@@ -70,6 +70,7 @@ impl From<Denial> for Error {
         match denial {
             Denial::NoToken => Self::new(401, "NOAUTH", "Authentication required."),
             Denial::UnknownToken | Denial::Expired => Self::new(401, "NOAUTH", message),
+            Denial::Unverified(_) => Self::try_again(503, message),
             Denial::Throttled => Self::new(401, "WRONGPASS", message),
             Denial::Role(_) | Denial::Scope(..) => Self::new(403, "NOPERM", message),
         }

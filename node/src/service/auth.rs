@@ -31,6 +31,8 @@ pub(crate) enum Denial {
     NoToken,
     /// Wrong or revoked.
     UnknownToken,
+    /// Unknown to a node that may lack the newest tokens, for this reason.
+    Unverified(NotReady),
     Expired,
     /// The client's address has presented too many wrong tokens.
     Throttled,
@@ -45,6 +47,10 @@ impl Denial {
         match self {
             Self::NoToken => "a token is required".into(),
             Self::UnknownToken => "the token is unknown or was revoked".into(),
+            Self::Unverified(reason) => {
+                format!("this node does not know the token, but it may be a new one: {reason}")
+                    .into()
+            }
             Self::Expired => "the token has expired".into(),
             Self::Throttled => {
                 "too many wrong tokens were sent from this address; try again later".into()
@@ -85,6 +91,8 @@ pub(crate) struct Caller {
     /// How far the node could rely on its tokens when it looked this one up.
     pub(crate) freshness: Freshness,
     pub(super) grant: Option<Arc<Grant>>,
+    /// Why a secret without a grant may still be a token.
+    doubt: Option<NotReady>,
     expired: bool,
     /// Its secret was ignored, because its address has presented too many wrong ones.
     pub(crate) is_throttled: bool,
@@ -145,12 +153,20 @@ impl Caller {
         let expired = grant.as_ref().is_some_and(|grant| {
             grant.token.expires_ms.is_some() && grant.token.is_expired(runtime.now().wall.0 / 1_000)
         });
+        let (enforced, has_policy, freshness) = (
+            tokens.enabled || exposed,
+            tokens.version.is_some(),
+            tokens.freshness,
+        );
+        drop(tokens);
+        let is_unknown = enforced && hash.is_some() && grant.is_none();
         Self {
             hash,
             exposed,
-            enforced: tokens.enabled || exposed,
-            has_policy: tokens.version.is_some(),
-            freshness: tokens.freshness,
+            enforced,
+            has_policy,
+            freshness,
+            doubt: is_unknown.then(|| runtime.config_doubt()).flatten(),
             grant,
             expired,
             is_throttled: false,
@@ -168,6 +184,7 @@ impl Caller {
             has_policy: true,
             freshness: Freshness::Current,
             grant: None,
+            doubt: None,
             expired: false,
             is_throttled: false,
             is_internal: true,
@@ -269,7 +286,10 @@ impl Caller {
             Some(_) if self.expired => Err(Denial::Expired),
             Some(grant) => Ok(Some(grant)),
             None if self.is_throttled => Err(Denial::Throttled),
-            None if self.hash.is_some() => Err(Denial::UnknownToken),
+            None if self.hash.is_some() => Err(self
+                .doubt
+                .clone()
+                .map_or(Denial::UnknownToken, Denial::Unverified)),
             None => Err(Denial::NoToken),
         }
     }

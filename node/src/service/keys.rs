@@ -366,7 +366,13 @@ impl Keys {
             Some(secret) => ContextKey::new(secret),
             None => self.0.context_key.get_or_init(derive).clone(),
         };
-        OpenBucket::new(view, name, context_key)
+        OpenBucket::new(view, name, context_key).map_err(|_| self.no_bucket(name))
+    }
+
+    /// Returns the error for a bucket that the applied config lacks. A node that is cut off cannot tell whether it exists.
+    pub(crate) fn no_bucket(&self, name: &str) -> KeyError {
+        let doubt = self.runtime().config_doubt();
+        doubt.map_or_else(|| KeyError::NoBucket(name.to_owned()), KeyError::NotReady)
     }
 
     /// Like [`Self::bucket`], but waits for a config that is decided and not yet applied here: a client that saw a

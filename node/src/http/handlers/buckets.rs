@@ -11,7 +11,7 @@ use crate::http::extract::query::no_parameters;
 use crate::http::extract::resource::{plain_view, refuse_path};
 use crate::http::extract::{json, secrets};
 use crate::http::render::body::Body;
-use crate::http::render::problem::{Problem, Refused};
+use crate::http::render::problem::Refused;
 use crate::http::render::response::{Reply, json_with_regions, no_content, omit};
 use crate::service::{admin, initial_buckets, tokens, views};
 
@@ -60,7 +60,7 @@ pub(crate) async fn get(call: &Call<'_>) -> Result<Response<Body>, Refused> {
     let name = bucket_name(call)?;
     let view = plain_view(call)?;
     let Some(bucket) = view.config.bucket(&name) else {
-        return Err(Problem::no_bucket(&name));
+        return Err(call.keys().no_bucket(&name).into());
     };
     let mut details = views::bucket(call.handle(), &view.config, bucket);
     details.bucket.index_percent = call.keys().index_percent(&view.config, bucket.id).await;

@@ -41,7 +41,7 @@ pub(crate) fn owners(call: &Call<'_>) -> Reply {
     let (name, key) = named_key(call)?;
     let view = call.view()?;
     let Some(bucket) = view.config.bucket(&name) else {
-        return Err(Problem::no_bucket(&name));
+        return Err(call.keys().no_bucket(&name).into());
     };
     let state = call.handle().state();
     Ok(json_response(&views::owners(&view, &state, bucket, &key)))
@@ -79,7 +79,7 @@ pub(crate) async fn partitions(call: &Call<'_>) -> Reply {
     headers::require_accepts_json(call)?;
     let view = call.view()?;
     let Some(bucket) = view.config.bucket(&name).cloned() else {
-        return Err(Problem::no_bucket(&name));
+        return Err(call.keys().no_bucket(&name).into());
     };
     let selected = match (key, number) {
         (None, None) => None,
@@ -122,8 +122,17 @@ pub(crate) async fn verify(call: &Call<'_>) -> Reply {
     let (name, key) = named_key(call)?;
     let view = call.view()?;
     let Some(bucket) = view.config.bucket(&name) else {
-        return Err(Problem::no_bucket(&name));
+        return Err(call.keys().no_bucket(&name).into());
     };
+    let partition = view
+        .ring
+        .token(bucket.id, &key)
+        .partition(view.config.partition_bits);
+    if view.config.is_lost(bucket.id, partition) {
+        return Err(
+            Problem::data_lost(torc_protocol::client::ClientError::DataLost.to_string()).into(),
+        );
+    }
     let request = call.request(headers::timeout(call, None)?);
     let held = call.keys().verify(request, bucket.id, key.clone()).await?;
     let state = call.handle().state();

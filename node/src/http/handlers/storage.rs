@@ -84,7 +84,7 @@ pub(crate) fn compact(call: &Call<'_>) -> Reply {
         &["bucket"],
         |_, name| {
             let id = call.view()?.config.bucket(name).map(|bucket| bucket.id);
-            bucket = Some(id.ok_or_else(|| Problem::no_bucket(name))?);
+            bucket = Some(id.ok_or_else(|| call.keys().no_bucket(name))?);
             Ok(())
         },
     )?;

@@ -24,6 +24,11 @@ impl From<Denial> for Refused {
             Denial::UnknownToken | Denial::Expired => {
                 return unauthorized(r#"Bearer realm="torc", error="invalid_token""#, detail);
             }
+            Denial::Unverified(reason) => {
+                let mut problem = Problem::not_ready(&reason);
+                problem.detail = detail;
+                return problem;
+            }
             Denial::Throttled => {
                 let status = StatusCode::TOO_MANY_REQUESTS;
                 let problem = Problem::new(status, "rate-limited", "Rate limit exceeded", detail);

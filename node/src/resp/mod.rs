@@ -56,6 +56,8 @@ struct Shared {
     pipelines: Arc<AtomicUsize>,
     /// The number of connections that wait in a blocking command.
     blocked: AtomicUsize,
+    /// Writes that begin before this many microseconds after `started` follow a blocking pop.
+    after_pop_until: AtomicU64,
     /// One for each database.
     counters: Vec<Arc<key_counts::Counter>>,
 }

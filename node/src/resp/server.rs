@@ -88,6 +88,7 @@ impl Listener {
             pauses: Pauses::new(Instant::now()),
             pipelines: Arc::default(),
             blocked: 0.into(),
+            after_pop_until: 0.into(),
             counters: databases.names().iter().map(|_| Arc::default()).collect(),
             databases,
             warnings: LogRateLimiter::new(WARNINGS_PER_SECOND),

@@ -287,7 +287,12 @@ impl Session {
         loop {
             let error = match self.dispatch(command, args).await {
                 Err(error) if !retries_itself => error,
-                result => return result,
+                result => {
+                    if blocks && self.blocked.is_none() {
+                        self.on_pop();
+                    }
+                    return result;
+                }
             };
             // Workers survive a closed connection, and then look for the jobs that they may have taken.
             if blocks && error.is_unknown() {

@@ -26,6 +26,8 @@ use super::socket::Socket;
 /// Bounds of the mean pause between attempts. Within them, it is a quarter of the command's time so far.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// A write that begins within this time after a blocking pop may record the popped job.
+const AFTER_POP: Duration = Duration::from_secs(1);
 
 /// What a waiting command and its connection tell each other. Both run in one task.
 #[derive(Debug)]
@@ -58,8 +60,8 @@ pub(super) enum Patience {
     /// Until `resp_wait`, or until the node stops serving.
     #[default]
     Read,
-    /// Until `resp_wait`, also on a node that is not ready. A worker may be recording a job that it has just popped,
-    /// and drops the job if that connection closes.
+    /// Like [`Self::Read`], but also on a node that is not ready if it follows a blocking pop. A worker may be recording the
+    /// job that it has just popped, through any connection, and drops the job if that one closes.
     Write,
     /// Likewise, but only for one `deadline` while memory is short: such commands could otherwise wait for each other's.
     Large,
@@ -262,9 +264,15 @@ impl Session {
             _ => waited < settings.resp_wait,
         };
         stall.has_given_up.fetch_or(!has_time, Relaxed);
-        let stays = has_time && matches!(self.patience, Patience::Write | Patience::Large);
-        if !is_concurrent && (stall.is_shutting_down() || (stall.is_stopping() && !stays)) {
-            stall.close_if_safe();
+        let stays = has_time
+            && matches!(self.patience, Patience::Write | Patience::Large)
+            && self.follows_pop();
+        if stall.is_shutting_down() || (stall.is_stopping() && !stays) {
+            // A command whose connection cannot be closed gets an error soon.
+            stall.ending_for();
+            if !is_concurrent {
+                stall.close_if_safe();
+            }
         }
         if !has_time || (stall.is_closing() && !is_concurrent) {
             return Ok(false);
@@ -280,6 +288,19 @@ impl Session {
         }
         self.begin_attempt();
         Ok(is_concurrent || !stall.has_client_left())
+    }
+
+    /// Records that a blocking command has got what it waited for.
+    pub(super) fn on_pop(&self) {
+        let until = self.shared.started.elapsed() + AFTER_POP;
+        self.shared
+            .after_pop_until
+            .store(until.as_micros() as u64, Relaxed);
+    }
+
+    fn follows_pop(&self) -> bool {
+        let began = self.began.saturating_duration_since(self.shared.started);
+        began < Duration::from_micros(self.shared.after_pop_until.load(Relaxed))
     }
 
     /// Returns whether the tenant uses over half of its share of `limits.bodies`.

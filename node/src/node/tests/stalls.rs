@@ -105,8 +105,23 @@ fn error_codes_are_the_last_resort() {
 }
 
 #[test]
-fn cut_off_node_keeps_only_the_connections_that_write() {
+fn cut_off_node_lets_writing_clients_move() {
     let cluster = Cluster::start(3, "");
+    cluster.cut_off(0);
+    // Their attempts have no effect once the node knows that it is cut off.
+    cluster.pass(Duration::from_millis(1_500));
+    let writes = ["INCR n", "HSET taken job 1"].map(|it| send(&cluster, it));
+    assert_eq!(writes.map(Client::rest), ["", ""]);
+    cluster.heal();
+    cluster.client(1).expect("EXISTS n taken => :0");
+}
+
+#[test]
+fn cut_off_node_keeps_only_the_writes_that_follow_a_pop() {
+    let cluster = Cluster::start(3, "");
+    cluster
+        .client(0)
+        .expect("RPUSH jobs a => :1\nBRPOP jobs 0 => [jobs a]");
     cluster.cut_off(0);
     let writes = ["INCR n", "HSET taken job 1"].map(|it| send(&cluster, it));
     let others = ["GET n", "BRPOP jobs 0"].map(|it| send(&cluster, it));

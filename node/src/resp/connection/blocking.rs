@@ -110,6 +110,7 @@ impl Connection {
             is_refused = match attempt.await {
                 Ok((reply, None)) => {
                     self.stall.on_write();
+                    self.session.on_pop();
                     return Ok(reply);
                 }
                 Ok((_, Some(_))) => false,

@@ -3,8 +3,9 @@
 # torc-nodes has on the network, then keeps watching it and reloads nginx when it changes. So a node that
 # comes, goes, or comes back under another address is never forgotten, whoever started it.
 #
-# A node that comes is listed once it is ready: one that has not joined yet refuses writes, which are not
-# sent twice. A node that the autoscaler is about to take away is listed no more before it goes.
+# A node that comes is listed once it is ready: one that has not joined yet refuses uploads, which are not
+# sent twice. A node that the autoscaler is about to take away is listed no more before it goes, and neither is
+# one that has stopped being ready while most others are.
 set -eu
 
 NAME=${TORC_UPSTREAM_NAME:-torc-nodes}
@@ -32,14 +33,21 @@ draining() {
   done
 }
 
-# addresses KNOWN: those that have the name, without those that go and new ones that are not ready.
+# addresses KNOWN: those that have the name, without those that go or are not ready. A known one gets a second chance.
+# The known ones all stay unless most are ready, because each may still serve some requests.
 addresses() {
-  named=$(resolve "$NAME")
   going=$(draining)
-  for address in $named; do
+  good="" kept=""
+  for address in $(resolve "$NAME"); do
     if contains "$going" "$address"; then continue; fi
-    if contains "$1" "$address" || ready "$address"; then echo "$address"; fi
+    if ready "$address" || { contains "$1" "$address" && sleep 1 && ready "$address"; }; then
+      good="$good $address" kept="$kept $address"
+    elif contains "$1" "$address"; then
+      kept="$kept $address"
+    fi
   done
+  [ $((2 * $(echo "$good" | wc -w))) -gt "$(echo "$kept" | wc -w)" ] || good=$kept
+  for address in $good; do echo "$address"; done
 }
 
 write() {

@@ -130,6 +130,12 @@ pub(crate) struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Returns whether a proxy has asked for 502 instead of 503 if it may pass the request to another node. Nginx can tell
+    /// responses apart only by their status.
+    pub(crate) fn may_decline(&self) -> bool {
+        self.parts.headers.contains_key("x-torc-decline")
+    }
+
     pub(crate) fn handle(&self) -> &Handle {
         &self.guard.handle
     }

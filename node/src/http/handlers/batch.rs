@@ -92,6 +92,12 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     // The limit is raised if necessary to fit a value of the maximum size.
     let limit = memory_budget::BATCH_BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
     let text = body::gather(call.guard, body, limit).await?;
+    // A proxy cannot pass on single lines, so it may pass on the whole batch.
+    if call.may_decline() {
+        call.handle()
+            .ready()
+            .map_err(|reason| Problem::not_ready(&reason))?;
+    }
     // Of an array with one element on each line, only the last would parse and be applied.
     if text.trim_ascii_start().starts_with(b"[") {
         return Err(Problem::bad_json(

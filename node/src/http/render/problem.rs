@@ -108,6 +108,11 @@ impl Problem {
         self.status == StatusCode::TOO_MANY_REQUESTS || self.kind == "overloaded"
     }
 
+    /// Returns whether this request has written nothing, and may succeed through another node.
+    pub(crate) fn is_declined(&self) -> bool {
+        matches!(self.kind, "not-ready" | "unavailable" | "clock-drift") && !self.is_unknown()
+    }
+
     fn is_unknown(&self) -> bool {
         let mut members = self.members.iter();
         members.any(|(name, value)| *name == "outcome" && value == "unknown")

@@ -73,6 +73,9 @@ impl Router {
     }
 }
 
+/// Tells the 502 of a declined request from those of the proxy itself.
+const DECLINED: &str = "x-torc-declined";
+
 /// Serves one request. Never fails: every error becomes a problem document.
 pub(super) async fn serve(
     router: Arc<Router>,
@@ -131,6 +134,7 @@ pub(super) async fn serve(
             Box::pin(pace_refusal(&call, started)).await;
         }
     }
+    let is_declined = done.as_ref().is_err_and(|it| it.is_declined()) && call.may_decline();
     let mut response = match done.and_then(|response| budgeted(&guard, response)) {
         Ok(response) => response,
         Err(refused) if resource.is_some_and(|found| found.routes[0].is_legacy()) => {
@@ -173,6 +177,12 @@ pub(super) async fn serve(
         && let Some(value) = Box::pin(trace::finish(&call, &recording, status)).await
     {
         response.headers_mut().insert(TRACE, value);
+    }
+    if is_declined {
+        *response.status_mut() = StatusCode::BAD_GATEWAY;
+        response
+            .headers_mut()
+            .insert(DECLINED, HeaderValue::from_static("true"));
     }
     watchdog::announce(&guard.conn, parts.version, &mut response);
     response.map(|body| body.guarded(guard))

@@ -118,7 +118,12 @@ fn a_streamed_write_is_never_sent_twice() {
         let nodes = [(); 3].map(|()| FakeNode::start(Behaviour::Drops));
         let proxy = Proxy::start("nginx.conf", &nodes.each_ref().map(|node| node.address));
         let lost = send(&proxy, request);
-        assert_eq!(nodes.iter().flat_map(FakeNode::requests).count(), 1);
+        let sent = nodes.iter().flat_map(FakeNode::requests);
+        assert_eq!(
+            sent.filter(|it| !it.starts_with("GET /health/ready "))
+                .count(),
+            1
+        );
         assert_eq!(lost.json()["outcome"], "unknown");
         assert_eq!((lost.status, lost.header("retry-after")), (502, None));
         proxy.stop();

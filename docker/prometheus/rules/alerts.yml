@@ -48,6 +48,15 @@ groups:
           description: "The node is not ready and counts toward no write quorum. Check its volume and kernel log, and stop no other node meanwhile."
           runbook: "docs/runbook.md#torcdiskstalled"
 
+      - alert: TorcDiskUnreadable
+        expr: torc_finding{kind="disk-unreadable"} == 1
+        for: 30s
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $labels.instance }} cannot read its disk"
+          description: "The node counts as down. Check its volume and kernel log, and stop no other node meanwhile."
+          runbook: "docs/runbook.md#torcdiskunreadable"
+
       - alert: TorcDiskSlow
         expr: torc_finding{kind="disk-slow"} == 1
         for: 10m
@@ -358,12 +367,29 @@ groups:
           runbook: "docs/runbook.md#torcversioncollision"
 
       - alert: TorcStoreCorrupt
-        expr: torc_rocksdb_corrupt == 1
+        expr: max by (job, instance) (torc_rocksdb_corrupt or torc_finding{kind="store-damaged"}) == 1
+        for: 5m
         labels: {severity: page}
         annotations:
-          summary: "{{ $labels.instance }} has found corrupt data and refuses writes"
-          description: "Its log names the file. Replace the node; the other replicas have its data."
+          summary: "{{ $labels.instance }} has damaged files, and has not healed them"
+          description: "`torc status` says what it waits for."
           runbook: "docs/runbook.md#torcstorecorrupt"
+
+      - alert: TorcStoreHealed
+        expr: torc_finding{kind="store-healed"} == 1
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $labels.instance }} has healed damaged files"
+          description: "Check its disk and its memory."
+          runbook: "docs/runbook.md#torcstorehealed"
+
+      - alert: TorcDataLost
+        expr: max by (job) (torc_finding{kind="data-lost"}) == 1
+        labels: {severity: page}
+        annotations:
+          summary: "every replica has lost some keys to damaged files"
+          description: "`torc status` names the partitions. Run `torc repair --accept-loss`, and restore with `--only-missing`."
+          runbook: "docs/runbook.md#torcdatalost"
 
       - alert: TorcWritesStalled
         expr: torc_rocksdb_stalled == 1

@@ -519,20 +519,76 @@ tests:
               summary: "two different values have the same version on node-1:9081"
               description: "This must never happen. Check whether a data directory was copied or restored while its node kept running. Keep the logs of all nodes."
               runbook: "docs/runbook.md#torcversioncollision"
-  - name: corrupt data
+  - name: corrupt data blocks writes
     interval: 15s
     input_series:
-      - {series: 'torc_rocksdb_corrupt{job="torc", instance="node-1:9081"}', values: '0x8 1x20'}
+      - {series: 'torc_rocksdb_corrupt{job="torc", instance="node-1:9081"}', values: '0x8 1x40'}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: TorcStoreCorrupt, exp_alerts: []}
-      - eval_time: 2m15s
+      - {eval_time: 6m45s, alertname: TorcStoreCorrupt, exp_alerts: []}
+      - eval_time: 7m30s
         alertname: TorcStoreCorrupt
         exp_alerts:
           - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
             exp_annotations:
-              summary: "node-1:9081 has found corrupt data and refuses writes"
-              description: "Its log names the file. Replace the node; the other replicas have its data."
+              summary: "node-1:9081 has damaged files, and has not healed them"
+              description: "`torc status` says what it waits for."
               runbook: "docs/runbook.md#torcstorecorrupt"
+  - name: damaged files do not heal
+    interval: 15s
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="store-damaged"}', values: '0x8 1x40'}
+    alert_rule_test:
+      - {eval_time: 6m45s, alertname: TorcStoreCorrupt, exp_alerts: []}
+      - eval_time: 7m30s
+        alertname: TorcStoreCorrupt
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 has damaged files, and has not healed them"
+              description: "`torc status` says what it waits for."
+              runbook: "docs/runbook.md#torcstorecorrupt"
+  - name: damaged files have healed
+    interval: 15s
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="store-healed"}', values: '0x8 1x40'}
+    alert_rule_test:
+      - {eval_time: 1m45s, alertname: TorcStoreHealed, exp_alerts: []}
+      - eval_time: 2m30s
+        alertname: TorcStoreHealed
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: store-healed, severity: ticket}
+            exp_annotations:
+              summary: "node-1:9081 has healed damaged files"
+              description: "Check its disk and its memory."
+              runbook: "docs/runbook.md#torcstorehealed"
+  - name: all replicas have lost keys
+    interval: 15s
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="data-lost"}', values: '0x8 1x40'}
+    alert_rule_test:
+      - {eval_time: 1m45s, alertname: TorcDataLost, exp_alerts: []}
+      - eval_time: 2m30s
+        alertname: TorcDataLost
+        exp_alerts:
+          - exp_labels: {job: torc, severity: page}
+            exp_annotations:
+              summary: "every replica has lost some keys to damaged files"
+              description: "`torc status` names the partitions. Run `torc repair --accept-loss`, and restore with `--only-missing`."
+              runbook: "docs/runbook.md#torcdatalost"
+  - name: a disk cannot be read
+    interval: 15s
+    input_series:
+      - {series: 'torc_finding{job="torc", instance="node-1:9081", kind="disk-unreadable"}', values: '0x8 1x40'}
+    alert_rule_test:
+      - {eval_time: 2m15s, alertname: TorcDiskUnreadable, exp_alerts: []}
+      - eval_time: 3m
+        alertname: TorcDiskUnreadable
+        exp_alerts:
+          - exp_labels: {instance: "node-1:9081", job: torc, kind: disk-unreadable, severity: page}
+            exp_annotations:
+              summary: "node-1:9081 cannot read its disk"
+              description: "The node counts as down. Check its volume and kernel log, and stop no other node meanwhile."
+              runbook: "docs/runbook.md#torcdiskunreadable"
   - name: writes are held back
     interval: 15s
     input_series:

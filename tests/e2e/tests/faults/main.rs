@@ -7,6 +7,7 @@ mod chaos;
 mod clocks;
 mod counters;
 mod crowds;
+mod damage;
 mod disk_full;
 mod disk_space;
 mod failures;

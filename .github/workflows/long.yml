@@ -28,6 +28,8 @@ jobs:
           - transactions
           - sixty-nodes
           - large-nodes
+          - flips
+          - sick-nodes
           - faults
           - ring
           - cluster

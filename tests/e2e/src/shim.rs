@@ -79,6 +79,14 @@ pub fn slow_syncs(switch: &Path) -> [(String, String); 2] {
     ]
 }
 
+/// Returns the environment in which each read of a node's data files fails with `EIO` while the file `switch` exists.
+pub fn failing_reads(switch: &Path) -> [(String, String); 2] {
+    [
+        ("LD_PRELOAD".to_owned(), library().display().to_string()),
+        ("SHIM_FAIL_READS".to_owned(), switch.display().to_string()),
+    ]
+}
+
 /// The calls that block on a hanging disk.
 #[derive(Clone, Copy, Debug)]
 pub enum Hang {
@@ -86,6 +94,8 @@ pub enum Hang {
     Writes,
     /// Only fsyncs, as on a dead device behind the page cache.
     Syncs,
+    /// Only reads of data files.
+    Reads,
 }
 
 /// Returns the environment in which a node's disk hangs while the file `switch` exists.
@@ -93,6 +103,7 @@ pub fn hanging_disk(hang: Hang, switch: &Path) -> [(String, String); 2] {
     let variable = match hang {
         Hang::Writes => "SHIM_HANG_WRITES",
         Hang::Syncs => "SHIM_HANG_SYNCS",
+        Hang::Reads => "SHIM_HANG_READS",
     };
     [
         ("LD_PRELOAD".to_owned(), library().display().to_string()),

@@ -21,6 +21,7 @@ mod operator_errors;
 mod power_loss;
 mod regions;
 mod settings;
+mod sickness;
 mod slow_disk;
 mod transactions;
 mod zones;

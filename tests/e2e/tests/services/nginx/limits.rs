@@ -145,8 +145,12 @@ fn a_streamed_write_is_never_sent_twice() {
         "nginx.conf",
         &[ports::free(), ports::free(), cluster.nodes[0].http],
     );
-    assert_eq!(send(&proxy, &large).status, 204);
-    assert!(proxy.log().contains("Connection refused"));
+    // Nginx picks an upload's first node at random. Every upload must succeed, including one that meets a dead node.
+    let has_met_dead_node = (0..40).any(|_| {
+        assert_eq!(send(&proxy, &large).status, 204);
+        proxy.log().contains("Connection refused")
+    });
+    assert!(has_met_dead_node);
     let stored = cluster.nodes[0].get("/kv/default/k");
     assert_eq!(stored.map(|value| value.len()), Some(200_000));
     proxy.stop();

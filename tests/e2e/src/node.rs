@@ -221,6 +221,15 @@ impl Node {
         self.log().get(before..).unwrap_or_default().to_owned()
     }
 
+    /// Waits until the log has `text` after its first `before` bytes. A node may respond before it has written a line.
+    #[track_caller]
+    pub fn wait_log(&self, before: usize, text: &str) {
+        wait::until(&format!("{} to log {text:?}", self.name), READY_MAX, || {
+            let is_logged = self.log_since(before).contains(text);
+            is_logged.then_some(()).ok_or_else(|| self.log_end())
+        });
+    }
+
     /// The last lines of the log.
     pub fn log_end(&self) -> String {
         let log = self.log();

@@ -80,6 +80,11 @@ class Site:
     def read(self, name):
         return (self.home / name).read_text().strip()
 
+    def audit(self):
+        """Returns the complete audit lines of node-1."""
+        lines = (self.home / "node-1.log").read_bytes().split(b"\n")[:-1]
+        return [line for line in map(json.loads, lines) if line["target"] == "audit"]
+
     def http(self, method, target, token=None, via=requests, headers=(), data=None):
         return via.request(
             method,
@@ -192,8 +197,9 @@ class TestGuide:
         token = cluster.run("torc token create watcher --role metrics")
         assert cluster.http("POST", "9081/repair", token).json()["permission"] == "admin"
         shown = cluster.run(f"torc token revoke {token} --yes", 1)
-        lines = [json.loads(line) for line in cluster.read("node-1.log").splitlines()]
-        audit = [line for line in lines if line["target"] == "audit"][-4:]
+        # The node queues its log lines, and may respond before it has written them.
+        until(lambda: cluster.audit()[-1]["action"] == "DELETE /tokens/")
+        audit = cluster.audit()[-4:]
         assert [(line["token"], line["action"], line["outcome"]) for line in audit] == [
             ("admin", "POST /tokens", "ok"),
             ("watcher", "POST /repair", "denied"),

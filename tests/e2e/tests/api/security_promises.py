@@ -24,11 +24,6 @@ def secure(site, flags=""):
     return site.serve(f"--bootstrap --data data --admin-token-file token {TLS} {flags}")
 
 
-def audit(site):
-    lines = [json.loads(line) for line in site.read("node-1.log").splitlines()]
-    return [line for line in lines if line["target"] == "audit"]
-
-
 def files_with(site, needle):
     return [path.name for path in (site.home / "data").rglob("*") if path.is_file() and needle in path.read_bytes()]
 
@@ -156,13 +151,13 @@ class TestPromises:
 
             def is_suppressed():
                 return all(get(None).status_code == 401 for _ in range(50)) and any(
-                    line["suppressed"] for line in audit(site)
+                    line["suppressed"] for line in site.audit()
                 )
 
             until(is_limited)
             assert get(other).ok
             until(is_suppressed)
-        assert {(line["outcome"], line["status"]) for line in audit(site) if line["token"] == "admin"} == {
+        assert {(line["outcome"], line["status"]) for line in site.audit() if line["token"] == "admin"} == {
             ("denied", 403),
             ("ok", 201),
             ("denied", 429),
@@ -203,7 +198,7 @@ class TestPromises:
                 ]:
                     shown += site.http("POST", f"9081/{path}", SECRET, session, JSON, json.dumps(body)).text
         site.run("torc token revoke a-token-with-a-long-name --yes")
-        until(lambda: audit(site)[-1]["action"] == "DELETE /tokens/a-token-with-a-long-name")
+        until(lambda: site.audit()[-1]["action"] == "DELETE /tokens/a-token-with-a-long-name")
         shown += site.run("cat node-1.log; torc token list")
         for secret in [*supplied.values(), generated, unknown, SECRET]:
             assert [line for line in shown.splitlines() if secret[5:21] in line] == []

@@ -253,7 +253,7 @@ fn check_changed_database(cluster: &mut Cluster) {
     assert!(!node.log().contains(suspicion), "{}", node.log_end());
     let before = node.log().len();
     node.start(&Formation::Known);
-    assert!(node.log_since(before).contains(suspicion));
+    node.wait_log(before, suspicion);
     let node = &cluster.nodes[2];
     assert_deleted(&[node], "undone", key_count());
     wait::slowly_until("node-3 to recover", COLLECTION_TIMEOUT, || {

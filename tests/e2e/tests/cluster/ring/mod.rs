@@ -460,11 +460,7 @@ fn automatic_join_moves_keys_and_is_reported() {
         let value = cluster.nodes[3].get(&target(number));
         assert_eq!(value, Some(format!("value {number}").into_bytes()));
     }
-    assert!(
-        cluster.nodes[3].log().contains("no longer needed"),
-        "{}",
-        cluster.nodes[3].log()
-    );
+    cluster.nodes[3].wait_log(0, "no longer needed");
     for node in &cluster.nodes {
         let change = change_status(node.admin).expect("a change");
         assert_eq!(change["phase"], "idle");

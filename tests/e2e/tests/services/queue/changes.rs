@@ -235,10 +235,7 @@ fn overflow_the_backlog(node: &Node) {
     }
     let dropped = node.metric("torc_changes_total", &[("result", "dropped")]);
     assert_eq!(dropped, Ok(Some(15.0)));
-    assert!(
-        node.log().contains("change feed backlog is full"),
-        "the drop is logged"
-    );
+    node.wait_log(0, "change feed backlog is full");
 }
 
 fn assert_gap_is_published(node: &Node, feed: &EventLog) {

@@ -103,7 +103,7 @@ fn subscriptions_to_keyspace_notifications_are_refused_or_reported() {
         SUBSCRIBE __keyevent@0__:del => [subscribe __keyevent@0__:del :1]",
     );
     node.wait_command("status", "waits for keyspace notifications");
-    assert!(node.log().contains("torc sends no keyspace notifications"));
+    node.wait_log(0, "torc sends no keyspace notifications");
     nodes.client().expect("PUBLISH __keyevent@0__:del k => :1");
     assert_eq!(next(&mut client), "[message __keyevent@0__:del k]");
     drop(client);

@@ -44,8 +44,16 @@ struct Layout<'a> {
     /// The first of them.
     bucket: &'a str,
     rules: QuorumRules,
-    /// The distinct replicas of their partitions, by region.
-    sets: BTreeSet<Vec<Vec<usize>>>,
+    /// The distinct replicas of their partitions.
+    sets: BTreeSet<Replicas>,
+}
+
+/// The replicas of a partition.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Replicas {
+    by_region: Vec<Vec<usize>>,
+    /// Those that may lack records of it.
+    lacking: BTreeSet<usize>,
 }
 
 /// Members that can use the same replicas as coordinators.
@@ -132,11 +140,12 @@ impl<'a> ReplicaSets<'a> {
             .collect::<Option<_>>()?;
         let mut known = HashSet::new();
         for bucket in ring.buckets.iter().map(|it| it.name.as_str()) {
-            let rules = self.rules(bucket, seen);
+            let reported = seen.quorums.iter().find(|it| it.bucket == bucket);
+            let (rules, holes) = (self.rules(bucket, seen), reported.map(|it| &it.holes));
             let count = |routes: &Routes| routes.config().bucket(bucket).map_or(0, |it| it.n);
             let counts: Vec<u8> = routes.iter().map(count).collect();
             // A bucket that was deleted between two requests is missing from the target ring.
-            if counts.iter().all(|n| *n == 0) || !known.insert((rules, counts.clone())) {
+            if counts.iter().all(|n| *n == 0) || !known.insert((rules, counts.clone(), holes)) {
                 continue;
             }
             let mut sets = BTreeSet::new();
@@ -151,7 +160,16 @@ impl<'a> ReplicaSets<'a> {
                 for group in &mut set {
                     group.sort_unstable();
                 }
-                sets.insert(set);
+                let lacks = |&at: &usize| {
+                    let has_hole =
+                        |&[first, last]: &[u16; 2]| (first..=last).contains(&(partition as u16));
+                    let holes = holes.and_then(|it| it.get(&ring.members[at].id));
+                    self.recovering[at] && holes.is_none_or(|it| it.iter().any(has_hole))
+                };
+                sets.insert(Replicas {
+                    lacking: set.iter().flatten().copied().filter(lacks).collect(),
+                    by_region: set,
+                });
             }
             self.layouts.push(Layout {
                 bucket,
@@ -207,7 +225,8 @@ impl<'a> ReplicaSets<'a> {
     fn tightest(&self, faults: &Faults, from: &Coordinators) -> Option<Tightest<'a>> {
         let mut tightest: Option<Tightest<'a>> = None;
         for layout in &self.layouts {
-            let counts: Vec<usize> = layout.sets.first()?.iter().map(Vec::len).collect();
+            let first = layout.sets.first()?;
+            let counts: Vec<usize> = first.by_region.iter().map(Vec::len).collect();
             for requirement in layout.rules.requirements(&counts, Some(from.region)) {
                 let Requirement {
                     operation,
@@ -220,13 +239,13 @@ impl<'a> ReplicaSets<'a> {
                     } else {
                         Condition::NoWrites
                     };
-                    faults.conditions[*at] <= worst
-                        && !from.cut.contains(at)
-                        && !(operation.reads() && self.recovering[*at])
+                    faults.conditions[*at] <= worst && !from.cut.contains(at)
                 };
-                let spares = layout.sets.iter().map(|set| {
-                    let groups = region.map_or(&set[..], |at| &set[at..=at]);
-                    from.spare(groups.iter().flatten().copied().filter(serves), replicas)
+                let spares = layout.sets.iter().map(|Replicas { by_region, lacking }| {
+                    let groups = region.map_or(&by_region[..], |at| &by_region[at..=at]);
+                    let counts =
+                        |at: &usize| serves(at) && !(operation.reads() && lacking.contains(at));
+                    from.spare(groups.iter().flatten().copied().filter(counts), replicas)
                 });
                 let spare = spares.min()?;
                 if tightest.as_ref().is_none_or(|it| spare < it.spare) {

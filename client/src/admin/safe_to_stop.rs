@@ -262,6 +262,7 @@ mod tests {
             read_repair: "blocking".to_owned(),
             read_only: false,
             changes: false,
+            holes: [].into(),
         });
         let responsive = ring.members.iter().map(|member| ChangeNode {
             id: member.id.clone(),

@@ -1,5 +1,7 @@
 //! The inputs from which a client computes which failures the cluster tolerates.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use torc_ring::availability::QuorumRules;
 use torc_ring::{ConflictMode, ReadRepair};
@@ -26,6 +28,10 @@ pub struct BucketQuorums {
     pub read_only: bool,
     /// Whether it has a change stream.
     pub changes: bool,
+    /// For the id of each member that recovers only from damaged files: the ranges of this bucket's partitions in which it lacks
+    /// records, each as a first and a last partition. It counts for reads in all others.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub holes: BTreeMap<String, Vec<[u16; 2]>>,
 }
 
 impl BucketQuorums {
@@ -54,6 +60,7 @@ impl From<BucketDetails> for BucketQuorums {
             read_repair: settings.read_repair,
             read_only: details.read_only,
             changes: details.changes.is_some(),
+            holes: BTreeMap::new(),
         }
     }
 }

@@ -218,6 +218,7 @@ fn settings() -> impl Strategy<Value = BucketQuorums> {
             read_repair: repair.to_owned(),
             read_only,
             changes,
+            holes: BTreeMap::new(),
         },
     )
 }
@@ -300,4 +301,39 @@ fn unknown_target_ring_tolerates_no_failure() {
     ring.changing = true;
     let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
     assert_eq!(sets.tolerance(&seen.cluster).failures, 0);
+}
+
+#[test]
+fn healing_members_count_outside_their_holes() {
+    let spare = |holes: [Option<&[[u16; 2]]>; 2]| {
+        let (mut ring, mut seen) = (view(3), ClusterDetails::default());
+        let mut quorums = BucketQuorums {
+            bucket: "default".to_owned(),
+            r: "quorum".to_owned(),
+            w: "quorum".to_owned(),
+            conflict: "lww".to_owned(),
+            read_repair: "blocking".to_owned(),
+            read_only: false,
+            changes: false,
+            holes: BTreeMap::new(),
+        };
+        for (member, holes) in ring.members.iter_mut().zip(holes) {
+            member.state = RECOVERING.to_owned();
+            quorums
+                .holes
+                .extend(holes.map(|it| (member.id.clone(), it.to_vec())));
+        }
+        seen.quorums.push(quorums);
+        let node = |member: &RingMember| ClusterNode {
+            member: member.clone(),
+            ..ClusterNode::default()
+        };
+        seen.cluster.nodes = ring.members.iter().map(node).collect();
+        let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
+        sets.tolerance(&seen.cluster).spare
+    };
+    assert_eq!(spare([Some(&[]), Some(&[])]), Some(1));
+    assert_eq!(spare([Some(&[[0, 1]]), Some(&[[2, 3]])]), Some(0));
+    assert_eq!(spare([Some(&[[0, 2]]), Some(&[[2, 3]])]), Some(-1));
+    assert_eq!(spare([None, Some(&[[3, 3]])]), Some(-1));
 }

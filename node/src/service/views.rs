@@ -75,11 +75,25 @@ pub(crate) fn cluster_details(handle: &Handle, view: &View) -> api::ClusterDetai
     let mut details = api::ClusterDetails::default();
     details.cluster = cluster(handle, view);
     details.regions = regions::overview(handle, &view.config);
-    let quorums = |it| bucket(handle, &view.config, it).into();
+    let quorums = |it| bucket_quorums(handle, &view.config, it);
     details.quorums = view.config.buckets.iter().map(quorums).collect();
     details.target_ring = target_ring(handle, view);
     details.ownership = ownership(view);
     details
+}
+
+fn bucket_quorums(handle: &Handle, config: &Config, it: &Bucket) -> api::BucketQuorums {
+    let mut quorums = api::BucketQuorums::from(bucket(handle, config, it));
+    for &node in &config.recovering {
+        if let Some(holes) = config.extensions.holes.of(node)
+            && !config.recovers_all(node)
+        {
+            let runs = holes.partitions(it.id, config.partition_bits).into_iter();
+            let runs = runs.map(|(first, last)| [first.0, last.0]);
+            quorums.holes.insert(node.to_string(), runs.collect());
+        }
+    }
+    quorums
 }
 
 fn ownership(view: &View) -> Vec<api::Ownership> {

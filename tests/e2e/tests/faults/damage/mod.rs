@@ -179,11 +179,27 @@ fn node_waits_for_a_dead_replica_but_not_for_its_replacement() {
 #[test]
 fn node_without_space_for_a_copy_refills_everything() {
     let (mut cluster, keys) = loaded(3);
+    cluster.nodes[1..].iter_mut().for_each(Node::stop);
     let node = &mut cluster.nodes[2];
-    node.stop();
     // A test cannot leave a disk exactly this full, so it makes the node's choice for it.
     fs::write(node.data.join("HEAL"), "refill\nno space\n").unwrap();
-    node.start(&Formation::Known);
+    node.launch(&Formation::Known);
+    // The refill cannot end without the second node.
+    wait::until("the holes to be reported", READY_MAX, || {
+        let seen = cluster.nodes[0]
+            .ask_admin(&Request::get("/cluster"))?
+            .json();
+        let holes = &seen["quorums"][0]["holes"];
+        let ranges: Vec<_> = holes
+            .as_object()
+            .into_iter()
+            .flat_map(|it| it.values())
+            .collect();
+        (ranges == [&serde_json::json!([[0, 7]])])
+            .then_some(())
+            .ok_or(holes.to_string())
+    });
+    cluster.nodes[1].start(&Formation::Known);
     wait_status(&cluster.nodes[0], "node-3 has healed damaged files");
     wait_healthy(&cluster.nodes[0]);
     keys.assert_listed(&cluster.nodes[2]);

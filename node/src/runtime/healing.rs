@@ -267,7 +267,7 @@ impl Healer {
             }
             let missing = format_size(missing.next_multiple_of(1 << 20));
             return Step::Wait(format!(
-                "It needs {missing} more disk space to heal, because other replicas are not known to have enough of its data now."
+                "It heals once it has {missing} more disk space, or once two other replicas are sound and known to have most of its data."
             ));
         }
         let awaited = fitness::healing_awaits(view, own, &damage.places, peers)
@@ -356,7 +356,7 @@ pub(super) fn loss_message(config: &Config) -> Option<String> {
     let holes = &config.extensions.holes;
     let lost = describe(config, &holes.lost);
     let known = match holes.lost_keys {
-        0 => "No lost key is known by name".to_owned(),
+        0 => "It is unknown whether any key is lost; each node's log names the keys that it could not read".to_owned(),
         1 => "At least 1 key is lost, which the nodes' logs name".to_owned(),
         count => format!("At least {count} keys are lost, which the nodes' logs name"),
     };

@@ -139,6 +139,11 @@ impl Healer {
         let step = self.next_step(&damage, &view, &self.handle.state());
         let announced = self.announced.take().unwrap_or_else(Instant::now);
         let store = self.store.clone();
+        if matches!(step, Step::Wait(_) | Step::AwaitConsent(_)) {
+            // The wait can be long, and the peers' checks say nothing of damage that arises meanwhile.
+            self.handle
+                .update_state(|state| state.checks.requested = None);
+        }
         match step {
             Step::Wait(next) => self.publish(&damage, DamageStage::Waiting, &next),
             Step::AwaitConsent(next) => self.publish(&damage, DamageStage::NeedsConsent, &next),

@@ -27,6 +27,7 @@ pub(super) async fn serve(handle: &RuntimeHandle, store: &Store) {
                 .filter(|it| !state.checks.passed.contains(it))
                 && is_sound(handle, store, peer).await
             {
+                tracing::info!(%peer, "checked the records that a damaged peer will discard; all are sound");
                 handle.update_state(|state| {
                     let open = || state.peer_checks.values().filter_map(|it| it.requested);
                     state

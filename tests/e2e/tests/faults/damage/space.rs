@@ -111,3 +111,38 @@ fn node_without_space_discards_no_key_that_its_peers_cannot_read() {
     wait_healthy(node);
     assert_all_readable(node);
 }
+
+mod long {
+    use torc_e2e::shim;
+
+    use super::{Formation, Request, Tmpfs, flip_value, fs, loaded, wait_status};
+
+    #[test]
+    fn peers_check_their_copies_again_after_a_wait() {
+        const CHECKED: &str = "checked the records that a damaged peer will discard";
+        let Some(disk) = Tmpfs::mount_or_skip(128) else {
+            return;
+        };
+        let mut cluster = loaded(3, &disk);
+        let switch = cluster.folder().join("slow");
+        let [damaged, quick, slow] = &mut cluster.nodes[..] else {
+            unreachable!("three nodes");
+        };
+        slow.stop();
+        slow.options.environment.extend(shim::slow_reads(&switch));
+        slow.start(&Formation::Known);
+        fs::write(&switch, "").unwrap();
+        flip_value(damaged, 1);
+        disk.ballast(disk.free() - (22 << 20));
+        damaged.ask(&Request::get("/kv/default/1?r=all")).unwrap();
+        quick.wait_log(0, CHECKED);
+        slow.kill();
+        wait_status(damaged, "more disk space");
+
+        let logged = quick.log().len();
+        fs::remove_file(&switch).unwrap();
+        slow.start(&Formation::Known);
+        quick.wait_log(logged, CHECKED);
+        wait_status(quick, "node-1 has healed damaged files");
+    }
+}

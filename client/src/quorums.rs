@@ -241,10 +241,14 @@ impl<'a> ReplicaSets<'a> {
                     };
                     faults.conditions[*at] <= worst && !from.cut.contains(at)
                 };
+                // A healing also drops the member's change logs.
+                let counts_healing = faults.counts_healing && operation != Operation::ChangeStream;
                 let spares = layout.sets.iter().map(|Replicas { by_region, lacking }| {
                     let groups = region.map_or(&by_region[..], |at| &by_region[at..=at]);
-                    let counts =
-                        |at: &usize| serves(at) && !(operation.reads() && lacking.contains(at));
+                    let lacks = |at: &usize| {
+                        self.recovering[*at] && (!counts_healing || lacking.contains(at))
+                    };
+                    let counts = |at: &usize| serves(at) && !(operation.reads() && lacks(at));
                     from.spare(groups.iter().flatten().copied().filter(counts), replicas)
                 });
                 let spare = spares.min()?;
@@ -287,6 +291,7 @@ impl<'a> ReplicaSets<'a> {
         let failures = spares.min().filter(|_| !self.lacks_target);
         let failures = failures.map_or(0, |spare| spare.min(difference(working, 1)));
 
+        faults.counts_healing = true;
         for condition in &mut faults.conditions {
             if *condition == Condition::NoWrites {
                 *condition = Condition::Working;

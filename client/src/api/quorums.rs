@@ -28,8 +28,8 @@ pub struct BucketQuorums {
     pub read_only: bool,
     /// Whether it has a change stream.
     pub changes: bool,
-    /// For the id of each member that recovers only from damaged files: the ranges of this bucket's partitions in which it lacks
-    /// records, each as a first and a last partition. It counts for reads in all others.
+    /// The partitions that each healing member is refilling, by the member's id. Each range is a first and a last partition.
+    /// The member serves reads of its other partitions, but no snapshots.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub holes: BTreeMap<String, Vec<[u16; 2]>>,
 }

@@ -22,6 +22,9 @@ pub(crate) struct Faults {
     pub(super) conditions: Vec<Condition>,
     /// The other ends of each member's cut links.
     pub(super) cuts: BTreeMap<usize, BTreeSet<usize>>,
+    /// Whether a healing member counts for reads outside its holes. No forecast of a further failure may assume that,
+    /// because snapshots leave such a member out everywhere.
+    pub(super) counts_healing: bool,
 }
 
 impl Faults {
@@ -30,6 +33,7 @@ impl Faults {
         let mut faults = Self {
             conditions: vec![Condition::Working; ring.members.len()],
             cuts: BTreeMap::new(),
+            counts_healing: false,
         };
         for (at, member) in ring.members.iter().enumerate() {
             let seen = cluster.nodes.iter().find(|it| it.member.id == member.id);

@@ -303,32 +303,38 @@ fn unknown_target_ring_tolerates_no_failure() {
     assert_eq!(sets.tolerance(&seen.cluster).failures, 0);
 }
 
+/// Returns the reports of three members, of which the first ones recover. `None` stands for a member that may lack any record.
+fn recovering(holes: &[Option<&[[u16; 2]]>]) -> (RingView, ClusterDetails) {
+    let (mut ring, mut seen) = (view(3), ClusterDetails::default());
+    let mut quorums = BucketQuorums {
+        bucket: "default".to_owned(),
+        r: "quorum".to_owned(),
+        w: "quorum".to_owned(),
+        conflict: "lww".to_owned(),
+        read_repair: "blocking".to_owned(),
+        read_only: false,
+        changes: false,
+        holes: BTreeMap::new(),
+    };
+    for (member, holes) in ring.members.iter_mut().zip(holes) {
+        member.state = RECOVERING.to_owned();
+        quorums
+            .holes
+            .extend(holes.map(|it| (member.id.clone(), it.to_vec())));
+    }
+    seen.quorums.push(quorums);
+    let node = |member: &RingMember| ClusterNode {
+        member: member.clone(),
+        ..ClusterNode::default()
+    };
+    seen.cluster.nodes = ring.members.iter().map(node).collect();
+    (ring, seen)
+}
+
 #[test]
 fn healing_members_count_outside_their_holes() {
     let spare = |holes: [Option<&[[u16; 2]]>; 2]| {
-        let (mut ring, mut seen) = (view(3), ClusterDetails::default());
-        let mut quorums = BucketQuorums {
-            bucket: "default".to_owned(),
-            r: "quorum".to_owned(),
-            w: "quorum".to_owned(),
-            conflict: "lww".to_owned(),
-            read_repair: "blocking".to_owned(),
-            read_only: false,
-            changes: false,
-            holes: BTreeMap::new(),
-        };
-        for (member, holes) in ring.members.iter_mut().zip(holes) {
-            member.state = RECOVERING.to_owned();
-            quorums
-                .holes
-                .extend(holes.map(|it| (member.id.clone(), it.to_vec())));
-        }
-        seen.quorums.push(quorums);
-        let node = |member: &RingMember| ClusterNode {
-            member: member.clone(),
-            ..ClusterNode::default()
-        };
-        seen.cluster.nodes = ring.members.iter().map(node).collect();
+        let (ring, seen) = recovering(&holes);
         let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
         sets.tolerance(&seen.cluster).spare
     };
@@ -336,4 +342,22 @@ fn healing_members_count_outside_their_holes() {
     assert_eq!(spare([Some(&[[0, 1]]), Some(&[[2, 3]])]), Some(0));
     assert_eq!(spare([Some(&[[0, 2]]), Some(&[[2, 3]])]), Some(-1));
     assert_eq!(spare([None, Some(&[[3, 3]])]), Some(-1));
+}
+
+#[test]
+fn no_stop_relies_on_a_healing_member() {
+    let (ring, seen) = recovering(&[Some(&[])]);
+    let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
+    let mut faults = Faults::reported(&ring, &seen.cluster);
+    faults.worsen(1, Condition::Down);
+    assert!(sets.shortage(&faults).is_some());
+    assert_eq!(sets.tolerance(&seen.cluster).failures, 0);
+}
+
+#[test]
+fn no_change_stream_relies_on_a_healing_member() {
+    let (ring, mut seen) = recovering(&[Some(&[]), Some(&[])]);
+    seen.quorums[0].changes = true;
+    let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
+    assert_eq!(sets.tolerance(&seen.cluster).spare, Some(-1));
 }

@@ -13,7 +13,7 @@ use torc_ring::availability::{Operation, QuorumRules, Requirement};
 use torc_ring::{NodeId, PartitionId, Quorum};
 
 pub(crate) use self::faults::{Condition, Faults, condition};
-use crate::api::{ClusterDetails, ClusterView, RingRegion};
+use crate::api::{BucketQuorums, ClusterDetails, ClusterView, RingRegion};
 use crate::ring::{RingMember, RingView, Routes};
 use crate::text::plural;
 
@@ -141,7 +141,10 @@ impl<'a> ReplicaSets<'a> {
         let mut known = HashSet::new();
         for bucket in ring.buckets.iter().map(|it| it.name.as_str()) {
             let reported = seen.quorums.iter().find(|it| it.bucket == bucket);
-            let (rules, holes) = (self.rules(bucket, seen), reported.map(|it| &it.holes));
+            let (rules, holes) = (
+                self.rules(bucket, reported, seen),
+                reported.map(|it| &it.holes),
+            );
             let count = |routes: &Routes| routes.config().bucket(bucket).map_or(0, |it| it.n);
             let counts: Vec<u8> = routes.iter().map(count).collect();
             // A bucket that was deleted between two requests is missing from the target ring.
@@ -180,9 +183,13 @@ impl<'a> ReplicaSets<'a> {
         Some(())
     }
 
-    fn rules(&mut self, bucket: &'a str, seen: &ClusterDetails) -> QuorumRules {
-        let reported = seen.quorums.iter().find(|it| it.bucket == bucket);
-        if let Some(rules) = reported.and_then(crate::api::BucketQuorums::rules) {
+    fn rules(
+        &mut self,
+        bucket: &'a str,
+        reported: Option<&BucketQuorums>,
+        seen: &ClusterDetails,
+    ) -> QuorumRules {
+        if let Some(rules) = reported.and_then(BucketQuorums::rules) {
             return rules;
         }
         self.unknown_bucket = Some(bucket);

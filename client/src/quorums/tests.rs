@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::*;
-use crate::api::{BucketQuorums, ClusterNode, Finding, TargetRing};
+use crate::api::{ClusterNode, Finding, TargetRing};
 use crate::ring::tests::view;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -25,7 +25,7 @@ pub(super) async fn serve(handle: &RuntimeHandle, store: &Store) {
             if let Some(request) = checks
                 .requested
                 .filter(|it| !state.checks.passed.contains(it))
-                && is_sound(handle, store, peer).await
+                && is_sound(handle, store, peer, request).await
             {
                 tracing::info!(%peer, "checked the records that a damaged peer will discard; all are sound");
                 handle.update_state(|state| {
@@ -41,8 +41,8 @@ pub(super) async fn serve(handle: &RuntimeHandle, store: &Store) {
     }
 }
 
-/// Returns whether all records that `peer` may discard can be read here.
-async fn is_sound(handle: &RuntimeHandle, store: &Store, peer: NodeId) -> bool {
+/// Returns whether all records that `peer` may discard can be read here. Gives up once the peer has withdrawn its `request`.
+async fn is_sound(handle: &RuntimeHandle, store: &Store, peer: NodeId, request: u64) -> bool {
     let Some(view) = handle.view() else {
         return false;
     };
@@ -58,6 +58,10 @@ async fn is_sound(handle: &RuntimeHandle, store: &Store, peer: NodeId) -> bool {
         }
         if began.elapsed() > SHORT_READ {
             sleep(began.elapsed()).await;
+            let checks = handle.state().peer_checks.remove(&peer);
+            if checks.and_then(|it| it.requested) != Some(request) {
+                return false;
+            }
         }
     }
     store.damage().is_none()

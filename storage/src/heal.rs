@@ -5,6 +5,7 @@
 //! HEAL       the request: a method and a cause, one line each
 //! db.copy/   the copy while it is written
 //! db.names/  one file of db/, while its keys are read
+//! db.check/  a checkpoint of db/, while its records are checked for a peer
 //! db.healed/ the complete copy, until it has replaced db/
 //! db.old/    the damaged database, until the holes are refilled
 //! ```
@@ -16,6 +17,7 @@
 //!
 //! Source: protocol, section 4, "Healing".
 
+mod check;
 mod copy;
 mod expected;
 mod names;
@@ -27,7 +29,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use rocksdb::DB;
+use rocksdb::{Cache, DB};
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::{self, Record};
 use torc_protocol::shard_io::View;
@@ -213,30 +215,6 @@ impl Store {
         Ok(true)
     }
 
-    /// Reads the records of one bucket's span from the files. [`Store::damage`] then has any damage among them. Blocks.
-    ///
-    /// # Errors
-    /// When the disk fails.
-    pub fn check_records(&self, span: Span) -> Result<(), StorageError> {
-        let db = &self.inner().db;
-        let [first, end] = schema::record_bounds(span.first.0, span.first.1, span.last.1);
-        let is_damaged = || {
-            let mut is_damaged = false;
-            walk(db, RECORDS, (&first, Some(&end)), |item| {
-                is_damaged |= match item {
-                    Item::Entry { value, .. } => record::check_digest(value).is_err(),
-                    Item::Gap(_) => true,
-                };
-                Ok(())
-            })
-            .map(|()| is_damaged)
-        };
-        if is_damaged()? && is_damaged()? {
-            db.health.on_failed_scan();
-        }
-        Ok(())
-    }
-
     /// Reads all records, to find those that are damaged and have no other replica. Blocks until it is done or cancelled.
     ///
     /// # Errors
@@ -341,6 +319,7 @@ pub(crate) fn run(
     prior: &mut mark::State,
     boot: [u8; 16],
 ) -> Result<Option<Healing>, StorageError> {
+    check::delete_checkpoint(place)?;
     let [request, copy, healed] = [REQUEST, COPY, HEALED].map(|name| place.path().join(name));
     let text = match fs::read(&request) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
@@ -413,6 +392,17 @@ pub(crate) fn run(
     Ok(Some(Healing::Done { cause, has_gaps }))
 }
 
+fn families(
+    options: &Options,
+    cache: &Cache,
+) -> [(&'static str, rocksdb::Options); FAMILIES.len()] {
+    FAMILIES.map(|name| {
+        let mut family = tune::family(name, options, cache);
+        family.set_enable_blob_files(name == RECORDS);
+        (name, family)
+    })
+}
+
 fn copy_database(
     place: &DataDir,
     options: &Options,
@@ -420,13 +410,7 @@ fn copy_database(
     cancel: &AtomicBool,
 ) -> Result<usize, StorageError> {
     let (cache, mut rocks) = (tune::cache(options), tune::database(options));
-    let families = || {
-        FAMILIES.map(|name| {
-            let mut family = tune::family(name, options, &cache);
-            family.set_enable_blob_files(name == RECORDS);
-            (name, family)
-        })
-    };
+    let families = || families(options, &cache);
     let reading = tune::damaged_database(options);
     let old = DB::open_cf_with_opts_for_read_only(&reading, place.db(), families(), false);
     let old = old.map_err(StorageError::rocks("open the database", place.path()))?;

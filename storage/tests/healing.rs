@@ -358,3 +358,32 @@ fn damage_does_not_hide_leftovers_or_block_the_search_for_them() {
     }
     assert!(store.damage().is_none_or(|it| !it.is_blocking));
 }
+
+#[test]
+fn check_finds_damage_behind_the_cache() {
+    // The first value is in a blob, and the second in a data block.
+    for (number, extension) in [(1, "blob"), (3, "sst")] {
+        let place = loaded(3, false);
+        let (store, _) = place.open();
+        let (key, spans) = (key_of(number), [Span::of_bucket(key_of(number).bucket)]);
+        let query = torc_protocol::store::Query::Record(key);
+        store.query(&query).unwrap();
+        assert_eq!(store.check_records(&spans).unwrap(), 1);
+        assert_eq!(store.damage(), None);
+
+        let mut rng = Rng::new(number * 2 + 1);
+        let part: Vec<u8> = (0..32).map(|_| rng.below(256) as u8).collect();
+        let found = files(&place, extension).find_map(|path| {
+            let bytes = fs::read(&path).unwrap();
+            let at = bytes.windows(16).position(|it| it == &part[16..])?;
+            Some((path, at as u64, bytes[at]))
+        });
+        let (path, at, byte) = found.unwrap();
+        let file = fs::File::options().write(true).open(path).unwrap();
+        std::os::unix::fs::FileExt::write_all_at(&file, &[byte ^ 1], at).unwrap();
+        store.query(&query).unwrap();
+        store.check_records(&spans).unwrap();
+        assert!(store.damage().is_some(), "{extension}");
+        place.close(store);
+    }
+}

@@ -2,19 +2,19 @@
 //!
 //! Invariant: this node confirms a request only after it has read all those records since the request, and found no damage.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use torc_protocol::fitness;
 use torc_ring::NodeId;
+use torc_ring::spans::Span;
 use torc_storage::Store;
 
 use super::RuntimeHandle;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A read that takes longer is followed by a pause of the same length, which leaves the disk to requests.
-const SHORT_READ: Duration = Duration::from_millis(10);
 
 /// Serves the peers' requests, one at a time, for as long as it is polled.
 pub(super) async fn serve(handle: &RuntimeHandle, store: &Store) {
@@ -46,23 +46,25 @@ async fn is_sound(handle: &RuntimeHandle, store: &Store, peer: NodeId, request: 
     let Some(view) = handle.view() else {
         return false;
     };
-    for span in fitness::shared_spares(&view, [handle.node(), peer]) {
-        if store.damage().is_some() || store.is_unreadable() {
+    let spans: Arc<[Span]> = fitness::shared_spares(&view, [handle.node(), peer]).collect();
+    let mut done = 0;
+    while done < spans.len() {
+        let checks = handle.state().peer_checks.remove(&peer);
+        if checks.and_then(|it| it.requested) != Some(request)
+            || store.damage().is_some()
+            || store.is_unreadable()
+        {
             return false;
         }
-        let (store, began) = (store.clone(), Instant::now());
-        let result = spawn_blocking(move || store.check_records(span)).await;
-        if !matches!(result, Ok(Ok(()))) {
+        let (store, spans, began) = (store.clone(), Arc::clone(&spans), Instant::now());
+        let result = spawn_blocking(move || store.check_records(&spans[done..])).await;
+        let Ok(Ok(checked)) = result else {
             tracing::warn!(?result, "failed to check the records of a damaged peer");
             return false;
-        }
-        if began.elapsed() > SHORT_READ {
-            sleep(began.elapsed()).await;
-            let checks = handle.state().peer_checks.remove(&peer);
-            if checks.and_then(|it| it.requested) != Some(request) {
-                return false;
-            }
-        }
+        };
+        done += checked;
+        // The pause leaves the disk to requests.
+        sleep(began.elapsed()).await;
     }
     store.damage().is_none()
 }

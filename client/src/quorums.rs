@@ -294,7 +294,16 @@ impl<'a> ReplicaSets<'a> {
         let mut faults = Faults::reported(self.ring, cluster);
         let groups = self.coordinators(&faults);
         let working: usize = groups.iter().map(|it| it.members.len()).sum();
-        let spares = groups.iter().filter_map(|from| self.spare(&faults, from));
+        // A member with damaged files lacks some keys, and will stop to heal.
+        let mut ahead = faults.clone();
+        for finding in cluster
+            .findings
+            .iter()
+            .filter(|it| it.kind == "store-damaged")
+        {
+            ahead.worsen_named(self.ring, &finding.node, Condition::Unconfirmed);
+        }
+        let spares = groups.iter().filter_map(|from| self.spare(&ahead, from));
         let failures = spares.min().filter(|_| !self.lacks_target);
         let failures = failures.map_or(0, |spare| spare.min(difference(working, 1)));
 

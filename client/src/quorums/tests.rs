@@ -361,3 +361,17 @@ fn no_change_stream_relies_on_a_healing_member() {
     let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
     assert_eq!(sets.tolerance(&seen.cluster).spare, Some(-1));
 }
+
+#[test]
+fn damaged_member_tolerates_no_failure_beside_it() {
+    let (ring, mut seen) = recovering(&[]);
+    seen.cluster.findings.push(Finding {
+        kind: "store-damaged".to_owned(),
+        node: ring.members[0].name.clone(),
+        message: String::new(),
+        unhealthy: true,
+    });
+    let sets = ReplicaSets::of(&ring, &[], &seen).expect("a valid ring");
+    let tolerance = sets.tolerance(&seen.cluster);
+    assert_eq!((tolerance.failures, tolerance.spare), (0, Some(1)));
+}

@@ -15,7 +15,7 @@ pub(crate) enum Refusal {
     )]
     NothingLost,
     #[error(
-        "some replicas of the lost keys are still healing; try again when `torc status` shows none as recovering"
+        "some replicas of the lost keys are still healing; try again when `torc ring show` lists none as recovering"
     )]
     StillHealing,
 }

@@ -1,21 +1,43 @@
 //! The cluster configuration: members, buckets, current and target ring, under one version number.
 //!
 //! Invariant: a `Config` that passed [`Config::validate`] yields a ring on every node, and the same one.
-//! `torc-protocol` implements agreement on it; this crate only defines the value.
+//! `torc-protocol` implements agreement on it; this crate only defines the value. Most submodules define one of its
+//! [sections](extensions), and [`change`] has its transitions.
+
+pub(crate) mod address;
+pub mod auth;
+pub mod availability;
+pub mod backups;
+pub mod change;
+pub mod change_log;
+pub mod chosen_quorums;
+pub mod clock;
+pub mod extensions;
+pub mod hint_holders;
+pub mod holes;
+pub mod layout;
+pub mod log_history;
+mod quorum;
+pub mod quota;
+pub mod rates;
+pub mod read_only;
+pub mod recovery;
+pub mod region;
+pub mod revisions;
+pub mod secrets;
+pub mod version;
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::change::LastChange;
-use crate::extensions::Extensions;
-use crate::next_tables::TableKeys;
-use crate::owner_table::{OWNERS_MAX, OwnerTable};
-use crate::region::{Replicas, count_in, default_region};
-use crate::token::PARTITION_BITS_MAX;
-use crate::version::{ClusterVersion, NotFinalized};
-
-mod quorum;
+use crate::config::change::LastChange;
+use crate::config::extensions::Extensions;
+use crate::config::region::{Replicas, count_in, default_region};
+use crate::config::version::{ClusterVersion, NotFinalized};
+use crate::placement::next_tables::TableKeys;
+use crate::placement::owner_table::{OWNERS_MAX, OwnerTable};
+use crate::placement::token::PARTITION_BITS_MAX;
 
 pub use self::quorum::Quorum;
 
@@ -400,7 +422,7 @@ impl Config {
     }
 
     /// Returns the next config, with `current` as its members (sorted here), a new ring version and computed owners.
-    /// For tests and reports only: a real cluster changes members through a joint config ([`crate::change`]).
+    /// For tests and reports only: a real cluster changes members through a joint config ([`crate::config::change`]).
     #[must_use]
     pub fn with_members(&self, mut current: Vec<Member>) -> Self {
         current.sort_by_key(|m| m.id);

@@ -1,39 +1,17 @@
-//! The consistent-hash ring of torc as pure values: tokens, partitions, placement, members, the
-//! cluster configuration, and what a change of it would move. No I/O, no clocks, no randomness.
+//! The consistent-hash ring of torc and the cluster's config, as pure values. No I/O, no clocks, no randomness.
+//!
+//! [`placement`] finds the replicas of a key. [`config`] is the state on which all members agree.
 
-mod address;
-mod assign;
-pub mod auth;
-pub mod availability;
-pub mod backups;
-mod balance;
-pub mod change;
-pub mod change_log;
-pub mod chosen_quorums;
-pub mod clock;
 pub mod config;
-pub mod extensions;
-mod fair;
-pub mod hint_holders;
-pub mod holes;
-pub mod layout;
-pub mod log_history;
-mod next_tables;
-pub mod owner_table;
 pub mod placement;
-pub mod plan;
-pub mod quota;
-pub mod rates;
-pub mod read_only;
-mod rebalance;
-pub mod recovery;
-pub mod region;
-pub mod revisions;
-pub mod secrets;
-pub mod spans;
-pub mod token;
-pub mod version;
-mod walk;
+
+// Short paths for other crates. Code in this crate uses the full paths.
+pub use self::config::{
+    auth, availability, backups, change, change_log, chosen_quorums, clock, extensions,
+    hint_holders, holes, layout, log_history, quota, rates, read_only, recovery, region, revisions,
+    secrets, version,
+};
+pub use self::placement::{owner_table, plan, spans, token};
 
 pub use change::{ChangeEnd, LastChange, RingChange, StageError};
 pub use config::{

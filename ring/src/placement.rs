@@ -1,4 +1,6 @@
-//! Builds immutable owner tables from a config.
+//! Places keys on nodes. [`token`] hashes a key to its partition, and a [`Ring`] has the replicas of each partition.
+//!
+//! `walk` and `assign` derive the first replicas from virtual nodes, and `rebalance` edits them when the members change.
 //!
 //! Invariant: the tables are a pure function of the config. Any two machines compute identical ones, regardless
 //! of member order. Owners are either stored in the config or derived from the members' (node id, zone,
@@ -9,16 +11,27 @@
 //! Mirrokni, Thorup, Zadimoghaddam (2016) for the load bound. `docs/internals/ring-balance.md` explains how they are
 //! combined here, with measurements.
 
+mod assign;
+mod balance;
+mod fair;
+pub(crate) mod next_tables;
+pub mod owner_table;
+pub mod plan;
+pub(crate) mod rebalance;
+pub mod spans;
+pub mod token;
+mod walk;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
 
-use crate::assign::{assign, stand_ins_for};
+use crate::config::layout::KeyLayouts;
+use crate::config::region::{Replicas, members_in};
 use crate::config::{Bucket, BucketId, Config, Member, NodeId, REPLICAS_MAX};
-use crate::fair::{FairShare, ONE, fair_shares};
-use crate::layout::KeyLayouts;
-use crate::owner_table::OwnerTable;
-use crate::region::{Replicas, members_in};
-use crate::token::{PartitionId, Token};
+use crate::placement::assign::{assign, stand_ins_for};
+use crate::placement::fair::{FairShare, ONE, fair_shares};
+use crate::placement::owner_table::OwnerTable;
+use crate::placement::token::{PartitionId, Token};
 
 /// The tables of one configuration. Immutable: share it in an `Arc`.
 ///

@@ -26,7 +26,7 @@ LAYERS = {
     ),
     "node/src/http/routes": "route document self",
     "node/src/http/server": "tls socket watchdog request_id cors access trace router listeners self",
-    "protocol/src": "mutant types conflict paxos wire io fitness scan shard cluster self fixture",
+    "protocol/src": "codec mutant types conflict paxos wire io fitness scan shard cluster self fixture",
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
         "agree clocks effects peers configs context apply history vote trust start join leave"
@@ -60,6 +60,8 @@ LAYERS = {
 }
 # The modules of these directories may not use each other at all.
 INDEPENDENT = ("cli/src/commands", "node/src/http/handlers")
+
+CODEC = "protocol/src/codec.rs"
 
 # Front ends parse and render. They do not use each other, or the modules that `service` wraps.
 FRONT_ENDS = ("http", "resp")
@@ -178,12 +180,21 @@ def check_derefs(root: Path) -> Iterator[str]:
             yield f"{file.relative_to(root)}: `{match[0]}` needs `#[cfg(not(test))]`"
 
 
+def check_codec(root: Path) -> Iterator[str]:
+    """Yields one message for each source file that uses bincode itself."""
+    for file in sorted(root.glob("*/src/**/*.rs")):
+        name = file.relative_to(root)
+        if str(name) != CODEC and re.search(r"\bbincode::", TEXT.sub(blank, file.read_text(encoding="utf-8"))):
+            yield f"{name}: only {CODEC} may use bincode"
+
+
 def main() -> int:
     root = Path(__file__).resolve().parent.parent
     errors = [error for name, order in LAYERS.items() for error in check(root, name, order.split())]
     errors += [error for name in INDEPENDENT for error in check_independent(root, name)]
     errors += [error for front_end in FRONT_ENDS for error in check_front_end(root, front_end)]
     errors += check_derefs(root)
+    errors += check_codec(root)
     for error in errors:
         print(f"layers: {error}", file=sys.stderr)
     if not errors:

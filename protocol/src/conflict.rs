@@ -4,6 +4,7 @@
 
 use torc_ring::ConflictMode;
 
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::record::{
     HEADER_LEN, Kind, Outline, Record, RecordError, check, digest, expiry, kind_of, u64_at,
@@ -83,7 +84,7 @@ impl Stamp {
 }
 
 /// The metadata of a live key in a listing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Summary {
     /// The digest that the key's ETag is made of.
     pub digest: Digest,

@@ -4,6 +4,7 @@
 //! in the server and in the simulator. Nothing here opens a file or a socket or reads a clock.
 
 pub mod cluster;
+pub mod codec;
 mod conflict;
 pub mod fitness;
 #[cfg(test)]

@@ -9,12 +9,11 @@ use std::collections::BTreeSet;
 
 use torc_ring::NodeId;
 
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 
 /// Identifies one round of one proposer. Ordered by time, then by node.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Ballot {
     /// Minted for this round.
     pub hlc: Hlc,

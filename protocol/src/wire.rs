@@ -1,16 +1,15 @@
-//! The wire format: a version byte, then the message in bincode's "legacy" layout (fixed-width little
-//! endian integers), under a length limit. Values are never copied: a decoded message shares the frame.
+//! The wire format: a version byte, then the message in the [fixed-width format](codec::Fixed), under a length
+//! limit. Values are never copied: a decoded message shares the frame.
 //!
 //! Invariant: whatever bytes arrive, decoding ends in a message or an error, and allocates no more than
 //! the frame's own length (a hostile length prefix without the limit would abort the process).
-//! This file is the only one that configures bincode; message types only derive its traits.
 
-use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
-use bincode::enc::{Encode, Encoder};
-use bincode::error::{DecodeError, EncodeError};
 use bytes::{BufMut, Bytes, BytesMut};
 use torc_ring::{BucketId, ClusterVersion, Config, ConfigError, Token};
 
+use crate::codec::{
+    self, BorrowDecode, BorrowDecoder, Decode, DecodeError, Encode, EncodeError, Encoder,
+};
 use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
 use crate::types::siblings::SiblingLimit;
 use crate::wire::message::{PeerMessage, RecordKey, SiblingWrite};
@@ -77,8 +76,8 @@ pub struct Frame(Bytes);
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Blob(pub Bytes);
 
-fn config() -> impl bincode::config::Config {
-    bincode::config::legacy().with_limit::<MESSAGE_LEN_MAX>()
+fn config() -> codec::Fixed<MESSAGE_LEN_MAX> {
+    codec::fixed()
 }
 
 /// Appends the encoded message to `out`, without a length prefix, and returns its length.
@@ -89,7 +88,7 @@ pub fn encode(message: &PeerMessage, out: &mut BytesMut) -> Result<usize, WireEr
     let start = out.len();
     out.put_u8(WIRE_VERSION);
     let mut writer = Appender(out);
-    let result = bincode::encode_into_writer(message, &mut writer, config());
+    let result = codec::encode_into_writer(message, &mut writer, config());
     let len = out.len() - start;
     match result {
         Ok(()) if len <= MESSAGE_LEN_MAX => Ok(len),
@@ -119,7 +118,7 @@ pub fn decode(frame: &Bytes) -> Result<PeerMessage, WireError> {
     }
     let body = frame.slice(1..);
     let context = Frame(body.clone());
-    let (message, used) = bincode::borrow_decode_from_slice_with_context(&body, config(), context)?;
+    let (message, used) = codec::borrow_decode_from_slice_with_context(&body, config(), context)?;
     if used < body.len() {
         return Err(WireError::Trailing {
             left: body.len() - used,
@@ -166,10 +165,10 @@ pub fn encode_config(value: &Config) -> Result<Bytes, WireError> {
             value,
             &value.extensions,
         );
-        let mut out = bincode::serde::encode_to_vec(parts, config())?;
+        let mut out = codec::serde::encode_to_vec(parts, config())?;
         if value.uses_regions() {
             out[0] = CONFIG_REGIONS;
-            out.extend(bincode::serde::encode_to_vec(
+            out.extend(codec::serde::encode_to_vec(
                 value.stored_regions(),
                 config(),
             )?);
@@ -178,7 +177,7 @@ pub fn encode_config(value: &Config) -> Result<Bytes, WireError> {
     }
     let (version, left_out) = form(value);
     let mut out = vec![version];
-    out.extend(bincode::serde::encode_to_vec(value, config())?);
+    out.extend(codec::serde::encode_to_vec(value, config())?);
     out.truncate(out.len() - left_out);
     Ok(out.into())
 }
@@ -197,7 +196,7 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
         theirs => return Err(WireError::Version { theirs }),
     };
     let body = [body, &NOTHING[..left_out]].concat();
-    let (value, used): (Config, usize) = bincode::serde::decode_from_slice(&body, config())?;
+    let (value, used): (Config, usize) = codec::serde::decode_from_slice(&body, config())?;
     if used < body.len() {
         return Err(WireError::Trailing {
             left: body.len() - used,
@@ -213,18 +212,18 @@ pub fn decode_config(bytes: &[u8]) -> Result<Config, WireError> {
 }
 
 fn decode_versioned_config(format: u8, body: &[u8]) -> Result<Config, WireError> {
-    let (version, used): (ClusterVersion, _) = bincode::serde::decode_from_slice(body, config())?;
+    let (version, used): (ClusterVersion, _) = codec::serde::decode_from_slice(body, config())?;
     if !version.is_supported() {
         return Err(ConfigError::UnsupportedVersion { version }.into());
     }
-    let ((base, extensions), len) = bincode::serde::decode_from_slice(&body[used..], config())?;
+    let ((base, extensions), len) = codec::serde::decode_from_slice(&body[used..], config())?;
     let mut value = Config {
         cluster_version: version,
         extensions,
         ..base
     };
     if format == CONFIG_REGIONS {
-        let (regions, _) = bincode::serde::decode_from_slice(&body[used + len..], config())?;
+        let (regions, _) = codec::serde::decode_from_slice(&body[used + len..], config())?;
         value.restore_regions(regions);
     }
     // Rules out trailing bytes, and sections that are repeated, out of order or empty.
@@ -237,7 +236,7 @@ fn decode_versioned_config(format: u8, body: &[u8]) -> Result<Config, WireError>
 
 struct Appender<'a>(&'a mut BytesMut);
 
-impl bincode::enc::write::Writer for Appender<'_> {
+impl codec::Writer for Appender<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0.put_slice(bytes);
         Ok(())

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use torc_protocol::codec;
 use torc_protocol::io::program::DELEGATED_BYTES_MAX;
 use torc_protocol::register::Expiry;
 
@@ -78,18 +79,18 @@ enum Part {
 /// The fields of [`Blocked`].
 type Wait = (Vec<Bytes>, Kind, Option<Duration>, Vec<Bytes>);
 
-fn format() -> impl bincode::config::Config {
-    bincode::config::standard().with_limit::<DECODED_BYTES_MAX>()
+fn format() -> codec::Compact<DECODED_BYTES_MAX> {
+    codec::compact()
 }
 
 fn encode(value: &impl Serialize) -> Option<Bytes> {
     let mut buffer = [0; DELEGATED_BYTES_MAX];
-    let len = bincode::serde::encode_into_slice(value, &mut buffer, format()).ok()?;
+    let len = codec::serde::encode_into_slice(value, &mut buffer, format()).ok()?;
     Some(Bytes::copy_from_slice(&buffer[..len]))
 }
 
 fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    let (value, len) = bincode::serde::decode_from_slice(bytes, format()).ok()?;
+    let (value, len) = codec::serde::decode_from_slice(bytes, format()).ok()?;
     (len == bytes.len()).then_some(value)
 }
 

@@ -6,22 +6,11 @@
 
 use std::fmt;
 
+use crate::codec::{Decode, Encode};
 use crate::types::time::{SECOND, Wall};
 
 /// 52 bits of microseconds since 1970, then 12 bits of counter. Ordered as a number.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    bincode::Encode,
-    bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Hlc(pub u64);
 
 /// Bits of the counter.

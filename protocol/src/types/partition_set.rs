@@ -3,9 +3,9 @@
 //! A stripe is the set of partitions with the same remainder modulo [`STRIPES`]. Every possible number of shards
 //! divides that, so a stripe belongs to one shard on every node, and one message can concern all of it.
 
-use bincode::de::{Decode, Decoder};
-use bincode::error::DecodeError;
 use torc_ring::PartitionId;
+
+use crate::codec::{self, Decode, DecodeError, Decoder, Encode};
 
 /// The number of stripes.
 pub const STRIPES: u16 = 32;
@@ -40,7 +40,7 @@ impl Stripe {
 }
 
 /// A set of partitions.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode)]
 pub struct PartitionSet {
     /// The words that are not zero, sorted by their index.
     words: Vec<(u16, u64)>,
@@ -187,13 +187,12 @@ impl<Context> Decode<Context> for PartitionSet {
     }
 }
 
-bincode::impl_borrow_decode!(PartitionSet);
+codec::impl_borrow_decode!(PartitionSet);
 
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
-    use bincode::config::legacy;
     use proptest::prelude::*;
 
     use super::*;
@@ -229,8 +228,8 @@ mod tests {
         fn only_canonical_encodings_are_decoded(
             words in prop::collection::vec((prop_oneof![0_u16..4, 1_020_u16..1_028], 0_u64..9), 0..4),
         ) {
-            let bytes = bincode::encode_to_vec(&words, legacy()).expect("encodes");
-            let decoded = bincode::decode_from_slice::<PartitionSet, _>(&bytes, legacy());
+            let bytes = codec::encode_to_vec(&words, codec::fixed::<{ 1 << 20 }>()).expect("encodes");
+            let decoded = codec::decode_from_slice::<PartitionSet, _>(&bytes, codec::fixed::<{ 1 << 20 }>());
             let is_valid = words.is_sorted_by(|a, b| a.0 < b.0)
                 && words.iter().all(|&(index, bits)| index < 1_024 && bits != 0);
             let rebuilt = decoded.ok().map(|it| it.0.iter().collect::<PartitionSet>().words);

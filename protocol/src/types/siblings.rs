@@ -34,6 +34,7 @@ use std::collections::btree_map::Entry;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use torc_ring::NodeId;
 
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::record::{CONTENT_TYPE_MAX, Kind, Record, RecordError, VALUE_LEN_MAX, stub};
 use crate::types::version::Version;
@@ -80,9 +81,7 @@ impl SiblingLimit {
 }
 
 /// Identifies one write of one key.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Dot {
     /// The replica that minted it.
     #[bincode(with_serde)]

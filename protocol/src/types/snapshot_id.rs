@@ -3,14 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use crate::codec::{Decode, Encode};
+
 /// Hexadecimal digits of the time and of the random part.
 const TIME_DIGITS: usize = 14;
 const NONCE_DIGITS: usize = 8;
 
 /// Identifies a snapshot. Ids sort by time.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct SnapshotId {
     /// The physical time at which it was taken, in microseconds since 1970. Expiry is judged at this time.
     pub micros: u64,

@@ -7,12 +7,11 @@ use std::fmt;
 
 use torc_ring::NodeId;
 
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 
 /// Version of a write: ordered by time, then by the node that minted it. Never minted twice.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Version {
     /// The timestamp.
     pub hlc: Hlc,
@@ -29,9 +28,7 @@ impl fmt::Display for Version {
 
 /// A record's version and content hash, which replicas compare instead of values. Two records are
 /// equal if and only if their digests are, barring a 64-bit hash collision within one version.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Digest {
     /// The version; for a sibling set, that of its highest dot.
     pub version: Version,

@@ -2,10 +2,11 @@
 
 use torc_ring::BucketId;
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::wire::Blob;
 
 /// Asks a node for entries of its log.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct LogRequest {
     /// The bucket.
@@ -20,7 +21,7 @@ pub struct LogRequest {
 }
 
 /// One node's response to a [`LogRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct LogPage {
     /// The request's position.
@@ -34,7 +35,7 @@ pub struct LogPage {
 }
 
 /// The reason why a [`LogPage`] ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PageEnd {
     /// It reached a limit.
     Limit,
@@ -45,7 +46,7 @@ pub enum PageEnd {
 }
 
 /// A key that a node has stored.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct LogEntry {
     /// The entry's position in its log.

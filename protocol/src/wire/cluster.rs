@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use torc_ring::{ClusterId, ConfigVersion, Member, NodeId, RingVersion};
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::paxos::Ballot;
 
 use crate::types::hlc::Hlc;
@@ -20,7 +21,7 @@ pub const JOINERS_MAX: usize = 64;
 pub const CONFIGS_MAX: usize = 16;
 
 /// A message between cluster state machines.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ClusterMessage {
     /// A heartbeat that carries the sender's config versions and clock bound.
@@ -246,7 +247,7 @@ pub enum ClusterMessage {
 }
 
 /// The sender's state, included in every ping and pong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Standing {
     /// Its cluster, if it knows one.
     #[bincode(with_serde)]
@@ -262,7 +263,7 @@ pub struct Standing {
 }
 
 /// Why a node cannot become a member.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Encode, Decode)]
 pub enum JoinRefusal {
     /// The joiner is older or newer than the cluster.
     #[error(
@@ -393,7 +394,7 @@ impl JoinRefusal {
 }
 
 /// What keeps a member from finishing its part of a ring change.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Obstacles {
     /// Members that are down or do not respond, and that it must copy from or deliver counted hints to.
     #[bincode(with_serde)]
@@ -403,7 +404,7 @@ pub struct Obstacles {
 }
 
 /// One member's progress in a joint phase.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Progress {
     /// All data that it gains is durably stored.
     pub covered: bool,

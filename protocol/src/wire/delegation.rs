@@ -4,13 +4,14 @@
 
 use torc_ring::{BucketId, Token};
 
+use crate::codec::{BorrowDecode, Encode};
 use crate::conflict::register::UpdateId;
 use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 use crate::wire::message::OpId;
 
 /// A request to the home of a token.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct HomeRequest {
     /// The bucket of the keys.
@@ -24,7 +25,7 @@ pub struct HomeRequest {
 }
 
 /// The operation of a [`HomeRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum HomeRequestKind {
     /// Run a program.
@@ -39,7 +40,7 @@ pub enum HomeRequestKind {
 }
 
 /// Any later message. Each is addressed to an operation, like a reply.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum Delegation {
     /// The home asks for consent to commit the program.
@@ -88,7 +89,7 @@ pub enum Delegation {
 }
 
 /// All that an origin needs to answer its client without the home.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Offer {
     /// The address for [`Delegation::Consent`].

@@ -5,12 +5,13 @@
 
 use torc_ring::{BucketId, PartitionId, RingVersion};
 
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::partition_set::PartitionSet;
 use crate::wire::message::OpId;
 
 /// A request or response about a bucket partition's floor.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct FloorMessage {
     /// Identifies the step; the response echoes it.
     pub op: OpId,
@@ -30,7 +31,7 @@ pub struct FloorMessage {
 }
 
 /// The payload of a [`FloorMessage`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FloorBody {
     /// A request.
     Ask(FloorAsk),
@@ -41,7 +42,7 @@ pub enum FloorBody {
 }
 
 /// What a new replica has to inherit from the sender in one stripe.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StripeMarks {
     /// At most one entry for each bucket.
     pub marked: Vec<MarkedPartitions>,
@@ -50,7 +51,7 @@ pub struct StripeMarks {
 }
 
 /// The partitions of a bucket that have a floor, a close or a promise.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct MarkedPartitions {
     /// The bucket.
     #[bincode(with_serde)]
@@ -60,7 +61,7 @@ pub struct MarkedPartitions {
 }
 
 /// A step of a floor raise, or a new replica's query for the close.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FloorAsk {
     /// To a replica: report the highest floor that its own clock allows.
     Limit,
@@ -98,7 +99,7 @@ pub enum FloorAsk {
 }
 
 /// A response to a [`FloorAsk`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FloorAnswer {
     /// Response to [`FloorAsk::Limit`].
     Limit {
@@ -126,7 +127,7 @@ pub enum FloorAnswer {
 }
 
 /// The reason why a node refuses a step. The raise is aborted and retried later.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum FloorRefusal {
     /// The two nodes are at different ring versions.
     RingVersion,

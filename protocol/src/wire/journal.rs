@@ -4,6 +4,7 @@
 
 use torc_ring::BucketId;
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::version::Digest;
 use crate::wire::message::Cursor;
@@ -12,7 +13,7 @@ use crate::wire::message::Cursor;
 pub const ENTRIES_MAX: usize = 1_000;
 
 /// Identifies an entry, and with it all earlier entries of its journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Position {
     /// Rises with each entry. A refused commit leaves its numbers unused.
     pub number: u64,
@@ -56,7 +57,7 @@ impl Entry {
 }
 
 /// The state of a replica's journal.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Head {
     /// The last committed entry; `None` if the replica has no record.
     pub position: Option<Position>,
@@ -69,7 +70,7 @@ pub struct Head {
 }
 
 /// A request for the page of a journal that follows a position.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PageRequest {
     /// The bucket.
     #[bincode(with_serde)]
@@ -81,7 +82,7 @@ pub struct PageRequest {
 }
 
 /// A page of a journal, without keys.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Page {
     /// One for each record.
     pub fingerprints: Vec<u64>,
@@ -92,7 +93,7 @@ pub struct Page {
 }
 
 /// The sum of the records' hashes in a small range of keys, which begins after the previous range.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct RangeSum {
     /// The last key; `None` at the end of the partition.

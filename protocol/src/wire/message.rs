@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, RingVersion, Token};
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
@@ -23,9 +24,7 @@ use crate::wire::sync::SyncMessage;
 
 /// Identifies a request and its reply, uniquely per sender and across restarts: the shard's index
 /// in the top [`OpId::SHARD_BITS`] bits, then a counter with a random start.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct OpId(pub u64);
 
 impl OpId {
@@ -72,7 +71,7 @@ impl RecordKey {
 pub const TRACE_LEN_MAX: usize = 128;
 
 /// A message between two nodes.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct PeerMessage {
     /// The sender's clock.
@@ -82,7 +81,7 @@ pub struct PeerMessage {
 }
 
 /// The payload of a [`PeerMessage`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum PeerBody {
     /// A coordinator's request to a replica.
@@ -112,7 +111,7 @@ impl PeerBody {
 }
 
 /// A write or register accept on its way through a relay. Each replica replies to the coordinator directly.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Relay {
     /// The part of the way.
@@ -122,7 +121,7 @@ pub struct Relay {
 }
 
 /// The two hops of a [`Relay`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Route {
     /// From the coordinator: serve the request, and pass it on to these replicas.
     Onward(#[bincode(with_serde)] Vec<NodeId>),
@@ -131,7 +130,7 @@ pub enum Route {
 }
 
 /// A coordinator's request to a replica.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Request {
     /// Identifies the request; the reply echoes it.
@@ -148,7 +147,7 @@ pub struct Request {
 }
 
 /// The reason why a record is sent. It selects the replica's admission checks and metrics.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum WritePurpose {
     /// A client's write. The only kind whose version must lie within the clock drift.
     Client,
@@ -159,7 +158,7 @@ pub enum WritePurpose {
 }
 
 /// The operation that a coordinator requests.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum RequestKind {
     /// Merge this record into the key's state and make it durable.
@@ -329,7 +328,7 @@ pub struct SiblingWrite {
 }
 
 /// A position in a bucket's (token, key) order.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Cursor {
     /// Token.
@@ -340,7 +339,7 @@ pub struct Cursor {
 }
 
 /// A replica's reply to a coordinator.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Reply {
     /// The id of the request.
@@ -355,7 +354,7 @@ pub struct Reply {
 }
 
 /// The result in a replica's reply.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ReplyKind {
     /// The write is durable; this version is stored now.
@@ -408,7 +407,7 @@ pub enum ReplyKind {
 }
 
 /// One page of a replica's keys.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Listed {
     /// In order of (token, key); tombstones and expired values included.
@@ -418,7 +417,7 @@ pub struct Listed {
 }
 
 /// A key in a [`Listed`] page.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ListEntry {
     /// The token and key.
@@ -434,7 +433,7 @@ pub struct ListEntry {
 }
 
 /// The reason why a replica refuses a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Refusal {
     /// The two nodes are at different ring versions; this is the replica's config version.
     RingVersion {

@@ -1,12 +1,12 @@
 //! Messages about the consensus register of one key, and the addresses of its promise and archived receipts.
 
-use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
-use bincode::enc::{Encode, Encoder};
-use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
 use torc_ring::Token;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
+use crate::codec::{
+    BorrowDecode, BorrowDecoder, Decode, DecodeError, Encode, EncodeError, Encoder,
+};
 use crate::conflict::register::{
     ArchiveRequest, KeyedReceipt, Outcome, TxnReply, TxnRequest, Update, UpdateId,
 };
@@ -61,7 +61,7 @@ pub fn is_internal_name(key: &[u8]) -> bool {
 }
 
 /// A request to an acceptor.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum AcceptorRequest {
     /// Report the accepted state without writing.
@@ -118,7 +118,7 @@ pub enum AcceptorRequest {
 }
 
 /// A request from a coordinator to the replica that proposes for it.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum ProposerRequest {
     /// Return a chosen value.
@@ -149,7 +149,7 @@ pub enum ProposerRequest {
 }
 
 /// Who waits for a hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum HoldKind {
     /// The sender writes nothing. A write waits for at most half of its time.
     Snapshot,
@@ -160,7 +160,7 @@ pub enum HoldKind {
 }
 
 /// The time for which proposers keep a coordinator's holds. Both live only in memory, and no safety rule relies on them.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Lease {
     /// Identifies the lease on its node.
     pub op: OpId,
@@ -171,7 +171,7 @@ pub struct Lease {
 }
 
 /// A reply of an acceptor or a proposer.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum RegisterReply {
     /// Answers [`AcceptorRequest::Read`] where no higher ballot was promised.

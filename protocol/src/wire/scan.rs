@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
-use bincode::enc::{Encode, Encoder};
-use bincode::error::{DecodeError, EncodeError};
 use bytes::Bytes;
 use torc_ring::{BucketId, Config, NodeId};
 
+use crate::codec::{
+    BorrowDecode, BorrowDecoder, Decode, DecodeError, Encode, EncodeError, Encoder,
+};
 use crate::conflict::Summary;
 use crate::types::key_range::{BOUND_LEN_MAX, KeyRange};
 use crate::types::record::Record;
@@ -17,7 +17,7 @@ use crate::wire::{Blob, Frame};
 pub(crate) mod packed;
 
 /// Asks a node for the first keys of a range, across all partitions that it holds.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ScanRequest {
     /// The bucket.
@@ -34,7 +34,7 @@ pub struct ScanRequest {
 }
 
 /// One node's response to a [`ScanRequest`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ScanPage {
     /// Live keys, and registers whose deletion or expiry is not known to be chosen, in scan order. The rest
@@ -45,7 +45,7 @@ pub struct ScanPage {
 }
 
 /// A record in a [`ScanPage`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct ScanEntry {
     /// The key.

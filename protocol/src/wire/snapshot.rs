@@ -2,6 +2,7 @@
 
 use torc_ring::{BucketId, NodeId, Quorum, RingVersion, Token};
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::Blob;
 use crate::wire::message::{Cursor, OpId, RecordKey};
@@ -24,7 +25,7 @@ pub fn tokens_of(slot: Slot) -> (Token, Token) {
 }
 
 /// Defines a snapshot: with the ring, it determines the value of every key.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Descriptor {
     /// The id.
     pub id: SnapshotId,
@@ -49,7 +50,7 @@ impl Descriptor {
 }
 
 /// Asks the nodes to remember which slots are written after a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Tracking {
     /// An earlier snapshot with tracking, with which the new one is to be compared.
     pub since: Option<SnapshotId>,
@@ -58,7 +59,7 @@ pub struct Tracking {
 }
 
 /// Asks a node for the first keys of some token ranges.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct TokenRequest {
     /// The bucket.
@@ -76,7 +77,7 @@ pub struct TokenRequest {
 }
 
 /// A request about snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SnapshotRequest {
     /// Confirm that a hold could begin now.
@@ -155,7 +156,7 @@ impl SnapshotRequest {
 }
 
 /// A node's knowledge of a snapshot that it holds.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Description {
     /// The snapshot.
@@ -167,7 +168,7 @@ pub struct Description {
 }
 
 /// The response of one shard.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ShardAck {
     /// The request has taken effect.
     Done,
@@ -180,7 +181,7 @@ pub enum ShardAck {
 }
 
 /// A reply about snapshots.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SnapshotReply {
     /// Answers a request to all shards.
@@ -201,9 +202,7 @@ pub enum SnapshotReply {
 }
 
 /// The reason why a snapshot cannot be taken or read.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, bincode::Encode, bincode::Decode,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error, Encode, Decode)]
 pub enum SnapshotError {
     /// It has expired or was deleted, or the nodes that a read needs have lost it.
     #[error("the snapshot has expired, was deleted or is lost")]

@@ -8,6 +8,7 @@
 
 use torc_ring::{BucketId, PartitionId, RingVersion, Token};
 
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::partition_set::PartitionSet;
 use crate::types::record::Record;
@@ -29,7 +30,7 @@ pub(crate) const DIGEST_BYTES: u64 = 64;
 const _: () = assert!(SUMS_MAX * 16 <= SYNC_BYTES_MAX);
 
 /// A request or response about a partition.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct SyncMessage {
     /// The session id, chosen by the initiator.
@@ -49,7 +50,7 @@ pub struct SyncMessage {
 }
 
 /// The payload of a [`SyncMessage`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncBody {
     /// A request.
@@ -64,7 +65,7 @@ pub enum SyncBody {
 }
 
 /// A request to another replica of a partition.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncAsk {
     /// The roots of these buckets' trees.
@@ -208,7 +209,7 @@ impl SyncAsk {
 }
 
 /// A response to a [`SyncAsk`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum SyncAnswer {
     /// Response to [`SyncAsk::Roots`], in request order.
@@ -278,7 +279,7 @@ pub enum SyncAnswer {
 }
 
 /// The root of a tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Root {
     /// The sum of all leaves.
     pub sum: u128,
@@ -294,7 +295,7 @@ pub struct Root {
 }
 
 /// A key and its state.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct SyncEntry {
     /// Token and key.
@@ -312,7 +313,7 @@ impl SyncEntry {
 }
 
 /// The reason why a request is refused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum SyncRefusal {
     /// The ring versions differ; carries the responder's config version.
     RingVersion {
@@ -351,7 +352,7 @@ mod tests {
                 entries: vec![entry.clone(); count],
                 reached: None,
             };
-            let encoded = bincode::encode_to_vec(answer, bincode::config::legacy());
+            let encoded = crate::codec::encode_to_vec(answer, crate::wire::config());
             encoded.expect("encodes").len()
         });
         sizes[1] -= sizes[0];

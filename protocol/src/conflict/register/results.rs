@@ -5,6 +5,7 @@
 
 use super::TxnResult;
 use super::state::{encode, format};
+use crate::codec::{self, BorrowDecode, Decode, Encode};
 use crate::types::record::Record;
 use crate::types::version::Digest;
 
@@ -15,10 +16,10 @@ pub const KEPT_VALUE_BYTES_MAX: usize = 16 << 10;
 pub const KEPT_RESULTS_MAX: usize = 1_024;
 
 /// Encoded results, one after the other and in any order.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeptResults(Vec<u8>);
 
-#[derive(bincode::Encode, bincode::BorrowDecode)]
+#[derive(Encode, BorrowDecode)]
 struct Entry<'a> {
     index: u16,
     existed: bool,
@@ -53,7 +54,7 @@ impl KeptResults {
         let (mut results, mut rest) = (vec![None; count], &self.0[..]);
         while !rest.is_empty() {
             let (entry, used): (Entry<'_>, _) =
-                bincode::borrow_decode_from_slice(rest, format()).ok()?;
+                codec::borrow_decode_from_slice(rest, format()).ok()?;
             rest = &rest[used..];
             let value = entry.record.map(|it| Record::parse(it.to_vec().into()));
             *results.get_mut(usize::from(entry.index))? = Some(TxnResult {
@@ -74,7 +75,7 @@ impl KeptResults {
     /// Returns whether encoded results contain a key's value: one that was read, or a counter's.
     pub(super) fn have_value(mut bytes: &[u8]) -> bool {
         while let Ok((entry, used)) =
-            bincode::borrow_decode_from_slice::<Entry<'_>, _>(bytes, format())
+            codec::borrow_decode_from_slice::<Entry<'_>, _>(bytes, format())
         {
             if entry.record.is_some() || entry.number.is_some() {
                 return true;

@@ -13,6 +13,7 @@ use super::{
     Action, Current, Expiry, FailureCause, KeptResults, Lifetime, Outcome, Update, UpdateId,
     lifetime, revision,
 };
+use crate::codec::{self, Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Parts, Record};
 use crate::types::time::SECOND;
@@ -49,7 +50,7 @@ pub struct State {
     read_only: bool,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 struct Ledger {
     /// Updates up to this timestamp may have been applied and forgotten.
     horizon: Hlc,
@@ -57,14 +58,14 @@ struct Ledger {
     keyed: Vec<KeyedReceipt>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct Receipt {
     id: UpdateId,
     outcome: Outcome,
 }
 
 /// The proposer's clocks and settings during one round.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RoundContext {
     /// Physical time in microseconds since 1970, for expiry.
     pub wall: u64,
@@ -78,12 +79,12 @@ pub struct RoundContext {
     pub default_ttl_ms: Option<u64>,
 }
 
-pub(super) fn format() -> impl bincode::config::Config {
-    bincode::config::standard().with_limit::<LEDGER_BYTES_MAX>()
+pub(super) fn format() -> codec::Compact<LEDGER_BYTES_MAX> {
+    codec::compact()
 }
 
-pub(super) fn encode(value: &impl bincode::Encode) -> Vec<u8> {
-    bincode::encode_to_vec(value, format()).expect("plain data encodes into memory")
+pub(super) fn encode(value: &impl Encode) -> Vec<u8> {
+    codec::encode_to_vec(value, format()).expect("plain data encodes into memory")
 }
 
 impl State {
@@ -107,7 +108,7 @@ impl State {
     #[must_use]
     pub fn decode(record: &Record) -> Option<Self> {
         let bytes = record.register_ledger()?;
-        let (ledger, used) = bincode::decode_from_slice(bytes, format()).ok()?;
+        let (ledger, used) = codec::decode_from_slice(bytes, format()).ok()?;
         let current = record.client_view();
         (used == bytes.len()).then_some(Self {
             current,

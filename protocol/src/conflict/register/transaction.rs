@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{Condition, Current, KeptResults, Update, UpdateId};
+use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::Digest;
@@ -14,7 +15,7 @@ use crate::types::version::Digest;
 pub const TXN_READ_BYTES_MAX: usize = 16 << 20;
 
 /// What a transaction does with a key. If a condition does not hold, the whole transaction fails.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum TxnAction {
     /// Returns the value. An absent key is no failure, unless the condition requires a value.
@@ -65,7 +66,7 @@ impl TxnAction {
 }
 
 /// The state of a key just after one operation of a committed transaction.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct TxnResult {
     /// Whether the key had a value just before the operation.
@@ -82,7 +83,7 @@ pub struct TxnResult {
 }
 
 /// The operation that made a transaction fail.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TxnFailure {
     /// Its index in the transaction.
     pub index: u16,
@@ -91,7 +92,7 @@ pub struct TxnFailure {
 }
 
 /// Why an operation of a transaction failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FailureCause {
     /// The condition did not hold for the value with this digest, or for an absent key.
     ConditionFailed(Option<Digest>),
@@ -107,7 +108,7 @@ pub enum FailureCause {
 }
 
 /// One attempt to commit a transaction.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Attempt {
     /// Unique to the attempt, and the same in all its registers.
     pub id: UpdateId,
@@ -121,7 +122,7 @@ pub struct Attempt {
 pub type IndexedAction = (u16, TxnAction);
 
 /// The update of the primary that commits an attempt, or records why it failed.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub struct Decide {
     /// The attempt.
@@ -139,7 +140,7 @@ pub struct Decide {
 }
 
 /// The part of a Decide that needs [`torc_ring::Feature::TransactionReplay`].
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct DecideExtras {
     /// The results on the locked keys, for the receipt. Empty without an idempotency key.
     pub results: KeptResults,
@@ -150,7 +151,7 @@ pub struct DecideExtras {
 }
 
 /// The expiry of a key's last value, in microseconds since 1970.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Lifetime {
     /// The value is still there.
     Expires(u64),
@@ -178,7 +179,7 @@ impl Lifetime {
 }
 
 /// A request of a transaction, or about one. Each can be repeated. Needs [`torc_ring::Feature::Transactions`].
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum TxnRequest {
     /// Run the operations, and hold their result in an intent.
@@ -215,7 +216,7 @@ pub enum TxnRequest {
 }
 
 /// A register's reply to a [`TxnRequest`], or to another request that meets an intent.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::BorrowDecode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 #[bincode(decode_context = "crate::wire::Frame")]
 pub enum TxnReply {
     /// The intent is stored. There is one result per operation.
@@ -254,7 +255,7 @@ pub enum TxnReply {
 }
 
 /// How an attempt ended, as its receipt records it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Decision {
     /// It committed.
     Committed,

@@ -5,6 +5,7 @@ use torc_ring::Feature;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::FailureCause;
+use crate::codec::{Decode, Encode};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
 use crate::types::version::{Digest, Version};
@@ -27,7 +28,7 @@ pub struct Update {
 }
 
 /// The kind of an [`Update`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Action {
     /// Stores a value.
     Put,
@@ -45,7 +46,7 @@ pub enum Action {
 }
 
 /// An increment that has a condition on its sum, or a stricter syntax.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Addition {
     /// The number to add.
     pub by: i64,
@@ -66,7 +67,7 @@ pub(crate) struct Current {
 }
 
 /// When a written value expires.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Expiry {
     /// After the bucket's TTL. An increment of an existing key keeps its expiry.
     Default,
@@ -83,7 +84,7 @@ pub enum Expiry {
 }
 
 /// A precondition with the meaning of RFC 9110, section 13.1. The default always holds.
-#[derive(Clone, Debug, Default, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Condition {
     /// The key must have one of these values.
     pub if_match: Option<Tags>,
@@ -92,7 +93,7 @@ pub struct Condition {
 }
 
 /// A set of values.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Tags {
     /// Every value.
     Any,
@@ -103,7 +104,7 @@ pub enum Tags {
 }
 
 /// The identity that a coordinator gives an update before forwarding it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct UpdateId {
     /// The coordinator and a timestamp that it minted.
     pub version: Version,
@@ -112,7 +113,7 @@ pub struct UpdateId {
 }
 
 /// The result of an update. Anything but the first two means that the value did not change.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Outcome {
     /// The value or tombstone with this digest was written.
     Written(Digest),

@@ -6,15 +6,14 @@
 //!
 //! Invariant: a value has exactly one encoding.
 
-use bincode::de::read::BorrowReader as _;
-use bincode::de::{BorrowDecode, BorrowDecoder, Decode};
-use bincode::enc::write::Writer as _;
-use bincode::enc::{Encode, Encoder};
-use bincode::error::{DecodeError, EncodeError};
 use bytes::{Bytes, BytesMut};
 use torc_ring::{BucketId, NodeId};
 
 use super::{PackedPage, ScanEntry, ScanPage, ScanRequest, Share, ShareRequest};
+use crate::codec::{
+    BorrowDecode, BorrowDecoder, BorrowReader as _, Decode, DecodeError, Encode, EncodeError,
+    Encoder, Writer as _,
+};
 use crate::conflict::Summary;
 use crate::types::key_range::{BOUND_LEN_MAX, KeyRange};
 use crate::types::record::Record;

@@ -5,6 +5,7 @@
 //! none of an update that did not happen. Records are collected like deleted registers, after their window.
 
 use super::{KeyedReceipt, Ledger, State};
+use crate::codec::{Decode, Encode};
 use crate::conflict::register::{KeptResults, Outcome};
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
@@ -17,7 +18,7 @@ const HEADROOM: usize = 4;
 const RESULT_BYTES_PER_RECEIPT: usize = 256;
 
 /// The work that a round needs from a majority of the acceptors before it can apply its updates.
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ArchiveRequest {
     /// Chosen receipts to store durably.
     pub store: Vec<KeyedReceipt>,

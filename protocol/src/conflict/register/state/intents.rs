@@ -5,6 +5,7 @@
 //! one too, so the primary decides once.
 
 use super::{RoundContext, State, encode, format};
+use crate::codec::{self, Decode, Encode};
 use crate::conflict::register::{
     Attempt, Decide, DecideExtras, Decision, FailureCause, IndexedAction, KeptResults, Lifetime,
     Outcome, TXN_READ_BYTES_MAX, TxnAction, TxnFailure, TxnReply, TxnRequest, TxnResult, UpdateId,
@@ -27,14 +28,14 @@ pub(super) struct Unsettled {
     commits: Vec<CommitRecord>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 struct Intent {
     attempt: Attempt,
     /// The round that ran the operations. A repeated Lock runs them in it again, and so has the same results.
     context: RoundContext,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 struct CommitRecord {
     id: UpdateId,
     locked: Vec<Vec<u8>>,
@@ -42,7 +43,7 @@ struct CommitRecord {
 }
 
 /// A [`TxnResult`] of a Decide, which runs no get.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, bincode::Encode, bincode::Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 struct StoredResult {
     existed: bool,
     digest: Option<Digest>,
@@ -83,7 +84,7 @@ impl Unsettled {
         let Some(bytes) = record.transaction_entries() else {
             return Some(Self::default());
         };
-        let ((intent, commits), used) = bincode::decode_from_slice(bytes, format()).ok()?;
+        let ((intent, commits), used) = codec::decode_from_slice(bytes, format()).ok()?;
         (used == bytes.len()).then(|| Self {
             intent,
             staged: record.staged(),

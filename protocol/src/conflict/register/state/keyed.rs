@@ -3,12 +3,10 @@
 //! Invariant: a key has at most one receipt in the ledger. An outcome is final for its window; only a fence is
 //! replaced, by a receipt with a later window, so that the archive can tell which is newer.
 
-use bincode::de::read::SliceReader;
-use bincode::de::{BorrowDecode, Decode, Decoder, DecoderImpl};
-use bincode::enc::{Encode, Encoder};
-use bincode::error::{DecodeError, EncodeError};
-
 use super::{IDEMPOTENCY_KEYS_MAX, IDEMPOTENCY_WINDOW, Receipt, RoundContext, State, format};
+use crate::codec::{
+    self, BorrowDecode, Decode, DecodeError, Decoder, Encode, EncodeError, Encoder,
+};
 use crate::conflict::register::{Decision, KeptResults, Outcome, TxnReply};
 use crate::types::hlc::Hlc;
 
@@ -50,7 +48,7 @@ impl<Context> Decode<Context> for KeyedReceipt {
     }
 }
 
-bincode::impl_borrow_decode!(KeyedReceipt);
+codec::impl_borrow_decode!(KeyedReceipt);
 
 impl KeyedReceipt {
     /// Returns its size in memory, in bytes.
@@ -69,7 +67,7 @@ impl KeyedReceipt {
 /// Returns the earliest end of a window whose receipt keeps a value, in an encoded ledger. It allocates nothing, because
 /// it runs for each register that is stored or scanned.
 pub(crate) fn first_kept(ledger: &[u8]) -> Option<u64> {
-    let decoder = &mut DecoderImpl::new(SliceReader::new(ledger), format(), ());
+    let decoder = &mut codec::decoder(ledger, format());
     let (horizon, receipts) = <(Hlc, u64)>::decode(decoder).ok()?;
     // Only an archived receipt has never seen an update. It is no register, and its floor collects it.
     if horizon == Hlc(0) && receipts == 0 {

@@ -34,7 +34,7 @@ LAYERS = {
     ),
     "protocol/src/shard": (
         "ledger settings topology tracer effects foreground pace budget clock local"
-        " replica handoff unconfirmed repair gc indexer sweeper coordinator snapshots self background lag peer"
+        " replica handoff unconfirmed anti_entropy gc indexer sweeper coordinator snapshots self background lag peer"
     ),
     "protocol/src/shard/coordinator": (
         "resend latency context plan fanout quorums relay deletions intent"

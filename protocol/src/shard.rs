@@ -16,6 +16,7 @@ use crate::io::shard::{Input, Merge, MergeProgress, Output, View};
 use crate::io::store::{CommitId, Found, HintTotal, ReadId, StoreError};
 use crate::io::trace::TraceEvent;
 use crate::mutant::Mutant;
+use crate::shard::anti_entropy::AntiEntropy;
 use crate::shard::clock::ClockGuard;
 use crate::shard::coordinator::{Coordinator, Latencies, Proposer};
 use crate::shard::effects::{Effects, Notice, Owner, Timer};
@@ -27,7 +28,6 @@ use crate::shard::local::floors::{Estimate, Floors, Mark};
 use crate::shard::local::newest::Newest;
 use crate::shard::local::trees::Trees;
 use crate::shard::local::unsettled::Unsettled;
-use crate::shard::repair::Repair;
 use crate::shard::replica::Replica;
 use crate::shard::replica::early::EarlyRequests;
 use crate::shard::snapshots::{Holder, Snapshots};
@@ -74,6 +74,7 @@ macro_rules! op {
     };
 }
 
+mod anti_entropy;
 mod background;
 mod budget;
 mod clock;
@@ -88,7 +89,6 @@ mod ledger;
 pub(crate) mod local;
 mod pace;
 mod peer;
-mod repair;
 mod replica;
 mod settings;
 mod snapshots;
@@ -124,7 +124,7 @@ pub struct Shard {
     early: EarlyRequests,
     hints: Hints,
     unconfirmed: Unconfirmed,
-    repair: Repair,
+    anti_entropy: AntiEntropy,
     gc: TombstoneGc,
     indexer: Indexer,
     sweeper: Sweeper,
@@ -166,7 +166,7 @@ impl Shard {
             early: EarlyRequests::default(),
             unconfirmed: Unconfirmed::new(&hints, now.mono),
             hints,
-            repair: Repair::new(settings, now),
+            anti_entropy: AntiEntropy::new(settings, now),
             gc: TombstoneGc::new(settings, now),
             indexer: Indexer::new(settings),
             sweeper: Sweeper::default(),
@@ -274,7 +274,7 @@ impl Shard {
                 if !before.is_subset(&self.topo.dead) {
                     self.unconfirmed.ask_again_now(now.mono);
                 }
-                self.repair.on_liveness(local!(self), &before);
+                self.anti_entropy.on_liveness(local!(self), &before);
                 self.hints.housekeeping(cx!(self));
             }
             Input::SpareSpace(bytes) => {
@@ -285,7 +285,9 @@ impl Shard {
             Input::StoredBytes(bytes) => {
                 self.known.journals.stored_bytes = bytes / u64::from(self.topo.settings.count);
             }
-            Input::TransferAllowance(bytes) => self.repair.on_allowance(&self.topo.settings, bytes),
+            Input::TransferAllowance(bytes) => {
+                self.anti_entropy.on_allowance(&self.topo.settings, bytes);
+            }
             Input::EndSnapshots => self.holder.end_all(local!(self)),
             Input::ClockTrusted(trusted) => {
                 self.clock.set_trusted(trusted);
@@ -304,8 +306,8 @@ impl Shard {
                 // At once, so that a compaction after a ring change erases the names of dropped keys.
                 self.replica.logs.fit_to_config(local!(self));
             }
-            Input::Repair => self.repair.on_wish(local!(self)),
-            Input::MergeFromLive(merge) => self.repair.merge_from_live(local!(self), &merge),
+            Input::Repair => self.anti_entropy.on_wish(local!(self)),
+            Input::MergeFromLive(merge) => self.anti_entropy.merge_from_live(local!(self), &merge),
             Input::CheckFloors => {
                 self.gc.lead_new(local!(self));
                 self.gc.make_all_due(now.mono);
@@ -315,7 +317,7 @@ impl Shard {
             Input::Save => {
                 self.topo_mut().closing = true;
                 self.floors.mark_all_changed();
-                self.repair.save();
+                self.anti_entropy.save();
             }
             Input::Stop => {
                 self.sweeper.is_stopped = true;
@@ -437,7 +439,7 @@ impl Shard {
             && self.replica.minter.is_idle(self.now.mono)
             && !self.hints.has_writes()
             && !self.gc.has_writes()
-            && !self.repair.is_saving()
+            && !self.anti_entropy.is_saving()
     }
 
     /// Returns the number of pending client requests, for limits and metrics.
@@ -449,7 +451,7 @@ impl Shard {
     /// Returns how far [`Input::MergeFromLive`] has come.
     #[must_use]
     pub fn merge_progress(&self, merge: &Merge) -> MergeProgress {
-        self.repair.merge_progress(&self.topo, merge)
+        self.anti_entropy.merge_progress(&self.topo, merge)
     }
 
     /// Returns whether a register of the bucket that was last written up to this time may hold an intent or a commit
@@ -491,7 +493,7 @@ impl Shard {
         match Owner::of(id.0) {
             Some(Owner::Replica) => self.replica.on_read(local!(self), id, result),
             Some(Owner::Handoff) => _ = self.hints.on_read(cx!(self), id, &result),
-            Some(Owner::Repair) => self.repair.on_read(local!(self), id, result),
+            Some(Owner::Repair) => self.anti_entropy.on_read(local!(self), id, result),
             Some(Owner::Gc) => self.gc.on_read(local!(self), id, result),
             Some(Owner::Minter) => self.replica.minter.on_read(local!(self), id, result),
             Some(Owner::Acceptor) => self.replica.acceptor.on_read(local!(self), id, result),
@@ -521,7 +523,7 @@ impl Shard {
             Some(Owner::Replica) => self.replica.on_committed(local!(self), id, result),
             Some(Owner::Handoff) => _ = self.hints.on_committed(cx!(self), id, result),
             Some(Owner::Repair) => {
-                self.repair
+                self.anti_entropy
                     .on_committed(local!(self), &mut self.replica, id, result);
             }
             Some(Owner::Gc) => self.gc.on_committed(local!(self), &self.hints, id, ok),
@@ -561,7 +563,7 @@ impl Shard {
                 self.fx.tracer.is_in_timer = false;
             }
             Timer::Op(id, Owner::Handoff) => _ = self.hints.on_timer(cx!(self), id),
-            Timer::Op(id, Owner::Repair) => self.repair.on_timer(local!(self), id),
+            Timer::Op(id, Owner::Repair) => self.anti_entropy.on_timer(local!(self), id),
             Timer::Op(id, Owner::Proposer) => self.proposer.on_timer(op!(self), id),
             Timer::Op(
                 _,
@@ -578,7 +580,7 @@ impl Shard {
                 | Owner::Snapshots,
             ) => {}
             Timer::Housekeeping => self.housekeeping(),
-            Timer::Trees => self.repair.on_pump(local!(self)),
+            Timer::Trees => self.anti_entropy.on_pump(local!(self)),
             Timer::Index => self.indexer.advance(local!(self)),
             Timer::Snapshots => self.holder.advance(local!(self)),
             Timer::Hints => self.hints.housekeeping(cx!(self)),
@@ -601,7 +603,7 @@ impl Shard {
                     self.unconfirmed.on_missed(partition, replica, since);
                 }
                 Notice::ClientLatency(micros) => {
-                    self.repair.on_client_latency(self.now.mono, micros);
+                    self.anti_entropy.on_client_latency(self.now.mono, micros);
                 }
                 Notice::ClockBoundNeeded => self.clock.renew_bound(cx!(self)),
                 Notice::DeletionsMerged(id, keys) => self.replica.scanner.sweep_after(id, keys),
@@ -628,7 +630,7 @@ impl Shard {
         self.pace_background();
         self.hints.housekeeping(cx!(self));
         let hinted: Vec<_> = self.hints.counted_targets().collect();
-        self.repair.housekeeping(local!(self), &hinted);
+        self.anti_entropy.housekeeping(local!(self), &hinted);
         local!(self).retry_discards();
         local!(self).shrink_journals();
         self.gc.housekeeping(local!(self));
@@ -689,7 +691,7 @@ impl Shard {
         local!(self).apply_clock_offset(earlier.is_some());
         local!(self).discard_journals(earlier.is_none());
         self.drain = Some(ring);
-        self.repair.on_config(local!(self), earlier.as_ref());
+        self.anti_entropy.on_config(local!(self), earlier.as_ref());
         self.gc.on_config(local!(self), earlier.as_ref());
         self.indexer.on_config(&self.topo, earlier.as_deref());
         self.replica.logs.on_config(&self.topo);
@@ -713,7 +715,7 @@ impl Shard {
     fn announce(&mut self) {
         if let Some(ring) = self.drain
             && (!self.replica.has_commits_below(ring) || self.topo.has(Mutant::DrainSkipped))
-            && !self.repair.has_commits_below(ring)
+            && !self.anti_entropy.has_commits_below(ring)
             && !self.gc.has_commits_below(ring)
             && !self.gc.has_falling()
             && !self.known.progress.has_discards()
@@ -724,6 +726,7 @@ impl Shard {
         }
         self.gc.settle(local!(self));
         let writes = self.gc.has_writes();
-        self.repair.settle(local!(self), &self.replica, writes);
+        self.anti_entropy
+            .settle(local!(self), &self.replica, writes);
     }
 }

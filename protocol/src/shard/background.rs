@@ -14,8 +14,8 @@ impl Shard {
     pub(super) fn pace_background(&mut self) {
         let now = self.now.mono;
         let is_due = now >= self.backlog_due && self.topo.view.is_some();
-        let left = is_due.then(|| self.repair.backlog(&self.topo, self.idle_at));
-        let (pace, settings) = (self.repair.pace(), &self.topo.settings);
+        let left = is_due.then(|| self.anti_entropy.backlog(&self.topo, self.idle_at));
+        let (pace, settings) = (self.anti_entropy.pace(), &self.topo.settings);
         if left.is_some_and(|it| it.pairs > 0) || self.hints.has_backlog(&self.topo) {
             pace.on_behind(now);
         }

@@ -40,7 +40,7 @@ impl Shard {
                     self.unconfirmed
                         .on_confirmed(message.partition, message.session);
                 }
-                self.repair.on_message(local!(self), from, message);
+                self.anti_entropy.on_message(local!(self), from, message);
             }
             PeerBody::Floor(message) => self.gc.on_message(local!(self), from, message),
         }

@@ -6,7 +6,7 @@ use torc_ring::{BucketId, PartitionId};
 
 use super::serve::SyncRequest;
 use super::session::Session;
-use super::{Purpose, Repair, SessionCx, antientropy, catch_up, transfer};
+use super::{AntiEntropy, Purpose, SessionCx, catch_up, schedule, transfer};
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::GcSessionRequest;
 use crate::wire::sync::SyncAsk;
@@ -18,7 +18,7 @@ const COVERS_MAX: usize = 8;
 /// Maximum number of concurrent GC sessions.
 const FLOORS_MAX: usize = 4;
 
-impl Repair {
+impl AntiEntropy {
     pub(super) fn begin_sessions(&mut self, cx: &mut LocalCx<'_>) {
         if !cx.topo.may_tend() || self.ring != cx.topo.ring_version() {
             return;
@@ -72,7 +72,7 @@ impl Repair {
             let Some((purpose, pair)) = self.next_comparison(cx) else {
                 return;
             };
-            let mut buckets = antientropy::shared_buckets(cx, pair);
+            let mut buckets = schedule::shared_buckets(cx, pair);
             if purpose == Purpose::CatchUp {
                 buckets.extend(self.moving.of(pair));
             }
@@ -101,7 +101,7 @@ impl Repair {
 
     /// Returns the next catch-up or anti-entropy session. Catching up goes first, but leaves one slot to anti-entropy.
     /// A partition has one session at a time, because two would transfer the same keys twice.
-    fn next_comparison(&mut self, cx: &LocalCx<'_>) -> Option<(Purpose, antientropy::PairId)> {
+    fn next_comparison(&mut self, cx: &LocalCx<'_>) -> Option<(Purpose, schedule::PairId)> {
         let running = |purpose| {
             self.sessions
                 .values()
@@ -128,7 +128,7 @@ impl Repair {
         &mut self,
         cx: &mut LocalCx<'_>,
         purpose: Purpose,
-        pair: antientropy::PairId,
+        pair: schedule::PairId,
         buckets: Vec<BucketId>,
     ) {
         let (partition, peer) = pair;

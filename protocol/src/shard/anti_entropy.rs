@@ -1,5 +1,5 @@
-//! Keeps a partition's replicas in sync: repair sessions with other replicas, the anti-entropy schedule
-//! that starts them, and the transfers that a ring change requires.
+//! Anti-entropy keeps a partition's replicas in sync in the background: its sessions with other replicas, the schedule
+//! that starts them, and the transfers that a ring change requires. Read repair is in `coordinator/quorum/read_repair.rs`.
 //!
 //! Invariants: records received in a session are fsynced before the session counts, and those of a transfer before the
 //! whole transfer counts; a session belongs to one ring version, and starts only after this node has durably applied it
@@ -26,12 +26,12 @@ use self::window::Window;
 use crate::io::shard::{Event, Output, View};
 use crate::io::store::{CommitId, Found, ReadId, StoreError};
 use crate::mutant::Mutant;
+use crate::shard::anti_entropy::schedule::Schedule;
+use crate::shard::anti_entropy::transfer::{Coverage, EmptyGains};
 use crate::shard::effects::Timer;
 use crate::shard::local::LocalCx;
 use crate::shard::local::floors::{GcSessionRequest, GcSessionResult};
 use crate::shard::local::trees::{self, Refresher};
-use crate::shard::repair::antientropy::Schedule;
-use crate::shard::repair::transfer::{Coverage, EmptyGains};
 use crate::shard::replica::Replica;
 use crate::shard::settings::ShardSettings;
 use crate::types::hlc::Hlc;
@@ -43,7 +43,6 @@ use crate::wire::message::{OpId, RecordKey};
 use crate::wire::sync::{SyncAnswer, SyncAsk, SyncBody, SyncMessage, SyncRefusal};
 
 mod allowance;
-mod antientropy;
 mod audit;
 mod backlog;
 mod budgets;
@@ -60,6 +59,7 @@ mod ranges;
 mod receive;
 mod reconcile;
 mod save;
+mod schedule;
 mod serve;
 mod session;
 mod silence;
@@ -77,7 +77,7 @@ pub(crate) use self::session::{FULL, Flow, HIGHER_FLOOR, INCOMPLETE};
 
 /// The shard's side of anti-entropy and transfer.
 #[derive(Debug)]
-pub(crate) struct Repair {
+pub(crate) struct AntiEntropy {
     shared: Shared,
     sessions: BTreeMap<OpId, Session>,
     waiters: Vec<Waiter>,
@@ -187,7 +187,7 @@ macro_rules! cx {
     };
 }
 
-impl Repair {
+impl AntiEntropy {
     pub(crate) fn new(settings: &ShardSettings, now: Now) -> Self {
         Self {
             shared: Shared {
@@ -502,7 +502,7 @@ impl Repair {
     /// Queues anti-entropy with the peers that have come back.
     pub(crate) fn on_liveness(&mut self, cx: &mut LocalCx<'_>, before: &BTreeSet<NodeId>) {
         for &node in before.difference(&cx.topo.dead) {
-            if antientropy::is_doubted(cx, node) {
+            if schedule::is_doubted(cx, node) {
                 self.schedule.doubt_node(cx.now, node);
             }
         }
@@ -719,7 +719,7 @@ mod tests {
     #[test]
     fn commits_in_flight_keep_their_ring_version() {
         let cx = local_cx(3);
-        let mut repair = Repair::new(&cx.topo.settings, cx.now);
+        let mut repair = AntiEntropy::new(&cx.topo.settings, cx.now);
         assert!(!repair.has_writes() && !repair.has_commits_below(RingVersion(9)));
         let storing = Storing {
             ring: RingVersion(3),

@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use torc_ring::{NodeId, PartitionId};
 
 use self::delegation::Delegation;
-use super::antientropy::{PairId, backoff};
 use super::inventory::Inventories;
+use super::schedule::{PairId, backoff};
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
 use crate::shard::topology::shard_partitions;

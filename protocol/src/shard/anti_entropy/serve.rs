@@ -539,7 +539,7 @@ mod tests {
 
     use crate::fixture::{local_cx, tombstone};
     use crate::io::store::ReadId;
-    use crate::shard::repair::Repair;
+    use crate::shard::anti_entropy::AntiEntropy;
     use crate::wire::Blob;
 
     /// Returns the refusal, if any, of a request for the second of four partitions, with `waiting` reads in flight.
@@ -548,7 +548,7 @@ mod tests {
         crate::fixture::edit(&mut cx.topo, |topo| {
             (topo.applied, topo.drained) = (topo.ring_version(), topo.ring_version());
         });
-        let mut shared = Repair::new(&cx.topo.settings, cx.now).shared;
+        let mut shared = AntiEntropy::new(&cx.topo.settings, cx.now).shared;
         for id in 0..waiting {
             shared
                 .reads

@@ -85,7 +85,7 @@ impl CatchUp {
     }
 
     /// Handles a peer's response that it has all that the others held `age_us` ago.
-    pub(in crate::shard::repair) fn on_caught_up(
+    pub(in crate::shard::anti_entropy) fn on_caught_up(
         &mut self,
         cx: &LocalCx<'_>,
         (partition, from): (PartitionId, NodeId),

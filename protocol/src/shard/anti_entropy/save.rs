@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Repair, Saving};
+use super::{AntiEntropy, Saving};
 use crate::io::store::{StateKey, Sync, Write};
 use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
@@ -11,7 +11,7 @@ use crate::shard::topology::TreeSet;
 /// Bytes of trees per commit at shutdown.
 const SAVE_BYTES: usize = 1 << 20;
 
-impl Repair {
+impl AntiEntropy {
     /// Requests that the trees be saved as soon as no write is in flight. No new writes may follow.
     pub(crate) fn save(&mut self) {
         if matches!(self.saving, Saving::No) {
@@ -73,7 +73,7 @@ mod tests {
             for partition in (0..trees).map(PartitionId) {
                 cx.trees.restore((BucketId(1), partition), Bytes::new());
             }
-            Repair::new(&cx.topo.settings, cx.now).write_trees(&mut cx);
+            AntiEntropy::new(&cx.topo.settings, cx.now).write_trees(&mut cx);
             let syncs = outputs(cx.fx).into_iter().filter_map(|it| match it {
                 Output::Commit(_, batch) => Some(batch.sync),
                 _ => None,

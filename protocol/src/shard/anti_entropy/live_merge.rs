@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use torc_ring::{BucketId, NodeId, PartitionId};
 
-use super::Repair;
-use super::antientropy::PairId;
+use super::AntiEntropy;
+use super::schedule::PairId;
 use crate::io::shard::{Merge, MergeProgress, View};
 use crate::shard::local::LocalCx;
 use crate::shard::topology::{Topology, shard_partitions};
@@ -41,7 +41,7 @@ enum Need {
     Majority,
 }
 
-impl Repair {
+impl AntiEntropy {
     /// Handles [`crate::io::shard::Input::MergeFromLive`].
     pub(crate) fn merge_from_live(&mut self, cx: &mut LocalCx<'_>, merge: &Merge) {
         for (partition, need) in self.needs(cx.topo, merge) {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use super::Repair;
-use super::antientropy::PairId;
+use super::AntiEntropy;
+use super::schedule::PairId;
 use crate::shard::pace::Pace;
 use crate::shard::topology::Topology;
 use crate::types::time::Mono;
@@ -17,7 +17,7 @@ pub(crate) struct Backlog {
     pub(crate) partitions: u64,
 }
 
-impl Repair {
+impl AntiEntropy {
     pub(crate) fn pace(&mut self) -> &mut Pace {
         &mut self.shared.budgets.pace
     }

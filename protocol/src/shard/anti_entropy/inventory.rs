@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use torc_ring::{BucketId, Feature, NodeId};
 
-use super::Repair;
-use super::antientropy::PairId;
+use super::AntiEntropy;
+use super::schedule::PairId;
 use super::session::Session;
 use crate::mutant::Mutant;
 use crate::shard::local::LocalCx;
@@ -57,7 +57,7 @@ impl Inventories {
     }
 }
 
-impl Repair {
+impl AntiEntropy {
     /// Counts a successful session for each other partition of the stripe that is vacant on the peer.
     pub(super) fn on_stripe_inventory(
         &mut self,

@@ -1,7 +1,7 @@
 //! Frees sessions whose messages were lost in a cut or a restart. Until they time out, they hold all the slots.
 
 use super::session::Flow;
-use super::{Purpose, Repair};
+use super::{AntiEntropy, Purpose};
 use crate::shard::local::LocalCx;
 use crate::types::time::SECOND;
 use crate::wire::message::OpId;
@@ -10,7 +10,7 @@ use crate::wire::sync::SyncAsk;
 /// A request is repeated after this many microseconds without a response.
 const RESEND_AFTER: u64 = 2 * SECOND;
 
-impl Repair {
+impl AntiEntropy {
     /// Ends the sessions with dead peers, and repeats the requests of comparisons with silent ones.
     pub(super) fn check_silent_peers(&mut self, cx: &mut LocalCx<'_>) {
         let ids: Vec<OpId> = self.sessions.keys().copied().collect();

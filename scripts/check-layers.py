@@ -37,11 +37,11 @@ LAYERS = {
         " replica handoff unconfirmed anti_entropy gc indexer sweeper coordinator snapshots self background lag peer"
     ),
     "protocol/src/shard/coordinator": (
-        "resend latency context plan fanout quorums relay deletions intent"
-        " get put forward list verify watch range_watch register proposer"
-        " procedure request merge scan changes quiesce multi_step transaction"
-        " op self lines recovery tasks delegation drive start expired withdrawal"
+        "resend latency context quorum forward verify register watch range_quorums procedure request"
+        " range quiesce multi_step transaction op self lines recovery tasks delegation drive start expired withdrawal"
     ),
+    "protocol/src/shard/coordinator/quorum": "plan fanout relay put get self",
+    "protocol/src/shard/coordinator/range": "list watch merge scan changes self",
     "protocol/src/shard/coordinator/transaction": (
         "work keys pace calls homes lanes recent task holder reads plan offers group"
         " commit outcome evaluate run origin settle self"

@@ -15,35 +15,24 @@ use crate::shard::effects::{Notice, Step};
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
-mod changes;
 pub(crate) mod context;
 mod delegation;
-mod deletions;
 mod drive;
 mod expired;
-pub(crate) mod fanout;
 mod forward;
-mod get;
-mod intent;
 mod latency;
 mod lines;
-mod list;
-pub(crate) mod merge;
 mod multi_step;
 mod op;
-mod plan;
 pub(crate) mod procedure;
-mod proposer;
-mod put;
 mod quiesce;
-pub(crate) mod quorums;
-mod range_watch;
+pub(crate) mod quorum;
+pub(crate) mod range;
+pub(crate) mod range_quorums;
 mod recovery;
 mod register;
-mod relay;
 pub(crate) mod request;
 mod resend;
-pub(crate) mod scan;
 mod start;
 mod tasks;
 mod transaction;
@@ -53,7 +42,7 @@ mod withdrawal;
 
 pub(crate) use self::context::{OpCx, OpHeader};
 pub(crate) use self::latency::Latencies;
-pub(crate) use self::proposer::Proposer;
+pub(crate) use self::register::proposer::Proposer;
 
 /// A request that waits for the clock's durable bound.
 #[derive(Debug)]
@@ -87,7 +76,7 @@ pub(crate) struct Coordinator {
     streams: usize,
     /// Unanswered operations on snapshots.
     pub(crate) snapshots: usize,
-    quorums: quorums::QuorumCache,
+    quorums: range_quorums::QuorumCache,
 }
 
 impl Coordinator {

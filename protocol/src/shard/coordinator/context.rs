@@ -2,15 +2,17 @@
 
 use std::sync::Arc;
 
-use torc_ring::BucketId;
+use torc_ring::{Bucket, BucketId, Quorum, ReadRepair};
 
 use crate::io::client::{ClientReply, RequestId};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnOutcome;
+use crate::mutant::Mutant;
 use crate::shard::coordinator::latency::Latencies;
 use crate::shard::effects::{Effects, Notice, Owner, RequestHeader};
 use crate::shard::topology::Topology;
 use crate::types::time::{Mono, Now};
+use crate::wire::message::OpId;
 
 /// Borrowed for one call by the coordinator. It reaches stored records only through replica requests.
 pub(crate) struct OpCx<'a> {
@@ -18,6 +20,42 @@ pub(crate) struct OpCx<'a> {
     pub(crate) fx: &'a mut Effects,
     pub(crate) topo: &'a Arc<Topology>,
     pub(crate) latency: &'a mut Latencies,
+}
+
+/// The recipient of a read's result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ReadRecipient {
+    /// The client.
+    Client,
+    /// A watch of this shard.
+    Watch(OpId),
+    /// A scan of this shard.
+    Scan(OpId),
+    /// A transaction of this shard, or a task that settles one.
+    Task(OpId),
+    /// A page of the change stream in this shard.
+    Changes(OpId),
+    /// Garbage collection, which has found an expired register.
+    Gc,
+}
+
+impl ReadRecipient {
+    /// Returns whether a read's result must be on a majority, whatever the bucket's settings.
+    ///
+    /// That holds for what a consumer of the change stream sees, in its first scan too. Otherwise a later item could be
+    /// older, or the state could be lost without an entry.
+    pub(crate) fn needs_majority(self, cx: &OpCx<'_>, bucket: &Bucket, r: Quorum) -> bool {
+        let feeds_consumer = match self {
+            Self::Changes(_) => true,
+            Self::Scan(_) => {
+                bucket.read_repair != ReadRepair::Blocking
+                    && (r.is_majority(bucket.n) || r == Quorum::LOCAL)
+                    && cx.topo.has_change_log(bucket.id)
+            }
+            Self::Client | Self::Watch(_) | Self::Task(_) | Self::Gc => false,
+        };
+        feeds_consumer && !cx.topo.has(Mutant::StreamReadUnrepaired)
+    }
 }
 
 /// The client request behind an operation, and its start time.

@@ -4,9 +4,8 @@
 use bytes::Bytes;
 
 use crate::shard::coordinator::Coordinator;
-use crate::shard::coordinator::context::OpCx;
+use crate::shard::coordinator::context::{OpCx, ReadRecipient};
 use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::plan::ReadRecipient;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::effects::RequestHeader;
 use crate::types::time::SECOND;

@@ -2,11 +2,11 @@
 
 use crate::shard::coordinator::context::OpHeader;
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::get::Get;
-use crate::shard::coordinator::list::List;
 use crate::shard::coordinator::procedure::Procedure;
-use crate::shard::coordinator::put::Put;
-use crate::shard::coordinator::range_watch::RangeWatch;
+use crate::shard::coordinator::quorum::get::Get;
+use crate::shard::coordinator::quorum::put::Put;
+use crate::shard::coordinator::range::list::List;
+use crate::shard::coordinator::range::watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::request::{Read, Request};
 use crate::shard::coordinator::transaction::task::Task;

@@ -13,7 +13,7 @@ use torc_ring::{BucketId, NodeId, PartitionId, Quorum, RingVersion};
 
 use crate::io::client::ClientReply;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::plan::has_registers;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
 use crate::types::quorum::Verdict;
 use crate::types::time::{MS, Mono};

@@ -15,11 +15,10 @@ use crate::conflict::register::{Outcome, TxnReply, Update, UpdateId};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::fanout::RETRY_OLDER;
-use crate::shard::coordinator::get::{self};
-use crate::shard::coordinator::intent::Settle;
-use crate::shard::coordinator::plan::ReadRecipient;
+use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
+use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
+use crate::shard::coordinator::quorum::get::{self};
+use crate::shard::coordinator::register::intent::Settle;
 use crate::shard::effects::{RequestHeader, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, PerReplica};
@@ -29,8 +28,12 @@ use crate::types::version::Version;
 use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{ProposerRequest, RegisterReply};
 
+pub(super) mod acceptors;
 mod blocked;
+pub(super) mod deletions;
+pub(super) mod intent;
 mod overtime;
+pub(super) mod proposer;
 mod votes;
 mod withdrawal;
 

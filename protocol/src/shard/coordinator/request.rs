@@ -3,12 +3,12 @@
 use torc_ring::{Bucket, NodeId, Quorum};
 
 use crate::io::client::{ClientError, ClientReply};
-use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::get::{Get, Outcome};
-use crate::shard::coordinator::plan::{ReadRecipient, has_registers};
+use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
 use crate::shard::coordinator::procedure::{Handle, Procedure, State};
-use crate::shard::coordinator::quorums::QuorumCache;
+use crate::shard::coordinator::quorum::get::{Get, Outcome};
+use crate::shard::coordinator::range_quorums::QuorumCache;
 use crate::shard::coordinator::register::RegisterOp;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::effects::RequestHeader;
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply};

@@ -7,7 +7,7 @@ use torc_ring::{Bucket, NodeId, RingVersion};
 
 use crate::io::client::{ClientReply, Held, Holding};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::fanout::{Fanout, Query};
+use crate::shard::coordinator::quorum::fanout::{Fanout, Query};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
@@ -136,5 +136,19 @@ impl Verify {
         let round_trip = cx.latency.farthest(self.fanout.asked());
         let at = end.min(now.plus(AGAIN + round_trip));
         self.header.arm(cx, at);
+    }
+}
+
+impl OpCx<'_> {
+    /// Returns a key's current replicas in order of preference, followed by its pending ones.
+    fn all_owners(&self, bucket: &Bucket, key: &RecordKey) -> Vec<NodeId> {
+        let Some(view) = self.topo.view.as_ref() else {
+            return Vec::new();
+        };
+        let owners = view.ring.owners_of(bucket, self.topo.partition(key));
+        let mut all = owners.current.to_vec();
+        let target = owners.target.unwrap_or_default();
+        all.extend(target.iter().filter(|node| !owners.current.contains(node)));
+        all
     }
 }

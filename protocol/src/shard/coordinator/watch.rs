@@ -12,7 +12,7 @@ use torc_ring::{NodeId, Quorum};
 
 use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::get::Outcome;
+use crate::shard::coordinator::quorum::get::Outcome;
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;

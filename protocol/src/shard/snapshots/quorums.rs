@@ -10,7 +10,7 @@ use torc_ring::{Bucket, BucketId, ConflictMode, NodeId, PartitionId, Quorum};
 
 use crate::io::client::ClientError;
 use crate::io::shard::View;
-use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::quorum::fanout::no_quorum;
 use crate::types::quorum::{Tally, Verdict};
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::RecordKey;

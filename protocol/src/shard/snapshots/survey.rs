@@ -10,7 +10,7 @@ use super::quorums::{Groups, Snapshot};
 use crate::io::client::ClientError;
 use crate::io::shard::View;
 use crate::io::snapshot::{SnapshotInfo, SnapshotResult};
-use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::quorum::fanout::no_quorum;
 use crate::shard::coordinator::request::{Answer, RequestCx, Wake};
 use crate::shard::topology::placement_groups;
 use crate::types::snapshot_id::SnapshotId;

@@ -13,7 +13,7 @@ use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::intent::{Abort, Settle, Verdict, backoff};
+use crate::shard::coordinator::register::intent::{Abort, Settle, Verdict, backoff};
 use crate::shard::effects::Step;
 use crate::types::record::Record;
 use crate::types::time::{Mono, SECOND};

@@ -5,7 +5,7 @@
 
 use super::{Phase, Progress, RegisterOp, WAIT};
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::intent::{OVERTIME_PAUSE, Verdict};
+use crate::shard::coordinator::register::intent::{OVERTIME_PAUSE, Verdict};
 use crate::wire::register::ProposerRequest;
 
 impl RegisterOp {

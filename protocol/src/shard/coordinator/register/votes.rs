@@ -8,7 +8,7 @@ use torc_ring::NodeId;
 
 use crate::io::shard::Event;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::{Fanout, Query, ValueFrom};
+use crate::shard::coordinator::quorum::fanout::{Fanout, Query, ValueFrom};
 use crate::shard::effects::RequestHeader;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};

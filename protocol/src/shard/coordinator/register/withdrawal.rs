@@ -10,7 +10,7 @@ use super::{Progress, RegisterOp, WAIT};
 use crate::conflict::register::{Decision, Outcome};
 use crate::io::client::{ClientError, ClientReply};
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::intent::{Deadlines, Settle};
+use crate::shard::coordinator::register::intent::{Deadlines, Settle};
 use crate::shard::effects::Step;
 use crate::types::time::Mono;
 use crate::wire::register::ProposerRequest;

@@ -23,10 +23,10 @@ use crate::conflict::register::{
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::intent::{
+use crate::shard::coordinator::register::Response;
+use crate::shard::coordinator::register::intent::{
     Deadlines, INQUIRY_TIMEOUT, OVERTIME_PAUSE, Settle, backoff,
 };
-use crate::shard::coordinator::register::Response;
 use crate::types::hlc::Hlc;
 use crate::types::time::MS;
 use crate::wire::register::ProposerRequest;

@@ -23,7 +23,7 @@ use crate::io::client::{ClientError, ClientReply};
 use crate::io::program::ProgramLimits;
 use crate::io::transaction::{TxnEvent, TxnOutcome};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::intent::backoff;
+use crate::shard::coordinator::register::intent::backoff;
 use crate::types::time::MS;
 
 /// Readers of up to this many keys repeat their pass before they hold any, because that is cheap and often succeeds.

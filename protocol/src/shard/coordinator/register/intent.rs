@@ -11,27 +11,27 @@ use crate::wire::message::OpId;
 /// The most time that is kept for learning the outcome of a Decide without a reply, or for a lookup, in microseconds.
 const ABORT_TIME_MAX: u64 = 500 * MS;
 /// The timeout of one call in overtime, in microseconds.
-pub(super) const INQUIRY_TIMEOUT: u64 = 5 * SECOND;
+pub(crate) const INQUIRY_TIMEOUT: u64 = 5 * SECOND;
 /// The pause before a coordinator in overtime asks again, in microseconds.
-pub(super) const OVERTIME_PAUSE: u64 = 100 * MS;
+pub(crate) const OVERTIME_PAUSE: u64 = 100 * MS;
 
 /// Returns a random pause in microseconds, which doubles with each round from 1 to 128 ms on average.
-pub(super) fn backoff(op: OpId, round: u32) -> u64 {
+pub(crate) fn backoff(op: OpId, round: u32) -> u64 {
     let mean = MS << round.min(7);
     Rng::new(op.0 ^ (u64::from(round) << 32)).between(mean / 2, mean * 3 / 2)
 }
 
 /// The times by which the steps of a transaction must end. The rest of its time is for learning the outcome.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Deadlines {
+pub(crate) struct Deadlines {
     /// For everything before the Decide.
-    pub(super) prepare: Mono,
-    pub(super) decide: Mono,
-    pub(super) end: Mono,
+    pub(crate) prepare: Mono,
+    pub(crate) decide: Mono,
+    pub(crate) end: Mono,
 }
 
 impl Deadlines {
-    pub(super) fn new(now: Mono, deadline: Mono) -> Self {
+    pub(crate) fn new(now: Mono, deadline: Mono) -> Self {
         let time = deadline.since(now);
         let decide = now.plus(time - ABORT_TIME_MAX.min(time / 5));
         Self {
@@ -79,21 +79,21 @@ pub(crate) enum Start {
 /// A request to settle one attempt.
 #[derive(Debug)]
 pub(crate) struct Settle {
-    pub(super) id: UpdateId,
-    pub(super) primary: Bytes,
+    pub(crate) id: UpdateId,
+    pub(crate) primary: Bytes,
     /// The keys to resolve.
-    pub(super) keys: Vec<Bytes>,
+    pub(crate) keys: Vec<Bytes>,
     /// After a commit, it resolves all keys and removes the commit record.
-    pub(super) forgets: bool,
-    pub(super) start: Start,
+    pub(crate) forgets: bool,
+    pub(crate) start: Start,
     /// The keys that the next group of this shard is about to write.
-    pub(super) awaited: Vec<Bytes>,
+    pub(crate) awaited: Vec<Bytes>,
 }
 
 impl Settle {
     /// Settles what an attempt holds in one key. The commit record stays for the attempt's coordinator, which
     /// may still need its results, unless the record itself is in the way.
-    pub(super) fn intent(holder: &Attempt, key: &Bytes, abort: Abort) -> Self {
+    pub(crate) fn intent(holder: &Attempt, key: &Bytes, abort: Abort) -> Self {
         Self {
             forgets: holder.primary == *key,
             start: Start::Ask(abort),
@@ -102,7 +102,7 @@ impl Settle {
     }
 
     /// Aborts an attempt unless it has committed, and settles it. It may have locked `keys`.
-    pub(super) fn unknown(id: UpdateId, primary: Bytes, keys: Vec<Bytes>) -> Self {
+    pub(crate) fn unknown(id: UpdateId, primary: Bytes, keys: Vec<Bytes>) -> Self {
         Self {
             id,
             primary,
@@ -114,7 +114,7 @@ impl Settle {
     }
 
     /// Aborts an update or a Decide unless it has been applied. Its waiter gets a verdict only if that succeeds.
-    pub(super) fn withdrawal(id: UpdateId, key: Bytes) -> Self {
+    pub(crate) fn withdrawal(id: UpdateId, key: Bytes) -> Self {
         Self {
             start: Start::Withdraw,
             ..Self::unknown(id, key, Vec::new())
@@ -122,7 +122,7 @@ impl Settle {
     }
 
     /// Settles an attempt that has committed, or that never will.
-    pub(super) fn known(id: UpdateId, primary: Bytes, keys: Vec<Bytes>, commit: bool) -> Self {
+    pub(crate) fn known(id: UpdateId, primary: Bytes, keys: Vec<Bytes>, commit: bool) -> Self {
         Self {
             start: Start::Resolve { commit },
             ..Self::unknown(id, primary, keys)
@@ -130,19 +130,19 @@ impl Settle {
     }
 
     /// Returns whether this does all the work of `other`, which settles the same attempt.
-    pub(super) fn covers(&self, other: &Self) -> bool {
+    pub(crate) fn covers(&self, other: &Self) -> bool {
         (self.forgets || !other.forgets) && other.keys.iter().all(|key| self.keys.contains(key))
     }
 
     /// Adds the work of `other`, which settles the same attempt. Neither may have started.
-    pub(super) fn merge(&mut self, mut other: Self) {
+    pub(crate) fn merge(&mut self, mut other: Self) {
         self.forgets |= other.forgets;
         other.keys.retain(|key| !self.keys.contains(key));
         self.keys.append(&mut other.keys);
     }
 
     /// Returns the most calls that it can have in flight, as far as it knows the keys.
-    pub(super) fn key_count(&self) -> usize {
+    pub(crate) fn key_count(&self) -> usize {
         self.keys.len().max(1)
     }
 }

@@ -8,7 +8,8 @@ use torc_ring::{Bucket, BucketId, ConfigVersion, NodeId, PartitionId, Quorum, Re
 use crate::io::shard::View;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::{Fanout, Query};
+use crate::shard::coordinator::quorum::fanout::{Fanout, Query};
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::topology::placement_key;
 use crate::types::quorum::{Need, Tally};
 
@@ -153,5 +154,22 @@ impl Quorums {
     /// Returns each quorum's tally of the responses and refusals.
     pub(super) fn tallies(&self, fanout: &Fanout<impl Query>) -> Vec<Tally> {
         self.needs.iter().map(|need| fanout.tally(need)).collect()
+    }
+}
+
+impl OpCx<'_> {
+    /// Returns the quorum for listing a partition. Registers always need a majority.
+    pub(crate) fn list_need(
+        &self,
+        bucket: &Bucket,
+        partition: PartitionId,
+        r: Option<Quorum>,
+    ) -> Need {
+        let r = if has_registers(bucket) {
+            Quorum::Quorum
+        } else {
+            r.unwrap_or(bucket.r)
+        };
+        self.topo.need_to_read(bucket, partition, r)
     }
 }

@@ -9,7 +9,7 @@ use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Quorum, RingVersion};
 use crate::io::client::{ClientReply, ListedKey};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::fanout::{Fanout, Query, RetryCause, ValueFrom, no_quorum};
+use crate::shard::coordinator::quorum::fanout::{Fanout, Query, RetryCause, ValueFrom, no_quorum};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
@@ -223,7 +223,7 @@ impl List {
     }
 
     /// Returns the nodes whose response is outstanding.
-    pub(super) fn awaited(&self) -> Vec<NodeId> {
+    pub(crate) fn awaited(&self) -> Vec<NodeId> {
         let pending = self.fanout.pending();
         pending.filter(|&node| !self.has_page(node)).collect()
     }
@@ -264,7 +264,7 @@ mod tests {
     use torc_ring::ConfigVersion;
 
     use crate::fixture::{START, asked, need, op_cx, requested};
-    use crate::shard::coordinator::fanout::RETRY_OLDER;
+    use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
     use crate::types::time::SECOND;
 
     /// Starts a listing with r = 2 and n = 3. Also returns the nodes that it contacted.

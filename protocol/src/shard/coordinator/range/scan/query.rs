@@ -12,7 +12,7 @@ use torc_ring::{BucketId, Feature, NodeId};
 use crate::io::client::ScanOp;
 use crate::io::shard::View;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::quorums::PartitionCounts;
+use crate::shard::coordinator::range_quorums::PartitionCounts;
 use crate::types::quorum::Tally;
 use crate::types::snapshot_id::SnapshotId;
 use crate::wire::message::RequestKind;

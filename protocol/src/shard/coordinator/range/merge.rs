@@ -14,7 +14,7 @@ use crate::conflict::Summary;
 use crate::io::client::{ClientError, ScanItem, ScanOp};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::get::Outcome;
+use crate::shard::coordinator::quorum::get::Outcome;
 use crate::shard::coordinator::request::{Read, RequestCx, Wake};
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;

@@ -11,7 +11,7 @@ use crate::wire::message::{PeerBody, Relay, RequestKind, Route};
 
 impl OpCx<'_> {
     /// Removes the nodes in other regions from the recipients of a resend, unless the budget covers their copies.
-    pub(super) fn limit_resend(&mut self, nodes: &mut Vec<NodeId>, value_len: usize) {
+    pub(crate) fn limit_resend(&mut self, nodes: &mut Vec<NodeId>, value_len: usize) {
         let is_remote = |node: &NodeId| self.topo.is_remote(*node);
         let copies = nodes.iter().copied().filter(is_remote).count();
         if value_len > 0
@@ -23,7 +23,7 @@ impl OpCx<'_> {
     }
 
     /// Sends the request to `nodes`, which are live replicas in other regions. Returns the relays.
-    pub(super) fn relay(
+    pub(crate) fn relay(
         &mut self,
         mut nodes: Vec<NodeId>,
         header: &RequestHeader,

@@ -9,8 +9,8 @@ use torc_ring::{NodeId, RingVersion};
 use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::fanout::RETRY_OLDER;
-use crate::shard::coordinator::plan::{WriteOptions, WritePlan};
+use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
+use crate::shard::coordinator::quorum::plan::{WriteOptions, WritePlan};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Tally, Verdict};
@@ -72,7 +72,7 @@ impl Put {
     }
 
     /// Replicates a sibling set that one replica has already stored; `acked` is that replica if its ack still counts.
-    pub(super) fn replicate(
+    pub(crate) fn replicate(
         &mut self,
         cx: &mut OpCx<'_>,
         plan: WritePlan,
@@ -88,7 +88,7 @@ impl Put {
         self.arm(cx);
     }
 
-    pub(super) fn new(
+    pub(crate) fn new(
         cx: &OpCx<'_>,
         header: OpHeader,
         key: RecordKey,
@@ -179,7 +179,7 @@ impl Put {
     }
 
     /// Makes later writes avoid the relays that have not responded.
-    pub(super) fn blame_relays(&self, cx: &mut OpCx<'_>) {
+    pub(crate) fn blame_relays(&self, cx: &mut OpCx<'_>) {
         for &relay in &self.relays {
             if self.tally.silent().any(|node| node == relay) {
                 cx.latency.mark_silent(relay);
@@ -246,19 +246,7 @@ impl Put {
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, *refusal),
-            ReplyKind::StoodIn
-            | ReplyKind::Full { .. }
-            | ReplyKind::Digest { .. }
-            | ReplyKind::Listed(_)
-            | ReplyKind::Scanned(_)
-            | ReplyKind::ScannedShare(_)
-            | ReplyKind::Indexing { .. }
-            | ReplyKind::Quiesced { .. }
-            | ReplyKind::Delegation(_)
-            | ReplyKind::Snapshot(_)
-            | ReplyKind::Log(_)
-            | ReplyKind::Register(_)
-            | ReplyKind::Changed => {}
+            _ => {}
         }
         self.settle(cx)
     }
@@ -350,7 +338,7 @@ impl Put {
     }
 
     /// Returns the nodes whose response is outstanding.
-    pub(super) fn awaited(&self) -> Vec<NodeId> {
+    pub(crate) fn awaited(&self) -> Vec<NodeId> {
         let asked = |owner| {
             let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
             stand_in.map_or(owner, |&(_, node)| node)

@@ -12,11 +12,11 @@ use crate::conflict::dispute::Ruling;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::fanout::{
+use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
+use crate::shard::coordinator::quorum::fanout::{
     Fanout, Query, RETRY_OLDER, RetryCause, ValueFrom, no_quorum,
 };
-use crate::shard::coordinator::plan::{ReadPlan, ReadRecipient};
+use crate::shard::coordinator::quorum::plan::ReadPlan;
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{PerReplica, Tally, Verdict};
@@ -217,17 +217,7 @@ impl Get {
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, refusal),
-            ReplyKind::StoodIn
-            | ReplyKind::Listed(_)
-            | ReplyKind::Scanned(_)
-            | ReplyKind::ScannedShare(_)
-            | ReplyKind::Indexing { .. }
-            | ReplyKind::Quiesced { .. }
-            | ReplyKind::Delegation(_)
-            | ReplyKind::Snapshot(_)
-            | ReplyKind::Log(_)
-            | ReplyKind::Register(_)
-            | ReplyKind::Changed => {}
+            _ => {}
         }
         self.settle(cx)
     }
@@ -527,7 +517,7 @@ impl Get {
     }
 
     /// Returns the nodes whose response is outstanding.
-    pub(super) fn awaited(&self) -> Vec<NodeId> {
+    pub(crate) fn awaited(&self) -> Vec<NodeId> {
         if let Phase::WriteBack { tally, .. } = &self.phase {
             return tally.silent().collect();
         }

@@ -13,9 +13,9 @@ use self::reads::Reads;
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::stream::{CHANGES_LIMIT_MAX, ChangeCursor, ChangePage, ChangesOp};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::get::Get;
-use crate::shard::coordinator::plan::{ReadRecipient, has_registers};
+use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
+use crate::shard::coordinator::quorum::get::Get;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::coordinator::request::{Answer, Read, RequestCx, Wake};
 use crate::shard::effects::RequestHeader;
 use crate::types::time::{Mono, SECOND};
@@ -61,7 +61,7 @@ fn majority(bucket: &Bucket) -> u8 {
     Quorum::Quorum.required(bucket.n.into()) as u8
 }
 
-pub(super) async fn run(request: RequestCx, bucket: Bucket, mut op: ChangesOp) -> Answer {
+pub(crate) async fn run(request: RequestCx, bucket: Bucket, mut op: ChangesOp) -> Answer {
     op.limit = op.limit.clamp(1, CHANGES_LIMIT_MAX);
     let mut changes = Changes {
         is_first: op.cursor.is_none(),

@@ -12,7 +12,7 @@ use torc_ring::NodeId;
 use super::query::PageQuery;
 use crate::io::client::ScanOp;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::merge::Interrupt;
+use crate::shard::coordinator::range::merge::Interrupt;
 use crate::shard::coordinator::request::{RequestCx, Wake};
 use crate::types::time::MS;
 use crate::wire::Blob;

@@ -8,9 +8,11 @@ use torc_ring::{Bucket, NodeId};
 use super::query::PageQuery;
 use crate::io::client::{ClientError, ScanOp};
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::{Fanout, Query, RETRY_OLDER, ValueFrom, worst_shortfall};
-use crate::shard::coordinator::merge::Interrupt;
-use crate::shard::coordinator::quorums::Quorums;
+use crate::shard::coordinator::quorum::fanout::{
+    Fanout, Query, RETRY_OLDER, ValueFrom, worst_shortfall,
+};
+use crate::shard::coordinator::range::merge::Interrupt;
+use crate::shard::coordinator::range_quorums::Quorums;
 use crate::shard::coordinator::request::{Request, RequestCx, Wake};
 use crate::shard::effects::RequestHeader;
 use crate::types::quorum::{Need, Tally, Verdict};

@@ -12,7 +12,7 @@ use super::scopes;
 use crate::io::client::ClientError;
 use crate::io::stream::ChangeCursor;
 use crate::mutant::Mutant;
-use crate::shard::coordinator::plan::has_registers;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::topology::Topology;
 use crate::types::change_cursor::{Coverage, LossCounts, SKIPPED_WITH_ZONE};
 use crate::wire::change_log::{LogPage, PageEnd};

@@ -10,7 +10,7 @@ use torc_ring::NodeId;
 use super::{Answer, Get, Outcome, Phase};
 use crate::conflict;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::quorum::fanout::no_quorum;
 use crate::shard::effects::Step;
 use crate::types::record::Record;
 use crate::types::version::Digest;

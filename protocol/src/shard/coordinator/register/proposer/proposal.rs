@@ -16,7 +16,7 @@ use crate::conflict::register::{KeyedReceipt, RoundContext, State, first_ballot,
 use crate::io::shard::Event;
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::RETRY_OLDER;
+use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
 use crate::shard::effects::{Owner, RequestHeader};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, PerReplica, Tally, Verdict};

@@ -7,7 +7,7 @@
 
 use torc_ring::{Bucket, Config, NodeId, Quorum, Replicas, RingVersion};
 
-use crate::shard::coordinator::plan::has_registers;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::types::change_cursor::{SCOPES_MAX, Scope, Scopes};
 
 /// Returns the number of replicas in a region, or in all.

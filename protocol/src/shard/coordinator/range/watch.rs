@@ -10,12 +10,12 @@ use crate::wire::message::RequestKind;
 
 #[derive(Debug)]
 pub(crate) struct RangeWatch {
-    pub(super) header: OpHeader,
-    pub(super) watcher: u64,
+    pub(crate) header: OpHeader,
+    pub(crate) watcher: u64,
 }
 
 impl RangeWatch {
-    pub(super) fn start(
+    pub(crate) fn start(
         cx: &mut OpCx<'_>,
         mut header: OpHeader,
         bucket: &Bucket,

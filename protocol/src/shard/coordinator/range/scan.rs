@@ -11,11 +11,11 @@ pub(crate) use self::query::PageQuery;
 pub(crate) use self::refill::refill;
 use crate::io::client::{ClientReply, ScanOp};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::no_quorum;
-use crate::shard::coordinator::merge::{Agreement, Interrupt, Merge};
-use crate::shard::coordinator::plan::{ReadRecipient, has_registers};
+use crate::shard::coordinator::context::{OpCx, ReadRecipient};
+use crate::shard::coordinator::quorum::fanout::no_quorum;
+use crate::shard::coordinator::range::merge::{Agreement, Interrupt, Merge};
 use crate::shard::coordinator::register::RegisterOp;
+use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::coordinator::request::{Answer, Read, RequestCx};
 use crate::types::quorum::{Need, Verdict};
 use crate::wire::scan::ScanEntry;
@@ -27,7 +27,7 @@ mod refill;
 /// The maximum number of reads in flight. Registers that have expired share their messages and fsyncs.
 const READS_MAX: usize = 256;
 
-pub(super) async fn run(request: RequestCx, mut bucket: Bucket, op: ScanOp) -> Answer {
+pub(crate) async fn run(request: RequestCx, mut bucket: Bucket, op: ScanOp) -> Answer {
     loop {
         match read_page(&request, &bucket, &op).await {
             Ok(page) => return Ok(page),

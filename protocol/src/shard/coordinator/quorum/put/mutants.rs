@@ -3,7 +3,7 @@
 use torc_ring::NodeId;
 
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::put::Put;
+use crate::shard::coordinator::quorum::put::Put;
 use crate::types::record::{Parts, Record};
 use crate::types::version::Version;
 

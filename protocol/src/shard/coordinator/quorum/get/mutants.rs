@@ -2,7 +2,7 @@
 
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::get::Get;
+use crate::shard::coordinator::quorum::get::Get;
 use crate::types::quorum::Verdict;
 use crate::types::version::Digest;
 

@@ -17,7 +17,7 @@ const TIMEOUT: u64 = 2 * SECOND;
 
 impl OpCx<'_> {
     /// Announces the digest of a chosen tombstone, or of a chosen register that holds one.
-    pub(super) fn announce_deletion(&mut self, key: &RecordKey, deletion: Digest) {
+    pub(crate) fn announce_deletion(&mut self, key: &RecordKey, deletion: Digest) {
         let is_needed = self.topo.view.as_ref().is_some_and(|view| {
             view.config.supports(Feature::ChosenDeletions) && view.config.is_ordered(key.bucket)
         });

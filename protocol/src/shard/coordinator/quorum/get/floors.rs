@@ -7,7 +7,7 @@ use crate::conflict;
 use crate::conflict::dispute::{self, Ruling, Witness};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::fanout::no_quorum;
+use crate::shard::coordinator::quorum::fanout::no_quorum;
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::PerReplica;

@@ -40,7 +40,7 @@ LAYERS = {
         "resend latency context quorum forward verify register watch range_quorums procedure request"
         " range quiesce multi_step transaction op self lines recovery tasks delegation drive start expired withdrawal"
     ),
-    "protocol/src/shard/coordinator/quorum": "plan fanout relay put get self",
+    "protocol/src/shard/coordinator/quorum": "plan fanout relay put read_repair get self",
     "protocol/src/shard/coordinator/range": "list watch merge scan changes self",
     "protocol/src/shard/coordinator/transaction": (
         "work keys pace calls homes lanes recent task holder reads plan offers group"

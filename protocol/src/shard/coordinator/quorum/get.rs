@@ -1,9 +1,9 @@
 //! Read coordinator: requests the value from the best replica and digests from the rest, and hedges if one is slow. On
-//! a digest mismatch it fetches the newest value, or merges all of them, and writes the result back.
+//! a digest mismatch it fetches the newest value, or all of them, and starts a [read repair](read_repair).
 //!
 //! Invariant (`blocking`): a read's result is stored on max(w, n−r+1) replicas before it is returned, so
 //! with r + w > n and 2r > n a later read never goes back in time.
-//! Source: Dynamo (2007), section 5; Cassandra's blocking read repair. Reads no clock, does no I/O.
+//! Source: Dynamo (2007), sections 4.5 and 5.
 
 use torc_ring::{Bucket, NodeId, Quorum, ReadRepair, RingVersion};
 
@@ -17,12 +17,13 @@ use crate::shard::coordinator::quorum::fanout::{
     Fanout, Query, RETRY_OLDER, RetryCause, ValueFrom, no_quorum,
 };
 use crate::shard::coordinator::quorum::plan::ReadPlan;
+use crate::shard::coordinator::quorum::read_repair::{self, Unmergeable, WriteBack};
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{PerReplica, Tally, Verdict};
 use crate::types::record::Record;
 use crate::types::version::Digest;
-use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurpose};
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
 
 mod floors;
 mod mutants;
@@ -30,12 +31,12 @@ mod no_room;
 
 /// One replica's response.
 #[derive(Debug)]
-enum Answer {
+enum Response {
     Full(Option<Record>),
     Digest(Option<Digest>),
 }
 
-impl Answer {
+impl Response {
     fn digest(&self) -> Option<Digest> {
         match self {
             Self::Full(record) => record.as_ref().map(Record::digest),
@@ -52,7 +53,7 @@ struct ReadQuery {
 }
 
 impl Query for ReadQuery {
-    type Response = Answer;
+    type Response = Response;
 
     /// Once a value has arrived, another region is asked for its own only if the digests differ. Hedges would
     /// otherwise add copies to a link that is already slow.
@@ -63,8 +64,8 @@ impl Query for ReadQuery {
         with_value: bool,
     ) -> RequestKind {
         let has_value = || {
-            let mut answers = fanout.responses();
-            answers.any(|(_, answer)| matches!(answer, Answer::Full(Some(_))))
+            let mut responses = fanout.responses();
+            responses.any(|(_, response)| matches!(response, Response::Full(Some(_))))
         };
         let digest_suffices = cx.topo.is_remote(node) && !fanout.query.wants_values && has_value();
         RequestKind::Read {
@@ -79,14 +80,7 @@ enum Phase {
     /// Collecting responses.
     Collect,
     /// The merged value is being written back.
-    WriteBack {
-        merged: Option<Record>,
-        tally: Tally,
-        /// The floor at which `merged` was computed. Floors in late responses do not apply to it.
-        floor: Hlc,
-        /// A replica refused the write-back because its disk is full.
-        full: bool,
-    },
+    WriteBack(Box<WriteBack>),
     /// The write-back failed on full disks, so all replicas are being read.
     All,
 }
@@ -182,13 +176,15 @@ impl Get {
     }
 
     fn sent_value(&self) -> impl Iterator<Item = NodeId> {
-        let answers = self.fanout.responses();
-        answers.filter_map(|(node, answer)| matches!(answer, Answer::Full(_)).then_some(node))
+        let responses = self.fanout.responses();
+        responses
+            .filter_map(|(node, response)| matches!(response, Response::Full(_)).then_some(node))
     }
 
     fn sent_digest(&self) -> impl Iterator<Item = NodeId> {
-        let answers = self.fanout.responses();
-        answers.filter_map(|(node, answer)| matches!(answer, Answer::Digest(_)).then_some(node))
+        let responses = self.fanout.responses();
+        responses
+            .filter_map(|(node, response)| matches!(response, Response::Digest(_)).then_some(node))
     }
 
     /// Handles a response. Returns the outcome once the read is complete.
@@ -201,19 +197,14 @@ impl Get {
     ) -> (Step, Option<Outcome>) {
         match kind {
             ReplyKind::Full { record } => {
-                self.on_answer(cx, from, floor, Answer::Full(record));
+                self.on_response(cx, from, floor, Response::Full(record));
             }
             ReplyKind::Digest { digest } => {
-                self.on_answer(cx, from, floor, Answer::Digest(digest));
+                self.on_response(cx, from, floor, Response::Digest(digest));
             }
             ReplyKind::Written { stored } => {
-                // Ignore an ack for an older write-back, sent before the read restarted.
-                if let Phase::WriteBack { tally, merged, .. } = &mut self.phase
-                    && merged
-                        .as_ref()
-                        .is_none_or(|record| stored >= record.version())
-                {
-                    tally.ack(from);
+                if let Phase::WriteBack(write_back) = &mut self.phase {
+                    write_back.on_written(from, stored);
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, refusal),
@@ -222,19 +213,19 @@ impl Get {
         self.settle(cx)
     }
 
-    fn on_answer(&mut self, cx: &mut OpCx<'_>, from: NodeId, floor: Hlc, answer: Answer) {
+    fn on_response(&mut self, cx: &mut OpCx<'_>, from: NodeId, floor: Hlc, response: Response) {
         if !self.fanout.has_asked(from) {
             return;
         }
         self.fanout.observe_latency(cx, from);
-        match answer {
+        match response {
             // A late digest must not replace the value that was fetched meanwhile.
-            Answer::Digest(_) if self.sent_value().any(|node| node == from) => {}
-            Answer::Digest(_) if self.fanout.query.wants_values => {
+            Response::Digest(_) if self.sent_value().any(|node| node == from) => {}
+            Response::Digest(_) if self.fanout.query.wants_values => {
                 self.fanout.ask(cx, &self.header.request, from);
             }
             _ => {
-                self.fanout.on_response(from, answer);
+                self.fanout.on_response(from, response);
                 match self.floors.iter_mut().find(|(node, _)| *node == from) {
                     Some((_, known)) => *known = floor,
                     None => self.floors.push((from, floor)),
@@ -244,8 +235,8 @@ impl Get {
     }
 
     fn on_refused(&mut self, cx: &mut OpCx<'_>, from: NodeId, refusal: Refusal) {
-        if let Phase::WriteBack { tally, full, .. } = &mut self.phase {
-            *full |= refusal == Refusal::DiskFull;
+        if let Phase::WriteBack(write_back) = &mut self.phase {
+            write_back.is_disk_full |= refusal == Refusal::DiskFull;
             match refusal {
                 // The replica has a higher floor than this read has seen. Restart, and read from it first.
                 Refusal::Closed => {
@@ -255,7 +246,7 @@ impl Get {
                     return self.read_again(cx, order);
                 }
                 Refusal::RingVersion { .. } | Refusal::Inheriting => self.fanout.queue_retry(from),
-                _ => tally.fail(from),
+                _ => write_back.tally.fail(from),
             }
             self.arm(cx);
             return;
@@ -282,20 +273,18 @@ impl Get {
     fn settle(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         match &self.phase {
             Phase::Collect => self.settle_collect(cx),
-            Phase::WriteBack {
-                merged,
-                tally,
-                full,
-                ..
-            } => match tally.verdict() {
+            Phase::WriteBack(write_back) => match write_back.tally.verdict() {
                 Verdict::Met => {
-                    let merged = merged.clone();
-                    self.finish(cx, Ok(merged))
+                    let merged = write_back.record.clone();
+                    self.finish(cx, Ok(Some(merged)))
                 }
-                Verdict::Unreachable if *full && self.may_ask_all(merged.as_ref()) => {
+                Verdict::Unreachable
+                    if write_back.is_disk_full && self.may_ask_all(&write_back.record) =>
+                {
                     self.ask_all(cx)
                 }
                 Verdict::Unreachable => {
+                    let tally = &write_back.tally;
                     let error = no_quorum(tally.required(), tally.received());
                     self.finish(cx, Err(error))
                 }
@@ -371,8 +360,8 @@ impl Get {
     ) -> impl Iterator<Item = Record> + 'a {
         self.fanout
             .responses()
-            .filter_map(move |(node, answer)| match answer {
-                Answer::Full(Some(record)) => {
+            .filter_map(move |(node, response)| match response {
+                Response::Full(Some(record)) => {
                     let counts = judged
                         .iter()
                         .any(|(of, digest)| *of == node && digest.is_some());
@@ -394,40 +383,25 @@ impl Get {
         !collides && self.fulls(judged).any(|record| is_it(&record))
     }
 
-    /// Merges differing responses and writes the result back. All values that the merge needs have arrived.
+    /// Starts the read repair. All values that the merge needs have arrived.
     fn repair(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
         assert!(
             matches!(self.phase, Phase::Collect),
             "a write-back follows a collection"
         );
         self.header.caller.repaired = true;
-        let mut merged: Option<Record> = None;
-        let judged = self.judged(cx);
-        let fulls: Vec<Record> = self
+        let (key, judged) = (self.fanout.query.key.clone(), self.judged(cx));
+        let records = self
             .fulls(&judged)
             .map(|record| self.without_collected(cx, &record))
             .collect();
-        for record in fulls {
-            merged = Some(match merged {
-                None => record,
-                Some(so_far) => {
-                    if conflict::greatest_wins(&record)
-                        && so_far.version() == record.version()
-                        && so_far.written_digest() != record.written_digest()
-                    {
-                        let partition = cx.topo.partition(&self.fanout.query.key);
-                        cx.fx.event(Event::VersionCollision { partition });
-                    }
-                    let Ok(both) = so_far.merge(record) else {
-                        let error = no_quorum(self.answered().required(), 0);
-                        return self.finish(cx, Err(error));
-                    };
-                    both
-                }
-            });
-        }
-        let Some(record) = merged.clone() else {
-            return self.finish(cx, Ok(None));
+        let record = match read_repair::merge(cx, &key, records) {
+            Ok(Some(record)) => record,
+            Ok(None) => return self.finish(cx, Ok(None)),
+            Err(Unmergeable) => {
+                let error = no_quorum(self.answered().required(), 0);
+                return self.finish(cx, Err(error));
+            }
         };
         match self.ruling(cx, &record) {
             Ruling::Stands => {}
@@ -438,68 +412,30 @@ impl Get {
             }
         }
         if self.plan.repair == ReadRepair::Off {
-            return self.finish(cx, Ok(merged));
+            return self.finish(cx, Ok(Some(record)));
         }
-        let digest = Some(record.digest());
-        let mut tally = self.plan.repair_need.tally();
-        for (node, found) in &judged {
-            if *found == digest {
-                tally.ack(*node);
-            }
-        }
-        // Write to the replicas known to be stale, and to as many others as the repair quorum needs.
-        let seen = |node: &NodeId| self.fanout.response(*node).is_some();
-        let lacking: Vec<NodeId> = tally.missing().collect();
-        let (stale, unseen): (Vec<NodeId>, Vec<NodeId>) = lacking.into_iter().partition(seen);
-        let mut hoped = tally.clone();
-        for node in &stale {
-            hoped.ack(*node);
-        }
-        let mut written = stale;
-        for node in unseen {
-            if hoped.helps(node) {
-                hoped.ack(node);
-                written.push(node);
-            }
-        }
-        let floor = self.floor(cx);
-        for node in written {
-            self.send_repair(cx, node, &record, floor);
-        }
+        let (floor, tally) = (self.floor(cx), self.plan.repair_need.tally());
+        let write_back = WriteBack::new(key, record, floor, tally, &judged);
+        write_back.start(cx, &self.header.request, |node| {
+            self.fanout.response(node).is_some()
+        });
         if self.plan.repair == ReadRepair::Async || cx.topo.has(Mutant::WriteBackNotAwaited) {
-            return self.finish(cx, Ok(merged));
+            return self.finish(cx, Ok(Some(write_back.record)));
         }
-        let awaited = tally.missing().filter(|&node| tally.helps(node));
-        let crossing = cx.latency.crossing(awaited, record.len());
+        let crossing = write_back.crossing(cx);
         if crossing > 0 {
             self.fanout.hedge_at = cx.now.mono.plus(crossing);
             self.arm(cx);
         }
         self.fanout.query.wants_values = false;
-        self.phase = Phase::WriteBack {
-            merged,
-            tally,
-            floor,
-            full: false,
-        };
+        self.phase = Phase::WriteBack(Box::new(write_back));
         self.settle(cx)
-    }
-
-    fn send_repair(&self, cx: &mut OpCx<'_>, node: NodeId, record: &Record, floor: Hlc) {
-        let kind = RequestKind::Write {
-            key: self.fanout.query.key.clone(),
-            record: record.clone(),
-            purpose: WritePurpose::Repair,
-            fsync: false,
-            floor,
-        };
-        cx.fx.request(cx.now, node, &self.header.request, kind);
     }
 
     fn finish(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Option<Outcome>) {
         assert!(
             outcome.is_err()
-                || !matches!(&self.phase, Phase::WriteBack { tally, .. } if tally.verdict() != Verdict::Met),
+                || !matches!(&self.phase, Phase::WriteBack(it) if it.tally.verdict() != Verdict::Met),
             "a blocking read succeeds only after its write-back"
         );
         if self.destination == ReadRecipient::Client {
@@ -518,8 +454,8 @@ impl Get {
 
     /// Returns the nodes whose response is outstanding.
     pub(crate) fn awaited(&self) -> Vec<NodeId> {
-        if let Phase::WriteBack { tally, .. } = &self.phase {
-            return tally.silent().collect();
+        if let Phase::WriteBack(write_back) = &self.phase {
+            return write_back.tally.silent().collect();
         }
         self.fanout.pending().collect()
     }
@@ -534,7 +470,7 @@ impl Get {
             }
             let tally = match &self.phase {
                 Phase::Collect | Phase::All => self.answered(),
-                Phase::WriteBack { tally, .. } => tally.clone(),
+                Phase::WriteBack(write_back) => write_back.tally.clone(),
             };
             let required = match self.phase {
                 Phase::All => self.plan.need.nodes().len() as u8,
@@ -551,25 +487,9 @@ impl Get {
                     self.hedge(cx);
                 }
             }
-            Phase::WriteBack {
-                merged,
-                tally,
-                floor,
-                ..
-            } => {
+            Phase::WriteBack(write_back) => {
                 self.fanout.cancel_retries();
-                let (merged, floor) = (merged.clone(), *floor);
-                let is_wanted = |&node: &NodeId| !cx.topo.is_remote(node) || tally.helps(node);
-                let mut missing: Vec<NodeId> = tally.missing().filter(is_wanted).collect();
-                let value_len = merged.as_ref().map_or(0, Record::len);
-                let crossing = cx.latency.crossing(missing.iter().copied(), value_len);
-                cx.limit_resend(&mut missing, value_len);
-                for node in missing {
-                    // Send to slow and uncontacted replicas alike; any of them can complete the repair quorum.
-                    if let Some(record) = &merged {
-                        self.send_repair(cx, node, record, floor);
-                    }
-                }
+                let crossing = write_back.resend(cx, &self.header.request);
                 self.fanout.hedge_at = now
                     .plus(cx.latency.hedge_after(cx.topo.node()).max(20 * RETRY_OLDER) + crossing);
             }

@@ -2,7 +2,7 @@
 
 use torc_ring::NodeId;
 
-use super::{Answer, Get, Outcome};
+use super::{Get, Outcome, Response};
 use crate::conflict;
 use crate::conflict::dispute::{self, Ruling, Witness};
 use crate::mutant::Mutant;
@@ -38,15 +38,15 @@ impl Get {
     pub(super) fn judged(&self, cx: &OpCx<'_>) -> PerReplica<(NodeId, Option<Digest>)> {
         let highest = self.floor(cx);
         let floor = |node: &NodeId| self.floor_of(*node).unwrap_or_default();
-        let answers = || {
-            let answers = self.fanout.responses();
-            answers.map(|(node, answer)| (node, answer.digest()))
+        let responses = || {
+            let responses = self.fanout.responses();
+            responses.map(|(node, response)| (node, response.digest()))
         };
         let held = |digest: &Digest| {
-            let mut highest_only = answers().filter(|(node, _)| floor(node) >= highest);
+            let mut highest_only = responses().filter(|(node, _)| floor(node) >= highest);
             highest_only.any(|(_, held)| held.as_ref() == Some(digest))
         };
-        answers()
+        responses()
             .map(|(node, digest)| {
                 let counts = |digest: &Digest| {
                     floor(&node) >= highest || digest.version.hlc > highest || held(digest)
@@ -62,8 +62,8 @@ impl Get {
         let witnesses = self
             .fanout
             .responses()
-            .filter_map(|(node, answer)| match answer {
-                Answer::Full(held) if self.floor_of(node) == Some(highest) => held.as_ref(),
+            .filter_map(|(node, response)| match response {
+                Response::Full(held) if self.floor_of(node) == Some(highest) => held.as_ref(),
                 _ => None,
             });
         conflict::sibling_set::without_collected(record, highest, witnesses)
@@ -88,8 +88,8 @@ impl Get {
         let replicas = self.replicas(cx);
         let witness = |&node: &NodeId| {
             let held = match self.fanout.response(node)? {
-                Answer::Full(held) => held.as_ref(),
-                Answer::Digest(digest) => digest.map(|_| merged),
+                Response::Full(held) => held.as_ref(),
+                Response::Digest(digest) => digest.map(|_| merged),
             };
             Some((self.floor_of(node)?, held))
         };
@@ -102,7 +102,7 @@ impl Get {
         if !std::mem::replace(&mut self.has_dispute, true) {
             self.fanout.query.wants_values = true;
             for node in self.replicas(cx) {
-                if !matches!(self.fanout.response(node), Some(Answer::Full(_))) {
+                if !matches!(self.fanout.response(node), Some(Response::Full(_))) {
                     self.fanout.ask(cx, &self.header.request, node);
                 }
             }

@@ -7,7 +7,7 @@
 
 use torc_ring::NodeId;
 
-use super::{Answer, Get, Outcome, Phase};
+use super::{Get, Outcome, Phase, Response};
 use crate::conflict;
 use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::quorum::fanout::no_quorum;
@@ -17,11 +17,9 @@ use crate::types::version::Digest;
 
 impl Get {
     /// Whether reading all replicas is valid: the quorum is one count, and no replica may have lost records.
-    pub(super) fn may_ask_all(&self, merged: Option<&Record>) -> bool {
+    pub(super) fn may_ask_all(&self, merged: &Record) -> bool {
         let (need, all) = (&self.plan.need, self.plan.repair_need.nodes());
-        need.is_single_count()
-            && need.nodes().len() == all.len()
-            && merged.is_none_or(conflict::greatest_wins)
+        need.is_single_count() && need.nodes().len() == all.len() && conflict::greatest_wins(merged)
     }
 
     /// Requests the full record from every replica.
@@ -29,7 +27,7 @@ impl Get {
         self.phase = Phase::All;
         self.fanout.query.wants_values = true;
         for &node in self.plan.need.nodes() {
-            if !matches!(self.fanout.response(node), Some(Answer::Full(_))) {
+            if !matches!(self.fanout.response(node), Some(Response::Full(_))) {
                 self.fanout.ask(cx, &self.header.request, node);
             }
         }

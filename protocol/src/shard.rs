@@ -590,7 +590,12 @@ impl Shard {
     fn route_notices(&mut self) {
         while let Some(notice) = self.fx.next_notice() {
             match notice {
-                Notice::MissedWrite(target, key, record, since) => {
+                Notice::StoreHint {
+                    target,
+                    key,
+                    record,
+                    since,
+                } => {
                     self.unconfirmed
                         .on_hint(target, since, record.version().hlc, false);
                     self.hints.store(cx!(self), target, key, record, None);

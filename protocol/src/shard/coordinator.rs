@@ -11,7 +11,7 @@ use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::request::{Class, Wake};
 use crate::shard::coordinator::watch::Watch;
-use crate::shard::effects::{Notice, Step};
+use crate::shard::effects::Step;
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
@@ -272,7 +272,7 @@ impl Coordinator {
         };
         match self.ops.get_mut(&id) {
             // The client has its response. Replicas that lack the write get hints, which handle ring changes.
-            Some(Op::Put(put)) if put.lingers() => self.remove(cx, id),
+            Some(Op::Put(put)) if put.lingers() => self.end_op(cx, id),
             Some(Op::Put(put)) => {
                 let plan = cx.put_plan(&bucket, &put.key, put.choice);
                 put.restart(cx, ring, plan);
@@ -307,7 +307,7 @@ impl Coordinator {
                 if let Some(count) = self.count_of(op.class) {
                     *count -= 1;
                 }
-                self.remove(cx, id);
+                self.end_op(cx, id);
             }
             Some((&id, _)) => self.update_watch(cx, id, |watch, _| watch.cancel(request)),
             None => {}
@@ -347,7 +347,7 @@ impl Coordinator {
             }
         }
         if step == Step::Done {
-            self.remove(cx, id);
+            self.end_op(cx, id);
         }
     }
 
@@ -368,8 +368,8 @@ impl Coordinator {
         true
     }
 
-    /// Removes an operation. A write leaves hints for the replicas that missed it.
-    fn remove(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+    /// Ends an operation. A write leaves hints for the replicas that missed it.
+    fn end_op(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         let Some(mut op) = self.ops.remove(&id) else {
             return;
         };
@@ -379,27 +379,7 @@ impl Coordinator {
         }
         self.transactions.remove(&op);
         if let Op::Put(put) = op {
-            put.blame_relays(cx);
-            let started = put.header.caller.started;
-            // A fallback replica cannot tell how long before its hint the write was acknowledged.
-            for &target in put.replaced() {
-                let partition = cx.topo.partition(&put.key);
-                cx.fx.notify(Notice::Missed(partition, target, started));
-            }
-            for target in put.missed() {
-                let hint = (
-                    target,
-                    cx.topo.partition(&put.key),
-                    put.record.version().hlc.micros(),
-                );
-                cx.fx.tracer.on_hint(id, cx.topo.node(), hint);
-                cx.fx.notify(Notice::MissedWrite(
-                    target,
-                    put.key.clone(),
-                    put.record.clone(),
-                    started,
-                ));
-            }
+            put.leave_hints(cx);
         }
     }
 
@@ -410,7 +390,7 @@ impl Coordinator {
                 return;
             };
             if matches!(self.ops.get(&id), Some(Op::Put(put)) if put.lingers()) {
-                self.remove(cx, id);
+                self.end_op(cx, id);
             }
         }
     }

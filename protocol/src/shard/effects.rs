@@ -98,8 +98,13 @@ pub(crate) enum Timer {
 /// A notification from one component to another. The shard routes it as soon as the sender returns.
 #[derive(Debug)]
 pub(crate) enum Notice {
-    /// A replica did not acknowledge a write that began at this time, and needs a hint.
-    MissedWrite(NodeId, RecordKey, Record, Mono),
+    /// The replica `target` did not acknowledge a write that began at `since`, and needs a hint.
+    StoreHint {
+        target: NodeId,
+        key: RecordKey,
+        record: Record,
+        since: Mono,
+    },
     /// A replica did not acknowledge a write in the partition from this time, and this node stores no hint for it.
     Missed(PartitionId, NodeId, Mono),
     /// A hint was dropped, so the node may lack writes in the partition.

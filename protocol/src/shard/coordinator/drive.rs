@@ -91,7 +91,7 @@ impl Coordinator {
                     self.watched.remove(&watch.key);
                 }
             }
-            self.remove(cx, id);
+            self.end_op(cx, id);
         }
     }
 
@@ -139,7 +139,7 @@ impl Coordinator {
         if let Some(Op::RangeWatch(watch)) = self.ops.get_mut(&id) {
             self.range_watches.remove(&watch.watcher);
             watch.header.answer(cx, 0, reply);
-            self.remove(cx, id);
+            self.end_op(cx, id);
         }
     }
 

@@ -251,7 +251,7 @@ impl Coordinator {
                 member.header.answer(cx, 0, reply);
                 self.open -= 1;
             }
-            self.remove(cx, id);
+            self.end_op(cx, id);
         }
         for id in alone {
             if self

@@ -155,7 +155,7 @@ impl Coordinator {
             settle.awaited = self.awaited_keys(&task.members, &settle.keys);
         }
         for op in actions.cancelled.into_iter().chain(is_done.then_some(id)) {
-            self.remove(cx, op);
+            self.end_op(cx, op);
         }
         if let Some(settle) = actions.settle {
             self.start_settle(cx, bucket, trace.clone(), settle, None);

@@ -11,7 +11,7 @@ use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
 use crate::shard::coordinator::quorum::plan::{WriteOptions, WritePlan};
-use crate::shard::effects::Step;
+use crate::shard::effects::{Notice, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Tally, Verdict};
 use crate::types::record::Record;
@@ -179,7 +179,7 @@ impl Put {
     }
 
     /// Makes later writes avoid the relays that have not responded.
-    pub(crate) fn blame_relays(&self, cx: &mut OpCx<'_>) {
+    fn blame_relays(&self, cx: &mut OpCx<'_>) {
         for &relay in &self.relays {
             if self.tally.silent().any(|node| node == relay) {
                 cx.latency.mark_silent(relay);
@@ -390,6 +390,33 @@ impl Put {
         // One of the two requests may be refused and the other stored.
         self.doubt |= !nodes.is_empty();
         self.retry.extend(nodes);
+    }
+
+    /// Ends the write. The shard stores a hint for each replica that has missed it.
+    pub(crate) fn leave_hints(&self, cx: &mut OpCx<'_>) {
+        self.blame_relays(cx);
+        let since = self.header.caller.started;
+        // A fallback replica cannot tell how long before its hint the write was acknowledged.
+        for &target in self.replaced() {
+            let partition = cx.topo.partition(&self.key);
+            cx.fx.notify(Notice::Missed(partition, target, since));
+        }
+        for target in self.missed() {
+            let hint = (
+                target,
+                cx.topo.partition(&self.key),
+                self.record.version().hlc.micros(),
+            );
+            cx.fx
+                .tracer
+                .on_hint(self.header.request.op, cx.topo.node(), hint);
+            cx.fx.notify(Notice::StoreHint {
+                target,
+                key: self.key.clone(),
+                record: self.record.clone(),
+                since,
+            });
+        }
     }
 
     /// Returns the replicas that need a hint. There are none without an ack: the coordinator does not make

@@ -274,7 +274,7 @@ impl Coordinator {
             // The client has its response. Replicas that lack the write get hints, which handle ring changes.
             Some(Op::Put(put)) if put.lingers() => self.end_op(cx, id),
             Some(Op::Put(put)) => {
-                let plan = cx.put_plan(&bucket, &put.key, put.choice);
+                let plan = cx.put_plan(&bucket, &put.key, put.options);
                 put.restart(cx, ring, plan);
             }
             Some(Op::Get(get)) => get.restart(cx, ring, &bucket),
@@ -361,7 +361,7 @@ impl Coordinator {
             _ => return false,
         };
         let waited = header.has_client();
-        header.answer(cx, 0, ClientReply::Failed(ClientError::Overloaded));
+        header.respond(cx, 0, ClientReply::Failed(ClientError::Overloaded));
         cx.fx.event(Event::Shed { reason: "bodies" });
         self.after(cx, id, waited, Step::Done);
         self.on_read_outcome(cx, id, destination, Err(ClientError::Overloaded));
@@ -420,7 +420,7 @@ impl Coordinator {
             Op::Put(mut put) => put.abandon(cx),
             mut op => op
                 .header_mut()
-                .answer(cx, 0, ClientReply::Failed(ClientError::NoBucket)),
+                .respond(cx, 0, ClientReply::Failed(ClientError::NoBucket)),
         }
     }
 

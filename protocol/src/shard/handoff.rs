@@ -23,14 +23,14 @@ use crate::types::time::{Mono, SECOND};
 use crate::wire::message::OpId;
 
 mod deliver;
+mod fallback;
 mod former;
 mod latest;
 mod recipients;
-mod stand_in;
 mod store;
 mod sweep;
 
-pub(crate) use self::stand_in::{StandIn, stand_in_refusal};
+pub(crate) use self::fallback::{StandIn, fallback_refusal};
 
 /// Maximum number of hints in flight per target.
 const WINDOW: usize = 64;

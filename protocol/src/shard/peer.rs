@@ -135,7 +135,7 @@ impl Shard {
             self.gc.inherit_now(local!(self), tree);
         }
         if let RequestKind::StandIn { .. } = request.kind {
-            self.on_stand_in(from, request);
+            self.on_fallback(from, request);
         } else if let RequestKind::Proposer {
             key,
             request: ProposerRequest::Probe,
@@ -206,9 +206,9 @@ impl Shard {
     }
 
     /// Stores a counted hint, if this node is one of the partition's n fallback replicas.
-    pub(super) fn on_stand_in(&mut self, from: NodeId, request: Request) {
+    pub(super) fn on_fallback(&mut self, from: NodeId, request: Request) {
         let cx = local!(self);
-        if let Some(refusal) = handoff::stand_in_refusal(cx, &request) {
+        if let Some(refusal) = handoff::fallback_refusal(cx, &request) {
             if let (RequestKind::StandIn { key, .. }, Refusal::Inheriting) =
                 (&request.kind, refusal)
             {

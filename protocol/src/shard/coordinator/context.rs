@@ -137,7 +137,7 @@ impl OpHeader {
     }
 
     /// Sends the response. Later calls do nothing.
-    pub(crate) fn answer(&mut self, cx: &mut OpCx<'_>, required: u8, reply: ClientReply) {
+    pub(crate) fn respond(&mut self, cx: &mut OpCx<'_>, required: u8, reply: ClientReply) {
         let Some(request) = self.caller.request.take() else {
             return;
         };

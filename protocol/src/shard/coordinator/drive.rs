@@ -138,7 +138,7 @@ impl Coordinator {
     pub(super) fn end_range_watch(&mut self, cx: &mut OpCx<'_>, id: OpId, reply: ClientReply) {
         if let Some(Op::RangeWatch(watch)) = self.ops.get_mut(&id) {
             self.range_watches.remove(&watch.watcher);
-            watch.header.answer(cx, 0, reply);
+            watch.header.respond(cx, 0, reply);
             self.end_op(cx, id);
         }
     }
@@ -197,7 +197,7 @@ impl Coordinator {
             self.wake(cx, parent, Wake::Read(read, outcome));
         } else {
             let reply = answer.unwrap_or_else(ClientReply::Failed);
-            op.header.answer(cx, op.required, reply);
+            op.header.respond(cx, op.required, reply);
         }
     }
 

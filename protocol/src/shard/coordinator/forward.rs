@@ -56,7 +56,7 @@ pub(super) struct Forward {
     pub(super) header: OpHeader,
     pub(super) key: RecordKey,
     write: SiblingWrite,
-    choice: WriteOptions,
+    options: WriteOptions,
     required: u8,
     /// The probes of the current attempt.
     probes: Fanout<Probe>,
@@ -78,17 +78,17 @@ impl Forward {
         bucket: &Bucket,
         key: RecordKey,
         write: SiblingWrite,
-        choice: WriteOptions,
+        options: WriteOptions,
     ) -> Result<Box<Self>, ClientError> {
-        let plan = cx.put_plan(bucket, &key, choice);
-        cx.check_available(&plan.need, &plan.stand_ins)?;
+        let plan = cx.put_plan(bucket, &key, options);
+        cx.check_available(&plan.need, &plan.fallbacks)?;
         let required = plan.need.tally().required();
         let mut forward = Self {
             header,
             probes: Fanout::new(Probe(key.clone()), PerReplica::new()),
             key,
             write,
-            choice,
+            options,
             required,
             minter: None,
             refusals: Vec::new(),
@@ -110,7 +110,7 @@ impl Forward {
         let Some(bucket) = self.bucket(cx) else {
             return PerReplica::new();
         };
-        let need = cx.put_plan(bucket, &self.key, self.choice).need;
+        let need = cx.put_plan(bucket, &self.key, self.options).need;
         let mut nodes = cx.best_first(&need);
         nodes.retain(|node| {
             need.counts(*node)
@@ -209,7 +209,8 @@ impl Forward {
         } else {
             ClientError::shortfall(required, received, maybe_applied, got(Refusal::DiskFull))
         };
-        self.header.answer(cx, required, ClientReply::Failed(error));
+        self.header
+            .respond(cx, required, ClientReply::Failed(error));
     }
 
     /// Returns `None` if the write has failed.
@@ -303,8 +304,8 @@ impl Forward {
         let acked = (request.ring == ring).then_some(minter);
         request.ring = ring;
         self.header.renew_id(cx);
-        let plan = cx.put_plan(bucket, &self.key, self.choice);
-        let mut put = Put::new(cx, self.header, self.key, record, &plan, self.choice);
+        let plan = cx.put_plan(bucket, &self.key, self.options);
+        let mut put = Put::new(cx, self.header, self.key, record, &plan, self.options);
         put.replicate(cx, plan, acked, floor);
         for node in put.awaited() {
             let op = put.header.request.op;

@@ -248,7 +248,7 @@ impl Coordinator {
                     cx.tell(origin.address, message);
                 }
             } else {
-                member.header.answer(cx, 0, reply);
+                member.header.respond(cx, 0, reply);
                 self.open -= 1;
             }
             self.end_op(cx, id);

@@ -515,7 +515,7 @@ impl RegisterOp {
 
     fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
         self.header
-            .answer(cx, self.acceptors.tally().required(), reply);
+            .respond(cx, self.acceptors.tally().required(), reply);
     }
 
     fn arm(&mut self, cx: &mut OpCx<'_>, at: Mono) {

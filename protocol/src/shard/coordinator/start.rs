@@ -324,12 +324,12 @@ impl OpCx<'_> {
             } => {
                 let key = self.record_key(bucket.id, key.clone());
                 let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
-                let choice = WriteOptions {
+                let options = WriteOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
                 };
-                self.start_put(header, key, record, bucket, choice)?
+                self.start_put(header, key, record, bucket, options)?
             }
             ClientOp::Replace {
                 key,
@@ -350,28 +350,28 @@ impl OpCx<'_> {
                     fsync: *fsync,
                     limit: *limit,
                 };
-                let choice = WriteOptions {
+                let options = WriteOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
                 };
-                Op::Forward(Forward::start(self, header, bucket, key, write, choice)?)
+                Op::Forward(Forward::start(self, header, bucket, key, write, options)?)
             }
             ClientOp::Prepare { value, context, .. } => {
                 let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
-                header.answer(self, 0, ClientReply::Prepared { record });
+                header.respond(self, 0, ClientReply::Prepared { record });
                 return Ok(None);
             }
             ClientOp::Store { key, record, w } => {
                 let key = self.record_key(bucket.id, key.clone());
                 // Advance the HLC as for a peer message, so that later local writes order after this record.
                 self.fx.clock.observe(record.version().hlc, self.now.wall);
-                let choice = WriteOptions {
+                let options = WriteOptions {
                     w: *w,
                     sloppy: None,
                     fsync: false,
                 };
-                self.start_put(header, key, record.clone(), bucket, choice)?
+                self.start_put(header, key, record.clone(), bucket, options)?
             }
             ClientOp::Get { key, r } => {
                 let key = self.record_key(bucket.id, key.clone());
@@ -473,11 +473,11 @@ impl OpCx<'_> {
         key: RecordKey,
         record: Record,
         bucket: &Bucket,
-        choice: WriteOptions,
+        options: WriteOptions,
     ) -> Result<Op, ClientError> {
-        let plan = self.put_plan(bucket, &key, choice);
-        self.check_available(&plan.need, &plan.stand_ins)?;
-        let put = Put::start(self, header, key, record, plan, choice);
+        let plan = self.put_plan(bucket, &key, options);
+        self.check_available(&plan.need, &plan.fallbacks)?;
+        let put = Put::start(self, header, key, record, plan, options);
         Ok(Op::Put(Box::new(put)))
     }
 
@@ -521,7 +521,7 @@ impl OpCx<'_> {
                 reason: "shard_requests",
             });
         }
-        self.client_header(OpId(0), id, request, started).answer(
+        self.client_header(OpId(0), id, request, started).respond(
             self,
             0,
             ClientReply::Failed(error),

@@ -116,7 +116,7 @@ impl Verify {
             held: held.collect(),
         };
         let asked = self.fanout.asked().len() as u8;
-        self.header.answer(cx, asked, reply);
+        self.header.respond(cx, asked, reply);
         Step::Done
     }
 

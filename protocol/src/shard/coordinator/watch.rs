@@ -213,7 +213,7 @@ impl Watch {
                     maybe_applied: false,
                 }))
             };
-            waiter.header.answer(cx, 0, reply);
+            waiter.header.respond(cx, 0, reply);
         }
     }
 

@@ -24,11 +24,11 @@ pub(super) struct NewHint {
     /// The time of its write, in microseconds.
     written: u64,
     entry: Option<Entry>,
-    stand_in: Option<StandIn>,
+    fallback: Option<StandIn>,
 }
 
 impl Hints {
-    /// Stores a hint for a replica that missed a write, within the limits. With `stand_in` it is a
+    /// Stores a hint for a replica that missed a write, within the limits. With `fallback` it is a
     /// counted hint: no limit drops it later, and the coordinator gets an ack once it is durable.
     pub(crate) fn store(
         &mut self,
@@ -36,20 +36,20 @@ impl Hints {
         target: NodeId,
         key: RecordKey,
         record: Record,
-        stand_in: Option<StandIn>,
+        fallback: Option<StandIn>,
     ) {
         let partition = cx.topo.partition(&key);
         let written = record.version().hlc.micros();
         let hint = Hint {
             key,
             record,
-            counted: stand_in.is_some(),
+            counted: fallback.is_some(),
         };
         if let Some(reason) = self.refusal(cx, target, &hint) {
             cx.fx
                 .tracer
                 .on_hint_result((target, partition, written), Some(reason));
-            match stand_in {
+            match fallback {
                 Some(asker) if reason == "full" => asker.refuse(cx, Refusal::DiskFull),
                 Some(asker) => asker.refuse(cx, Refusal::Overloaded),
                 None if reason == "bytes" && cx.topo.has(Mutant::HintDroppedSilently) => {}
@@ -75,7 +75,7 @@ impl Hints {
             partition,
             written,
             entry: Entry::of(at, &hint),
-            stand_in,
+            fallback,
         };
         let sync = if size.counted {
             Sync::Fsync
@@ -142,7 +142,7 @@ impl Hints {
         if let Err(error) = result {
             return self.on_store_failed(cx, &new, error);
         }
-        if let Some(asker) = new.stand_in {
+        if let Some(asker) = new.fallback {
             asker.tell(cx, "ok");
             cx.fx
                 .answer(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
@@ -164,7 +164,7 @@ impl Hints {
         if is_full {
             self.forget(cx, new.at, new.size);
         }
-        match &new.stand_in {
+        match &new.fallback {
             Some(asker) if is_full => asker.refuse(cx, Refusal::DiskFull),
             Some(asker) => asker.refuse(cx, Refusal::Storage),
             None => {}

@@ -11,7 +11,7 @@ use crate::wire::message::{Refusal, ReplyKind};
 const TARGET: NodeId = NodeId(3);
 
 fn store(hints: &mut Hints, cx: &mut Cx<'_>, partition: u64, counted: bool) -> CommitId {
-    let stand_in = counted.then(|| StandIn {
+    let fallback = counted.then(|| StandIn {
         node: NodeId(1),
         ask: RequestHeader {
             op: cx.fx.new_op(),
@@ -20,7 +20,7 @@ fn store(hints: &mut Hints, cx: &mut Cx<'_>, partition: u64, counted: bool) -> C
             trace: Bytes::new(),
         },
     });
-    hints.store(cx, TARGET, key(partition), tombstone(1), stand_in);
+    hints.store(cx, TARGET, key(partition), tombstone(1), fallback);
     *hints
         .commits
         .keys()

@@ -447,7 +447,7 @@ impl Get {
                 Err(error) => ClientReply::Failed(*error),
             };
             let required = self.answered().required();
-            self.header.answer(cx, required, reply);
+            self.header.respond(cx, required, reply);
         }
         (Step::Done, Some(outcome))
     }

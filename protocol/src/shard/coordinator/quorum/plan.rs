@@ -31,7 +31,7 @@ pub(crate) struct WriteOptions {
 pub(crate) struct WritePlan {
     pub(crate) need: Need,
     /// Dead replicas, each with its fallback replica, if a sloppy quorum is allowed.
-    pub(crate) stand_ins: Vec<(NodeId, NodeId)>,
+    pub(crate) fallbacks: Vec<(NodeId, NodeId)>,
 }
 
 impl OpCx<'_> {
@@ -48,21 +48,21 @@ impl OpCx<'_> {
         &self,
         bucket: &Bucket,
         key: &RecordKey,
-        choice: WriteOptions,
+        options: WriteOptions,
     ) -> WritePlan {
         let partition = self.topo.partition(key);
-        let w = choice.w.unwrap_or(bucket.w);
+        let w = options.w.unwrap_or(bucket.w);
         let need = self.topo.need_to_write(bucket, partition, w);
-        let stand_ins = if choice.sloppy.unwrap_or(bucket.sloppy) {
-            self.choose_stand_ins(bucket, partition, &need)
+        let fallbacks = if options.sloppy.unwrap_or(bucket.sloppy) {
+            self.choose_fallbacks(bucket, partition, &need)
         } else {
             Vec::new()
         };
-        WritePlan { need, stand_ins }
+        WritePlan { need, fallbacks }
     }
 
     /// Returns the dead replicas that have a fallback replica, each with it.
-    fn choose_stand_ins(
+    fn choose_fallbacks(
         &self,
         bucket: &Bucket,
         partition: PartitionId,
@@ -84,14 +84,14 @@ impl OpCx<'_> {
         })
     }
 
-    /// Fails if too few replicas are alive or have a fallback replica in `stand_ins`.
+    /// Fails if too few replicas are alive or have a fallback replica in `fallbacks`.
     pub(crate) fn check_available(
         &self,
         need: &Need,
-        stand_ins: &[(NodeId, NodeId)],
+        fallbacks: &[(NodeId, NodeId)],
     ) -> Result<(), ClientError> {
         let able = |node| {
-            !self.topo.dead.contains(&node) || stand_ins.iter().any(|&(owner, _)| owner == node)
+            !self.topo.dead.contains(&node) || fallbacks.iter().any(|&(owner, _)| owner == node)
         };
         match need.shortage(able, 0) {
             Some((required, alive)) => Err(ClientError::Unavailable { required, alive }),

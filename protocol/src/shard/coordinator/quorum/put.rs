@@ -2,7 +2,7 @@
 //! it get a hint.
 //!
 //! Invariant: the version is minted once; every retry, to any node, sends the same record.
-//! Source: Dynamo (2007), sections 4.5 and 4.6. Reads no clock, does no I/O.
+//! Source: Dynamo (2007), sections 4.5 and 4.6.
 
 use torc_ring::{NodeId, RingVersion};
 
@@ -22,7 +22,7 @@ use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind, WritePurp
 mod mutants;
 
 /// Delay before a pending write is resent to silent replicas, in microseconds. Doubles each time.
-const AGAIN: u64 = 250 * MS;
+const RESEND_AFTER: u64 = 250 * MS;
 
 /// One write in flight.
 #[derive(Debug)]
@@ -30,10 +30,10 @@ pub(crate) struct Put {
     pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     pub(crate) record: Record,
-    pub(crate) choice: WriteOptions,
+    pub(crate) options: WriteOptions,
     tally: Tally,
     /// Dead replicas, each with its fallback replica.
-    stand_ins: Vec<(NodeId, NodeId)>,
+    fallbacks: Vec<(NodeId, NodeId)>,
     /// The replicas that were asked to pass the write on within their regions.
     relays: Vec<NodeId>,
     /// Replicas for which a hint is already stored.
@@ -51,8 +51,24 @@ pub(crate) struct Put {
     /// The floor at which a sibling set was read; 0 for other records.
     floor: Hlc,
     hint_at: Mono,
-    /// The time of the next resend to silent replicas, and the current resend interval.
-    again: (Mono, u64),
+    resend: Resend,
+}
+
+/// When a write is next sent to the replicas that have not responded.
+#[derive(Clone, Copy, Debug)]
+struct Resend {
+    at: Mono,
+    /// In microseconds.
+    interval: u64,
+}
+
+impl Resend {
+    fn after(now: Mono, interval: u64) -> Self {
+        Self {
+            at: now.plus(interval),
+            interval,
+        }
+    }
 }
 
 impl Put {
@@ -63,10 +79,10 @@ impl Put {
         key: RecordKey,
         record: Record,
         plan: WritePlan,
-        choice: WriteOptions,
+        options: WriteOptions,
     ) -> Self {
-        let mut put = Self::new(cx, header, key, record, &plan, choice);
-        put.send_all(cx, plan.stand_ins, None);
+        let mut put = Self::new(cx, header, key, record, &plan, options);
+        put.send_all(cx, plan.fallbacks, None);
         put.arm(cx);
         put
     }
@@ -84,7 +100,7 @@ impl Put {
             "replication starts without acknowledgements"
         );
         (self.doubt, self.floor) = (true, floor);
-        self.send_all(cx, plan.stand_ins, acked);
+        self.send_all(cx, plan.fallbacks, acked);
         self.arm(cx);
     }
 
@@ -94,7 +110,7 @@ impl Put {
         key: RecordKey,
         record: Record,
         plan: &WritePlan,
-        choice: WriteOptions,
+        options: WriteOptions,
     ) -> Self {
         let hint_at = cx
             .now
@@ -108,16 +124,16 @@ impl Put {
         );
         let stored = record.version();
         let tally = plan.need.tally();
-        let again = ask_again(cx, &tally, record.len());
+        let resend = first_resend(cx, &tally, record.len());
         Self {
             header,
             key,
             record,
-            choice,
-            again,
+            options,
+            resend,
             tally,
             relays: Vec::new(),
-            stand_ins: Vec::new(),
+            fallbacks: Vec::new(),
             hinted: Vec::new(),
             retry: Vec::new(),
             stored,
@@ -132,30 +148,30 @@ impl Put {
     fn send_all(
         &mut self,
         cx: &mut OpCx<'_>,
-        stand_ins: Vec<(NodeId, NodeId)>,
+        fallbacks: Vec<(NodeId, NodeId)>,
         acked: Option<NodeId>,
     ) {
         assert!(
-            self.stand_ins.is_empty(),
+            self.fallbacks.is_empty(),
             "fallback replicas are chosen once per ring"
         );
-        self.stand_ins = stand_ins;
+        self.fallbacks = fallbacks;
         let mut remote = Vec::new();
         for at in 0..self.tally.nodes().len() {
-            let owner = self.tally.nodes()[at];
-            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
-            if acked == Some(owner) {
-                self.tally.ack(owner);
-            } else if let Some(&(_, node)) = stand_in {
+            let replica = self.tally.nodes()[at];
+            let fallback = self.fallbacks.iter().find(|(of, _)| *of == replica);
+            if acked == Some(replica) {
+                self.tally.ack(replica);
+            } else if let Some(&(_, node)) = fallback {
                 self.send_to(cx, node);
-            } else if self.stand_ins.iter().any(|(_, node)| *node == owner) {
+            } else if self.fallbacks.iter().any(|(_, node)| *node == replica) {
                 // A new replica that acts as a fallback gets one request, and its hint counts for both.
-            } else if cx.topo.dead.contains(&owner) {
-                self.tally.fail(owner);
-            } else if cx.topo.is_remote(owner) {
-                remote.push(owner);
+            } else if cx.topo.dead.contains(&replica) {
+                self.tally.fail(replica);
+            } else if cx.topo.is_remote(replica) {
+                remote.push(replica);
             } else {
-                self.send_to(cx, owner);
+                self.send_to(cx, replica);
             }
         }
         if !remote.is_empty() {
@@ -173,7 +189,7 @@ impl Put {
             key: self.key.clone(),
             record: self.record.clone(),
             purpose: WritePurpose::Client,
-            fsync: self.choice.fsync,
+            fsync: self.options.fsync,
             floor: self.floor,
         }
     }
@@ -190,9 +206,9 @@ impl Put {
     /// Sends the write to a replica, or to a fallback replica together with the id of the replica that it replaces.
     fn send_to(&self, cx: &mut OpCx<'_>, node: NodeId) {
         let kind = match self
-            .stand_ins
+            .fallbacks
             .iter()
-            .find(|&&(_, stand_in)| stand_in == node)
+            .find(|&&(_, fallback)| fallback == node)
         {
             Some(&(target, _)) => RequestKind::StandIn {
                 target,
@@ -214,11 +230,11 @@ impl Put {
         if cx.topo.has(Mutant::RetryRemints) {
             self.remint(cx);
         }
-        self.stand_ins.clear();
+        self.fallbacks.clear();
         self.retry.clear();
         self.disk_full = false;
-        self.send_all(cx, plan.stand_ins, None);
-        self.again = ask_again(cx, &self.tally, self.record.len());
+        self.send_all(cx, plan.fallbacks, None);
+        self.resend = first_resend(cx, &self.tally, self.record.len());
         self.arm(cx);
     }
 
@@ -239,10 +255,10 @@ impl Put {
                     self.ack_region(cx, from);
                 }
             }
-            ReplyKind::StoodIn if self.stand_ins.iter().any(|(_, node)| *node == from) => {
-                for owner in self.represented_by(from) {
-                    self.hinted.push(owner);
-                    self.tally.ack(owner);
+            ReplyKind::StoodIn if self.fallbacks.iter().any(|(_, node)| *node == from) => {
+                for replica in self.represented_by(from) {
+                    self.hinted.push(replica);
+                    self.tally.ack(replica);
                 }
             }
             ReplyKind::Refused(refusal) => self.on_refused(cx, from, *refusal),
@@ -253,14 +269,14 @@ impl Put {
 
     /// Returns the replicas for which a node's response counts: the one that it replaces, and itself if it is one.
     fn represented_by(&self, node: NodeId) -> impl Iterator<Item = NodeId> + use<> {
-        let replaced = self.stand_ins.iter().find(|(_, it)| *it == node);
+        let replaced = self.fallbacks.iter().find(|(_, it)| *it == node);
         let own = self.tally.nodes().contains(&node).then_some(node);
-        replaced.map(|&(owner, _)| owner).into_iter().chain(own)
+        replaced.map(|&(replica, _)| replica).into_iter().chain(own)
     }
 
     fn on_failed(&mut self, from: NodeId) {
-        for owner in self.represented_by(from) {
-            self.tally.fail(owner);
+        for replica in self.represented_by(from) {
+            self.tally.fail(replica);
         }
     }
 
@@ -304,7 +320,7 @@ impl Put {
                 let superseded =
                     self.stored > digest.version && !cx.topo.has(Mutant::SupersededUntold);
                 let reply = ClientReply::Stored { digest, superseded };
-                self.header.answer(cx, self.tally.required(), reply);
+                self.header.respond(cx, self.tally.required(), reply);
             }
             Verdict::Unreachable => self.fail(cx),
             Verdict::Pending => return Step::Wait,
@@ -334,14 +350,15 @@ impl Put {
             "`not-written` needs a refusal from every replica"
         );
         let error = ClientError::shortfall(required, received, maybe_applied, self.disk_full);
-        self.header.answer(cx, required, ClientReply::Failed(error));
+        self.header
+            .respond(cx, required, ClientReply::Failed(error));
     }
 
     /// Returns the nodes whose response is outstanding.
     pub(crate) fn awaited(&self) -> Vec<NodeId> {
-        let asked = |owner| {
-            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
-            stand_in.map_or(owner, |&(_, node)| node)
+        let asked = |replica| {
+            let fallback = self.fallbacks.iter().find(|(of, _)| *of == replica);
+            fallback.map_or(replica, |&(_, node)| node)
         };
         self.tally.silent().map(asked).collect()
     }
@@ -357,10 +374,9 @@ impl Put {
         if self.lingers() && now >= self.hint_at {
             return Step::Done;
         }
-        if now >= self.again.0 && !self.lingers() {
+        if now >= self.resend.at && !self.lingers() {
             self.retry_silent(cx);
-            let pause = 2 * self.again.1;
-            self.again = (now.plus(pause), pause);
+            self.resend = Resend::after(now, 2 * self.resend.interval);
         }
         for node in std::mem::take(&mut self.retry) {
             self.send_to(cx, node);
@@ -375,12 +391,12 @@ impl Put {
         self.blame_relays(cx);
         let own = cx.topo.node();
         let mut nodes = Vec::new();
-        for owner in self.tally.silent() {
-            if cx.topo.is_remote(owner) && !self.tally.helps(owner) {
+        for replica in self.tally.silent() {
+            if cx.topo.is_remote(replica) && !self.tally.helps(replica) {
                 continue;
             }
-            let stand_in = self.stand_ins.iter().find(|(of, _)| *of == owner);
-            let node = stand_in.map_or(owner, |&(_, node)| node);
+            let fallback = self.fallbacks.iter().find(|(of, _)| *of == replica);
+            let node = fallback.map_or(replica, |&(_, node)| node);
             // Local requests are never lost, and a replica that already awaits a retry has stored nothing.
             if node != own && !self.retry.contains(&node) && !nodes.contains(&node) {
                 nodes.push(node);
@@ -451,7 +467,7 @@ impl Put {
             self.header.request.deadline
         };
         if !self.lingers() {
-            at = at.min(self.again.0.max(now.plus(1)));
+            at = at.min(self.resend.at.max(now.plus(1)));
         }
         if !self.retry.is_empty() {
             at = at.min(now.plus(RETRY_OLDER));
@@ -460,10 +476,10 @@ impl Put {
     }
 }
 
-/// Returns the time of the first resend and its interval. The interval is short if a replica has never
+/// Schedules the first resend. Its interval is short if a replica has never
 /// responded: a joining node drops this node's messages until it learns of it, which happens soon. That does not
 /// apply if another region is awaited: an early resend would send it the value once more for each replica.
-fn ask_again(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> (Mono, u64) {
+fn first_resend(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> Resend {
     let awaited = || {
         tally
             .nodes()
@@ -474,11 +490,11 @@ fn ask_again(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> (Mono, u64) {
     let all_known = awaited().all(|node| node == cx.topo.node() || cx.latency.knows(node));
     let crosses = awaited().any(|node| cx.topo.is_remote(node));
     let pause = if all_known || crosses {
-        AGAIN
+        RESEND_AFTER
     } else {
         RETRY_OLDER
     } + cx.latency.crossing(awaited(), bytes);
-    (cx.now.mono.plus(pause), pause)
+    Resend::after(cx.now.mono, pause)
 }
 
 #[cfg(test)]
@@ -495,15 +511,15 @@ mod tests {
     fn put(cx: &mut OpCx<'_>) -> Put {
         let plan = WritePlan {
             need: need(2),
-            stand_ins: cx.topo.dead.iter().map(|&dead| (dead, NodeId(4))).collect(),
+            fallbacks: cx.topo.dead.iter().map(|&dead| (dead, NodeId(4))).collect(),
         };
-        let choice = WriteOptions {
+        let options = WriteOptions {
             w: None,
             sloppy: None,
             fsync: false,
         };
         let header = asked(cx, "put");
-        Put::start(cx, header, key(0), tombstone(1), plan, choice)
+        Put::start(cx, header, key(0), tombstone(1), plan, options)
     }
 
     fn written() -> ReplyKind {
@@ -543,7 +559,7 @@ mod tests {
 
     #[test]
     fn resend_interval_doubles_each_time() {
-        for (known, first) in [(true, AGAIN), (false, RETRY_OLDER)] {
+        for (known, first) in [(true, RESEND_AFTER), (false, RETRY_OLDER)] {
             let mut cx = op_cx(5);
             cx.latency.heard(NodeId(1));
             if known {
@@ -590,7 +606,7 @@ mod tests {
     fn pending_write_waits_until_its_deadline() {
         let mut cx = op_cx(3);
         let mut put = put(&mut cx);
-        put.again.0 = put.header.request.deadline;
+        put.resend.at = put.header.request.deadline;
         put.arm(&mut cx);
         assert_eq!(put.header.wake, Some(START.mono.plus(2 * SECOND)));
     }

@@ -136,7 +136,7 @@ impl List {
         match tally.verdict() {
             Verdict::Met => {
                 let reply = self.merge(cx);
-                self.header.answer(cx, tally.required(), reply);
+                self.header.respond(cx, tally.required(), reply);
                 Step::Done
             }
             Verdict::Unreachable => self.fail(cx),
@@ -147,7 +147,7 @@ impl List {
     fn fail(&mut self, cx: &mut OpCx<'_>) -> Step {
         let tally = self.answered();
         let reply = ClientReply::Failed(no_quorum(tally.required(), tally.received()));
-        self.header.answer(cx, tally.required(), reply);
+        self.header.respond(cx, tally.required(), reply);
         Step::Done
     }
 

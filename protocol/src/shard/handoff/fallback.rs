@@ -36,7 +36,7 @@ impl StandIn {
 }
 
 /// Returns why this node cannot keep a counted hint for the request, if it cannot.
-pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Refusal> {
+pub(crate) fn fallback_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Refusal> {
     let RequestKind::StandIn {
         target,
         key,
@@ -58,9 +58,9 @@ pub(crate) fn stand_in_refusal(cx: &LocalCx<'_>, request: &Request) -> Option<Re
         view.bucket(key.bucket).is_some_and(|bucket| {
             let partition = cx.topo.partition(key);
             let owners = view.ring.owners_of(bucket, partition);
-            let stand_ins = view.ring.stand_ins_of(bucket, partition);
+            let fallbacks = view.ring.stand_ins_of(bucket, partition);
             let node = cx.topo.node();
-            stand_ins.contains(&node) && cx.topo.may_replace(owners, node, *target)
+            fallbacks.contains(&node) && cx.topo.may_replace(owners, node, *target)
         })
     });
     if !allowed {

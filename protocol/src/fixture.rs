@@ -8,7 +8,7 @@ use torc_ring::{
 use crate::io::client::RequestId;
 use crate::io::shard::{Event, Output, View};
 use crate::shard::ShardSettings;
-use crate::shard::coordinator::context::Caller;
+use crate::shard::coordinator::context::{Caller, OpKind};
 use crate::shard::coordinator::{Latencies, OpCx, OpHeader};
 use crate::shard::effects::{Cx, Effects, RequestHeader};
 use crate::shard::local::floors::Floors;
@@ -142,7 +142,7 @@ pub(crate) fn events(fx: &mut Effects) -> Vec<Event> {
 }
 
 /// Returns a client operation on node 2 with a two-second deadline.
-pub(crate) fn asked(cx: &mut OpCx<'_>, op: &'static str) -> OpHeader {
+pub(crate) fn asked(cx: &mut OpCx<'_>, op: OpKind) -> OpHeader {
     let request = RequestHeader {
         op: cx.fx.new_op(),
         ring: cx.topo.ring_version(),

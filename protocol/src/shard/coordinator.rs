@@ -355,7 +355,7 @@ impl Coordinator {
     fn shed_read(&mut self, cx: &mut OpCx<'_>, id: OpId) -> bool {
         let (destination, header) = match self.ops.get_mut(&id) {
             Some(Op::Get(get)) => (get.destination, &mut get.header),
-            Some(Op::Register(op)) if op.header.caller.op == "get" => {
+            Some(Op::Register(op)) if op.header.caller.op == context::OpKind::Get => {
                 (op.destination, &mut op.header)
             }
             _ => return false,

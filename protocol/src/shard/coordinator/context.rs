@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use torc_ring::{Bucket, BucketId, Quorum, ReadRepair};
 
-use crate::io::client::{ClientReply, RequestId};
+use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::io::shard::Event;
 use crate::io::transaction::TxnOutcome;
 use crate::mutant::Mutant;
@@ -58,14 +58,73 @@ impl ReadRecipient {
     }
 }
 
+/// The kind of a client's request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OpKind {
+    Put,
+    Delete,
+    Prepare,
+    Store,
+    Update,
+    Transact,
+    Get,
+    Watch,
+    Verify,
+    List,
+    Scan,
+    WatchRange,
+    Quiesce,
+    Changes,
+    Snapshot,
+    /// With its label.
+    MultiStep(&'static str),
+}
+
+impl OpKind {
+    /// Returns its name in metrics and logs.
+    fn label(self) -> &'static str {
+        match self {
+            Self::Put => "put",
+            Self::Delete => "delete",
+            Self::Prepare => "prepare",
+            Self::Store => "store",
+            Self::Update => "update",
+            Self::Transact => "transact",
+            Self::Get => "get",
+            Self::Watch => "watch",
+            Self::Verify => "verify",
+            Self::List => "list",
+            Self::Scan => "scan",
+            Self::WatchRange => "watch_range",
+            Self::Quiesce => "quiesce",
+            Self::Changes => "changes",
+            Self::Snapshot => "snapshot",
+            Self::MultiStep(label) => label,
+        }
+    }
+
+    /// Returns whether its latency shows how loaded the node is. That of a wait or of a range of keys does not.
+    fn shows_load(self) -> bool {
+        matches!(
+            self,
+            Self::Put
+                | Self::Delete
+                | Self::Get
+                | Self::Store
+                | Self::Prepare
+                | Self::Update
+                | Self::Transact
+        )
+    }
+}
+
 /// The client request behind an operation, and its start time.
 #[derive(Debug)]
 pub(crate) struct Caller {
     /// `None` once the response is sent.
     pub(crate) request: Option<RequestId>,
     pub(crate) started: Mono,
-    /// `put`, `delete`, `prepare`, `store`, `get`, `watch`, `verify`, `list`.
-    pub(crate) op: &'static str,
+    pub(crate) op: OpKind,
     /// The replicas differed, and were repaired before the response.
     pub(crate) repaired: bool,
     /// It may wait for another region, so its latency says nothing about the load here.
@@ -93,7 +152,7 @@ impl OpHeader {
         let caller = Caller {
             request: None,
             started,
-            op: "get",
+            op: OpKind::Get,
             repaired: false,
             is_remote: false,
             may_write: false,
@@ -141,7 +200,13 @@ impl OpHeader {
         let Some(request) = self.caller.request.take() else {
             return;
         };
-        let outcome = outcome_of(&reply);
+        let error = match &reply {
+            ClientReply::Failed(error) | ClientReply::Transacted(TxnOutcome::NotWritten(error)) => {
+                Some(*error)
+            }
+            _ => None,
+        };
+        let outcome = error.map_or("ok", label_of);
         if cx.fx.tracer.is_active() {
             cx.fx
                 .tracer
@@ -149,7 +214,7 @@ impl OpHeader {
         }
         let micros = cx.now.mono.since(self.caller.started);
         cx.fx.event(Event::Coordinated {
-            op: self.caller.op,
+            op: self.caller.op.label(),
             required,
             outcome,
             micros,
@@ -157,64 +222,47 @@ impl OpHeader {
         });
         // During a ring change new replicas lack data. Throttling the transfer for such reads would cause more of them.
         let is_measure = !(self.caller.is_remote || (self.caller.repaired && cx.topo.is_moving()));
-        if is_measure
-            && matches!(
-                self.caller.op,
-                "put" | "delete" | "get" | "store" | "prepare" | "update" | "transact"
-            )
-        {
-            match outcome {
-                "ok" => cx.fx.notify(Notice::ClientLatency(micros)),
-                "quorum" | "overloaded" => cx.fx.notify(Notice::ClientLatency(u64::MAX)),
-                _ => {}
+        if is_measure && self.caller.op.shows_load() {
+            match error {
+                None => cx.fx.notify(Notice::ClientLatency(micros)),
+                Some(
+                    ClientError::Quorum { .. }
+                    | ClientError::Refused { .. }
+                    | ClientError::Overloaded,
+                ) => {
+                    cx.fx.notify(Notice::ClientLatency(u64::MAX));
+                }
+                Some(_) => {}
             }
         }
         cx.fx.reply(request, reply);
     }
 }
 
-fn outcome_of(reply: &ClientReply) -> &'static str {
-    use crate::io::client::ClientError as E;
-    match reply {
-        ClientReply::Failed(error) | ClientReply::Transacted(TxnOutcome::NotWritten(error)) => {
-            match error {
-                E::Quorum { .. } | E::Refused { .. } => "quorum",
-                E::Unavailable { .. } => "unavailable",
-                E::QuorumTooLarge { .. }
-                | E::Mode
-                | E::NoBucket
-                | E::ReadOnly
-                | E::NotFinalized(_)
-                | E::InvalidTransaction(_)
-                | E::ContextFromFuture
-                | E::NoChangeLog
-                | E::ForeignCursor
-                | E::NotOrdered => "invalid",
-                E::DiskFull { .. } => "disk_full",
-                E::Contended { .. } => "contended",
-                E::TooManySiblings => "too_many_siblings",
-                E::Snapshot(_) => "snapshot",
-                E::CursorGap => "cursor_gap",
-                E::DataLost => "data_lost",
-                E::ClockDrift => "clock",
-                E::Overloaded => "overloaded",
-                E::NotReady | E::Indexing { .. } => "not_ready",
-            }
-        }
-        ClientReply::Stored { .. }
-        | ClientReply::Prepared { .. }
-        | ClientReply::Updated(_)
-        | ClientReply::Transacted(_)
-        | ClientReply::Executed(_)
-        | ClientReply::Found { .. }
-        | ClientReply::Verified { .. }
-        | ClientReply::Scanned { .. }
-        | ClientReply::Changed
-        | ClientReply::Deleted { .. }
-        | ClientReply::Resolved(_)
-        | ClientReply::Quiesced { .. }
-        | ClientReply::Changes(_)
-        | ClientReply::Snapshot(_)
-        | ClientReply::Listed { .. } => "ok",
+/// Returns the name of a failure in metrics and traces.
+fn label_of(error: ClientError) -> &'static str {
+    use ClientError as E;
+    match error {
+        E::Quorum { .. } | E::Refused { .. } => "quorum",
+        E::Unavailable { .. } => "unavailable",
+        E::QuorumTooLarge { .. }
+        | E::Mode
+        | E::NoBucket
+        | E::ReadOnly
+        | E::NotFinalized(_)
+        | E::InvalidTransaction(_)
+        | E::ContextFromFuture
+        | E::NoChangeLog
+        | E::ForeignCursor
+        | E::NotOrdered => "invalid",
+        E::DiskFull { .. } => "disk_full",
+        E::Contended { .. } => "contended",
+        E::TooManySiblings => "too_many_siblings",
+        E::Snapshot(_) => "snapshot",
+        E::CursorGap => "cursor_gap",
+        E::DataLost => "data_lost",
+        E::ClockDrift => "clock",
+        E::Overloaded => "overloaded",
+        E::NotReady | E::Indexing { .. } => "not_ready",
     }
 }

@@ -14,7 +14,7 @@ use crate::io::client::{
 };
 use crate::io::shard::{Event, View};
 use crate::mutant::Mutant;
-use crate::shard::coordinator::context::{Caller, OpCx, OpHeader, ReadRecipient};
+use crate::shard::coordinator::context::{Caller, OpCx, OpHeader, OpKind, ReadRecipient};
 use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::procedure::Procedure;
@@ -255,24 +255,26 @@ fn quorum_of(op: &ClientOp, bucket: &Bucket) -> Quorum {
     }
 }
 
-fn name_of(op: &ClientOp) -> &'static str {
+fn kind_of(op: &ClientOp) -> OpKind {
     match op {
-        ClientOp::Put { value: Some(_), .. } | ClientOp::Replace { value: Some(_), .. } => "put",
-        ClientOp::Put { value: None, .. } | ClientOp::Replace { value: None, .. } => "delete",
-        ClientOp::Prepare { .. } => "prepare",
-        ClientOp::Store { .. } => "store",
-        ClientOp::Update { .. } => "update",
-        ClientOp::Transact(_) | ClientOp::Execute(_) => "transact",
-        ClientOp::Get { .. } => "get",
-        ClientOp::Watch { .. } => "watch",
-        ClientOp::Verify { .. } => "verify",
-        ClientOp::List { .. } => "list",
-        ClientOp::Scan(_) => "scan",
-        ClientOp::WatchRange(_) => "watch_range",
-        ClientOp::MultiStep(op) => op.name(),
-        ClientOp::Quiesce { .. } => "quiesce",
-        ClientOp::Changes(_) => "changes",
-        ClientOp::Snapshot(_) => "snapshot",
+        ClientOp::Put { value: Some(_), .. } | ClientOp::Replace { value: Some(_), .. } => {
+            OpKind::Put
+        }
+        ClientOp::Put { value: None, .. } | ClientOp::Replace { value: None, .. } => OpKind::Delete,
+        ClientOp::Prepare { .. } => OpKind::Prepare,
+        ClientOp::Store { .. } => OpKind::Store,
+        ClientOp::Update { .. } => OpKind::Update,
+        ClientOp::Transact(_) | ClientOp::Execute(_) => OpKind::Transact,
+        ClientOp::Get { .. } => OpKind::Get,
+        ClientOp::Watch { .. } => OpKind::Watch,
+        ClientOp::Verify { .. } => OpKind::Verify,
+        ClientOp::List { .. } => OpKind::List,
+        ClientOp::Scan(_) => OpKind::Scan,
+        ClientOp::WatchRange(_) => OpKind::WatchRange,
+        ClientOp::MultiStep(op) => OpKind::MultiStep(op.name()),
+        ClientOp::Quiesce { .. } => OpKind::Quiesce,
+        ClientOp::Changes(_) => OpKind::Changes,
+        ClientOp::Snapshot(_) => OpKind::Snapshot,
     }
 }
 
@@ -499,7 +501,7 @@ impl OpCx<'_> {
             caller: Caller {
                 request: Some(id),
                 started,
-                op: name_of(&request.op),
+                op: kind_of(&request.op),
                 repaired: false,
                 is_remote: false,
                 may_write: request.op.is_write() && !self.topo.is_read_only(request.bucket),

@@ -10,7 +10,7 @@ use torc_ring::{BucketId, Feature, NodeId};
 use crate::io::client::ClientError;
 use crate::io::program::{Decoder, Evaluation};
 use crate::shard::coordinator::Coordinator;
-use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
+use crate::shard::coordinator::context::{OpCx, OpHeader, OpKind, ReadRecipient};
 use crate::shard::coordinator::lines::Lines;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::procedure::Procedure;
@@ -217,7 +217,7 @@ fn start_call(
         call.request,
         ProposerRequest::Read | ProposerRequest::Hold { .. }
     ) {
-        header.caller.op = "transact";
+        header.caller.op = OpKind::Transact;
     }
     RegisterOp::call(
         cx,

@@ -505,6 +505,7 @@ mod tests {
 
     use crate::fixture::{START, asked, key, need, op_cx, outputs, requested, tombstone};
     use crate::io::shard::Output;
+    use crate::shard::coordinator::context::OpKind;
     use crate::types::time::SECOND;
 
     /// Starts a write with w = 2 and n = 3.
@@ -518,7 +519,7 @@ mod tests {
             sloppy: None,
             fsync: false,
         };
-        let header = asked(cx, "put");
+        let header = asked(cx, OpKind::Put);
         Put::start(cx, header, key(0), tombstone(1), plan, options)
     }
 

@@ -264,6 +264,7 @@ mod tests {
     use torc_ring::ConfigVersion;
 
     use crate::fixture::{START, asked, need, op_cx, requested};
+    use crate::shard::coordinator::context::OpKind;
     use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
     use crate::types::time::SECOND;
 
@@ -277,7 +278,7 @@ mod tests {
             limit: 4,
             r: None,
         };
-        let header = asked(cx, "list");
+        let header = asked(cx, OpKind::List);
         let list = List::start(cx, header, params, need(2));
         (list, requested(cx))
     }

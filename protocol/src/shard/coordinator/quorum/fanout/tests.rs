@@ -4,6 +4,7 @@ use torc_ring::Owners;
 use super::*;
 use crate::fixture::{START, asked, key, need, op_cx, outputs};
 use crate::io::shard::Output;
+use crate::shard::coordinator::context::OpKind;
 use crate::types::quorum::Verdict;
 use crate::types::time::SECOND;
 use crate::wire::message::PeerBody;
@@ -34,7 +35,7 @@ fn quorum(current: &[NodeId], target: Option<&[NodeId]>, count: usize) -> Need {
 
 fn setup(candidates: &[NodeId]) -> (OpCx<'static>, RequestHeader, Fanout<Read>) {
     let mut cx = op_cx(3);
-    let header = asked(&mut cx, "get").request;
+    let header = asked(&mut cx, OpKind::Get).request;
     (cx, header, Fanout::new(Read, candidates.to_vec()))
 }
 

@@ -224,12 +224,8 @@ impl Put {
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, ring: RingVersion, plan: WritePlan) {
         self.header.request.ring = ring;
         self.doubt = true;
-        if !cx.topo.has(Mutant::AcksKeptAcrossRings) {
-            self.tally = plan.need.tally();
-        }
-        if cx.topo.has(Mutant::RetryRemints) {
-            self.remint(cx);
-        }
+        let acks = std::mem::replace(&mut self.tally, plan.need.tally());
+        self.mutate_restart(cx, acks);
         self.fallbacks.clear();
         self.retry.clear();
         self.disk_full = false;
@@ -248,12 +244,10 @@ impl Put {
                     // rises. The client's retry gets a version above it.
                     self.doubt = true;
                     self.tally.fail(from);
-                } else if !self.tally.ack(from) && cx.topo.has(Mutant::DuplicateAckCounts) {
-                    self.ack_another();
+                } else if !self.tally.ack(from) {
+                    self.mutate_duplicate_ack(cx);
                 }
-                if cx.topo.has(Mutant::RelayAcksForOthers) && self.relays.contains(&from) {
-                    self.ack_region(cx, from);
-                }
+                self.mutate_relay_ack(cx, from);
             }
             ReplyKind::StoodIn if self.fallbacks.iter().any(|(_, node)| *node == from) => {
                 for replica in self.represented_by(from) {

@@ -38,7 +38,7 @@ LAYERS = {
     ),
     "protocol/src/shard/coordinator": (
         "resend latency context quorum forward verify register watch range_quorums procedure request"
-        " range quiesce multi_step transaction op self lines recovery tasks delegation drive start expired withdrawal"
+        " range quiesce multi_step transaction op scheduler self scheduled drive start expired"
     ),
     "protocol/src/shard/coordinator/quorum": "plan fanout relay put read_repair get self",
     "protocol/src/shard/coordinator/range": "list watch merge scan changes self",

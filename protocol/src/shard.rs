@@ -260,7 +260,7 @@ impl Shard {
             Input::StepDone(step, reply) => self.coordinator.on_step(op!(self), step, reply),
             Input::Evaluated(evaluation) => self.coordinator.on_evaluated(op!(self), evaluation),
             Input::Withdraw(requests) => self.coordinator.withdraw(op!(self), &requests),
-            Input::Abandoned(requests) => self.coordinator.on_abandoned(op!(self), requests),
+            Input::Abandoned(requests) => self.coordinator.on_abandoned(op!(self), &requests),
             Input::Peer(from, message) => self.on_peer(from, message),
             Input::Read(id, result) => self.on_read(id, result),
             Input::Committed(id, result) => self.on_committed(id, result),

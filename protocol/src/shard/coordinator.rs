@@ -7,21 +7,20 @@ use torc_ring::{BucketId, NodeId, RingVersion};
 use crate::io::client::{ClientError, ClientReply, ClientRequest, RequestId};
 use crate::io::shard::Event;
 use crate::shard::coordinator::forward::Forward;
-use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::op::{Op, Ops};
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::request::{Class, Wake};
+use crate::shard::coordinator::scheduler::Scheduler;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::effects::Step;
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply, ReplyKind};
 
 pub(crate) mod context;
-mod delegation;
 mod drive;
 mod expired;
 mod forward;
 mod latency;
-mod lines;
 mod multi_step;
 mod op;
 pub(crate) mod procedure;
@@ -29,16 +28,15 @@ mod quiesce;
 pub(crate) mod quorum;
 pub(crate) mod range;
 pub(crate) mod range_quorums;
-mod recovery;
 mod register;
 pub(crate) mod request;
 mod resend;
+mod scheduled;
+mod scheduler;
 mod start;
-mod tasks;
 mod transaction;
 mod verify;
 mod watch;
-mod withdrawal;
 
 pub(crate) use self::context::{OpCx, OpHeader};
 pub(crate) use self::latency::Latencies;
@@ -55,7 +53,7 @@ pub(crate) struct Parked {
 /// The client operations of one shard.
 #[derive(Debug, Default)]
 pub(crate) struct Coordinator {
-    ops: BTreeMap<OpId, Op>,
+    ops: Ops,
     /// Acknowledged writes that still wait for slow replicas, oldest first. May include finished ones.
     lingering: VecDeque<OpId>,
     lingering_max: usize,
@@ -65,7 +63,7 @@ pub(crate) struct Coordinator {
     open: usize,
     /// Multi-step operations in progress.
     multi_steps: usize,
-    transactions: tasks::Transactions,
+    scheduler: Scheduler,
     /// Unanswered watches.
     watches: usize,
     /// The watch operations of each key.
@@ -95,7 +93,7 @@ impl Coordinator {
             + self.streams
             + self.snapshots
             + self.parked.len()
-            + self.transactions.origins.len()
+            + self.scheduler.requests()
     }
 
     /// Returns the replicas that have not acknowledged a write that has its response, each with the write's start.
@@ -117,16 +115,24 @@ impl Coordinator {
 
     /// Returns whether a write that was admitted while its bucket was writable is still in flight.
     pub(crate) fn has_writes(&self, bucket: BucketId) -> bool {
-        let mut headers = self.ops.values().map(Op::header);
+        let mut headers = self
+            .ops
+            .values()
+            .map(Op::header)
+            .chain(self.scheduler.headers());
         headers.any(|header| header.bucket == bucket && header.caller.may_write)
     }
 
     pub(crate) fn bucket_of(&self, op: OpId) -> Option<BucketId> {
-        Some(self.ops.get(&op)?.header().bucket)
+        let header = self.ops.get(&op).map(Op::header);
+        Some(header.or_else(|| self.scheduler.header(op))?.bucket)
     }
 
     pub(crate) fn op_ids(&self) -> Vec<OpId> {
-        self.ops.keys().copied().collect()
+        let scheduled = self.scheduler.headers().map(|it| it.request.op);
+        let mut ids: Vec<OpId> = self.ops.keys().copied().chain(scheduled).collect();
+        ids.sort_unstable();
+        ids
     }
 
     pub(crate) fn take_parked(&mut self) -> VecDeque<Parked> {
@@ -150,7 +156,7 @@ impl Coordinator {
     }
 
     pub(crate) fn housekeeping(&mut self, now: Mono) {
-        self.transactions.shared.expire(now);
+        self.scheduler.housekeeping(now);
         while self
             .lingering
             .front()
@@ -162,7 +168,9 @@ impl Coordinator {
 
     pub(crate) fn on_reply(&mut self, cx: &mut OpCx<'_>, from: NodeId, mut reply: Reply) {
         if let ReplyKind::Delegation(message) = reply.kind {
-            return self.on_delegation(cx, from, reply.op, message);
+            return self
+                .scheduler
+                .on_delegation(cx, &mut self.ops, from, reply.op, message);
         }
         if cx.topo.over_budget && reply.kind.value_mut().is_some() && self.shed_read(cx, reply.op) {
             return;
@@ -192,7 +200,7 @@ impl Coordinator {
             Op::RangeWatch(_) if reply.kind == ReplyKind::Changed => {
                 return self.end_range_watch(cx, reply.op, ClientReply::Changed);
             }
-            Op::RangeWatch(_) | Op::Task(_) | Op::Member(_) => return,
+            Op::RangeWatch(_) => return,
             Op::Put(put) => put.on_reply(cx, from, &reply.kind),
             Op::Get(get) => {
                 let (step, result) = get.on_reply(cx, from, reply.floor, reply.kind);
@@ -221,7 +229,8 @@ impl Coordinator {
     pub(crate) fn on_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
         self.report_overdue(cx, id);
         let Some(op) = self.ops.get_mut(&id) else {
-            return;
+            let paused = self.scheduler.on_timer(cx, &mut self.ops, id);
+            return self.pass_verdicts(cx, paused);
         };
         let before = op.header().has_client();
         let mut outcome = None;
@@ -239,11 +248,6 @@ impl Coordinator {
                 step
             }
             Op::Register(_) => return self.update_register(cx, id, RegisterOp::on_timer),
-            Op::Task(task) => {
-                task.header.wake = None;
-                return self.resume_task(cx, id, Some(transaction::task::Wake::Timer));
-            }
-            Op::Member(_) => return self.on_member_timer(cx, id),
             Op::List(list) => list.on_timer(cx),
             Op::Verify(verify) => verify.on_timer(cx),
             Op::Watch(_) => return self.update_watch(cx, id, |_, _| {}),
@@ -255,11 +259,12 @@ impl Coordinator {
     }
 
     pub(crate) fn restart(&mut self, cx: &mut OpCx<'_>, id: OpId, ring: RingVersion) {
-        let Some(op) = self.ops.get(&id) else { return };
-        if matches!(op, Op::Request(op) if !op.class.follows_ring()) {
+        if matches!(self.ops.get(&id), Some(Op::Request(op)) if !op.class.follows_ring()) {
             return;
         }
-        let bucket_id = op.header().bucket;
+        let Some(bucket_id) = self.bucket_of(id) else {
+            return;
+        };
         let bucket = cx
             .topo
             .view
@@ -288,7 +293,7 @@ impl Coordinator {
                 self.wake(cx, id, Wake::NewRing(Box::new(bucket)));
             }
             // A forwarded write keeps waiting for the replica that it was sent to.
-            Some(Op::Forward(_) | Op::Task(_) | Op::Member(_)) | None => {}
+            Some(Op::Forward(_)) | None => {}
         }
     }
 
@@ -330,7 +335,7 @@ impl Coordinator {
             }
         }
         // Delegated programs go back to their origins from now on.
-        self.transactions.decoder = None;
+        self.scheduler.set_decoder(None);
         // Writes acknowledged from now on do not wait for slow replicas either.
         self.lingering_max = 0;
         self.bound_lingering(cx);
@@ -377,7 +382,6 @@ impl Coordinator {
         if let Op::Register(op) = &op {
             self.open_updates.close(op);
         }
-        self.transactions.remove(&op);
         if let Op::Put(put) = op {
             put.leave_hints(cx);
         }
@@ -400,7 +404,7 @@ impl Coordinator {
         self.update_watch(cx, id, |watch, cx| watch.fail(cx, ClientError::NoBucket));
         self.end_range_watch(cx, id, ClientReply::Failed(ClientError::NoBucket));
         let mut op = match self.ops.remove(&id) {
-            None => return,
+            None => return self.scheduler.abandon(cx, id),
             Some(Op::Request(mut op)) => {
                 return self.end_request(cx, &mut op, Err(ClientError::NoBucket));
             }
@@ -410,7 +414,6 @@ impl Coordinator {
             self.open = self.open.saturating_sub(1);
         }
         op.header_mut().disarm(cx);
-        self.transactions.remove(&op);
         match op {
             Op::Register(mut op) => {
                 self.open_updates.close(&op);
@@ -429,7 +432,6 @@ impl Coordinator {
         match op {
             Op::Watch(watch) => self.add_watch(cx, watch),
             Op::RangeWatch(watch) => self.add_range_watch(cx, watch),
-            Op::Member(member) => self.add_member(cx, member),
             Op::Request(op) => self.add_request(cx, op),
             op => {
                 self.open += usize::from(op.header().has_client());

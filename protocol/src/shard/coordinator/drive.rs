@@ -1,6 +1,6 @@
 //! Drives the operations that involve others: starts the reads and tasks that they ask for, and passes results back.
 //!
-//! The operations themselves do not know the coordinator. Transactions are driven in `tasks.rs`.
+//! The operations themselves do not know the coordinator. The scheduler drives transactions.
 
 use std::mem::{swap, take};
 use std::task::Poll;
@@ -224,16 +224,17 @@ impl Coordinator {
         let waited = op.header.has_client();
         let (step, outcome) = change(op, cx);
         if let Some(settle) = op.settle.take() {
-            let (bucket, trace) = (op.key.bucket, op.header.request.trace.clone());
-            self.start_settle(cx, bucket, trace, *settle, Some(id));
-            return;
+            let origin = (op.key.bucket, op.header.request.trace.clone());
+            let paused = self
+                .scheduler
+                .settle_for(cx, &mut self.ops, id, origin, *settle);
+            return self.pass_verdicts(cx, paused);
         }
         let (destination, result, absence) = (op.destination, op.result.take(), op.absence);
         if let ReadRecipient::Task(task) = destination
             && op.has_failed_over()
-            && let Some(Op::Task(task)) = self.ops.get_mut(&task)
         {
-            task.calls.has_failed_over = true;
+            self.scheduler.on_failover(task);
         }
         self.after(cx, id, waited, step);
         match (destination, result, outcome) {
@@ -290,15 +291,12 @@ impl Coordinator {
             _ => return,
         };
         let owner = match recipient {
-            ReadRecipient::Client => id,
-            ReadRecipient::Scan(owner) | ReadRecipient::Task(owner) => owner,
-            ReadRecipient::Watch(_) | ReadRecipient::Changes(_) | ReadRecipient::Gc => return,
+            ReadRecipient::Client => self.ops.get(&id).map(Op::header),
+            ReadRecipient::Scan(scan) => self.ops.get(&scan).map(Op::header),
+            ReadRecipient::Task(task) => self.scheduler.first_member(task),
+            ReadRecipient::Watch(_) | ReadRecipient::Changes(_) | ReadRecipient::Gc => None,
         };
-        let owner = match self.ops.get(&owner) {
-            Some(Op::Task(task)) => task.members.iter().find_map(|it| self.ops.get(it)),
-            owner => owner,
-        };
-        if let Some(request) = owner.and_then(|op| op.header().caller.request)
+        if let Some(request) = owner.and_then(|header| header.caller.request)
             && !replicas.is_empty()
         {
             cx.fx.event(Event::Overdue(request, replicas));

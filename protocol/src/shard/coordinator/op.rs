@@ -1,4 +1,6 @@
-//! One coordinated operation of any kind.
+//! One coordinated operation of any kind. Transactions belong to the scheduler instead.
+
+use std::collections::BTreeMap;
 
 use crate::shard::coordinator::context::OpHeader;
 use crate::shard::coordinator::forward::Forward;
@@ -9,10 +11,12 @@ use crate::shard::coordinator::range::list::List;
 use crate::shard::coordinator::range::watch::RangeWatch;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::request::{Read, Request};
-use crate::shard::coordinator::transaction::task::Task;
-use crate::shard::coordinator::transaction::work::Member;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
+use crate::wire::message::OpId;
+
+/// A shard's operations in flight, by their ids.
+pub(super) type Ops = BTreeMap<OpId, Op>;
 
 /// Declares the kinds of operations. Each is a struct with a field `header`.
 macro_rules! operations {
@@ -48,8 +52,6 @@ operations! {
     Forward(Forward),
     RangeWatch(RangeWatch),
     Request(Procedure<Request>),
-    Task(Procedure<Task>),
-    Member(Member),
 }
 
 impl From<Read> for Op {

@@ -1,7 +1,5 @@
 //! Starts a client request: validates it, chooses its replicas and mints its version.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use torc_ring::spans::Span;
 use torc_ring::{Bucket, Feature, Quorum};
@@ -26,7 +24,7 @@ use crate::shard::coordinator::range::{changes, scan};
 use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::coordinator::register::{OpenUpdates, RegisterOp};
 use crate::shard::coordinator::request::{Answer, Class, Request, RequestCx};
-use crate::shard::coordinator::transaction::work::{Member, Work};
+use crate::shard::coordinator::transaction::work::Work;
 use crate::shard::coordinator::verify::Verify;
 use crate::shard::coordinator::watch::Watch;
 use crate::shard::coordinator::{Coordinator, Parked};
@@ -62,6 +60,9 @@ impl Coordinator {
         header.caller.is_remote = cx
             .topo
             .may_cross_regions(bucket, quorum_of(&request.op, bucket));
+        if let Some(work) = Work::of(&request.op) {
+            return self.scheduler.submit(cx, &mut self.ops, header, work);
+        }
         match cx.start(header, bucket, &request.op, &mut self.open_updates) {
             Ok(Some(op)) => self.insert(cx, op_id, op),
             Ok(None) => {}
@@ -99,15 +100,16 @@ impl Coordinator {
         view: &'a View,
         request: &ClientRequest,
     ) -> Result<&'a Bucket, ClientError> {
+        let clients = self.open + self.scheduler.clients();
         let open = match request.op {
             ClientOp::Watch { .. } => self.watches,
             // Each replaces its watcher's previous one, and the caller bounds the number of watchers.
             ClientOp::WatchRange(_) => 0,
             // Counted apart, so that they cannot use up the capacity that their steps need.
             ClientOp::MultiStep(_) => self.multi_steps,
-            ClientOp::Transact(_) | ClientOp::Execute(_) => self.open.max(self.transactions.load()),
+            ClientOp::Transact(_) | ClientOp::Execute(_) => clients.max(self.scheduler.load()),
             ClientOp::Changes(_) => self.streams,
-            _ => self.open,
+            _ => clients,
         };
         if open >= cx.topo.settings.ops_max {
             return Err(ClientError::Overloaded);
@@ -305,13 +307,6 @@ impl OpCx<'_> {
             ClientOp::Update { key, update } => {
                 self.start_update(header, bucket, key, update.clone(), open)?
             }
-            ClientOp::Transact(transaction) => {
-                let work = Work::Transaction(Arc::new((**transaction).clone()));
-                Op::Member(Member::new(header, work))
-            }
-            ClientOp::Execute(program) => {
-                Op::Member(Member::new(header, Work::Program(Arc::clone(program))))
-            }
             ClientOp::Put { key, value, .. } if has_registers(bucket) => {
                 let update = Box::new(update_of(value.clone()));
                 self.start_update(header, bucket, key, update, open)?
@@ -397,8 +392,10 @@ impl OpCx<'_> {
             ClientOp::Quiesce { ring } => {
                 self.spawn(header, Class::Plain, |it| quiesce::run(it, *ring))
             }
-            // The shard routes these to another component.
-            ClientOp::Snapshot(_) => return Err(ClientError::Mode.into()),
+            // These go to the snapshots or to the scheduler instead.
+            ClientOp::Snapshot(_) | ClientOp::Transact(_) | ClientOp::Execute(_) => {
+                return Err(ClientError::Mode.into());
+            }
             ClientOp::Changes(op) => self.spawn(header, Class::Changes, |it| {
                 changes::run(it, bucket.clone(), (**op).clone())
             }),

@@ -50,7 +50,7 @@ pub(super) struct Group<'a> {
     pub(super) uses_all_time: bool,
     pub(super) reads: Reads,
     pub(super) deadlines: Deadlines,
-    /// That of a writer, for all its holds and attempts. It is its oldest member's, so that time in a line counts.
+    /// That of a writer, for all its holds and attempts. It is its oldest member's, so that time in a queue counts.
     pub(super) priority: Option<Hlc>,
     /// That of a narrow snapshot, from its start. Its short holds would otherwise end while it waits for older writers.
     pub(super) read_priority: Option<Hlc>,

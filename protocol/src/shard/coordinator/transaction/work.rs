@@ -1,4 +1,4 @@
-//! A client's transaction or program, as lines and groups see it.
+//! A client's transaction or program, as queues and groups see it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,6 +8,7 @@ use torc_ring::{BucketId, NodeId, Token};
 
 use crate::conflict::register::Addition;
 use crate::conflict::register::{Action, Condition, Expiry, TxnAction};
+use crate::io::client::ClientOp;
 use crate::io::program::{KeyUse, Need, Program};
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction};
 use crate::shard::coordinator::context::OpHeader;
@@ -72,9 +73,9 @@ impl From<Vec<Job>> for Batch {
     }
 }
 
-/// Only requests of one line wait for each other. So readers never delay writers here.
+/// Only requests of one queue wait for each other. So readers never delay writers here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Line {
+pub(crate) struct QueueId {
     pub(crate) bucket: BucketId,
     pub(crate) is_program: bool,
     pub(crate) is_read_only: bool,
@@ -90,11 +91,11 @@ pub(crate) struct Member {
     pub(crate) is_withdrawn: bool,
     pub(crate) priority: Option<Hlc>,
     /// `None` if it runs alone.
-    pub(crate) line: Option<Line>,
+    pub(crate) queue: Option<QueueId>,
     /// The requests that it waits for.
     pub(crate) after: BTreeSet<OpId>,
     pub(crate) has_followers: bool,
-    /// It is at its home, and in no line here.
+    /// It is at its home, and in no queue here.
     pub(crate) is_delegated: bool,
     /// Set if this shard is its home.
     pub(crate) origin: Option<Origin>,
@@ -115,6 +116,15 @@ impl Member {
 }
 
 impl Work {
+    /// Returns `None` for an operation that is neither a transaction nor a program.
+    pub(crate) fn of(op: &ClientOp) -> Option<Self> {
+        match op {
+            ClientOp::Transact(it) => Some(Self::Transaction(Arc::new((**it).clone()))),
+            ClientOp::Execute(it) => Some(Self::Program(Arc::clone(it))),
+            _ => None,
+        }
+    }
+
     /// See [`Program::encode`].
     pub(super) fn is_portable(&self) -> bool {
         matches!(self, Self::Program(program) if program.encode.is_some())

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_ring::{BucketId, Feature, NodeId};
 
+use super::Scheduler;
 use crate::io::program::{DELEGATED_BYTES_MAX, Decoder, Program};
-use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::op::Ops;
 use crate::shard::coordinator::procedure::Procedure;
 use crate::shard::coordinator::transaction::origin::{self, Delegated};
 use crate::shard::coordinator::transaction::task::{Task, Wake};
@@ -17,19 +17,25 @@ use crate::shard::effects::RequestHeader;
 use crate::wire::delegation::{Delegation, HomeRequest, HomeRequestKind};
 use crate::wire::message::{OpId, Request, RequestKind};
 
-impl Coordinator {
-    pub(crate) fn set_decoder(&mut self, decoder: Arc<dyn Decoder>) {
-        self.transactions.decoder = Some(decoder);
+impl Scheduler {
+    pub(in crate::shard::coordinator) fn set_decoder(&mut self, decoder: Option<Arc<dyn Decoder>>) {
+        self.decoder = decoder;
     }
 
     /// Starts a client's transaction or program, here or at the home of its busy keys.
-    pub(super) fn add_member(&mut self, cx: &mut OpCx<'_>, mut member: Box<Member>) {
+    pub(in crate::shard::coordinator) fn submit(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ops: &mut Ops,
+        header: OpHeader,
+        work: Work,
+    ) {
+        let mut member = Member::new(header, work);
         if cx.topo.clock_fit && !member.work.is_read_only() {
             member.priority = cx.fx.clock.mint(cx.now.wall).ok();
         }
-        self.open += 1;
         let Some(delegated) = self.route(cx, &member) else {
-            return self.join_line(cx, member);
+            return self.enqueue(cx, ops, member);
         };
         let id = member.header.request.op;
         let mut task = Task::new(
@@ -38,19 +44,17 @@ impl Coordinator {
             member.header.request.trace.clone(),
         );
         (task.members, member.is_delegated) = (vec![id], true);
-        self.ops.insert(id, Op::Member(member));
-        self.add_task(
-            cx,
-            Procedure::new(cx, task, |it| origin::run(it, delegated)),
-        );
+        self.members.insert(id, member);
+        let task = self.add_task(Procedure::new(cx, task, |it| origin::run(it, delegated)));
+        self.run(cx, ops, task, None);
     }
 
     fn route(&mut self, cx: &OpCx<'_>, member: &Member) -> Option<Delegated> {
-        let (busy, bucket) = (&mut self.transactions.shared.busy, member.header.bucket);
-        let (Work::Program(program), Some(line)) = (&member.work, member.line) else {
+        let (busy, bucket) = (&mut self.shared.busy, member.header.bucket);
+        let (Work::Program(program), Some(queue)) = (&member.work, member.queue) else {
             return None;
         };
-        if busy.is_empty() || line.is_read_only || !line.is_small {
+        if busy.is_empty() || queue.is_read_only || !queue.is_small {
             return None;
         }
         let keys = cx.tokens(bucket, program.keys.keys());
@@ -66,7 +70,13 @@ impl Coordinator {
         })
     }
 
-    pub(crate) fn on_home_request(&mut self, cx: &mut OpCx<'_>, from: NodeId, request: Request) {
+    pub(in crate::shard::coordinator) fn on_home_request(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ops: &mut Ops,
+        from: NodeId,
+        request: Request,
+    ) {
         let RequestKind::Home(home_request) = request.kind else {
             return;
         };
@@ -82,11 +92,11 @@ impl Coordinator {
         let (encoded, overtime) = match kind {
             HomeRequestKind::Run { program, overtime } => (program.0, overtime),
             HomeRequestKind::MergeLabel(label) => {
-                let label = self.transactions.shared.busy.mark(token, label, now);
+                let label = self.shared.busy.mark(token, label, now);
                 return cx.tell(address, Delegation::Label { key: token, label });
             }
         };
-        if self.transactions.origins.contains(&address) {
+        if self.origins.contains(&address) {
             return;
         }
         let Some(program) = self.admit(cx, bucket, &encoded) else {
@@ -94,7 +104,7 @@ impl Coordinator {
         };
         // This shard's own programs on these keys stay here too.
         let (busy, mut keys) = (
-            &mut self.transactions.shared.busy,
+            &mut self.shared.busy,
             cx.tokens(bucket, program.keys.keys()),
         );
         busy.mark(token, token, now);
@@ -118,38 +128,36 @@ impl Coordinator {
             offer_by,
             label,
         });
-        self.transactions.origins.insert(address);
-        self.join_line(cx, member);
+        self.origins.insert(address);
+        self.enqueue(cx, ops, member);
     }
 
     /// Decodes a delegated program, if this shard can run it now.
     fn admit(&self, cx: &OpCx<'_>, bucket: BucketId, encoded: &Bytes) -> Option<Program> {
-        let (topo, transactions) = (cx.topo, &self.transactions);
+        let topo = cx.topo;
         // Each has its arguments, and later its output.
-        let has_room = 2 * DELEGATED_BYTES_MAX * transactions.origins.len()
+        let has_room = 2 * DELEGATED_BYTES_MAX * self.origins.len()
             < topo.settings.queued_bytes_max
-            && transactions.origins.len().max(transactions.load()) < topo.settings.ops_max;
+            && self.origins.len().max(self.load()) < topo.settings.ops_max;
         let can_write = topo.serving
             && topo.clock_fit
             && topo.has_registers(bucket)
             && !topo.is_read_only(bucket);
-        let decoder = transactions
-            .decoder
-            .as_ref()
-            .filter(|_| has_room && can_write)?;
+        let decoder = self.decoder.as_ref().filter(|_| has_room && can_write)?;
         let program = decoder.decode(bucket, encoded)?;
         (!program.is_read_only() && program.width().is_ok()).then(|| program.into_delegated())
     }
 
-    pub(super) fn on_delegation(
+    pub(in crate::shard::coordinator) fn on_delegation(
         &mut self,
         cx: &mut OpCx<'_>,
+        ops: &mut Ops,
         from: NodeId,
         op: OpId,
         message: Box<Delegation>,
     ) {
-        let is_running = matches!(self.ops.get(&op), Some(Op::Task(it)) if it.settling.is_none());
-        let shared = &mut self.transactions.shared;
+        let is_running = self.tasks.get(&op).is_some_and(|it| it.settling.is_none());
+        let shared = &mut self.shared;
         match *message {
             Delegation::Acknowledged {
                 attempt,
@@ -176,7 +184,7 @@ impl Coordinator {
             _ => {}
         }
         if is_running {
-            self.resume_task(cx, op, Some(Wake::Message(from, message)));
+            self.run(cx, ops, op, Some(Wake::Message(from, message)));
         }
     }
 }

@@ -8,11 +8,11 @@ use std::collections::btree_map::Entry;
 use bytes::Bytes;
 use torc_ring::BucketId;
 
+use super::Scheduler;
 use crate::io::shard::Event;
 use crate::io::transaction::TxnEvent;
-use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::OpCx;
-use crate::shard::coordinator::op::Op;
+use crate::shard::coordinator::op::Ops;
 use crate::shard::coordinator::register::intent::{Abort, Settle};
 use crate::shard::effects::Leftover;
 use crate::types::version::Version;
@@ -28,9 +28,9 @@ pub(super) struct Recoveries {
     running: BTreeMap<(BucketId, Version), OpId>,
 }
 
-impl Coordinator {
+impl Scheduler {
     /// Queues an intent or a commit record that this replica has held for too long.
-    pub(crate) fn recover(&mut self, key: &RecordKey, leftover: &Leftover) {
+    pub(in crate::shard::coordinator) fn recover(&mut self, key: &RecordKey, leftover: &Leftover) {
         let (id, settle) = match leftover {
             Leftover::Intent(holder) => {
                 let abort = Abort::IfIdle(holder.priority);
@@ -42,7 +42,7 @@ impl Coordinator {
         if self.recovery(attempt).is_some_and(|it| it.covers(&settle)) {
             return;
         }
-        let Recoveries { waiting, running } = &mut self.transactions.recoveries;
+        let Recoveries { waiting, running } = &mut self.recoveries;
         let has_room = waiting.len() + running.len() < RECOVERIES_MAX;
         match waiting.entry(attempt) {
             Entry::Occupied(entry) => entry.into_mut().merge(settle),
@@ -52,29 +52,30 @@ impl Coordinator {
     }
 
     /// Starts the queued recoveries. Returns the number of keys in all that wait or run.
-    pub(crate) fn start_recoveries(&mut self, cx: &mut OpCx<'_>) -> usize {
-        let Recoveries { waiting, running } = &mut self.transactions.recoveries;
-        running.retain(|_, op| self.ops.contains_key(op));
+    pub(in crate::shard::coordinator) fn start_recoveries(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        ops: &mut Ops,
+    ) -> usize {
+        let Recoveries { waiting, running } = &mut self.recoveries;
+        running.retain(|_, op| self.tasks.contains_key(op));
         for (attempt, settle) in std::mem::take(waiting) {
             if self.recovery(attempt).is_some() {
-                self.transactions.recoveries.waiting.insert(attempt, settle);
-            } else if self.transactions.load() < cx.topo.settings.ops_max {
+                self.recoveries.waiting.insert(attempt, settle);
+            } else if self.load() < cx.topo.settings.ops_max {
                 cx.fx.event(Event::Transaction(TxnEvent::Recovered));
-                let op = self.start_settle(cx, attempt.0, Bytes::new(), settle, None);
-                self.transactions.recoveries.running.insert(attempt, op);
+                let op = self.settle(cx, ops, attempt.0, Bytes::new(), settle);
+                self.recoveries.running.insert(attempt, op);
             }
         }
-        let Recoveries { waiting, running } = &self.transactions.recoveries;
+        let Recoveries { waiting, running } = &self.recoveries;
         let running = running.keys().filter_map(|&it| self.recovery(it));
         running.chain(waiting.values()).map(Settle::key_count).sum()
     }
 
     /// Returns the running recovery of an attempt.
     fn recovery(&self, attempt: (BucketId, Version)) -> Option<&Settle> {
-        let op = self.transactions.recoveries.running.get(&attempt)?;
-        let Op::Task(task) = self.ops.get(op)? else {
-            return None;
-        };
-        task.settling.as_ref()
+        let op = self.recoveries.running.get(&attempt)?;
+        self.tasks.get(op)?.settling.as_ref()
     }
 }

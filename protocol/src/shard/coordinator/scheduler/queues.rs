@@ -1,20 +1,19 @@
 //! Lets a shard's transactions and programs wait for the earlier ones on their keys, and then run as one group.
 //!
-//! Lines only avoid conflicts and share work. Safety comes from each group's commit, so other shards and nodes may use the
-//! same keys at any time.
+//! Other shards and nodes may use the same keys at any time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use torc_ring::Feature;
 
+use super::Scheduler;
 use crate::io::client::ClientReply;
 use crate::io::shard::Event;
 use crate::io::transaction::NARROW_KEYS_MAX;
-use crate::shard::coordinator::Coordinator;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
-use crate::shard::coordinator::op::Op;
-use crate::shard::coordinator::transaction::work::{AlreadyReported, Line, Member, Work};
+use crate::shard::coordinator::op::Ops;
+use crate::shard::coordinator::transaction::work::{AlreadyReported, Member, QueueId, Work};
 use crate::types::time::{MS, SECOND};
 use crate::wire::Blob;
 use crate::wire::delegation::Delegation;
@@ -36,11 +35,11 @@ const BYTES_MAX: usize = 2 << 20;
 const WAIT_MAX: u64 = 250 * MS;
 
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct Queues {
     /// The latest request on each key.
-    last: BTreeMap<(Line, Bytes), OpId>,
+    last: BTreeMap<(QueueId, Bytes), OpId>,
     /// In order of arrival.
-    waiting: BTreeMap<Line, Vec<OpId>>,
+    waiting: BTreeMap<QueueId, Vec<OpId>>,
 }
 
 /// The members of a group that is being formed.
@@ -57,7 +56,7 @@ struct Selection {
 impl Member {
     pub(super) fn new(header: OpHeader, work: Work) -> Box<Self> {
         let keys = work.uses().count();
-        let line = Line {
+        let queue = QueueId {
             bucket: header.bucket,
             is_program: matches!(work, Work::Program(_)),
             is_read_only: work.is_read_only(),
@@ -70,7 +69,7 @@ impl Member {
             work,
             is_withdrawn: false,
             priority: None,
-            line: can_share.then_some(line),
+            queue: can_share.then_some(queue),
             after: BTreeSet::new(),
             has_followers: false,
             is_delegated: false,
@@ -79,18 +78,18 @@ impl Member {
     }
 
     /// Returns the keys on which it takes a place. Writers that only read the same key do not conflict.
-    fn places(&self) -> impl Iterator<Item = (Line, Bytes)> {
-        self.line.into_iter().flat_map(|line| {
+    fn places(&self) -> impl Iterator<Item = (QueueId, Bytes)> {
+        self.queue.into_iter().flat_map(|queue| {
             let uses = self
                 .work
                 .uses()
-                .filter(move |(_, it)| it.writes || line.is_read_only);
-            uses.map(move |(key, _)| (line, key.clone()))
+                .filter(move |(_, it)| it.writes || queue.is_read_only);
+            uses.map(move |(key, _)| (queue, key.clone()))
         })
     }
 }
 
-impl Lines {
+impl Queues {
     pub(super) fn remove(&mut self, member: &Member) {
         let id = member.header.request.op;
         for place in member.places() {
@@ -99,22 +98,22 @@ impl Lines {
             }
         }
         // Only the deletion of its bucket removes a member that waits.
-        if let Some(line) = member.line.filter(|_| !member.after.is_empty()) {
-            self.waiting.remove(&line);
+        if let Some(queue) = member.queue.filter(|_| !member.after.is_empty()) {
+            self.waiting.remove(&queue);
         }
     }
 }
 
 impl Selection {
     /// Adds a member and returns true, unless it exceeds a bound. The first one always fits.
-    fn admit(&mut self, cx: &OpCx<'_>, line: Line, member: &Member) -> bool {
-        let (keys_max, steps_max) = match (cx.topo.supports(Feature::BusyKeys), line.is_small) {
+    fn admit(&mut self, cx: &OpCx<'_>, queue: QueueId, member: &Member) -> bool {
+        let (keys_max, steps_max) = match (cx.topo.supports(Feature::BusyKeys), queue.is_small) {
             (false, _) => (NARROW_KEYS_MAX, NARROW_STEPS_MAX),
             (true, true) => (NARROW_KEYS_MAX, STEPS_MAX),
             (true, false) => (KEYS_MAX, STEPS_MAX),
         };
         let (mut steps, bytes) = member.work.size();
-        if line.is_read_only {
+        if queue.is_read_only {
             steps = steps.div_ceil(READ_STEPS_PER_STEP);
         }
         let keys = member.work.uses().map(|(key, _)| key);
@@ -157,33 +156,27 @@ fn last_message(reply: &ClientReply) -> Option<Delegation> {
     }))
 }
 
-impl Coordinator {
+impl Scheduler {
     /// Returns those of a group's keys for which later requests wait.
     pub(super) fn awaited_keys(&self, members: &[OpId], keys: &[Bytes]) -> Vec<Bytes> {
-        let lines = &self.transactions.lines;
-        let line = match members.first().and_then(|id| self.ops.get(id)) {
-            Some(Op::Member(member)) => member.line,
-            _ => None,
-        };
-        let Some(line) = line.filter(|it| it.is_small && lines.waiting.contains_key(it)) else {
+        let queues = &self.queues;
+        let queue = members.first().and_then(|id| self.members.get(id)?.queue);
+        let Some(queue) = queue.filter(|it| it.is_small && queues.waiting.contains_key(it)) else {
             return Vec::new();
         };
-        let last = |key: &Bytes| lines.last.get(&(line, key.clone()));
+        let last = |key: &Bytes| queues.last.get(&(queue, key.clone()));
         let is_awaited = |key: &&Bytes| last(key).is_some_and(|id| !members.contains(id));
         keys.iter().filter(is_awaited).cloned().collect()
     }
 
     fn member(&mut self, id: OpId) -> Option<&mut Member> {
-        match self.ops.get_mut(&id) {
-            Some(Op::Member(member)) => Some(member),
-            _ => None,
-        }
+        self.members.get_mut(&id).map(Box::as_mut)
     }
 
     /// Starts a request, or has it wait for the earlier ones on its keys.
-    pub(super) fn join_line(&mut self, cx: &mut OpCx<'_>, mut member: Box<Member>) {
+    pub(super) fn enqueue(&mut self, cx: &mut OpCx<'_>, ops: &mut Ops, mut member: Box<Member>) {
         let (id, now) = (member.header.request.op, cx.now.mono);
-        let last = &mut self.transactions.lines.last;
+        let last = &mut self.queues.last;
         let earlier = member.places().filter_map(|place| last.insert(place, id));
         member.after = earlier.filter(|&earlier| earlier != id).collect();
         for &earlier in &member.after {
@@ -191,30 +184,25 @@ impl Coordinator {
                 earlier.has_followers = true;
             }
         }
-        let line = member.line.filter(|_| !member.after.is_empty());
-        if let Some(line) = line {
+        let queue = member.queue.filter(|_| !member.after.is_empty());
+        if let Some(queue) = queue {
             let wait = WAIT_MAX.min(member.header.request.deadline.since(now) / 4);
             member.header.arm(cx, now.plus(wait));
-            self.transactions
-                .lines
-                .waiting
-                .entry(line)
-                .or_default()
-                .push(id);
+            self.queues.waiting.entry(queue).or_default().push(id);
         } else if let Some(origin) = &mut member.origin {
             origin.label = None;
         }
-        self.ops.insert(id, Op::Member(member));
-        if line.is_none() {
-            self.start_group(cx, &[id]);
+        self.members.insert(id, member);
+        if queue.is_none() {
+            self.start_group(cx, ops, &[id]);
         }
     }
 
-    pub(super) fn on_member_timer(&mut self, cx: &mut OpCx<'_>, id: OpId) {
+    pub(super) fn on_member_timer(&mut self, cx: &mut OpCx<'_>, ops: &mut Ops, id: OpId) {
         if let Some(member) = self.member(id) {
             member.header.wake = None;
-            if let Some(line) = member.line {
-                self.advance(cx, line);
+            if let Some(queue) = member.queue {
+                self.advance(cx, ops, queue);
             }
         }
     }
@@ -231,9 +219,10 @@ impl Coordinator {
     pub(super) fn finish_members(
         &mut self,
         cx: &mut OpCx<'_>,
+        ops: &mut Ops,
         members: Vec<(OpId, Option<ClientReply>)>,
     ) {
-        let (mut line, mut alone) = (None, Vec::new());
+        let (mut queue, mut alone) = (None, Vec::new());
         for (id, reply) in members {
             let Some(member) = self.member(id) else {
                 continue;
@@ -242,52 +231,51 @@ impl Coordinator {
                 alone.push(id);
                 continue;
             };
-            line = line.or(member.line.filter(|_| member.has_followers));
+            queue = queue.or(member.queue.filter(|_| member.has_followers));
             if let Some(origin) = member.origin {
                 if let Some(message) = last_message(&reply) {
                     cx.tell(origin.address, message);
                 }
             } else {
                 member.header.respond(cx, 0, reply);
-                self.open -= 1;
             }
-            self.end_op(cx, id);
+            self.remove_member(cx, id);
         }
         for id in alone {
             if self
                 .member(id)
                 .is_some_and(|it| std::mem::take(&mut it.is_delegated))
-                && let Some(Op::Member(member)) = self.ops.remove(&id)
+                && let Some(member) = self.members.remove(&id)
             {
-                self.join_line(cx, member);
+                self.enqueue(cx, ops, member);
             } else {
-                self.start_group(cx, &[id]);
+                self.start_group(cx, ops, &[id]);
             }
         }
-        if let Some(line) = line {
-            self.advance(cx, line);
+        if let Some(queue) = queue {
+            self.advance(cx, ops, queue);
         }
     }
 
-    /// Starts the requests of a line that wait no longer, as one group. Those that do not fit wait for that group.
-    fn advance(&mut self, cx: &mut OpCx<'_>, line: Line) {
-        let Some(mut waiting) = self.transactions.lines.waiting.remove(&line) else {
+    /// Starts the requests of a queue that wait no longer, as one group. Those that do not fit wait for that group.
+    fn advance(&mut self, cx: &mut OpCx<'_>, ops: &mut Ops, queue: QueueId) {
+        let Some(mut waiting) = self.queues.waiting.remove(&queue) else {
             return;
         };
         let (mut selection, mut free) = (Selection::default(), BTreeSet::new());
         let (mut left_out, mut overdue) = (Vec::new(), Vec::new());
         waiting.retain(|&id| {
-            let Some(Op::Member(member)) = self.ops.get(&id) else {
+            let Some(member) = self.members.get(&id) else {
                 return false;
             };
             let is_done =
-                |earlier: &OpId| free.contains(earlier) || !self.ops.contains_key(earlier);
+                |earlier: &OpId| free.contains(earlier) || !self.members.contains_key(earlier);
             let is_overdue = member.header.wake.is_none();
             if !is_overdue && !member.after.iter().all(is_done) {
                 return true;
             }
             free.insert(id);
-            if selection.admit(cx, line, member) {
+            if selection.admit(cx, queue, member) {
                 return false;
             }
             if is_overdue {
@@ -298,7 +286,7 @@ impl Coordinator {
             !is_overdue
         });
         if !waiting.is_empty() {
-            self.transactions.lines.waiting.insert(line, waiting);
+            self.queues.waiting.insert(queue, waiting);
         }
         let Some(&first) = selection.members.first() else {
             return;
@@ -312,12 +300,12 @@ impl Coordinator {
             member.has_followers = true;
         }
         for id in overdue {
-            self.start_group(cx, &[id]);
+            self.start_group(cx, ops, &[id]);
         }
-        self.start_group(cx, &selection.members);
+        self.start_group(cx, ops, &selection.members);
     }
 
-    fn start_group(&mut self, cx: &mut OpCx<'_>, members: &[OpId]) {
+    fn start_group(&mut self, cx: &mut OpCx<'_>, ops: &mut Ops, members: &[OpId]) {
         let (mut jobs, mut origin) = (Vec::new(), None);
         for &id in members {
             let Some(member) = self.member(id) else {
@@ -330,7 +318,7 @@ impl Coordinator {
             jobs.push(member.job());
         }
         if let Some((bucket, trace)) = origin {
-            self.start_batch(cx, bucket, trace, jobs.into());
+            self.start_batch(cx, ops, bucket, trace, jobs.into());
         }
     }
 }

@@ -18,8 +18,8 @@ use self::route::{IntoReply, Route, routes};
 use super::context::Call;
 use super::handlers::{
     backup, batch, buckets, changes, cluster, compat, console, fetch, get_many, health, keys,
-    lifecycle, list, monitor, rates, ring_change, snapshots, storage, tokens, transaction, upload,
-    writes,
+    lifecycle, list, monitor, queued_writes, rates, ring_change, snapshots, storage, tokens,
+    transaction, upload,
 };
 use super::render::body::Body;
 use super::render::browser::{self, VALUE_POLICY};
@@ -38,11 +38,11 @@ pub(crate) static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| {
         Both, Write(Handler) => upload::serve(call, body).await;
         Both, Read(Handler) => transaction::serve(call, body).await;
         Both, Read(Handler) => changes::serve(call, body).await;
-        Both, Read(Handler) => writes::status(call).await;
+        Both, Read(Handler) => queued_writes::status(call).await;
         Both, Read(Handler) => snapshots::create_temporary(call).await;
         Both, Read(Handler) => snapshots::renew_temporary(call).await;
         Both, Read(Handler) => snapshots::delete_temporary(call).await;
-        Data, Write(Handler) => writes::apply(call, body).await;
+        Data, Write(Handler) => queued_writes::apply(call, body).await;
 
         Data, Read(Handler) => compat::get(call).await;
         Data, Write(Handler) => compat::put(call, body).await;

@@ -40,17 +40,18 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held};
+use torc_protocol::client::{ClientError, ClientOp, ClientReply, ClientRequest, Held, MultiStepOp};
 use torc_protocol::context::ContextKey;
 pub(crate) use torc_protocol::io::program::{Entry, Need};
 use torc_protocol::record::{KEY_LEN_MAX, Record};
 use torc_protocol::scan::{Hide, RecentCursors};
 use torc_protocol::shard_io::View;
+use torc_protocol::siblings::Causal;
 use torc_protocol::time::Mono;
 use torc_protocol::version::{Digest, Version};
 pub(crate) use torc_redis::KeySet;
 use torc_ring::auth::Role;
-use torc_ring::{BucketId, PartitionId, Quorum};
+use torc_ring::{BucketId, ConflictMode, PartitionId, Quorum};
 
 pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
@@ -90,7 +91,11 @@ use crate::status::NotReady;
 /// A node's key operations, the tenant that is charged for them, and their [overtime](ClientRequest::overtime). Cheap to
 /// clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Keys(Arc<Inner>, Arc<Tenant>, Duration);
+pub(crate) struct Keys {
+    inner: Arc<Inner>,
+    tenant: Arc<Tenant>,
+    overtime: Duration,
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -187,6 +192,48 @@ pub(crate) fn check_key(key: &[u8]) -> Result<(), KeyError> {
     }
 }
 
+/// Returns the operation that implements a put without a context, or a listing, in this conflict mode.
+fn for_mode(op: ClientOp, mode: Option<ConflictMode>) -> ClientOp {
+    match (op, mode) {
+        (
+            ClientOp::List {
+                partition,
+                after,
+                prefix,
+                limit,
+                r,
+            },
+            Some(ConflictMode::Siblings | ConflictMode::Linearizable),
+        ) => MultiStepOp::ListLive {
+            partition,
+            after,
+            prefix,
+            limit,
+            r,
+        }
+        .into(),
+        (
+            ClientOp::Put {
+                key,
+                value: None,
+                w,
+                sloppy,
+                fsync,
+                ..
+            },
+            Some(ConflictMode::Siblings),
+        ) => MultiStepOp::DeleteSiblings {
+            key,
+            w,
+            sloppy,
+            fsync,
+        }
+        .into(),
+        (op, Some(ConflictMode::Siblings)) => op.replacing(Causal::new()),
+        (op, _) => op,
+    }
+}
+
 impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         let tenant = Arc::clone(&runtime.tenants().common);
@@ -209,7 +256,11 @@ impl Keys {
             context_key: OnceLock::new(),
             logins: Logins::default(),
         };
-        Self(Arc::new(inner), tenant, Duration::ZERO)
+        Self {
+            inner: Arc::new(inner),
+            tenant,
+            overtime: Duration::ZERO,
+        }
     }
 
     /// Returns the operations that are charged to this caller's use of the named bucket.
@@ -224,16 +275,39 @@ impl Keys {
     }
 
     fn with_tenant(&self, tenant: Arc<Tenant>) -> Self {
-        Self(Arc::clone(&self.0), tenant, self.2)
+        Self {
+            inner: Arc::clone(&self.inner),
+            tenant,
+            overtime: self.overtime,
+        }
     }
 
     /// Has these operations find out the outcome of an atomic write, for up to this long after it has failed.
     pub(crate) fn set_overtime(&mut self, overtime: Duration) {
-        self.2 = overtime;
+        self.overtime = overtime;
     }
 
     fn tenant(&self) -> &Tenant {
-        &self.1
+        &self.tenant
+    }
+
+    /// Executes a request, and returns whether the cache served it. With `prefers_cache`, a read may use the cache
+    /// regardless of its bucket's settings.
+    pub(super) async fn submit_with(
+        &self,
+        mut request: ClientRequest,
+        prefers_cache: bool,
+    ) -> (ClientReply, bool) {
+        let runtime = self.runtime();
+        runtime.count_keys(&request);
+        if matches!(request.op, ClientOp::Put { .. } | ClientOp::List { .. }) {
+            request.op = for_mode(request.op, runtime.conflict_mode(request.bucket));
+        }
+        match &self.side().cache {
+            None => (self.dispatch(request).await, false),
+            // Boxed, so that this future's size does not affect requests without a cache.
+            Some(cache) => Box::pin(self.submit_cached(cache, request, prefers_cache)).await,
+        }
     }
 
     /// Sends a request to the core, past the cache.
@@ -249,16 +323,16 @@ impl Keys {
     }
 
     pub(super) fn runtime(&self) -> &RuntimeHandle {
-        &self.0.runtime
+        &self.inner.runtime
     }
 
     pub(super) fn side(&self) -> &Side {
         static NONE: Side = Side::NONE;
-        self.0.side.get().unwrap_or(&NONE)
+        self.inner.side.get().unwrap_or(&NONE)
     }
 
     pub(super) fn set_side(&self, side: Side) {
-        let _ = self.0.side.set(side);
+        let _ = self.inner.side.set(side);
     }
 
     pub(crate) fn settings(&self) -> &Settings {
@@ -328,27 +402,27 @@ impl Keys {
 
     /// Writes a denial to the audit log, up to a rate.
     pub(crate) fn audit_denial<'a>(&self, entry: impl FnOnce() -> AuditEntry<'a>) {
-        self.0.denials.log(self.runtime().now().mono, entry);
+        self.inner.denials.log(self.runtime().now().mono, entry);
     }
 
     pub(crate) fn channels(&self) -> &Arc<channels::Channels> {
-        &self.0.channels
+        &self.inner.channels
     }
 
     pub(crate) fn scripts(&self) -> &scripts::Scripts {
-        &self.0.scripts
+        &self.inner.scripts
     }
 
     pub(crate) fn range_watches(&self) -> &Arc<RangeWatches> {
-        &self.0.range_watches
+        &self.inner.range_watches
     }
 
     pub(crate) fn waiters(&self) -> &blocking::Waiters {
-        &self.0.waiters
+        &self.inner.waiters
     }
 
     pub(super) fn logins(&self) -> &Logins {
-        &self.0.logins
+        &self.inner.logins
     }
 
     /// Returns the applied config, or the reason that there is none.
@@ -364,7 +438,7 @@ impl Keys {
         let derive = || ContextKey::new(&view.config.secret);
         let context_key = match view.config.extensions.secrets.rotated() {
             Some(secret) => ContextKey::new(secret),
-            None => self.0.context_key.get_or_init(derive).clone(),
+            None => self.inner.context_key.get_or_init(derive).clone(),
         };
         OpenBucket::new(view, name, context_key).map_err(|_| self.no_bucket(name))
     }
@@ -519,7 +593,7 @@ impl Keys {
         let token = caller.hash.filter(|_| caller.enforced);
         let mut request = self.request(request, bucket, op);
         if request.op.is_write() {
-            request.overtime = self.2.as_micros() as u64;
+            request.overtime = self.overtime.as_micros() as u64;
         }
         runtime.count_keys(&request);
         let reply = runtime.dispatch(self.tenant(), request, token).await;

@@ -96,7 +96,7 @@ impl Keys {
         let of_token = caller.grant.as_ref().and_then(|it| it.limiter.as_ref());
         [
             of_token.zip(Some("token_rate")),
-            self.0.limiter.as_ref().zip(Some("rate")),
+            self.inner.limiter.as_ref().zip(Some("rate")),
         ]
     }
 

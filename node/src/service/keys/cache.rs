@@ -1,9 +1,8 @@
-//! Sends requests to the core, and decides which of them use the read cache.
+//! Decides which requests use the read cache, on a node that has one.
 
 use std::sync::Arc;
 
-use torc_protocol::client::{ClientOp, ClientReply, ClientRequest, MultiStepOp};
-use torc_protocol::siblings::Causal;
+use torc_protocol::client::{ClientOp, ClientReply, ClientRequest};
 use torc_ring::{Bucket, ConflictMode, Quorum};
 
 use super::Keys;
@@ -14,25 +13,6 @@ impl Keys {
     /// Reads and writes of keys with this prefix bypass the cache, so that `torc bench` measures the replicas and evicts
     /// no real keys. A request option could not do that, since a write of a cacheable key must update the cache.
     pub(crate) const UNCACHED_PREFIX: &str = "~torc-bench:";
-
-    /// Executes a request, and returns whether the cache served it. With `prefers_cache`, a read may use the cache
-    /// regardless of its bucket's settings.
-    pub(in crate::service) async fn submit_with(
-        &self,
-        mut request: ClientRequest,
-        prefers_cache: bool,
-    ) -> (ClientReply, bool) {
-        let runtime = self.runtime();
-        runtime.count_keys(&request);
-        if matches!(request.op, ClientOp::Put { .. } | ClientOp::List { .. }) {
-            request.op = for_mode(request.op, runtime.conflict_mode(request.bucket));
-        }
-        match &self.side().cache {
-            None => (self.dispatch(request).await, false),
-            // Boxed, so that this future's size does not affect requests without a cache.
-            Some(cache) => Box::pin(self.submit_cached(cache, request, prefers_cache)).await,
-        }
-    }
 
     /// Returns the function with which shards execute the steps of multi-step operations.
     pub(crate) fn step_runner(&self) -> StepRunner {
@@ -51,7 +31,7 @@ impl Keys {
         })
     }
 
-    async fn submit_cached(
+    pub(super) async fn submit_cached(
         &self,
         cache: &Cache,
         request: ClientRequest,
@@ -109,48 +89,6 @@ fn is_uncached(op: &ClientOp) -> bool {
             key.starts_with(Keys::UNCACHED_PREFIX.as_bytes())
         }
         _ => false,
-    }
-}
-
-/// Returns the operation that implements a put without a context, or a listing, in this conflict mode.
-fn for_mode(op: ClientOp, mode: Option<ConflictMode>) -> ClientOp {
-    match (op, mode) {
-        (
-            ClientOp::List {
-                partition,
-                after,
-                prefix,
-                limit,
-                r,
-            },
-            Some(ConflictMode::Siblings | ConflictMode::Linearizable),
-        ) => MultiStepOp::ListLive {
-            partition,
-            after,
-            prefix,
-            limit,
-            r,
-        }
-        .into(),
-        (
-            ClientOp::Put {
-                key,
-                value: None,
-                w,
-                sloppy,
-                fsync,
-                ..
-            },
-            Some(ConflictMode::Siblings),
-        ) => MultiStepOp::DeleteSiblings {
-            key,
-            w,
-            sloppy,
-            fsync,
-        }
-        .into(),
-        (op, Some(ConflictMode::Siblings)) => op.replacing(Causal::new()),
-        (op, _) => op,
     }
 }
 

@@ -95,14 +95,14 @@ impl Host for NodeHost {
     }
 
     fn cached_page(&self, key: &Bytes, hash: u64) -> Option<Bytes> {
-        let cached = self.keys.0.pages.get(key)?;
+        let cached = self.keys.inner.pages.get(key)?;
         (cached.0 == hash).then_some(cached.1)
     }
 
     fn cache_page(&self, key: Bytes, hash: u64, page: &Bytes) {
         // A copy, because a page that was read may share a large network buffer.
         let page = Bytes::copy_from_slice(page);
-        self.keys.0.pages.insert(key, (hash, page));
+        self.keys.inner.pages.insert(key, (hash, page));
     }
 }
 
@@ -251,7 +251,7 @@ impl Keys {
                         .await?;
                     // Pages change only together with their head.
                     if found.live().map(Record::digest) == Some(before) {
-                        self.0.damage.suspect(bucket.id(), key);
+                        self.inner.damage.suspect(bucket.id(), key);
                         return Err(KeyError::Damaged(DamagedKey(key.clone())));
                     }
                 }

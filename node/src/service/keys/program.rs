@@ -299,7 +299,7 @@ impl Keys {
         let result = program::execute(&mut execution, &mut keys).await;
         drop(execution);
         if let Ok(Err(Stop::Stale(key))) = &result {
-            self.0.damage.suspect(bucket.id(), key);
+            self.inner.damage.suspect(bucket.id(), key);
         }
         let (output, effects) = result
             .and_then(|run| run.map_err(|stop| self.allowance(&keys).refusal(stop)))
@@ -441,7 +441,7 @@ impl<'a, T: Send + 'static, F> Execution<'a, T, F> {
             .keys
             .bucket(charged)
             .map_or(self.bucket.id(), |it| it.id());
-        let programs = &self.keys.0.long_programs;
+        let programs = &self.keys.inner.long_programs;
         if self.long_permit.is_none() {
             self.long_permit = Some(programs.admit(bucket, keys).await);
         }

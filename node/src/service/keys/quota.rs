@@ -86,7 +86,7 @@ impl Sizes {
 
 impl Keys {
     pub(crate) fn sizes(&self) -> &Sizes {
-        &self.0.sizes
+        &self.inner.sizes
     }
 
     /// Records a write to the bucket, and returns its quota if it has reached that.

@@ -138,7 +138,7 @@ impl Keys {
         };
         let deadline = Instant::now() + request.timeout;
         let take = async { self.take_snapshot(request.until(deadline), op).await };
-        self.0
+        self.inner
             .temporary_snapshots
             .run(bucket, deadline, take)
             .await?

@@ -189,7 +189,7 @@ impl Walk<'_> {
         cursor: u64,
         count: usize,
     ) -> Result<(Vec<Bytes>, u64), BulkError> {
-        let recent = &self.keys.0.cursors;
+        let recent = &self.keys.inner.cursors;
         let mut page = self.state.start_page(cursor, count, &recent.lock());
         let (mut share, mut bytes) = (None, 0);
         loop {

@@ -87,7 +87,7 @@ pub(super) async fn run(node: &Keys) {
                 unfinished: None,
                 is_saved: false,
             });
-            let has_unknown_damage = node.0.damage.take_overflow(id);
+            let has_unknown_damage = node.inner.damage.take_overflow(id);
             if may_have_damage || has_unknown_damage {
                 (schedule.due, schedule.goal) = (Instant::now(), Goal::FindDamage);
             }
@@ -111,7 +111,7 @@ pub(super) async fn run(node: &Keys) {
 async fn audit(job: &Job, schedule: &mut Schedule) {
     let began = Instant::now();
     if job.goal == Goal::FindDamage {
-        job.keys.0.pages.clear();
+        job.keys.inner.pages.clear();
     }
     let config = &job.bucket.view.config;
     let is_resumable = |it: &Checkpoint| it.goal == job.goal && it.is_valid(config);

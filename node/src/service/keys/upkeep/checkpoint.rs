@@ -124,7 +124,7 @@ pub(super) async fn load(node: &Keys) -> HashMap<BucketId, Option<Checkpoint>> {
 
 pub(super) fn save(job: &Job, audit: &Audit) {
     // A node forgets damage when it stops, so it must then find it again.
-    let has_damage = job.goal == Goal::FindDamage && job.keys.0.damage.has_any(job.bucket.id());
+    let has_damage = job.goal == Goal::FindDamage && job.keys.inner.damage.has_any(job.bucket.id());
     if !has_damage {
         let key = StateKey::PageAudit(job.bucket.id());
         let value = Checkpoint::of(job, audit.clone()).encode();

@@ -42,7 +42,7 @@ pub(super) async fn run(node: &Keys) {
         {
             // The audit that follows repairs the anchors first. Cached pages would hide lost ones from it and from a restore.
             *node.runtime().garbage().lock() = GarbageQueue::default();
-            node.0.pages.clear();
+            node.inner.pages.clear();
         }
         let mut unordered = BTreeMap::<BucketId, (Job, Vec<Garbage>)>::new();
         for _ in 0..REPORTS_MAX {

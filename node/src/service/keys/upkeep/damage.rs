@@ -54,7 +54,7 @@ impl Damage {
 }
 
 pub(super) async fn run(node: &Keys) {
-    let (list, mut pause) = (&node.0.damage.keys, INTERVAL);
+    let (list, mut pause) = (&node.inner.damage.keys, INTERVAL);
     loop {
         sleep(pause).await;
         let (began, suspects) = (Instant::now(), list.lock().clone());

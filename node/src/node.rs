@@ -265,7 +265,7 @@ async fn run_with(
     let queries =
         tokio::spawn(Arc::clone(keys.channels()).serve_queries(transport.queries(), to_recorder));
     let recorder = tokio::spawn(monitor::record(handle.runtime(), monitor_queries));
-    let collector = tokio::spawn(crate::service::keys::upkeep::run(keys.clone()));
+    let collector = tokio::spawn(crate::service::collections::upkeep::run(keys.clone()));
     let quotas = tokio::spawn(quotas::track(handle.clone()));
     let checks = tokio::spawn(checks::run(handle.clone()));
     let memory_limit = tokio::spawn(memory_limit::enforce(handle.runtime()));

@@ -13,7 +13,7 @@ use torc_protocol::store::{Found, Query};
 use torc_ring::{Bucket, BucketId, NodeId, PartitionId, Token};
 use torc_storage::{Compaction, Store};
 
-use super::keys::upkeep;
+use super::collections::upkeep;
 use super::{Handle, monitor, storage};
 use crate::runtime::shard_task::Mail;
 

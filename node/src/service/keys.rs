@@ -11,8 +11,9 @@ mod bulk;
 mod cache;
 mod changes;
 mod channels;
-mod collections;
+pub(super) mod collections;
 mod compute;
+mod damage;
 mod error;
 mod fetch;
 mod many;
@@ -29,8 +30,7 @@ mod tests;
 mod token_scan;
 mod transaction;
 mod turns;
-pub(crate) mod upkeep;
-mod walk;
+pub(super) mod walk;
 mod write;
 
 use std::sync::{Arc, OnceLock};
@@ -62,7 +62,7 @@ pub(crate) use self::channels::{
 };
 pub(crate) use self::collections::shown;
 pub(crate) use self::compute::ITEM_WORK;
-pub(crate) use self::error::{Access, KeyError, ModeError};
+pub(crate) use self::error::{Access, DamagedKey, KeyError, ModeError};
 pub(crate) use self::program::{Allowance, Observed};
 pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
@@ -109,7 +109,7 @@ struct Inner {
     range_watches: Arc<RangeWatches>,
     sizes: Sizes,
     pages: collections::PageCache,
-    damage: upkeep::Damage,
+    damage: damage::Damage,
     scripts: Arc<scripts::Scripts>,
     long_programs: program::LongPrograms,
     waiters: blocking::Waiters,
@@ -241,7 +241,7 @@ impl Keys {
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
             pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
-            damage: upkeep::Damage::default(),
+            damage: damage::Damage::default(),
             scripts: Arc::clone(&scripts),
             long_programs: program::LongPrograms::default(),
             waiters: blocking::Waiters::default(),
@@ -411,6 +411,14 @@ impl Keys {
 
     pub(crate) fn scripts(&self) -> &scripts::Scripts {
         &self.inner.scripts
+    }
+
+    pub(super) fn damage(&self) -> &damage::Damage {
+        &self.inner.damage
+    }
+
+    pub(super) fn pages(&self) -> &collections::PageCache {
+        &self.inner.pages
     }
 
     pub(crate) fn range_watches(&self) -> &Arc<RangeWatches> {

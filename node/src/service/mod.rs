@@ -6,6 +6,7 @@ pub(crate) mod auth;
 pub(crate) mod backups;
 mod bucket_update;
 pub(crate) mod checks;
+pub(crate) mod collections;
 pub(crate) mod compaction;
 pub mod config_update;
 pub(crate) mod databases;

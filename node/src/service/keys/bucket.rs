@@ -20,7 +20,7 @@ use crate::service::quorums;
 /// An existing bucket under one config. Look it up again for each request.
 #[derive(Clone, Debug)]
 pub(crate) struct OpenBucket {
-    pub(super) view: Arc<View>,
+    pub(crate) view: Arc<View>,
     id: BucketId,
     n: u8,
     pub(super) r: Quorum,
@@ -76,7 +76,7 @@ impl OpenBucket {
         self.id
     }
 
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         name(&self.view, self.id)
     }
 
@@ -85,7 +85,7 @@ impl OpenBucket {
     }
 
     /// Returns the replicas of a key in the current ring, in order of preference.
-    pub(super) fn replicas_of(&self, key: &[u8]) -> &[NodeId] {
+    pub(crate) fn replicas_of(&self, key: &[u8]) -> &[NodeId] {
         let partition = self.token(key).partition(self.view.config.partition_bits);
         let bucket = self.view.bucket(self.id);
         bucket.map_or(&[], |it| self.view.ring.owners_of(it, partition).current)
@@ -160,7 +160,7 @@ impl OpenBucket {
         authorize(&self.view, self.id, caller, access, prefix)
     }
 
-    pub(super) fn authorize_key(
+    pub(crate) fn authorize_key(
         &self,
         caller: &Caller,
         access: Access,

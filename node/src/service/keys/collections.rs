@@ -1,4 +1,4 @@
-//! Collections outside Redis commands: their documents, their uploads, and the node's cache of their pages.
+//! What key operations know of collections: their heads as values, and the node's cache of their pages.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
@@ -7,33 +7,27 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
-use tokio::time::Instant;
 use torc_client::collection::CONTENT_TYPE;
-use torc_protocol::client::{ClientError, Value};
-use torc_protocol::io::program::Draft;
+use torc_protocol::client::Value;
 use torc_protocol::record::{Parts, Record};
 use torc_protocol::types::hidden::HEAD_CONTENT_TYPE;
-use torc_redis::document::{Cursor, Document, Part, Uploaded};
-use torc_redis::{Context, Db, Error, Host, Stop, pages};
+use torc_redis::document::Document;
+use torc_redis::{Error, Host};
 use torc_ring::Feature;
 
-use super::error::DamagedKey;
-use super::{Access, Found, KeyError, KeySet, Keys, Need, OpenBucket, ReadFrom, Request};
-use crate::memory_budget::Share;
+use super::{Access, KeyError, KeySet, Keys, OpenBucket};
 use crate::service::auth::Caller;
 
 /// Maximum size of the document in a put, in bytes. It becomes a head, so larger ones need an upload.
-const PUT_BYTES_MAX: usize = 64 << 10;
-/// How often a read starts again because its collection has changed.
-const RESTARTS_MAX: usize = 16;
+pub(crate) const PUT_BYTES_MAX: usize = 64 << 10;
 /// The memory of a cache entry besides its content, in bytes.
 const CACHED_BYTES: u64 = 160;
 
 /// Pages by their keys, each with its hash. A head names the hash of the page that it needs, so none is ever invalidated.
-pub(super) type PageCache = Cache<Bytes, (u64, Bytes), PageWeight>;
+pub(crate) type PageCache = Cache<Bytes, (u64, Bytes), PageWeight>;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PageWeight;
+pub(crate) struct PageWeight;
 
 impl Weighter<Bytes, (u64, Bytes)> for PageWeight {
     fn weight(&self, _: &Bytes, (_, page): &(u64, Bytes)) -> u64 {
@@ -47,10 +41,10 @@ pub(super) fn page_cache(bytes: u64) -> PageCache {
 
 /// The node, as one request's commands see it.
 #[derive(Clone)]
-pub(super) struct NodeHost {
-    pub(super) keys: Keys,
+pub(crate) struct NodeHost {
+    pub(crate) keys: Keys,
     caller: Caller,
-    bucket: OpenBucket,
+    pub(crate) bucket: OpenBucket,
     /// The subscribers of the channels that an earlier run has named.
     pub(super) counts: Option<Arc<HashMap<Bytes, u64>>>,
     /// The keys of the patterns that an earlier run has named.
@@ -58,7 +52,7 @@ pub(super) struct NodeHost {
 }
 
 impl NodeHost {
-    pub(super) fn new(keys: &Keys, caller: &Caller, bucket: &OpenBucket) -> Self {
+    pub(crate) fn new(keys: &Keys, caller: &Caller, bucket: &OpenBucket) -> Self {
         Self {
             keys: keys.clone(),
             caller: caller.clone(),
@@ -106,35 +100,11 @@ impl Host for NodeHost {
     }
 }
 
-/// Reads pages within one request's time and memory.
-struct PageReader<'a> {
-    host: &'a NodeHost,
-    request: Request<'a>,
-    deadline: Instant,
-    share: Option<Share>,
-    bytes: usize,
-}
-
-impl pages::Source for PageReader<'_> {
-    type Error = KeyError;
-
-    async fn fetch(&mut self, pages: Vec<Bytes>, draft: &mut Draft) -> Result<(), KeyError> {
-        let (keys, request) = (&self.host.keys, self.request.until(self.deadline));
-        let fetched = keys.get_each(request, &self.host.bucket, pages, |key, found| {
-            let page = found.live().map(Record::value_bytes);
-            self.bytes += page.as_ref().map_or(0, Bytes::len);
-            draft.put_page(&key, page);
-            keys.widen(&mut self.share, self.bytes)
-        });
-        fetched.await
-    }
-}
-
-pub(super) fn is_head(record: &Record) -> bool {
+pub(crate) fn is_head(record: &Record) -> bool {
     record.content_type() == HEAD_CONTENT_TYPE
 }
 
-fn with_document(head: &Record, document: Option<&Document>) -> Record {
+pub(crate) fn with_document(head: &Record, document: Option<&Document>) -> Record {
     Record::value(Parts {
         version: head.version(),
         expiry: head.expiry(),
@@ -163,11 +133,11 @@ impl OpenBucket {
         self.require_feature(Feature::Collections, Access::Write)
     }
 
-    fn require_groups(&self) -> Result<(), KeyError> {
+    pub(crate) fn require_groups(&self) -> Result<(), KeyError> {
         self.require_feature(Feature::ConsumerGroups, Access::Write)
     }
 
-    fn require_feature(&self, feature: Feature, access: Access) -> Result<(), KeyError> {
+    pub(crate) fn require_feature(&self, feature: Feature, access: Access) -> Result<(), KeyError> {
         let required = self.view.config.require(feature);
         required.map_err(|error| KeyError::Failed {
             error: error.into(),
@@ -197,129 +167,5 @@ impl OpenBucket {
         value.bytes = document.to_head()?;
         value.content_type = Bytes::from_static(HEAD_CONTENT_TYPE);
         Ok(value)
-    }
-}
-
-impl Keys {
-    /// Returns up to `limit` items or chunks of the collection that a read has `found`, as a value to show instead of its head. If
-    /// the collection changes meanwhile, `found` is read again.
-    pub(crate) async fn read_items(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        (key, found): (&Bytes, &mut Found),
-        (cursor, limit): (Option<&Cursor>, usize),
-        (wants_chunks, is_checked): (bool, bool),
-    ) -> Result<Option<Record>, KeyError> {
-        let read = if wants_chunks {
-            // Backups store chunks in a format that earlier releases cannot restore.
-            bucket.require_feature(Feature::CollectionUpkeep, Access::Read)?;
-            Document::read_chunks
-        } else if is_checked {
-            Document::read_checked
-        } else {
-            Document::read
-        };
-        let deadline = Instant::now() + request.timeout;
-        let caller = &Caller::internal();
-        let host = &NodeHost::new(self, caller, bucket);
-        let context = Context {
-            host,
-            ..self.context(true)
-        };
-        for _ in 0..RESTARTS_MAX {
-            let head = match found.live() {
-                Some(head) if is_head(head) => head,
-                Some(_) if cursor.is_some() => return Err(KeyError::OtherType),
-                _ => return Ok(None),
-            };
-            let read = |db: &mut Db<'_>| read(db, key, cursor, limit);
-            let source = &mut PageReader {
-                host,
-                request: Request { caller, ..request },
-                deadline,
-                share: None,
-                bytes: 0,
-            };
-            match pages::read(source, context, (key, head.value_bytes()), read).await? {
-                Ok(None) => return Err(KeyError::OtherType),
-                Ok(document) => return Ok(Some(with_document(head, document.as_ref()))),
-                Err(Stop::Stale(_)) => {
-                    let (before, from) = (head.digest(), ReadFrom::Replicas(None));
-                    *found = self
-                        .get(request.until(deadline), bucket, key.clone(), from)
-                        .await?;
-                    // Pages change only together with their head.
-                    if found.live().map(Record::digest) == Some(before) {
-                        self.inner.damage.suspect(bucket.id(), key);
-                        return Err(KeyError::Damaged(DamagedKey(key.clone())));
-                    }
-                }
-                Err(_) => return Err(self.out_of_memory()),
-            }
-        }
-        let maybe_applied = false;
-        Err(self.error(ClientError::Contended { maybe_applied }, Access::Read))
-    }
-
-    /// Stores one part of an upload. `bytes` is its size.
-    pub(crate) async fn upload(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        part: Part,
-        bytes: usize,
-    ) -> Result<Uploaded, KeyError> {
-        bucket.authorize_key(request.caller, Access::Write, &part.key)?;
-        bucket.require_linearizable("a collection")?;
-        if part.document.has_groups() {
-            bucket.require_groups()?;
-        }
-        let mut keys = KeySet::default();
-        if part.edits.is_some() {
-            keys.add_write(&part.key, Need::Value);
-        } else {
-            keys.add_write(&part.staging_key(), Need::Value);
-        }
-        if part.commit.is_some() {
-            keys.add_write(&part.key, Need::Metadata);
-        }
-        (keys.is_extended, keys.bytes, keys.is_slow) = (true, bytes, bytes > PUT_BYTES_MAX);
-        let caller = &Caller::internal();
-        // The pages of an interrupted or refused upload would keep a bucket at its quota.
-        let (key, deadline) = (part.key.clone(), Instant::now() + request.timeout);
-        let drop_uploads = || {
-            Box::pin(super::upkeep::drop_uploads(
-                self,
-                bucket.id(),
-                &key,
-                request.timeout / 4,
-            ))
-        };
-        if part.offset == 0
-            && part.commit.is_none()
-            && bucket
-                .view
-                .config
-                .extensions
-                .quotas
-                .of(bucket.id())
-                .is_some()
-        {
-            drop_uploads().await;
-        }
-        let apply = move |db: &mut Db<'_>| Ok(part.apply(db)?);
-        let result = self
-            .execute(
-                Request { caller, ..request }.until(deadline),
-                bucket,
-                keys,
-                apply,
-            )
-            .await;
-        if matches!(result, Err(KeyError::QuotaExceeded(_))) {
-            drop_uploads().await;
-        }
-        Ok(result?.0)
     }
 }

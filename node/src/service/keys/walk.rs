@@ -33,7 +33,7 @@ pub(crate) struct Walk<'a> {
     keys: &'a Keys,
     request: Request<'a>,
     bucket: &'a OpenBucket,
-    pub(super) state: scan::Walk,
+    pub(crate) state: scan::Walk,
     began: Instant,
     /// When a step last succeeded.
     progressed_at: Option<Instant>,
@@ -215,7 +215,7 @@ impl Walk<'_> {
     }
 
     /// Like [`Self::next`], without a limit on the total time.
-    pub(super) async fn step(&mut self) -> Result<Option<Vec<Bytes>>, KeyError> {
+    pub(crate) async fn step(&mut self) -> Result<Option<Vec<Bytes>>, KeyError> {
         let (keys, request, bucket) = (self.keys, self.request, self.bucket);
         let caller = request.caller.refreshed(keys);
         bucket.authorize(&caller, Access::Read, self.state.prefix())?;

@@ -20,12 +20,10 @@ use torc_redis::upkeep::{self, Audit, Head};
 use torc_redis::{Db, Stop};
 use torc_ring::{BucketId, Config, ConflictMode, Feature};
 
-pub(super) use self::damage::Damage;
-use super::collections::is_head;
-use super::error::DamagedKey;
-use super::walk::Walk;
-use super::{BulkError, KeyError, KeySet, Keys, OpenBucket, Request};
 use crate::service::auth::Caller;
+use crate::service::keys::collections::is_head;
+use crate::service::keys::walk::Walk;
+use crate::service::keys::{BulkError, DamagedKey, KeyError, KeySet, Keys, OpenBucket, Request};
 
 /// The time that replicas get to collect their reported garbage, which is cheaper than a sweep.
 const SWEEP_DELAY: Duration = Duration::from_secs(2);

@@ -14,6 +14,8 @@ use torc_ring::BucketId;
 use super::{Goal, Job, Keys, has_lost_member};
 use crate::runtime::garbage::{GarbageQueue, Report};
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::service::keys::upkeep::collector";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time that each earlier replica gets, and the pause after a failure, in microseconds.
 const TURN: u64 = 3 * SECOND;
@@ -42,7 +44,7 @@ pub(super) async fn run(node: &Keys) {
         {
             // The audit that follows repairs the anchors first. Cached pages would hide lost ones from it and from a restore.
             *node.runtime().garbage().lock() = GarbageQueue::default();
-            node.inner.pages.clear();
+            node.pages().clear();
         }
         let mut unordered = BTreeMap::<BucketId, (Job, Vec<Garbage>)>::new();
         for _ in 0..REPORTS_MAX {
@@ -101,7 +103,8 @@ async fn collect(job: Job, reports: Vec<Garbage>) -> BucketId {
     let began = Instant::now();
     if let Err(error) = upkeep::collect(&job, reported).await {
         tracing::debug!(
-            bucket = job.bucket.name(),
+                target: LOG_TARGET,
+                bucket = job.bucket.name(),
             ?error,
             "cannot delete the pages of a collection"
         );

@@ -16,6 +16,8 @@ use torc_ring::BucketId;
 use super::checkpoint::{self, Checkpoint};
 use super::{Goal, Job, Keys, buckets, has_lost_member};
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::service::keys::upkeep::auditor";
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The time from a node's start to its first audit, and the least pause after a failed one.
 const FIRST_DELAY: Duration = Duration::from_secs(10);
@@ -87,7 +89,7 @@ pub(super) async fn run(node: &Keys) {
                 unfinished: None,
                 is_saved: false,
             });
-            let has_unknown_damage = node.inner.damage.take_overflow(id);
+            let has_unknown_damage = node.damage().take_overflow(id);
             if may_have_damage || has_unknown_damage {
                 (schedule.due, schedule.goal) = (Instant::now(), Goal::FindDamage);
             }
@@ -111,12 +113,12 @@ pub(super) async fn run(node: &Keys) {
 async fn audit(job: &Job, schedule: &mut Schedule) {
     let began = Instant::now();
     if job.goal == Goal::FindDamage {
-        job.keys.inner.pages.clear();
+        job.keys.pages().clear();
     }
     let config = &job.bucket.view.config;
     let is_resumable = |it: &Checkpoint| it.goal == job.goal && it.is_valid(config);
     let mut state = if let Some(earlier) = schedule.unfinished.take().filter(is_resumable) {
-        tracing::debug!(bucket = job.bucket.name(), stage = ?earlier.audit.stage, "resuming the audit of collections");
+        tracing::debug!(target: LOG_TARGET, bucket = job.bucket.name(), stage = ?earlier.audit.stage, "resuming the audit of collections");
         earlier.audit
     } else {
         schedule.discard_progress(&job.keys, job.bucket.id());
@@ -140,6 +142,7 @@ async fn audit(job: &Job, schedule: &mut Schedule) {
         }
         Err(error) => {
             tracing::debug!(
+                target: LOG_TARGET,
                 bucket = job.bucket.name(),
                 ?error,
                 "cannot audit the pages of collections"

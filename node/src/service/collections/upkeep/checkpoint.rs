@@ -15,6 +15,8 @@ use torc_storage::States;
 use super::{Goal, Job, Keys};
 use crate::side::changes::COMMIT_INDEX;
 
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::service::keys::upkeep::checkpoint";
 /// The time between two saves, and from the start of an audit to its first.
 pub(super) const INTERVAL: Duration = Duration::from_secs(30);
 /// By their stored numbers.
@@ -110,7 +112,7 @@ pub(super) async fn load(node: &Keys) -> HashMap<BucketId, Option<Checkpoint>> {
     };
     let read = move || {
         store.states(States::PageAudit).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the progress of the audit of collections; it starts again");
+            tracing::warn!(target: LOG_TARGET, %error, "cannot read the progress of the audit of collections; it starts again");
             Vec::new()
         })
     };
@@ -124,7 +126,7 @@ pub(super) async fn load(node: &Keys) -> HashMap<BucketId, Option<Checkpoint>> {
 
 pub(super) fn save(job: &Job, audit: &Audit) {
     // A node forgets damage when it stops, so it must then find it again.
-    let has_damage = job.goal == Goal::FindDamage && job.keys.inner.damage.has_any(job.bucket.id());
+    let has_damage = job.goal == Goal::FindDamage && job.keys.damage().has_any(job.bucket.id());
     if !has_damage {
         let key = StateKey::PageAudit(job.bucket.id());
         let value = Checkpoint::of(job, audit.clone()).encode();

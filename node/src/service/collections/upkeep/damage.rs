@@ -1,60 +1,26 @@
 //! Keeps the list of damaged collections for the node's status. A key stays on it until it is deleted or replaced.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use torc_protocol::record::Record;
-use torc_protocol::types::hidden::is_hidden;
 use torc_protocol::version::Digest;
 use torc_redis::upkeep::{self, Head};
-use torc_ring::BucketId;
 
 use super::{BulkError, Goal, Job, Keys};
 use crate::service::keys::ReadFrom;
 
-const KEYS_MAX: usize = 1_000;
+/// The released name in log lines and `TORC_LOG` filters.
+const LOG_TARGET: &str = "torc_node::service::keys::upkeep::damage";
 const INTERVAL: Duration = Duration::from_secs(2);
 /// The pause after checking the keys is at least this many times its duration.
 const PAUSE_FACTOR: u32 = 4;
 
-#[derive(Debug, Default)]
-pub(in crate::service::keys) struct Damage {
-    /// Each with the digest of the head that was confirmed to be damaged.
-    keys: Mutex<BTreeMap<(BucketId, Bytes), Option<Digest>>>,
-    /// The buckets with keys that did not fit.
-    overflowed: Mutex<BTreeSet<BucketId>>,
-}
-
-impl Damage {
-    /// Records that a request has missed a page of this collection.
-    pub(in crate::service::keys) fn suspect(&self, bucket: BucketId, key: &[u8]) {
-        let mut keys = self.keys.lock();
-        if keys.len() >= KEYS_MAX {
-            self.overflowed.lock().insert(bucket);
-        } else if !is_hidden(key) {
-            keys.entry((bucket, Bytes::copy_from_slice(key)))
-                .or_default();
-        }
-    }
-
-    /// Returns whether any collection of this bucket is known or suspected to be damaged.
-    pub(super) fn has_any(&self, bucket: BucketId) -> bool {
-        self.keys.lock().keys().any(|(id, _)| *id == bucket)
-            || self.overflowed.lock().contains(&bucket)
-    }
-
-    /// Returns, once, whether all listed keys are repaired and this bucket may have others.
-    pub(super) fn take_overflow(&self, bucket: BucketId) -> bool {
-        self.keys.lock().is_empty() && self.overflowed.lock().remove(&bucket)
-    }
-}
-
 pub(super) async fn run(node: &Keys) {
-    let (list, mut pause) = (&node.inner.damage.keys, INTERVAL);
+    let (list, mut pause) = (&node.damage().keys, INTERVAL);
     loop {
         sleep(pause).await;
         let (began, suspects) = (Instant::now(), list.lock().clone());
@@ -101,7 +67,7 @@ async fn check(
     let digest = found.live().map(Record::digest);
     let is_damaged = digest == confirmed || upkeep::is_damaged(job, &head).await?;
     if is_damaged && confirmed.is_none() {
-        tracing::warn!(bucket = job.bucket.name(), key = %key.escape_ascii(), "a collection has lost pages");
+        tracing::warn!(target: LOG_TARGET, bucket = job.bucket.name(), key = %key.escape_ascii(), "a collection has lost pages");
     }
     Ok(digest.filter(|_| is_damaged))
 }

@@ -66,6 +66,8 @@ CODEC = "protocol/src/codec.rs"
 # Front ends parse and render. They do not use each other, or the modules that `service` wraps.
 FRONT_ENDS = ("http", "resp")
 BEHIND_SERVICE = ("transport", "runtime", "side")
+# Pub/sub and blocking pops are no key operations. Their state needs the transport and the tenants' accounts.
+FRONT_END_STATE = "node/src/resp/state"
 # The core's requests, conflict modes, and the public methods of `Handle` that lead past `Keys`.
 BYPASS = re.compile(
     r"\b(?:ClientOp|ClientReply|ClientRequest|MultiStepOp|RuntimeHandle)\b|(?<!AdminError::)\bConflictMode\b"
@@ -151,6 +153,7 @@ def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
                     continue
                 used = [*target, "self"][len(parent)]
                 is_bypass = user in FRONT_ENDS and used != user and used in FRONT_ENDS + BEHIND_SERVICE
+                is_bypass = is_bypass and not str(name).startswith(FRONT_END_STATE)
                 if is_bypass or order.index(used if used in order else "self") > order.index(user):
                     line = code.count("\n", 0, match.start()) + 1
                     yield f"{name}:{line}: `{user}` must not use `{'::'.join(target)}`"
@@ -167,6 +170,8 @@ def check_front_end(root: Path, front_end: str) -> Iterator[str]:
     """Yields one message for each name that bypasses `service::Keys`, in tests too."""
     source = root / "node/src"
     for file in sorted([*source.glob(f"{front_end}.rs"), *source.glob(f"{front_end}/**/*.rs")]):
+        if str(file.relative_to(root)).startswith(FRONT_END_STATE):
+            continue
         code = TEXT.sub(blank, file.read_text(encoding="utf-8"))
         for match in BYPASS.finditer(code):
             line = code.count("\n", 0, match.start()) + 1

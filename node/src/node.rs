@@ -172,6 +172,7 @@ async fn run_with(
     }
     let (side, _stop_side) = side::start_with(&settings, &runtime, &store, &committer).await?;
     let handle = Handle::with_runtime(runtime, Some(side));
+    let redis = crate::resp::State::attach(&handle);
     handle.start_trace_exporter().map_err(NodeError::Otlp)?;
 
     let bounds = own_bounds(&store)?;
@@ -262,8 +263,7 @@ async fn run_with(
     let certificate_watcher =
         tokio::spawn(watch_certificate(settings.name.clone(), transport.clone()));
     let (keys, (to_recorder, monitor_queries)) = (handle.keys(), mpsc::channel(1));
-    let queries =
-        tokio::spawn(Arc::clone(keys.channels()).serve_queries(transport.queries(), to_recorder));
+    let queries = tokio::spawn(redis.serve_peers(transport.queries(), to_recorder));
     let recorder = tokio::spawn(monitor::record(handle.runtime(), monitor_queries));
     let collector = tokio::spawn(crate::service::collections::upkeep::run(keys.clone()));
     let quotas = tokio::spawn(quotas::track(handle.clone()));
@@ -276,7 +276,7 @@ async fn run_with(
 
     let (stop_clients, stopping) = watch::channel(false);
     let (stop_admin, admin_stopping) = watch::channel(false);
-    let resp = resp.map(|it| tokio::spawn(it.serve(handle.clone(), stopping.clone())));
+    let resp = resp.map(|it| tokio::spawn(it.serve(handle.clone(), redis, stopping.clone())));
     let servers = listeners.serve_separately(handle.clone(), stopping, admin_stopping);
     info!(node = %node, name = %settings.name, http = %servers.addresses.http, admin = %servers.addresses.admin, peer = %transport.local_addr(), "node started");
 

@@ -30,7 +30,8 @@ use super::socket::{Socket, SocketError};
 use super::stall::Stall;
 use super::transaction::QUEUED;
 use crate::memory_budget::SMALL;
-use crate::service::keys::{Access, KeyError, Subscriber};
+use crate::resp::state::Subscriber;
+use crate::service::keys::{Access, KeyError};
 
 /// Maximum reads of one pipeline in flight.
 const READS_MAX: usize = 16;

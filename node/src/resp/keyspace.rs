@@ -34,7 +34,7 @@ impl Session {
         if let bucket @ Some(_) = self.bucket_if_used(self.database).await? {
             return Ok(bucket);
         }
-        self.keys().channels().confirm_config().await?;
+        self.shared.state.channels.confirm_config().await?;
         self.bucket_if_used(self.database).await
     }
 
@@ -175,7 +175,7 @@ impl Session {
 
     /// Returns the existing buckets of all databases. Fails if one cannot be flushed, before any is.
     async fn all_buckets(&self) -> Result<Vec<OpenBucket>, Error> {
-        self.keys().channels().confirm_config().await?;
+        self.shared.state.channels.confirm_config().await?;
         let mut buckets = Vec::new();
         for (number, name) in self.shared.databases.names().iter().enumerate() {
             match self.bucket_if_used(number).await {

@@ -24,6 +24,7 @@ mod server;
 mod session;
 mod socket;
 mod stall;
+mod state;
 mod transaction;
 
 use std::net::SocketAddr;
@@ -33,6 +34,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize};
 use tokio::time::Instant;
 
 pub(crate) use self::server::Listener;
+pub(crate) use self::state::State;
 use crate::log_rate_limiter::LogRateLimiter;
 use crate::memory_budget::{BATCH_BYTES_MAX, SMALL};
 use crate::metrics::{Metrics, RouteCounts};
@@ -42,6 +44,7 @@ use crate::service::databases::Databases;
 /// State shared by all connections.
 struct Shared {
     keys: Keys,
+    state: Arc<State>,
     databases: Databases,
     clients: client_list::ClientList,
     /// The number of connections so far, which is also the last id.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::service::keys::RESEND_MAX;
+use crate::resp::state::RESEND_MAX;
 
 /// The interval of [`Pauses::on_tick`].
 pub(super) const TICK: Duration = Duration::from_millis(500);

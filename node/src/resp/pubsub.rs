@@ -10,9 +10,8 @@ use torc_redis::{Error, Protocol, Reply, quoted};
 use super::commands::{Command, Kind};
 use super::session::{Session, args_bytes};
 use crate::memory_budget::{SMALL, Share};
-use crate::service::keys::{
-    Access, ITEM_WORK, Inbox, KeyError, Subscriber, authorize_channel, is_keyspace_channel,
-};
+use crate::resp::state::{Inbox, Subscriber, is_keyspace_channel};
+use crate::service::keys::{Access, ITEM_WORK, KeyError, authorize_channel};
 
 /// Maximum number of channels in `PUBSUB NUMSUB`.
 const COUNTED_MAX: usize = 10_000;
@@ -55,7 +54,7 @@ impl Session {
         if args[1].len() > limit {
             return Err(KeyError::ValueTooLarge(limit).into());
         }
-        let channels = self.keys().channels();
+        let channels = &self.shared.state.channels;
         let count = channels.try_publish(self.bucket_name(), &args[0], &args[1]);
         Ok(Reply::count(count.await?))
     }
@@ -63,7 +62,7 @@ impl Session {
     pub(super) async fn pubsub(&self, args: &[Bytes]) -> Result<Reply, Error> {
         let _slot = self.admit(Access::Read)?;
         self.bucket().await?.require_collections()?;
-        let (keys, all) = (self.keys(), Bytes::from_static(b"*"));
+        let all = Bytes::from_static(b"*");
         Ok(match args {
             [name, channels @ ..] if is(name, "numsub") => {
                 if channels.len() > COUNTED_MAX {
@@ -72,7 +71,7 @@ impl Session {
                     )));
                 }
                 let _share = self.reserve_for_names(channels.len())?;
-                let counts = keys.channels().count_subscribers(
+                let counts = self.shared.state.channels.count_subscribers(
                     &self.caller,
                     self.bucket_name(),
                     channels,
@@ -87,13 +86,17 @@ impl Session {
                 let filter = filter.first().cloned().unwrap_or(all);
                 torc_redis::args::glob(&filter)?;
                 Reply::bulks(
-                    keys.channels()
+                    self.shared
+                        .state
+                        .channels
                         .subscribed_names(&self.caller, false, filter)
                         .await?,
                 )
             }
             [name] if is(name, "numpat") => Reply::count(
-                keys.channels()
+                self.shared
+                    .state
+                    .channels
                     .subscribed_names(&self.caller, true, all)
                     .await?
                     .len(),
@@ -148,7 +151,9 @@ impl Session {
             }
         }
         let earlier = self.subscriber.take();
-        let subscriber = earlier.unwrap_or_else(|| Subscriber::new(self.keys(), &self.caller));
+        let subscriber = earlier.unwrap_or_else(|| {
+            Subscriber::new(self.keys(), &self.shared.state.channels, &self.caller)
+        });
         let counts = self.subscriber.insert(subscriber).add(names, is_pattern)?;
         let confirm = |(name, count)| confirmation(command, Some(name), count);
         self.pushes.extend(names.iter().zip(counts).map(confirm));

@@ -5,7 +5,8 @@ use torc_redis::args::is;
 use torc_redis::{Error, Eval, Op, Reply};
 
 use super::session::Session;
-use crate::service::keys::{Access, OpenBucket, ScriptOwner};
+use crate::resp::state::ScriptOwner;
+use crate::service::keys::{Access, OpenBucket};
 
 /// Maximum number of names in `SCRIPT EXISTS`.
 const NAMES_MAX: usize = 256;
@@ -51,12 +52,16 @@ impl Session {
             self.bucket().await?.require_transactions()?;
         }
         let script = if call.has_source {
-            keys.scripts()
+            self.shared
+                .state
+                .scripts
                 .load(keys, self.request(), self.script_owner(), &args[0], false)
                 .await?
         } else {
-            let found = keys
-                .scripts()
+            let found = self
+                .shared
+                .state
+                .scripts
                 .find(keys, self.request(), self.script_owner(), &args[0])
                 .await?;
             found.ok_or(Error::fixed(
@@ -74,8 +79,9 @@ impl Session {
     pub(super) fn parse_known_call(&self, call: Call, args: &[Bytes]) -> Option<Op> {
         self.caller.require(Access::Read.role()).ok()?;
         let script = self
-            .keys()
-            .scripts()
+            .shared
+            .state
+            .scripts
             .cached(self.script_owner(), &args[0])
             .filter(|it| !it.is_slow())?;
         let rest = Eval::split(&args[1..]).ok()?;
@@ -110,8 +116,10 @@ impl Session {
                 {
                     self.bucket().await?;
                 }
-                let script = keys
-                    .scripts()
+                let script = self
+                    .shared
+                    .state
+                    .scripts
                     .load(keys, self.request(), self.script_owner(), source, true)
                     .await?;
                 Ok(Reply::bulk(script.sha.clone()))
@@ -123,7 +131,9 @@ impl Session {
                 let mut flags = Vec::new();
                 for sha in names {
                     flags.push(Reply::count(
-                        keys.scripts()
+                        self.shared
+                            .state
+                            .scripts
                             .find(keys, self.request(), self.script_owner(), sha)
                             .await?
                             .is_some(),
@@ -134,8 +144,15 @@ impl Session {
             (b"flush", modes)
                 if modes.len() <= 1 && modes.iter().all(|it| is(it, "sync") || is(it, "async")) =>
             {
-                keys.scripts()
-                    .flush(keys, self.request(), self.script_owner())
+                self.shared
+                    .state
+                    .scripts
+                    .flush(
+                        keys,
+                        &self.shared.state.channels,
+                        self.request(),
+                        self.script_owner(),
+                    )
                     .await?;
                 self.audit_entry("script flush", 200).log_action();
                 Ok(Reply::OK)

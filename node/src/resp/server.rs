@@ -17,7 +17,7 @@ use super::pauses::{Pauses, TICK};
 use super::request::TLS_HANDSHAKE;
 use super::session::Session;
 use super::socket::{LINGER, Socket, Stream};
-use super::{Shared, connection};
+use super::{Shared, State, connection};
 use crate::config::Settings;
 use crate::error::HttpError;
 use crate::log_rate_limiter::LogRateLimiter;
@@ -73,12 +73,18 @@ impl Listener {
     /// Serves until `stop` is true or its sender is dropped. Then the connections get `limits.shutdown` to end in
     /// order. While the node is not ready, it closes its connections and does not listen: Redis clients have no
     /// readiness probe, and a TCP load balancer tries another node only if a connection is refused.
-    pub(crate) async fn serve(self, handle: Handle, stop: watch::Receiver<bool>) {
+    pub(crate) async fn serve(
+        self,
+        handle: Handle,
+        state: Arc<State>,
+        stop: watch::Receiver<bool>,
+    ) {
         let limits = &handle.settings().limits;
         tracing::info!(resp = %self.address, "serving the Redis protocol");
         let databases = Databases::new(handle.clone());
         let shared = Arc::new(Shared {
             keys: handle.keys().clone(),
+            state,
             clients: ClientList::default(),
             accepted: 0.into(),
             metrics: handle.shared_metrics(),
@@ -111,7 +117,7 @@ impl Listener {
                 Some(_) = tasks.join_next() => continue,
                 _ = checks.tick() => {
                     if shared.pauses.on_tick(Instant::now()) {
-                        shared.keys.channels().disconnect_subscribers();
+                        shared.state.channels.disconnect_subscribers();
                     }
                     is_checked = is_checked || check_database(&handle);
                     let is_closed = !port.follow(handle.ready());

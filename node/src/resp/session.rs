@@ -23,11 +23,12 @@ use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
 use crate::memory_budget::SMALL;
+use crate::resp::state::Subscriber;
 use crate::service::Keys;
 use crate::service::audit::AuditEntry;
 use crate::service::auth::Caller;
 use crate::service::databases::not_created_yet;
-use crate::service::keys::{Access, ITEM_WORK, KeyError, OpenBucket, Request, Slot, Subscriber};
+use crate::service::keys::{Access, ITEM_WORK, KeyError, OpenBucket, Request, Slot};
 
 /// A command with more arguments is slow to parse and to free.
 pub(super) const ARGS_INLINE_MAX: usize = 4_096;

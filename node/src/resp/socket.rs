@@ -20,8 +20,8 @@ use torc_redis::Output;
 
 use super::request::{Limits, ParseError, Parser};
 use crate::memory_budget::{SMALL, Share};
+use crate::resp::state::{Inbox, Revocation};
 use crate::service::Keys;
-use crate::service::keys::{Inbox, Revocation};
 
 const READ_BYTES: usize = 16 << 10;
 /// The memory of a connection that does not count against the budget; `limits.connections` bounds its total.

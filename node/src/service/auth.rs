@@ -176,7 +176,7 @@ impl Caller {
     }
 
     /// Returns the caller of the node's own operations. It needs no token.
-    pub(super) fn internal() -> Self {
+    pub(crate) fn internal() -> Self {
         Self {
             hash: None,
             exposed: false,

@@ -5,12 +5,10 @@
 //! applies the rules of the bucket's conflict mode itself. A front end may run a check earlier, but never has to.
 
 mod admission;
-mod blocking;
 mod bucket;
 mod bulk;
 mod cache;
 mod changes;
-mod channels;
 pub(super) mod collections;
 mod compute;
 mod damage;
@@ -21,15 +19,15 @@ mod program;
 mod queued;
 mod quota;
 mod range_watch;
+mod redis;
 pub(crate) mod scan;
-mod scripts;
 mod sealed_cursor;
 mod snapshots;
 #[cfg(test)]
 mod tests;
 mod token_scan;
 mod transaction;
-mod turns;
+pub(crate) mod turns;
 pub(super) mod walk;
 mod write;
 
@@ -57,9 +55,6 @@ pub(crate) use self::admission::Slot;
 pub(crate) use self::bucket::OpenBucket;
 pub(crate) use self::bulk::BulkError;
 pub(crate) use self::changes::ChangesQuery;
-pub(crate) use self::channels::{
-    Inbox, RESEND_MAX, Revocation, Subscriber, authorize as authorize_channel, is_keyspace_channel,
-};
 pub(crate) use self::collections::shown;
 pub(crate) use self::compute::ITEM_WORK;
 pub(crate) use self::error::{Access, DamagedKey, KeyError, ModeError};
@@ -68,7 +63,7 @@ pub(crate) use self::queued::QueuedState;
 use self::quota::Sizes;
 pub(crate) use self::quota::{QuotaExceeded, Total};
 use self::range_watch::RangeWatches;
-pub(crate) use self::scripts::ScriptOwner;
+pub(crate) use self::redis::{RedisState, authorize_channel};
 pub(crate) use self::snapshots::NewSnapshot;
 pub(crate) use self::token_scan::TokenScan;
 pub(crate) use self::transaction::{Committed, Transacted, TxnOperation};
@@ -110,10 +105,8 @@ struct Inner {
     sizes: Sizes,
     pages: collections::PageCache,
     damage: damage::Damage,
-    scripts: Arc<scripts::Scripts>,
     long_programs: program::LongPrograms,
-    waiters: blocking::Waiters,
-    channels: Arc<channels::Channels>,
+    redis: OnceLock<Arc<dyn RedisState>>,
     temporary_snapshots: snapshots::Pacer,
     /// Derived on first use from the secret of the bootstrap, which never changes.
     context_key: OnceLock<ContextKey>,
@@ -167,7 +160,7 @@ pub(crate) struct Found {
 }
 
 impl Found {
-    fn live(&self) -> Option<&Record> {
+    pub(crate) fn live(&self) -> Option<&Record> {
         let record = self.record.as_ref();
         record.filter(|record| record.is_visible(self.now_micros))
     }
@@ -237,15 +230,12 @@ fn for_mode(op: ClientOp, mode: Option<ConflictMode>) -> ClientOp {
 impl Keys {
     pub(super) fn new(runtime: RuntimeHandle, side: Option<Side>) -> Self {
         let tenant = Arc::clone(&runtime.tenants().common);
-        let scripts = Arc::new(scripts::Scripts::new(runtime.settings().memory));
         let inner = Inner {
             limiter: runtime.settings().security.rate.map(Limiter::new),
             pages: collections::page_cache(MemoryShares::of(runtime.settings().memory).page_cache),
             damage: damage::Damage::default(),
-            scripts: Arc::clone(&scripts),
             long_programs: program::LongPrograms::default(),
-            waiters: blocking::Waiters::default(),
-            channels: Arc::new(channels::Channels::new(runtime.clone(), scripts)),
+            redis: OnceLock::new(),
             runtime,
             side: side.map_or_else(OnceLock::new, OnceLock::from),
             denials: DenialLog::new(),
@@ -287,7 +277,7 @@ impl Keys {
         self.overtime = overtime;
     }
 
-    fn tenant(&self) -> &Tenant {
+    pub(crate) fn tenant(&self) -> &Tenant {
         &self.tenant
     }
 
@@ -322,7 +312,7 @@ impl Keys {
         })
     }
 
-    pub(super) fn runtime(&self) -> &RuntimeHandle {
+    pub(crate) fn runtime(&self) -> &RuntimeHandle {
         &self.inner.runtime
     }
 
@@ -367,7 +357,7 @@ impl Keys {
     }
 
     /// Counts a refusal for lack of memory, and returns its error.
-    fn out_of_memory(&self) -> KeyError {
+    pub(crate) fn out_of_memory(&self) -> KeyError {
         self.runtime().metrics().on_shed(Shed::Bodies);
         KeyError::OutOfMemory
     }
@@ -405,14 +395,6 @@ impl Keys {
         self.inner.denials.log(self.runtime().now().mono, entry);
     }
 
-    pub(crate) fn channels(&self) -> &Arc<channels::Channels> {
-        &self.inner.channels
-    }
-
-    pub(crate) fn scripts(&self) -> &scripts::Scripts {
-        &self.inner.scripts
-    }
-
     pub(super) fn damage(&self) -> &damage::Damage {
         &self.inner.damage
     }
@@ -423,10 +405,6 @@ impl Keys {
 
     pub(crate) fn range_watches(&self) -> &Arc<RangeWatches> {
         &self.inner.range_watches
-    }
-
-    pub(crate) fn waiters(&self) -> &blocking::Waiters {
-        &self.inner.waiters
     }
 
     pub(super) fn logins(&self) -> &Logins {
@@ -549,6 +527,28 @@ impl Keys {
         }
     }
 
+    /// Returns a key's state once its digest is not `known`, or after `wait`. The watch serves several clients, so each must
+    /// have been authorized.
+    pub(crate) async fn watch_shared(
+        &self,
+        bucket: BucketId,
+        key: Bytes,
+        WatchUntil { known, wait }: WatchUntil,
+    ) -> Result<Found, KeyError> {
+        let request = ClientRequest {
+            deadline: self.deadline(wait),
+            overtime: 0,
+            trace: Bytes::new(),
+            bucket,
+            op: ClientOp::Watch {
+                key,
+                r: None,
+                known,
+            },
+        };
+        self.found(self.dispatch(request).await, false)
+    }
+
     /// Returns the state of a key on each replica. Only for admins.
     pub(crate) async fn verify(
         &self,
@@ -633,7 +633,7 @@ impl Keys {
         }
     }
 
-    fn error(&self, error: ClientError, access: Access) -> KeyError {
+    pub(crate) fn error(&self, error: ClientError, access: Access) -> KeyError {
         KeyError::Failed {
             error,
             access,

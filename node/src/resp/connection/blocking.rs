@@ -68,8 +68,9 @@ impl Connection {
             (Ok(bucket), Ok(share)) => (bucket, share),
             (Err(error), _) | (_, Err(error)) => return Ok(error.into()),
         };
-        let wakes = keys
-            .waiters()
+        let state = Arc::clone(&self.session.shared.state);
+        let wakes = state
+            .waiters
             .wakes(&keys, request, &slot, &bucket, &blocked);
         let mut wakes = match wakes.map_err(Error::from) {
             Ok(wakes) => wakes.boxed(),

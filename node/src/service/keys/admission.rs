@@ -163,7 +163,7 @@ impl Slot {
     }
 
     /// Exchanges the slot for a watch slot. A watch is long-lived and cheap, so it must not block other requests.
-    pub(super) fn start_watch(&self) -> Result<(), KeyError> {
+    pub(crate) fn start_watch(&self) -> Result<(), KeyError> {
         if !self.is_watch() {
             self.take(&self.keys.tenant().watches, Shed::Watches)?;
             self.is_watch.store(true, Ordering::Relaxed);

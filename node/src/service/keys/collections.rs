@@ -72,9 +72,13 @@ impl Host for NodeHost {
 
     fn subscribers(&self, channel: &Bytes) -> Result<Option<u64>, Error> {
         let bucket = self.bucket.name();
-        super::channels::authorize(&self.caller, Access::Write, bucket, channel)?;
+        super::authorize_channel(&self.caller, Access::Write, bucket, channel)?;
         // A channel whose name differs in each run would never be known.
-        let local = || self.keys.channels().estimate_subscribers(bucket, channel);
+        let local = || {
+            self.keys
+                .redis()
+                .map_or(0, |it| it.estimate_subscribers(bucket, channel))
+        };
         let count =
             |counts: &Arc<HashMap<_, _>>| counts.get(channel).copied().unwrap_or_else(local);
         Ok(self.counts.as_ref().map(count))

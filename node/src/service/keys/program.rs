@@ -307,8 +307,8 @@ impl Keys {
                 let charged = request.caller.charged_bucket(bucket.name());
                 self.record_stopped_script(charged, &keys, error);
             })?;
-        if !effects.published.is_empty() {
-            Box::pin(self.channels().publish(bucket.name(), effects.published)).await;
+        if let Some(redis) = self.redis().filter(|_| !effects.published.is_empty()) {
+            redis.publish(bucket.name(), effects.published).await;
         }
         Ok((output, effects.blocked))
     }
@@ -395,9 +395,11 @@ where
     }
 
     async fn count_subscribers(&mut self, channels: Vec<Bytes>) -> Result<(), KeyError> {
-        let (all, caller) = (self.keys.channels(), self.request.caller);
-        let counts =
-            Box::pin(all.count_subscribers(caller, self.bucket.name(), &channels, true)).await?;
+        let (caller, bucket) = (self.request.caller, self.bucket.name());
+        let counts = match self.keys.redis() {
+            Some(redis) => redis.count_subscribers(caller, bucket, &channels).await?,
+            None => vec![0; channels.len()],
+        };
         self.host.counts = Some(Arc::new(channels.into_iter().zip(counts).collect()));
         Ok(())
     }

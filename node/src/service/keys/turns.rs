@@ -11,10 +11,10 @@ type Line = Arc<tokio::sync::Mutex<()>>;
 
 /// It has an entry only for the names that are in use.
 #[derive(Debug)]
-pub(super) struct Turns<K>(Mutex<HashMap<K, Line>>);
+pub(crate) struct Turns<K>(Mutex<HashMap<K, Line>>);
 
 /// The next request gets its turn when this is dropped.
-pub(super) struct Turn<'a, K: Hash + Eq> {
+pub(crate) struct Turn<'a, K: Hash + Eq> {
     turns: &'a Turns<K>,
     name: K,
     guard: Option<OwnedMutexGuard<()>>,
@@ -27,7 +27,7 @@ impl<K> Default for Turns<K> {
 }
 
 impl<K: Hash + Eq + Clone> Turns<K> {
-    pub(super) async fn take(&self, name: K) -> Turn<'_, K> {
+    pub(crate) async fn take(&self, name: K) -> Turn<'_, K> {
         // It exists during the wait, so that a cancelled request cleans up too.
         let mut turn = Turn {
             turns: self,

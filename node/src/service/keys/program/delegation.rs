@@ -85,7 +85,7 @@ impl Decoder for Keys {
             .ok()
             .filter(|it| it.id() == bucket)?;
         let find =
-            |database, sha: &str| self.scripts().cached_or_fetch(self, &bucket, database, sha);
+            |database, sha: &str| self.redis()?.delegated_script(self, &bucket, database, sha);
         let (request, ops) = delegation::Request::decode(encoded, find)?;
         let caller = Caller::new(
             self,

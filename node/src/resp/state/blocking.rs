@@ -16,17 +16,16 @@ use futures_util::stream::{self, Stream, StreamExt as _};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
-use torc_protocol::client::{ClientOp, ClientRequest};
 use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
 use torc_redis::{Blocked, Kind};
 use torc_ring::BucketId;
 
-use super::{Access, KeyError, Keys, OpenBucket, Request, Slot};
 use crate::fair_pool::Lease;
 use crate::memory_budget::Share;
 use crate::metrics::Shed;
 use crate::owned_task::OwnedTask;
+use crate::service::keys::{Access, KeyError, Keys, OpenBucket, Request, Slot, WatchUntil};
 
 /// The length of one watch. Another follows.
 const WATCH_TIME: Duration = Duration::from_secs(60);
@@ -227,15 +226,13 @@ impl WatchedKey {
         node: &Keys,
         known: Option<Digest>,
     ) -> Result<(Option<Digest>, Option<Kind>), KeyError> {
-        let (key, r) = (self.key.clone(), None);
-        let request = ClientRequest {
-            deadline: node.deadline(WATCH_TIME),
-            overtime: 0,
-            trace: Bytes::new(),
-            bucket: self.bucket,
-            op: ClientOp::Watch { key, r, known },
+        let until = WatchUntil {
+            known,
+            wait: WATCH_TIME,
         };
-        let found = node.found(node.dispatch(request).await, false)?;
+        let found = node
+            .watch_shared(self.bucket, self.key.clone(), until)
+            .await?;
         let kind = found.entry().as_ref().and_then(Kind::of);
         Ok((found.live().map(Record::digest), kind))
     }

@@ -19,7 +19,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::time::{Instant, timeout};
-use torc_protocol::record::KEY_LEN_MAX;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
 use torc_ring::Feature;
@@ -34,10 +33,10 @@ use self::peers::{Answer, Blob, Item, Peers};
 pub(crate) use self::subscriber::{Subscriber, is_keyspace_channel};
 use self::topics::{Topic, Topics};
 use super::scripts::Scripts;
-use super::turns::{Turn, Turns};
-use super::{Access, KeyError};
 use crate::runtime::RuntimeHandle;
 use crate::service::auth::Caller;
+use crate::service::keys::turns::{Turn, Turns};
+use crate::service::keys::{Access, KeyError, authorize_channel};
 
 /// Maximum total length of the names that one node reports, in bytes.
 const NAMES_BYTES_MAX: usize = 512 << 10;
@@ -82,20 +81,6 @@ impl Slices<'_> {
         self.work = 0;
         tokio::task::yield_now().await;
     }
-}
-
-/// Checks a channel's length, and the caller's permission for it.
-pub(crate) fn authorize(
-    caller: &Caller,
-    access: Access,
-    bucket: &str,
-    channel: &[u8],
-) -> Result<(), KeyError> {
-    if channel.len() > KEY_LEN_MAX {
-        let message = format!("a channel or pattern may have at most {KEY_LEN_MAX} bytes");
-        return Err(Error::limit(message).into());
-    }
-    Ok(caller.require_on(access.role(), bucket, Some(channel))?)
 }
 
 impl Channels {
@@ -157,7 +142,7 @@ impl Channels {
     ) -> Result<Vec<u64>, KeyError> {
         let (bucket, mut items) = (Arc::from(bucket), Vec::new());
         for channel in channels {
-            authorize(caller, Access::Read, &bucket, channel)?;
+            authorize_channel(caller, Access::Read, &bucket, channel)?;
             items.push(Arc::new(Item::Count {
                 bucket: Arc::clone(&bucket),
                 channel: channel.clone().into(),

@@ -17,8 +17,9 @@ use torc_redis::{Db, Error, SCRIPT_BYTES_MAX, Script, registry};
 use torc_ring::Feature;
 use torc_ring::auth::Role;
 
-use super::{Access, KeyError, KeySet, Keys, ModeError, Need, OpenBucket, Request};
+use super::channels::Channels;
 use crate::service::auth::Caller;
+use crate::service::keys::{Access, KeyError, KeySet, Keys, ModeError, Need, OpenBucket, Request};
 
 /// The bounds of the memory for one bucket's compiled scripts, in bytes.
 const CACHE_BYTES: (u64, u64) = (2 << 20, 16 << 20);
@@ -108,7 +109,7 @@ impl Scripts {
 
     /// Returns the script of a delegated command. One that this node lacks is fetched for later commands.
     pub(super) fn cached_or_fetch(
-        &self,
+        self: &Arc<Self>,
         node: &Keys,
         bucket: &OpenBucket,
         database: usize,
@@ -123,6 +124,7 @@ impl Scripts {
         }
         let turn = Arc::clone(&self.fetching).try_lock_owned().ok()?;
         let (node, bucket, sha) = (node.clone(), bucket.clone(), sha.to_owned());
+        let scripts = Arc::clone(self);
         tokio::spawn(async move {
             let request = Request {
                 caller: &Caller::internal(),
@@ -134,7 +136,7 @@ impl Scripts {
                 with_registry(&node, request, &bucket, Access::Read, find).await
                 && let Ok(script) = compile(&node, request, &source).await
             {
-                node.scripts().insert(owner, &script);
+                scripts.insert(owner, &script);
             } else {
                 tokio::time::sleep(FETCH_PAUSE).await;
             }
@@ -230,6 +232,7 @@ impl Scripts {
     pub(crate) async fn flush(
         &self,
         keys: &Keys,
+        channels: &Channels,
         request: Request<'_>,
         owner: ScriptOwner<'_>,
     ) -> Result<(), KeyError> {
@@ -248,7 +251,7 @@ impl Scripts {
                 with_registry(keys, request, bucket, Access::Write, clear).await?;
             }
         }
-        keys.channels().broadcast_flush().await;
+        channels.broadcast_flush().await;
         Ok(())
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use torc_redis::Error;
 
+use super::Channels;
 use super::inbox::Inbox;
 use super::leases::Revocation;
 use super::topics::Topic;
@@ -24,6 +25,7 @@ const INLINE_MAX: usize = 256;
 pub(crate) struct Subscriber {
     /// Charged for the subscriptions.
     keys: Keys,
+    channels: Arc<Channels>,
     inbox: Arc<Inbox>,
     /// Its channels, and its patterns.
     subscriptions: [HashMap<Bytes, Subscription>; 2],
@@ -48,11 +50,12 @@ pub(crate) fn is_keyspace_channel(name: &[u8]) -> bool {
 
 impl Subscriber {
     /// Returns a subscriber without subscriptions.
-    pub(crate) fn new(keys: &Keys, caller: &Caller) -> Self {
+    pub(crate) fn new(keys: &Keys, channels: &Arc<Channels>, caller: &Caller) -> Self {
         let scope = caller.token().filter(|_| caller.is_scoped()).cloned();
         Self {
             keys: keys.clone(),
-            inbox: keys.channels().inboxes.open(keys.memory().clone(), scope),
+            channels: Arc::clone(channels),
+            inbox: channels.inboxes.open(keys.memory().clone(), scope),
             subscriptions: Default::default(),
             bytes: 0,
             share: None,
@@ -94,7 +97,7 @@ impl Subscriber {
                 Err(_) => self.remove(topic.name(), are_patterns),
             }
         }
-        self.revocation = self.keys.channels().revoke_leases();
+        self.revocation = self.channels.revoke_leases();
         reserved.map(|()| counts)
     }
 
@@ -121,7 +124,7 @@ impl Subscriber {
         if own.contains_key(name) {
             return Ok(None);
         }
-        let (topics, tenant) = (&self.keys.channels().topics, self.keys.tenant());
+        let (topics, tenant) = (&self.channels.topics, self.keys.tenant());
         let topic = topics.acquire(name, is_pattern, &self.inbox, &tenant.patterns)?;
         self.bytes += SUBSCRIPTION_BYTES + topic.bytes();
         let tally = &self.keys.runtime().tenants().keyspace_subscriptions;
@@ -141,7 +144,7 @@ impl Subscriber {
         if own.len() < own.capacity() / 4 {
             own.shrink_to_fit();
         }
-        self.keys.channels().topics.release(&topic, &self.inbox);
+        self.channels.topics.release(&topic, &self.inbox);
         self.bytes -= SUBSCRIPTION_BYTES + topic.bytes();
         if let Some(share) = &mut self.share {
             share.shrink_to(self.bytes.saturating_sub(SMALL));
@@ -151,7 +154,7 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        let (channels, inbox) = (Arc::clone(self.keys.channels()), Arc::clone(&self.inbox));
+        let (channels, inbox) = (Arc::clone(&self.channels), Arc::clone(&self.inbox));
         let (is_large, share) = (self.len() > INLINE_MAX, self.share.take());
         let subscriptions = std::mem::take(&mut self.subscriptions);
         let release = move || {

@@ -12,20 +12,22 @@ from pathlib import Path
 # The modules of each directory, lowest first. A module may use only those before it.
 # "self" stands for the items and re-exports of the parent module.
 LAYERS = {
-    "node/src": (
+    "shell/src": (
+        # Exported macros belong to the root of their crate.
+        "log_with log_debug log_info log_warn log_error logs "
         "log_rate_limiter fair_pool memory_budget owned_task random scheduling tcp "
-        "regions zones transfer_space logs config pki status absence metrics monitor trace transport error"
-        " runtime side service http resp node self"
+        "regions zones transfer_space config pki status absence metrics monitor trace transport error"
+        " runtime side service node self"
     ),
-    "node/src/http": "context openapi render extract audit handlers routes server self",
-    "node/src/http/context": "conn known_headers call self",
-    "node/src/http/openapi": "params transactions self",
-    "node/src/http/render": "header_values problem body response browser siblings lines listing self",
-    "node/src/http/extract": (
+    "http/src": "context openapi render extract audit handlers routes server self",
+    "http/src/context": "conn known_headers call self",
+    "http/src/openapi": "params transactions self",
+    "http/src/render": "header_values problem body response browser siblings lines listing self",
+    "http/src/extract": (
         "path syntax range query headers resource conditions body json legacy secrets operation self"
     ),
-    "node/src/http/routes": "route document self",
-    "node/src/http/server": "tls socket watchdog request_id cors access trace router listeners self",
+    "http/src/routes": "route document self",
+    "http/src/server": "tls socket watchdog request_id cors access trace router listeners self",
     "protocol/src": "codec mutant types conflict paxos wire io fitness scan shard cluster self fixture",
     "protocol/src/scan": "hide page tokens walk watch fetch self",
     "protocol/src/cluster": (
@@ -59,22 +61,24 @@ LAYERS = {
     "cli/src/commands/ring": "show recover self",
 }
 # The modules of these directories may not use each other at all.
-INDEPENDENT = ("cli/src/commands", "node/src/http/handlers")
+INDEPENDENT = ("cli/src/commands", "http/src/handlers")
 
 CODEC = "protocol/src/codec.rs"
 
-# Front ends parse and render. They do not use each other, or the modules that `service` wraps.
+# Front ends parse and render. They do not use the modules that `service` wraps.
 FRONT_ENDS = ("http", "resp")
-BEHIND_SERVICE = ("transport", "runtime", "side")
+BEHIND_SERVICE = re.compile(r"\btorc_shell::(?:\{[^;]*?\b)?(?:transport|runtime|side)\b")
 # Pub/sub and blocking pops are no key operations. Their state needs the transport and the tenants' accounts.
-FRONT_END_STATE = "node/src/resp/state"
+FRONT_END_STATE = "resp/src/state"
 # The core's requests, conflict modes, and the public methods of `Handle` that lead past `Keys`.
 BYPASS = re.compile(
     r"\b(?:ClientOp|ClientReply|ClientRequest|MultiStepOp|RuntimeHandle)\b|(?<!AdminError::)\bConflictMode\b"
     r"|\.conflict\b|(?:\.|Handle::)(?:runtime|side|parts|submit|submit_to_cache)\("
 )
-# A `Deref` to the runtime would hide a bypass. If the unit tests are built without it, the crate cannot use it.
-USABLE_DEREF = re.compile(r"(?<!#\[cfg\(not\(test\)\)\]\n)^impl [\w:]*Deref for (?:Handle|Keys)\b", re.MULTILINE)
+# Only `node` may depend on a front end, in tests too.
+FRONT_END_CRATE = re.compile(r"^torc-(?:http|resp|node)\b", re.MULTILINE)
+# These would log under their own crate's name, and not under the released one.
+OWN_TARGET = re.compile(r"(?<!::)\btracing::(?:\{[^}]*\b)?(?:trace|debug|info|warn|error)\b")
 
 TEXT = re.compile(r"""//[^\n]*|\bb?r(#*)".*?"\1|"(?:\\.|[^"\\])*"|'(?:\\.|[^'\\])'""", re.DOTALL)
 TESTS = re.compile(r"^#\[cfg\(test\)\]\n[^;{]*\{.*?^\}", re.DOTALL | re.MULTILINE)
@@ -152,9 +156,7 @@ def check(root: Path, directory: str, order: list[str]) -> Iterator[str]:
                 if target[: len(parent)] != parent:
                     continue
                 used = [*target, "self"][len(parent)]
-                is_bypass = user in FRONT_ENDS and used != user and used in FRONT_ENDS + BEHIND_SERVICE
-                is_bypass = is_bypass and not str(name).startswith(FRONT_END_STATE)
-                if is_bypass or order.index(used if used in order else "self") > order.index(user):
+                if order.index(used if used in order else "self") > order.index(user):
                     line = code.count("\n", 0, match.start()) + 1
                     yield f"{name}:{line}: `{user}` must not use `{'::'.join(target)}`"
 
@@ -166,39 +168,38 @@ def check_independent(root: Path, directory: str) -> list[str]:
     return list(dict.fromkeys(errors))
 
 
-def check_front_end(root: Path, front_end: str) -> Iterator[str]:
-    """Yields one message for each name that bypasses `service::Keys`, in tests too."""
-    source = root / "node/src"
-    for file in sorted([*source.glob(f"{front_end}.rs"), *source.glob(f"{front_end}/**/*.rs")]):
-        if str(file.relative_to(root)).startswith(FRONT_END_STATE):
-            continue
+def find(root: Path, files: list[Path], pattern: re.Pattern[str], problem: str) -> Iterator[str]:
+    """Yields one message for each match outside comments and strings."""
+    for file in files:
         code = TEXT.sub(blank, file.read_text(encoding="utf-8"))
-        for match in BYPASS.finditer(code):
+        for match in pattern.finditer(code):
             line = code.count("\n", 0, match.start()) + 1
-            yield f"{file.relative_to(root)}:{line}: `{match[0]}` bypasses `service::Keys`"
+            yield f"{file.relative_to(root)}:{line}: `{match[0]}` {problem}"
 
 
-def check_derefs(root: Path) -> Iterator[str]:
-    """Yields one message for each `Deref` through which a front end could bypass `service::Keys`."""
-    for file in sorted((root / "node/src").rglob("*.rs")):
-        for match in USABLE_DEREF.finditer(file.read_text(encoding="utf-8")):
-            yield f"{file.relative_to(root)}: `{match[0]}` needs `#[cfg(not(test))]`"
+def check_server(root: Path) -> Iterator[str]:
+    """Yields one message for each violation of the boundaries between the shell and the front ends."""
+    for crate in ("shell", *FRONT_ENDS):
+        files = sorted((root / crate / "src").rglob("*.rs"))
+        yield from find(root, [root / crate / "Cargo.toml"], FRONT_END_CRATE, "must not be a dependency")
+        yield from find(root, files, OWN_TARGET, "has another log target; use the shell's `logs`")
+        if crate in FRONT_ENDS:
+            files = [file for file in files if not str(file.relative_to(root)).startswith(FRONT_END_STATE)]
+            for pattern in (BEHIND_SERVICE, BYPASS):
+                yield from find(root, files, pattern, "bypasses `service::Keys`")
 
 
 def check_codec(root: Path) -> Iterator[str]:
-    """Yields one message for each source file that uses bincode itself."""
-    for file in sorted(root.glob("*/src/**/*.rs")):
-        name = file.relative_to(root)
-        if str(name) != CODEC and re.search(r"\bbincode::", TEXT.sub(blank, file.read_text(encoding="utf-8"))):
-            yield f"{name}: only {CODEC} may use bincode"
+    """Yields one message for each use of bincode outside its module."""
+    files = [file for file in sorted(root.glob("*/src/**/*.rs")) if file != root / CODEC]
+    return find(root, files, re.compile(r"\bbincode::"), f"belongs in {CODEC}")
 
 
 def main() -> int:
     root = Path(__file__).resolve().parent.parent
     errors = [error for name, order in LAYERS.items() for error in check(root, name, order.split())]
     errors += [error for name in INDEPENDENT for error in check_independent(root, name)]
-    errors += [error for front_end in FRONT_ENDS for error in check_front_end(root, front_end)]
-    errors += check_derefs(root)
+    errors += check_server(root)
     errors += check_codec(root)
     for error in errors:
         print(f"layers: {error}", file=sys.stderr)

@@ -1,42 +1,16 @@
-//! The torc server: the I/O shell around the protocol's state machines.
-//!
-//! This crate makes no decisions about keys or membership; it moves bytes between the core, the network and the disk.
-//!
-//! Imports run one way: the front ends `http` and `resp` use only `service`, which uses `side`, `runtime` and `transport`, in that order.
+//! The torc server. It assembles the I/O shell ([`torc_shell`]) and its front ends ([`torc_http`] and [`torc_resp`]), and
+//! re-exports what other programs may use of them.
 
-mod absence;
-pub mod config;
-mod error;
-mod fair_pool;
-pub mod http;
-mod log_rate_limiter;
-pub mod logs;
-mod memory_budget;
-pub mod metrics;
-mod monitor;
 pub mod node;
-mod owned_task;
-pub mod pki;
-mod random;
-mod regions;
-mod resp;
-mod runtime;
-mod scheduling;
-mod service;
-pub mod side;
-mod status;
-mod tcp;
-mod trace;
-mod transfer_space;
-pub mod transport;
-mod zones;
 
-pub use self::service::config_update;
-pub use self::transport::gossip;
+pub use torc_http as http;
+pub use torc_shell::service::config_update;
+pub use torc_shell::transport::gossip;
+pub use torc_shell::{config, logs, metrics, pki, side, transport};
 
 /// The handle of a running node, and the status that it reports.
 pub mod handle {
-    pub use crate::runtime::{Parts, RuntimeHandle, Submission};
-    pub use crate::service::Handle;
-    pub use crate::status::{Agreement, Condition, NotReady, State, TransferProgress};
+    pub use torc_shell::runtime::{Parts, RuntimeHandle, Submission};
+    pub use torc_shell::service::Handle;
+    pub use torc_shell::status::{Agreement, Condition, NotReady, State, TransferProgress};
 }

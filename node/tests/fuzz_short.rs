@@ -11,11 +11,11 @@ mod edits;
 mod fetch;
 #[path = "../../tests/fuzz/src/gossip.rs"]
 mod gossip;
-#[path = "../src/transport/gossip/message.rs"]
+#[path = "../../shell/src/transport/gossip/message.rs"]
 mod gossip_message;
 #[path = "../../client/src/fetch/items.rs"]
 mod items;
-#[path = "../src/resp/request.rs"]
+#[path = "../../resp/src/request.rs"]
 mod request;
 #[path = "../../tests/fuzz/src/resp.rs"]
 mod resp;

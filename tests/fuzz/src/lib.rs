@@ -1,7 +1,7 @@
 //! The bodies of the fuzz targets. The same functions also run on generated inputs in `fuzz_short.rs` of the crates
 //! under test, which needs no special compiler flags.
 //!
-//! The parsers of torc-node are included by path, because the whole crate would link RocksDB and QUIC into each target.
+//! The parsers of the server are included by path, because its crates would link RocksDB and QUIC into each target.
 
 // The settings call one function of the storage crate, which this crate stubs.
 extern crate self as torc_storage;
@@ -12,12 +12,12 @@ fn write_buffer_max(_data: &std::path::Path) -> u64 {
 
 // The targets use only part of these files.
 #[allow(dead_code, unused_imports, unreachable_pub)]
-#[path = "../../../node/src"]
+#[path = "../../../shell/src"]
 mod settings {
     pub mod config;
 }
 #[allow(dead_code)]
-#[path = "../../../node/src/http/extract"]
+#[path = "../../../http/src/extract"]
 mod http {
     pub mod path;
     pub mod syntax;
@@ -33,7 +33,7 @@ use self::settings::config::{
     Durability, Settings, SettingsError, Start, format_duration, format_size, parse_config,
 };
 
-#[path = "../../../node/src/transport/gossip/message.rs"]
+#[path = "../../../shell/src/transport/gossip/message.rs"]
 mod gossip_message;
 #[path = "../../../client/src/fetch/items.rs"]
 mod items;
@@ -43,7 +43,7 @@ mod log_file;
 #[allow(dead_code)]
 #[path = "../../../tools/backup/src/records.rs"]
 mod records;
-#[path = "../../../node/src/resp/request.rs"]
+#[path = "../../../resp/src/request.rs"]
 mod request;
 
 pub mod backup;

@@ -11,10 +11,11 @@ use tokio::time::{Instant, advance, sleep_until};
 use torc_e2e::ports;
 use torc_storage::Committer;
 
-use super::super::{NodeError, PausedClock, run_with};
+use super::super::{NodeError, attach};
 use super::network::Network;
-use crate::config::parse_config;
-use crate::{pki, random};
+use torc_shell::config::parse_config;
+use torc_shell::node::{PausedClock, run};
+use torc_shell::{pki, random};
 
 /// The time that passes in a step. A datagram takes about that long.
 const STEP: Duration = Duration::from_millis(1);
@@ -126,7 +127,12 @@ impl World {
         };
         let mut builder = Builder::new_current_thread();
         let runtime = builder.enable_all().start_paused(true).build().unwrap();
-        let node = run_with(settings.unwrap(), std::future::pending(), None, Some(clock));
+        let (never, stop) = tokio::sync::oneshot::channel();
+        let node = run(settings.unwrap(), attach, stop, None, Some(clock));
+        let node = async move {
+            let _never = never;
+            node.await
+        };
         let process = Process {
             task: runtime.spawn(node),
             started: (self.now, runtime.block_on(async { Instant::now() })),

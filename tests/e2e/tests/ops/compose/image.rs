@@ -67,7 +67,7 @@ fn cargo_accepts_each_stage() {
     };
     plan(full_build);
     succeed(&mut sh(context.path(), &commands("outline").join("\n")));
-    assert!(!context.path().join("node/assets").exists());
+    assert!(!context.path().join("http/assets").exists());
     plan(outline_build);
 }
 

@@ -1,10 +1,11 @@
 //! Describes HTTP requests for the audit log.
 
+use torc_shell::service::audit::AuditEntry;
+
 use super::context::Call;
 use super::extract::secrets::{self, Secrets};
 use super::render::problem::Problem;
 use super::render::response::Reply;
-use torc_shell::service::audit::AuditEntry;
 
 /// Logs a refusal if it denies access.
 pub(crate) fn denial(call: &Call<'_>, problem: &Problem) {

@@ -14,6 +14,7 @@ mod server;
 #[cfg(test)]
 mod tests;
 
+pub use torc_shell::error::HttpError;
+
 pub use self::extract::{path, syntax};
 pub use self::server::listeners::{BoundAddresses, Listeners, Servers};
-pub use torc_shell::error::HttpError;

@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use torc_shell::config::{Layers, Settings};
+use torc_shell::service::fake::{self as backend, Backend};
 
 use self::client::{Answer, Client};
 use super::{Listeners, Servers};
-use torc_shell::config::{Layers, Settings};
-use torc_shell::service::fake::{self as backend, Backend};
 
 /// Timeout for any condition that a test waits for.
 const PATIENCE: Duration = Duration::from_secs(20);

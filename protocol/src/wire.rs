@@ -341,7 +341,6 @@ impl<'de> BorrowDecode<'de, Frame> for RecordKey {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::fixture::{config as cluster, key, tombstone};
     use crate::types::hlc::Hlc;
     use crate::types::record::{Parts, VALUE_LEN_MAX};

@@ -4,14 +4,14 @@ use bytes::Bytes;
 use torc_protocol::cluster::Freshness;
 use torc_redis::args::{integer, is};
 use torc_redis::{Error, Protocol, Reply, quoted};
+use torc_shell::service::auth::Denial;
+use torc_shell::service::keys::Access;
+use torc_shell::status::NotReady;
 
 use super::commands::{Command, Kind};
 use super::error::WRONGDB_STATUS;
 use super::info::REDIS_VERSION;
 use super::session::Session;
-use torc_shell::service::auth::Denial;
-use torc_shell::service::keys::Access;
-use torc_shell::status::NotReady;
 
 /// Maximum length of a client's name, library name and library version.
 const LABEL_BYTES_MAX: usize = 1_024;

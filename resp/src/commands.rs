@@ -5,12 +5,12 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 use torc_redis::{Error, Keys, Names, Reply, quoted};
+use torc_shell::metrics::CommandClass;
+use torc_shell::service::keys::Access;
 
 use super::scripts::Call;
 use super::session::Session;
 use super::{client, info};
-use torc_shell::metrics::CommandClass;
-use torc_shell::service::keys::Access;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Command {

@@ -15,6 +15,8 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep};
 use torc_redis::{Error, Reply};
+use torc_shell::memory_budget::SMALL;
+use torc_shell::service::keys::{Access, KeyError};
 
 use self::ending::{Ending, LARGE_PIPELINE_GAP, PIPELINE_GAP};
 use self::replies::PACKET_BYTES_MIN;
@@ -30,8 +32,6 @@ use super::socket::{Socket, SocketError};
 use super::stall::Stall;
 use super::transaction::QUEUED;
 use crate::state::Subscriber;
-use torc_shell::memory_budget::SMALL;
-use torc_shell::service::keys::{Access, KeyError};
 
 /// Maximum reads of one pipeline in flight.
 const READS_MAX: usize = 16;

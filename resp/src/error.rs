@@ -2,7 +2,6 @@
 //! operations.
 
 use torc_redis::Error;
-
 use torc_shell::service::keys::Access;
 use torc_shell::service::keys::redis_errors::READONLY_STATUS;
 pub(super) use torc_shell::service::keys::redis_errors::not_written;

@@ -5,13 +5,13 @@ use bytes::Bytes;
 use torc_protocol::register::{Addition, Expiry, Outcome, Tags};
 use torc_redis::{Blocked, Error, ExpireIf, Guard, Op, Query, Reply, Returns, Set};
 use torc_ring::Feature;
-
-use super::commands::{Command, Kind};
-use super::session::Session;
 use torc_shell::service::keys::{
     Access, Change, ITEM_WORK, KeyError, KeySet, Need, OpenBucket, ReadFrom, Request, WriteOptions,
     Written, check_key,
 };
+
+use super::commands::{Command, Kind};
+use super::session::Session;
 
 /// Consecutive reads of single keys in a pipeline, which run concurrently.
 #[derive(Debug, Default)]

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use torc_redis::args::{glob, integer, is};
 use torc_redis::{Error, Keys, Reply, quoted};
-
-use super::commands::{COMMANDS, Command, Kind};
-use super::session::Session;
 use torc_shell::config::Durability;
 use torc_shell::metrics::process_usage;
 use torc_shell::service::keys::Access;
+
+use super::commands::{COMMANDS, Command, Kind};
+use super::session::Session;
 
 /// The version by which clients choose their features.
 pub(super) const REDIS_VERSION: &str = "7.2.0";

@@ -9,7 +9,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 use torc_ring::BucketId;
-
 use torc_shell::service::keys::{KeyCount, OpenBucket};
 use torc_shell::service::{Keys, storage};
 

@@ -7,12 +7,12 @@ use torc_redis::args::{cursor, glob, integer, is};
 use torc_redis::glob::Glob;
 use torc_redis::{Error, Kind, Reply};
 use torc_ring::auth::Role;
+use torc_shell::memory_budget::{BATCH_BYTES_MAX, SMALL, Share};
+use torc_shell::service::keys::{Access, BulkError, OpenBucket};
 
 use super::commands::Keyspace;
 use super::request::ARG_BYTES;
 use super::session::Session;
-use torc_shell::memory_budget::{BATCH_BYTES_MAX, SMALL, Share};
-use torc_shell::service::keys::{Access, BulkError, OpenBucket};
 
 /// Ten times Redis's, because each page asks most nodes.
 const SCAN_COUNT: usize = 100;

@@ -33,14 +33,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use tokio::time::Instant;
-
-pub use self::server::Listener;
-pub use self::state::State;
 use torc_shell::log_rate_limiter::LogRateLimiter;
 use torc_shell::memory_budget::{BATCH_BYTES_MAX, SMALL};
 use torc_shell::metrics::{Metrics, RouteCounts};
 use torc_shell::service::Keys;
 use torc_shell::service::databases::Databases;
+
+pub use self::server::Listener;
+pub use self::state::State;
 
 /// State shared by all connections.
 struct Shared {

@@ -11,12 +11,12 @@ use tokio::time::Instant;
 use torc_protocol::client::ClientError;
 use torc_redis::args::is;
 use torc_redis::{Error, Op, Protocol, Reply};
+use torc_shell::service::keys::{Access, KeySet, OpenBucket};
 
 use super::commands::{Command, Kind};
 use super::error::{is_torc_failure, not_written};
 use super::session::Session;
 use super::transaction::{DISCARDED, QUEUED, discarded_for};
-use torc_shell::service::keys::{Access, KeySet, OpenBucket};
 
 /// A client that queues a further command this long after a refusal has not ended its transaction, and never will.
 const STUCK_AFTER: Duration = Duration::from_secs(1);

@@ -13,12 +13,12 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use torc_protocol::transaction::NARROW_KEYS_MAX;
 use torc_redis::{Error, Op, Reply};
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::service::keys::{Access, KeyError, OpenBucket};
 
 use super::commands::{Command, Kind};
 use super::session::{SHORT_ARGS_MAX, Session, args_bytes};
 use super::stall::Patience;
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::service::keys::{Access, KeyError, OpenBucket};
 
 /// Maximum number of commands in a batch.
 const COMMANDS_MAX: usize = 1_024;

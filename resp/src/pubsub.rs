@@ -6,12 +6,12 @@ use bytes::Bytes;
 use torc_redis::args::is;
 use torc_redis::glob::Glob;
 use torc_redis::{Error, Protocol, Reply, quoted};
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::service::keys::{Access, ITEM_WORK, KeyError, authorize_channel};
 
 use super::commands::{Command, Kind};
 use super::session::{Session, args_bytes};
 use crate::state::{Inbox, Subscriber, is_keyspace_channel};
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::service::keys::{Access, ITEM_WORK, KeyError, authorize_channel};
 
 /// Maximum number of channels in `PUBSUB NUMSUB`.
 const COUNTED_MAX: usize = 10_000;

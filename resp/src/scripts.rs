@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use torc_redis::args::is;
 use torc_redis::{Error, Eval, Op, Reply};
+use torc_shell::service::keys::{Access, OpenBucket};
 
 use super::session::Session;
 use crate::state::ScriptOwner;
-use torc_shell::service::keys::{Access, OpenBucket};
 
 /// Maximum number of names in `SCRIPT EXISTS`.
 const NAMES_MAX: usize = 256;

@@ -11,13 +11,6 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use torc_redis::{Error, Protocol};
-
-use super::client_list::ClientList;
-use super::pauses::{Pauses, TICK};
-use super::request::TLS_HANDSHAKE;
-use super::session::Session;
-use super::socket::{LINGER, Socket, Stream};
-use super::{Shared, State, connection};
 use torc_shell::config::Settings;
 use torc_shell::error::HttpError;
 use torc_shell::log_rate_limiter::LogRateLimiter;
@@ -28,6 +21,13 @@ use torc_shell::service::databases::Databases;
 use torc_shell::service::keys::KeyError;
 use torc_shell::status::NotReady;
 use torc_shell::tcp;
+
+use super::client_list::ClientList;
+use super::pauses::{Pauses, TICK};
+use super::request::TLS_HANDSHAKE;
+use super::session::Session;
+use super::socket::{LINGER, Socket, Stream};
+use super::{Shared, State, connection};
 
 /// Maximum refused connections lingering at a time; further ones are dropped without a reply.
 const REFUSALS_MAX: usize = 64;

@@ -11,6 +11,13 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use torc_redis::args::is;
 use torc_redis::{Blocked, Error, Protocol, Reply};
+use torc_shell::logs::warn;
+use torc_shell::memory_budget::SMALL;
+use torc_shell::service::Keys;
+use torc_shell::service::audit::AuditEntry;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::databases::not_created_yet;
+use torc_shell::service::keys::{Access, ITEM_WORK, KeyError, OpenBucket, Request, Slot};
 
 use super::Shared;
 use super::client::{self, ClientInfo};
@@ -23,13 +30,6 @@ use super::request::ARG_BYTES;
 use super::stall::{Patience, Stall};
 use super::transaction::Transaction;
 use crate::state::Subscriber;
-use torc_shell::logs::warn;
-use torc_shell::memory_budget::SMALL;
-use torc_shell::service::Keys;
-use torc_shell::service::audit::AuditEntry;
-use torc_shell::service::auth::Caller;
-use torc_shell::service::databases::not_created_yet;
-use torc_shell::service::keys::{Access, ITEM_WORK, KeyError, OpenBucket, Request, Slot};
 
 /// A command with more arguments is slow to parse and to free.
 pub(super) const ARGS_INLINE_MAX: usize = 4_096;

@@ -17,11 +17,11 @@ use futures_util::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use torc_redis::Output;
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::service::Keys;
 
 use super::request::{Limits, ParseError, Parser};
 use crate::state::{Inbox, Revocation};
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::service::Keys;
 
 const READ_BYTES: usize = 16 << 10;
 /// The memory of a connection that does not count against the budget; `limits.connections` bounds its total.

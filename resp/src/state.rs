@@ -13,16 +13,16 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use torc_redis::Script;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::keys::{KeyError, OpenBucket, RedisState};
+use torc_shell::service::{Handle, Keys};
+use torc_shell::transport::Query;
 
 use self::blocking::Waiters;
 use self::channels::Channels;
 pub(super) use self::channels::{Inbox, RESEND_MAX, Revocation, Subscriber, is_keyspace_channel};
 pub(super) use self::scripts::ScriptOwner;
 use self::scripts::Scripts;
-use torc_shell::service::auth::Caller;
-use torc_shell::service::keys::{KeyError, OpenBucket, RedisState};
-use torc_shell::service::{Handle, Keys};
-use torc_shell::transport::Query;
 
 /// One node's state.
 #[derive(Debug)]

@@ -14,12 +14,12 @@ use torc_protocol::transaction::{InvalidTransaction, NARROW_KEYS_MAX};
 use torc_redis::args::integer;
 use torc_redis::{Db, Error, Op, Reply};
 use torc_ring::BucketId;
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::service::keys::{Access, Allowance, ITEM_WORK, KeyError, KeySet, Need, Observed};
 
 use self::footprint::Footprint;
 use super::commands::{Command, Kind};
 use super::session::{Session, args_bytes};
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::service::keys::{Access, Allowance, ITEM_WORK, KeyError, KeySet, Need, Observed};
 
 /// The memory that a queued command takes besides its arguments, in bytes.
 const COMMAND_BYTES: usize = 256;

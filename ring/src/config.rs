@@ -31,6 +31,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::quorum::Quorum;
 use crate::config::change::LastChange;
 use crate::config::extensions::Extensions;
 use crate::config::region::{Replicas, count_in, default_region};
@@ -38,8 +39,6 @@ use crate::config::version::{ClusterVersion, NotFinalized};
 use crate::placement::next_tables::TableKeys;
 use crate::placement::owner_table::{OWNERS_MAX, OwnerTable};
 use crate::placement::token::PARTITION_BITS_MAX;
-
-pub use self::quorum::Quorum;
 
 /// Identity of a node: generated at random when its data directory is created, and never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

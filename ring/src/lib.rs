@@ -6,13 +6,6 @@ pub mod config;
 pub mod placement;
 
 // Short paths for other crates. Code in this crate uses the full paths.
-pub use self::config::{
-    auth, availability, backups, change, change_log, chosen_quorums, clock, extensions,
-    hint_holders, holes, layout, log_history, quota, rates, read_only, recovery, region, revisions,
-    secrets, version,
-};
-pub use self::placement::{owner_table, plan, spans, token};
-
 pub use change::{ChangeEnd, LastChange, RingChange, StageError};
 pub use config::{
     Bucket, BucketId, ClusterId, Config, ConfigError, ConfigVersion, ConflictMode, Member, NodeId,
@@ -25,3 +18,10 @@ pub use plan::Plan;
 pub use region::{DEFAULT_REGION, RegionLoss, Replicas};
 pub use token::{PartitionId, Token};
 pub use version::{ClusterVersion, Feature, NotFinalized};
+
+pub use self::config::{
+    auth, availability, backups, change, change_log, chosen_quorums, clock, extensions,
+    hint_holders, holes, layout, log_history, quota, rates, read_only, recovery, region, revisions,
+    secrets, version,
+};
+pub use self::placement::{owner_table, plan, spans, token};

@@ -18,8 +18,6 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use torc_ring::rates::Rates;
-
 pub use error::{Origin, SettingsError};
 pub use keys::default_config;
 pub use layers::{FILE_BYTES_MAX, Layers};
@@ -28,6 +26,7 @@ pub use memory::default_memory;
 pub use security::{Security, SideTls, TlsFiles};
 pub use side::{Cache, CachePlace, Queue};
 pub use torc_ring::rates::Rate;
+use torc_ring::rates::Rates;
 pub use units::{format_duration, format_size, parse_duration, parse_size, parse_ttl};
 
 /// Reads a configuration file alone, without environment and flags.

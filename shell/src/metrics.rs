@@ -32,18 +32,17 @@ use torc_ring::{NodeId, ReadRepair};
 pub(crate) use self::backups::Point;
 pub use self::buckets::BucketCounts;
 pub(crate) use self::buckets::BucketMetrics;
+use self::export::metrics;
 pub(crate) use self::process::process_text;
 pub use self::process::process_usage;
 pub use self::scrape::Scrape;
 pub use self::series::RouteCounts;
+use self::series::{BATCH_BOUNDS, ByLabel, ByPeer, ByReason, HttpCounts, PeerBytes, RequestTimes};
 pub use self::series::{Counter, Histogram, Tally};
 pub use self::side::CacheResult;
 pub(crate) use self::side::SideGauges;
 pub use self::text::prometheus;
 pub(crate) use self::totals::{Totals, latency_quantile};
-
-use self::export::metrics;
-use self::series::{BATCH_BOUNDS, ByLabel, ByPeer, ByReason, HttpCounts, PeerBytes, RequestTimes};
 
 /// Starts the request id of work that a node does for itself. A client's id cannot contain a space.
 const BACKGROUND: &str = "background ";

@@ -14,7 +14,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::logs::warn;
+use files::{
+    check_own, lock, make_dir, read_certificate, read_certificates, read_file, read_key_pair,
+    warn_if_readable, write_file,
+};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, SanType,
@@ -30,10 +33,7 @@ use x509_parser::extensions::GeneralName;
 
 pub use self::http::issue_for_hosts;
 pub use self::http::read_server_key;
-use files::{
-    check_own, lock, make_dir, read_certificate, read_certificates, read_file, read_key_pair,
-    warn_if_readable, write_file,
-};
+use crate::logs::warn;
 
 /// The DNS name in every node's certificate.
 pub const PEER_DNS_NAME: &str = "peer.torc";

@@ -4,12 +4,13 @@
 
 use std::sync::OnceLock;
 
-use crate::logs::info;
 use parking_lot::Mutex;
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::distr::{Distribution, StandardUniform};
 use rand::rngs::StdRng;
 use rand::{Rng as _, RngCore, SeedableRng as _};
+
+use crate::logs::info;
 
 static SEEDED: OnceLock<Mutex<StdRng>> = OnceLock::new();
 

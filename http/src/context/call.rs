@@ -11,9 +11,6 @@ use torc_client::api::Finding;
 use torc_protocol::shard_io::View;
 use torc_ring::Quorum;
 use torc_ring::auth::Role;
-
-use super::conn::Conn;
-use super::known_headers::KnownHeaders;
 use torc_shell::config::parse_duration;
 use torc_shell::memory_budget::Share;
 use torc_shell::metrics::BucketCounts;
@@ -21,6 +18,9 @@ use torc_shell::service::auth::{Caller, Denial};
 use torc_shell::service::keys::{Access, KeyError, OpenBucket, Request, Slot};
 use torc_shell::service::{Handle, Keys, Requester};
 use torc_shell::trace::otlp::RequestSpan;
+
+use super::conn::Conn;
+use super::known_headers::KnownHeaders;
 
 /// A longer deadline has no effect: a config change times out sooner.
 const CONFIG_DEADLINE_MAX: Duration = Duration::from_secs(60);

@@ -8,10 +8,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use hyper::body::Incoming;
+use torc_shell::memory_budget;
 
 use crate::context::{Call, Guard};
 use crate::render::problem::{Problem, Refused};
-use torc_shell::memory_budget;
 
 /// Reads a request body of at most `limit` bytes, within `limits.body_timeout` from now.
 pub(crate) async fn gather(

@@ -5,10 +5,10 @@ use http::{HeaderName, HeaderValue};
 use torc_protocol::context::parse_etag;
 use torc_protocol::register::{self, Condition, Update};
 use torc_protocol::version::Digest;
+use torc_shell::service::keys::{KeyError, OpenBucket, Precondition};
 
 use crate::context::Call;
 use crate::render::problem::{Problem, Refused};
-use torc_shell::service::keys::{KeyError, OpenBucket, Precondition};
 
 /// Maximum number of this cluster's ETags in the condition of a write. A header of the default size holds 600.
 const WRITE_TAGS_MAX: usize = 1_024;

@@ -9,11 +9,11 @@ use bytes::Bytes;
 use hyper::body::Incoming;
 use serde::de::{DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, Visitor};
 use serde_json::value::RawValue;
+use torc_shell::memory_budget;
 
 use super::{body, headers};
 use crate::context::{Call, Document, Guard};
 use crate::render::problem::{Problem, Refused};
-use torc_shell::memory_budget;
 
 /// Maximum size of an admin request body.
 pub(crate) const BODY_BYTES_MAX: usize = 256 << 10;

@@ -3,12 +3,12 @@
 use bytes::Bytes;
 use http::StatusCode;
 use torc_protocol::record::KEY_LEN_MAX;
+use torc_shell::config::Settings;
 
 use super::json::{self, StringError};
 use super::query;
 use crate::context::{Call, Side};
 use crate::render::problem::{Problem, Refused};
-use torc_shell::config::Settings;
 
 pub(crate) fn applies(call: &Call<'_>) -> bool {
     call.side == Side::Data && call.handle().settings().legacy_api

@@ -14,14 +14,14 @@ use torc_protocol::client::Value;
 use torc_protocol::record::CONTENT_TYPE_MAX;
 use torc_protocol::register::{Addition, Condition};
 use torc_ring::Quorum;
-
-use super::syntax::{Encoding, Line, Op, Text, parse_line};
-use super::{conditions, query};
-use crate::render::problem::{Problem, Refused};
 use torc_shell::memory_budget::{SMALL, Share};
 use torc_shell::service::keys::{
     Access, Change, KeyError, Keys, OpenBucket, Precondition, Write, WriteOptions, check_key,
 };
+
+use super::syntax::{Encoding, Line, Op, Text, parse_line};
+use super::{conditions, query};
+use crate::render::problem::{Problem, Refused};
 
 const LINES_MAX: usize = 1_000;
 pub(crate) const EXPIRES_MS_MAX: u64 = 253_402_300_799_999;
@@ -400,10 +400,10 @@ pub(crate) fn reserve<'a>(
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use torc_shell::service::fake;
 
     use super::*;
     use crate::extract::syntax::FIELDS_BYTES_MAX;
-    use torc_shell::service::fake;
 
     fn parse_in(
         container: Container,

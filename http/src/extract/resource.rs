@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use torc_protocol::shard_io::View;
+use torc_shell::service::keys::OpenBucket;
 
 use super::headers;
 use super::path::{KeyPathError, parse_bucket};
 use super::query::{KeyQuery, no_parameters};
 use crate::context::Call;
 use crate::render::problem::{Problem, Refused};
-use torc_shell::service::keys::OpenBucket;
 
 /// Returns the bucket's name from the path `/kv/{bucket}{suffix}`.
 pub(crate) fn bucket_before<'a>(call: &'a Call<'_>, suffix: &str) -> Result<Cow<'a, str>, Refused> {

@@ -6,11 +6,11 @@
 use http::header::AUTHORIZATION;
 use torc_client::api::TokenRequest;
 use torc_ring::auth::{ApiToken, AuthError};
+use torc_shell::service::tokens::{SECRET_PREFIX, TokenError};
 
 use super::{headers, path};
 use crate::context::Call;
 use crate::render::problem::{Problem, Refused};
-use torc_shell::service::tokens::{SECRET_PREFIX, TokenError};
 
 /// The path that a token's name follows.
 pub(crate) const TOKENS: &str = "/tokens/";

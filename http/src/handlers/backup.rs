@@ -2,13 +2,13 @@
 
 use hyper::body::Incoming;
 use torc_client::api;
+use torc_shell::service::backups;
 
 use crate::context::Call;
 use crate::extract::json;
 use crate::extract::query::no_parameters;
 use crate::extract::resource::plain_view;
 use crate::render::response::{Reply, json_response, no_content};
-use torc_shell::service::backups;
 
 /// Report a completed backup
 ///

@@ -23,6 +23,10 @@ use tokio::time::Instant;
 use torc_protocol::record::Record;
 use torc_protocol::register::Outcome;
 use torc_ring::auth::Role;
+use torc_shell::memory_budget::{self, Share};
+use torc_shell::owned_task::OwnedTask;
+use torc_shell::scheduling::with_others;
+use torc_shell::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
 
 use self::window::Window;
 use crate::audit;
@@ -36,10 +40,6 @@ use crate::render::body::Body;
 use crate::render::lines::{failed, tagged, value_line, with_key, with_texts};
 use crate::render::problem::{Problem, Refused};
 use crate::render::siblings;
-use torc_shell::memory_budget::{self, Share};
-use torc_shell::owned_task::OwnedTask;
-use torc_shell::scheduling::with_others;
-use torc_shell::service::keys::{Found, KeyError, OpenBucket, ReadFrom, Written};
 
 mod common;
 mod window;

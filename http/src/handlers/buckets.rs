@@ -4,6 +4,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::api;
+use torc_shell::service::{admin, initial_buckets, tokens, views};
 
 use crate::context::Call;
 use crate::extract::path::parse_bucket;
@@ -13,7 +14,6 @@ use crate::extract::{json, secrets};
 use crate::render::body::Body;
 use crate::render::problem::Refused;
 use crate::render::response::{Reply, json_with_regions, no_content, omit};
-use torc_shell::service::{admin, initial_buckets, tokens, views};
 
 const TOKENS: HeaderName = HeaderName::from_static("x-torc-tokens");
 const TOKEN_COUNT: HeaderName = HeaderName::from_static("x-torc-token-count");

@@ -15,6 +15,9 @@ use torc_protocol::io::stream::{CHANGES_LIMIT_MAX, CURSOR_TEXT_MAX, ChangePage};
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_ring::Quorum;
 use torc_ring::auth::Role;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::keys::{ChangesQuery, ITEM_WORK, OpenBucket};
+use torc_shell::service::views;
 
 use crate::context::Call;
 use crate::extract::query::{self, KeyQuery};
@@ -25,9 +28,6 @@ use crate::render::body::Body;
 use crate::render::listing::{scan_key, warned};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::Reply;
-use torc_shell::service::auth::Caller;
-use torc_shell::service::keys::{ChangesQuery, ITEM_WORK, OpenBucket};
-use torc_shell::service::views;
 
 const LIMIT_DEFAULT: usize = 1_000;
 /// The longest cursor, and room for a prefix in which JSON escapes every byte.

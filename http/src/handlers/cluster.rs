@@ -6,6 +6,9 @@ use serde_json::json;
 use torc_client::{Agreement, RingReport, StatusReport, VerifyView, api};
 use torc_ring::PartitionId;
 use torc_ring::config::{DEFAULT_BUCKET, is_bucket_name};
+use torc_shell::service::keys::check_key;
+use torc_shell::service::partitions::{PartitionTable, table};
+use torc_shell::service::{monitor, views};
 
 use crate::context::Call;
 use crate::extract::resource::plain_view;
@@ -14,9 +17,6 @@ use crate::openapi::params;
 use crate::render::body::Body;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response, json_status, json_with_regions, omit};
-use torc_shell::service::keys::check_key;
-use torc_shell::service::partitions::{PartitionTable, table};
-use torc_shell::service::{monitor, views};
 
 /// Show the ring
 #[utoipa::path(get, path = "/ring", tag = "cluster",

@@ -10,6 +10,12 @@ use torc_client::api;
 use torc_protocol::client::Value;
 use torc_protocol::record::{KEY_LEN_MAX, Kind, Record};
 use torc_ring::config::DEFAULT_BUCKET;
+use torc_shell::config::Settings;
+use torc_shell::service::keys::{
+    Change, Delivery, OpenBucket, ReadFrom, WriteOptions, Written, check_key, shown,
+};
+use torc_shell::service::views;
+use torc_shell::status::CacheState;
 use utoipa::ToSchema;
 
 use crate::context::Call;
@@ -18,12 +24,6 @@ use crate::extract::{body, conditions, headers, legacy, query};
 use crate::render::body::Body;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{json_response, json_status};
-use torc_shell::config::Settings;
-use torc_shell::service::keys::{
-    Change, Delivery, OpenBucket, ReadFrom, WriteOptions, Written, check_key, shown,
-};
-use torc_shell::service::views;
-use torc_shell::status::CacheState;
 
 /// Allowance for the JSON around key and value, and for escapes in them.
 const ENVELOPE_BYTES: usize = 64 << 10;

@@ -12,6 +12,7 @@ use hyper::body::Incoming;
 use serde::Serialize;
 use torc_protocol::context::etag;
 use torc_ring::auth::Role;
+use torc_shell::service::keys::{Access, Found, OpenBucket};
 
 use crate::context::Call;
 use crate::extract::query::KeyQuery;
@@ -22,7 +23,6 @@ use crate::render::body::Body;
 use crate::render::header_values;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::Reply;
-use torc_shell::service::keys::{Access, Found, OpenBucket};
 
 const KEYS_MAX: usize = 64;
 /// Room for that many of the longest keys, with every byte escaped.

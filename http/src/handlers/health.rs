@@ -3,6 +3,8 @@
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use torc_client::api::{Health, HealthStatus, Probe};
+use torc_shell::service::keys::Keys;
+use torc_shell::service::upgrade;
 
 use crate::context::Call;
 use crate::extract::legacy;
@@ -10,8 +12,6 @@ use crate::render::body::Body;
 use crate::render::header_values::{BINARY, UNCACHED_PREFIX};
 use crate::render::problem::Problem;
 use crate::render::response::{Reply, json_response, json_status};
-use torc_shell::service::keys::Keys;
-use torc_shell::service::upgrade;
 
 /// Liveness probe
 #[utoipa::path(get, path = "/health/live", tag = "health",

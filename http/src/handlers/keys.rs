@@ -15,6 +15,10 @@ use torc_protocol::context::Context;
 use torc_protocol::record::{CONTENT_TYPE_MAX, Record};
 use torc_protocol::register::Outcome;
 use torc_protocol::version::Digest;
+use torc_shell::service::keys::{
+    Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
+};
+use torc_shell::trace;
 
 use crate::context::Call;
 use crate::extract::conditions::{self, Known, Tags};
@@ -29,10 +33,6 @@ use crate::render::header_values::{self, HeaderBuffer, RESPOND_ASYNC, SUPERSEDED
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response, no_content, reserve};
 use crate::render::siblings;
-use torc_shell::service::keys::{
-    Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
-};
-use torc_shell::trace;
 
 /// The default `limit` of a collection's items.
 const ITEMS_DEFAULT: usize = 1_000;

@@ -2,12 +2,12 @@
 
 use hyper::body::Incoming;
 use torc_client::{Decided, api};
+use torc_shell::service::{recovery, upgrade};
 
 use crate::context::Call;
 use crate::extract::json;
 use crate::extract::query::no_parameters;
 use crate::render::response::{Reply, json_response};
-use torc_shell::service::{recovery, upgrade};
 
 /// Show the cluster version and each member's binary
 #[utoipa::path(get, path = "/upgrade", tag = "cluster",

@@ -12,6 +12,8 @@ use torc_protocol::key_range::{BOUND_LEN_MAX, KeyRange};
 use torc_protocol::record::KEY_LEN_MAX;
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_ring::{BucketId, Quorum};
+use torc_shell::service::keys::OpenBucket;
+use torc_shell::service::keys::scan::{EtagKind, ScanQuery};
 
 use crate::context::Call;
 use crate::extract::path::parse_bucket;
@@ -21,8 +23,6 @@ use crate::openapi::params;
 use crate::render::listing::warned;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response};
-use torc_shell::service::keys::OpenBucket;
-use torc_shell::service::keys::scan::{EtagKind, ScanQuery};
 
 mod by_key;
 mod by_token;

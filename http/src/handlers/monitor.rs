@@ -5,16 +5,16 @@ use http::{HeaderValue, Response};
 use torc_client::api;
 use torc_protocol::shard_io::View;
 use torc_ring::Member;
+use torc_shell::metrics::{Scrape, prometheus};
+use torc_shell::monitor::ROWS_MAX;
+use torc_shell::monitor::events::EVENTS_MAX;
+use torc_shell::service::monitor;
 
 use crate::context::Call;
 use crate::extract::{headers, query};
 use crate::render::body::Body;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response};
-use torc_shell::metrics::{Scrape, prometheus};
-use torc_shell::monitor::ROWS_MAX;
-use torc_shell::monitor::events::EVENTS_MAX;
-use torc_shell::service::monitor;
 
 const ROWS_DEFAULT: usize = 20;
 const EVENTS_DEFAULT: usize = 50;

@@ -5,6 +5,8 @@ use hyper::body::Incoming;
 use torc_client::api::QueuedWrite;
 use torc_protocol::context::etag;
 use torc_protocol::queued::MESSAGE_LEN_MAX;
+use torc_shell::service::keys::{QUEUED_MEDIA_TYPE, QueuedState};
+use torc_shell::service::views;
 
 use crate::context::Call;
 use crate::extract::query::{self, no_parameters};
@@ -13,8 +15,6 @@ use crate::openapi::Binary;
 use crate::render::header_values::SUPERSEDED;
 use crate::render::problem::Problem;
 use crate::render::response::{Reply, json_response, no_content};
-use torc_shell::service::keys::{QUEUED_MEDIA_TYPE, QueuedState};
-use torc_shell::service::views;
 
 /// The header in which a worker sends the id of a write that it gives up.
 const WRITE_ID: &str = "x-torc-write";

@@ -2,13 +2,13 @@
 
 use hyper::body::Incoming;
 use torc_client::api;
+use torc_shell::service::{monitor, rates};
 
 use crate::context::Call;
 use crate::extract::json;
 use crate::extract::query::no_parameters;
 use crate::render::problem::Problem;
 use crate::render::response::{Reply, json_response, no_content};
-use torc_shell::service::{monitor, rates};
 
 /// Show the limits of background work on each member
 #[utoipa::path(get, path = "/rates", tag = "cluster",

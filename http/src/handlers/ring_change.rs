@@ -4,12 +4,12 @@ use http::StatusCode;
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::{Decided, api};
+use torc_shell::service::admin;
 
 use crate::context::Call;
 use crate::extract::json;
 use crate::extract::query::no_parameters;
 use crate::render::response::{Reply, json_response, json_with_regions, omit};
-use torc_shell::service::admin;
 
 /// Preview ring changes
 #[utoipa::path(post, path = "/ring/plan", tag = "cluster",

@@ -7,6 +7,7 @@ use hyper::body::Incoming;
 use torc_client::api;
 use torc_protocol::types::snapshot_id::SnapshotId;
 use torc_protocol::wire::snapshot::Tracking;
+use torc_shell::service::keys::{NewSnapshot, Request};
 
 use crate::context::Call;
 use crate::extract::path::parse_bucket;
@@ -14,7 +15,6 @@ use crate::extract::resource::plain_view;
 use crate::extract::{headers, json, query};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response, json_status, no_content};
-use torc_shell::service::keys::{NewSnapshot, Request};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(600);
 const TTL_MAX: Duration = Duration::from_secs(86_400);

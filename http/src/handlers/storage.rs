@@ -5,14 +5,14 @@ use std::time::Duration;
 use http::StatusCode;
 use tokio::sync::Mutex;
 use torc_client::api;
+use torc_shell::service::{compaction, losses, quotas, storage};
+use torc_shell::status::NotReady;
 use torc_storage::Store;
 
 use crate::context::Call;
 use crate::extract::query::{self, no_parameters};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response, json_status, no_content};
-use torc_shell::service::{compaction, losses, quotas, storage};
-use torc_shell::status::NotReady;
 
 const USAGE_TIMEOUT: Duration = Duration::from_secs(10);
 

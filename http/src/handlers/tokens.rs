@@ -5,6 +5,7 @@ use http::{HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use serde_json::json;
 use torc_client::api;
+use torc_shell::service::{self, admin, tokens};
 
 use crate::context::Call;
 use crate::extract::query::{self, no_parameters};
@@ -12,7 +13,6 @@ use crate::extract::{self, json, secrets};
 use crate::render::body::Body;
 use crate::render::problem::Problem;
 use crate::render::response::{Reply, json_response, json_status, no_content};
-use torc_shell::service::{self, admin, tokens};
 
 /// Show whether tokens are required, and the caller's token
 #[utoipa::path(get, path = "/auth", tag = "auth",

@@ -14,6 +14,10 @@ use tokio::time::Instant;
 use torc_protocol::register::Condition;
 use torc_protocol::transaction::{InvalidTransaction, TXN_OPS_MAX, TxnResult};
 use torc_ring::auth::Role;
+use torc_shell::memory_budget::{BATCH_BYTES_MAX, SMALL};
+use torc_shell::service::keys::{
+    Committed, KeyError, ModeError, OpenBucket, Transacted, TxnOperation,
+};
 
 use crate::context::Call;
 use crate::extract::operation::{self, Container, Operation, Parser};
@@ -27,10 +31,6 @@ use crate::render::body::Body;
 use crate::render::lines::{failed, tagged, value_line, with_key, with_texts};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response};
-use torc_shell::memory_budget::{BATCH_BYTES_MAX, SMALL};
-use torc_shell::service::keys::{
-    Committed, KeyError, ModeError, OpenBucket, Transacted, TxnOperation,
-};
 
 /// Run a transaction
 ///

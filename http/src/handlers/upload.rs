@@ -6,6 +6,7 @@ use torc_protocol::context::parse_etag;
 use torc_protocol::register::{Expiry, Outcome};
 use torc_redis::document::{Commit, Document, Edit, Part, Uploaded};
 use torc_ring::auth::Role;
+use torc_shell::memory_budget::BATCH_BYTES_MAX;
 
 use crate::context::Call;
 use crate::extract::query::KeyQuery;
@@ -15,7 +16,6 @@ use crate::extract::{body, headers, operation};
 use crate::openapi::params;
 use crate::render::problem::Problem;
 use crate::render::response::{Reply, no_content};
-use torc_shell::memory_budget::BATCH_BYTES_MAX;
 
 /// The memory of a parsed string besides its content, in bytes.
 const STRING_BYTES: usize = 96;

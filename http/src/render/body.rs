@@ -8,11 +8,11 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::Stream;
 use http_body::{Frame, SizeHint};
+use torc_shell::memory_budget;
 
 use super::problem::Refused;
 use crate::context::Guard;
 use crate::context::conn::{CHUNK_BYTES, SendProgress};
-use torc_shell::memory_budget;
 
 /// A response body. On HTTP/2 it is sent in chunks, to distinguish a stalled peer from a slow one. It holds the
 /// request's guard until hyper has consumed its last byte.

@@ -5,12 +5,12 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value as Json, json};
 use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
-
-use super::header_values::etag_text;
-use super::problem::Problem;
 use torc_shell::memory_budget::BATCH_BYTES_MAX;
 use torc_shell::service::keys::{OpenBucket, shown};
 use torc_shell::service::views;
+
+use super::header_values::etag_text;
+use super::problem::Problem;
 
 pub(crate) fn with_key(mut line: Json, key: &[u8]) -> Json {
     let (text, encoding) = views::text(key);

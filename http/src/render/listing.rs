@@ -7,12 +7,12 @@ use http::{HeaderValue, Response};
 use torc_client::api;
 use torc_protocol::client::ListedKey;
 use torc_protocol::record::{Record, Summary};
+use torc_shell::service::keys::{OpenBucket, shown};
+use torc_shell::service::views;
 
 use super::header_values::etag_text;
 use super::lines::are_text;
 use super::siblings;
-use torc_shell::service::keys::{OpenBucket, shown};
-use torc_shell::service::views;
 
 /// Adds a warning to a response, as `X-Torc-Warning`.
 pub(crate) fn warned<B>(mut response: Response<B>, warning: Option<String>) -> Response<B> {

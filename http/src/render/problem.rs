@@ -22,7 +22,6 @@ use http::header::{ALLOW, CONNECTION, CONTENT_RANGE, CONTENT_TYPE, RETRY_AFTER, 
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Map, Value, json};
 use torc_protocol::client::ClientError;
-
 use torc_shell::service::keys::Access;
 use torc_shell::status::NotReady;
 

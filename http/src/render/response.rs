@@ -5,11 +5,11 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
+use torc_shell::memory_budget;
 
 use super::body::Body;
 use super::problem::{Problem, Refused};
 use crate::context::Call;
-use torc_shell::memory_budget;
 
 /// The result of a handler.
 pub(crate) type Reply = Result<Response<Body>, Refused>;

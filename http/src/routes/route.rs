@@ -9,13 +9,13 @@ use futures_util::future::BoxFuture;
 use http::{Method, Response};
 use hyper::body::Incoming;
 use serde_json::{Value, json};
+use torc_shell::metrics::{Metrics, RouteCounts};
 use utoipa::openapi::OpenApi;
 
 use crate::context::{Call, Side};
 use crate::extract::query;
 use crate::render::body::Body;
 use crate::render::response::Reply;
-use torc_shell::metrics::{Metrics, RouteCounts};
 
 /// The listeners that serve a route.
 #[derive(Clone, Copy, Debug)]

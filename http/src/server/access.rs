@@ -5,6 +5,9 @@ use std::net::IpAddr;
 use http::HeaderValue;
 use torc_protocol::cluster::Freshness;
 use torc_ring::auth::Role;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::keys::Keys;
+use torc_shell::status::NotReady;
 
 use crate::context::{Call, Side};
 use crate::extract::path::{parse_bucket, parse_escaped_path};
@@ -13,9 +16,6 @@ use crate::extract::{headers, query};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::Reply;
 use crate::routes::route::{Permission, Route, Subject};
-use torc_shell::service::auth::Caller;
-use torc_shell::service::keys::Keys;
-use torc_shell::status::NotReady;
 
 pub(crate) fn identify(
     keys: &Keys,

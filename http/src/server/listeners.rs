@@ -22,6 +22,11 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
+use torc_shell::config::{Limits, Settings};
+use torc_shell::error::HttpError;
+use torc_shell::logs::{debug, warn};
+use torc_shell::metrics::Shed;
+use torc_shell::service::Handle;
 
 use super::access;
 use super::router::{self, Router};
@@ -31,11 +36,6 @@ use super::watchdog::{End, Watchdog, grace_over, stopped};
 use crate::context::conn::Conn;
 use crate::context::{Guard, Side};
 use crate::render::problem;
-use torc_shell::config::{Limits, Settings};
-use torc_shell::error::HttpError;
-use torc_shell::logs::{debug, warn};
-use torc_shell::metrics::Shed;
-use torc_shell::service::Handle;
 
 /// The released name in log lines and `TORC_LOG` filters.
 const LOG_TARGET: &str = "torc_node::http::server";

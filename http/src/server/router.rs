@@ -14,6 +14,10 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use tokio::time::Instant;
 use torc_ring::config::DEFAULT_BUCKET;
+use torc_shell::config::parse_duration;
+use torc_shell::log_rate_limiter::LogRateLimiter;
+use torc_shell::logs::{debug, warn};
+use torc_shell::service::Handle;
 
 use super::request_id::RequestIds;
 use super::{access, cors, trace, watchdog};
@@ -29,10 +33,6 @@ use crate::render::problem::{Problem, Refused, TARGET_MAX};
 use crate::render::response::Reply;
 use crate::routes::ROUTES;
 use crate::routes::route::{Permission, Resource, Route, RouteTable};
-use torc_shell::config::parse_duration;
-use torc_shell::log_rate_limiter::LogRateLimiter;
-use torc_shell::logs::{debug, warn};
-use torc_shell::service::Handle;
 
 /// The released name in log lines and `TORC_LOG` filters.
 const LOG_TARGET: &str = "torc_node::http::router";

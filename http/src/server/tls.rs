@@ -9,9 +9,8 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
-use torc_shell::logs::{info, warn};
-
 use torc_shell::config::TlsFiles;
+use torc_shell::logs::{info, warn};
 use torc_shell::pki::{self, PkiError};
 use torc_shell::service::Handle;
 use torc_shell::status::HttpsCertificate;

@@ -6,13 +6,13 @@ use std::time::Duration;
 use http::{HeaderValue, StatusCode};
 use tokio::time::Instant;
 use torc_client::api::Trace;
+use torc_shell::config::parse_duration;
+use torc_shell::trace::{Recording, WAIT_MAX};
 
 use super::{access, request_id};
 use crate::context::Call;
 use crate::extract::{headers, query};
 use crate::routes::route::Resource;
-use torc_shell::config::parse_duration;
-use torc_shell::trace::{Recording, WAIT_MAX};
 
 /// Maximum size of `X-Torc-Trace`. By default, Nginx allows 4 KiB for all headers of a response.
 const HEADER_BYTES_MAX: usize = 3_000;

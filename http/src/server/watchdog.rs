@@ -11,9 +11,9 @@ use http::header::CONNECTION;
 use http::{HeaderName, HeaderValue, Response, Version};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use torc_shell::config::Limits;
 
 use crate::context::conn::{Conn, Health};
-use torc_shell::config::Limits;
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 /// The idle timeout that clients are told; longer than that of typical proxies.

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use http::Method;
 use serde_json::Value;
+use torc_shell::status::Condition;
 
 use super::client::{Answer, Client};
 use super::{Facade, PATIENCE};
@@ -11,7 +12,6 @@ use crate::context::Side;
 use crate::handlers::console::ASSETS;
 use crate::routes::route::{Permission, RouteTable};
 use crate::routes::{ROUTES, document};
-use torc_shell::status::Condition;
 
 const METHODS: [&str; 6] = ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS"];
 

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use torc_ring::ConfigVersion;
+use torc_shell::service::plans::Plans;
 
 use super::backend::{BITS, config};
-use torc_shell::service::plans::Plans;
 
 #[tokio::test]
 async fn concurrent_callers_share_one_plan() {

@@ -3,11 +3,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use torc_protocol::shard_io::{Event, View};
 use torc_ring::NodeId;
+use torc_shell::metrics::Direction;
+use torc_shell::status::NotReady;
 
 use super::Facade;
 use super::backend::{NODE, SEED, config};
-use torc_shell::metrics::Direction;
-use torc_shell::status::NotReady;
 
 #[tokio::test]
 async fn compat_routes_match_legacy_service() {

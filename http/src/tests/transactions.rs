@@ -7,11 +7,11 @@ use torc_protocol::record::{Parts, Record};
 use torc_protocol::register::{Tags, Update};
 use torc_protocol::transaction::{FailureCause, TxnAction, TxnFailure, TxnOutcome, TxnResult};
 use torc_protocol::version::Version;
+use torc_shell::status::{INTENTS_STUCK, KEYS_HEADING};
 
 use super::access::secure;
 use super::client::Answer;
 use super::{Facade, backend};
-use torc_shell::status::{INTENTS_STUCK, KEYS_HEADING};
 
 const TARGET: &str = "/kv/default/_txn";
 const JSON: (&str, &str) = ("content-type", "application/json");

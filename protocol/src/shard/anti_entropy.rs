@@ -713,7 +713,6 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::fixture::local_cx;
 
     #[test]

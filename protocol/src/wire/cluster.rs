@@ -9,7 +9,6 @@ use torc_ring::{ClusterId, ConfigVersion, Member, NodeId, RingVersion};
 
 use crate::codec::{BorrowDecode, Decode, Encode};
 use crate::paxos::Ballot;
-
 use crate::types::hlc::Hlc;
 use crate::wire::Blob;
 

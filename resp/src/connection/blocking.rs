@@ -12,6 +12,8 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use tokio::time::{sleep, sleep_until};
 use torc_redis::{Blocked, Error, Reply};
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::service::keys::{KeyError, Request, Slot};
 
 use super::{CHECK_INTERVAL, Connection, End};
 use crate::commands::{Command, Kind};
@@ -19,8 +21,6 @@ use crate::error::closing;
 use crate::server::stopped;
 use crate::session::args_bytes;
 use crate::socket::SocketError;
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::service::keys::{KeyError, Request, Slot};
 
 /// The pause before an attempt that was refused is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use tokio::time::Instant;
 use torc_redis::Error;
+use torc_shell::memory_budget::SMALL;
 
 use super::{Connection, End};
 use crate::commands::Command;
 use crate::phpredis::Name;
 use crate::pipeline;
 use crate::request::{ARG_BYTES, Limits, ParseError};
-use torc_shell::memory_budget::SMALL;
 
 /// Redis closes the connection after a larger argument. After a smaller command that is too large, the connection stays:
 /// phpredis 5 would connect again without `SELECT`, and write to database 0.

@@ -5,6 +5,8 @@
 
 use bytes::Bytes;
 use torc_redis::{Error, Reply};
+use torc_shell::memory_budget::SMALL;
+use torc_shell::service::keys::{Access, KeyError};
 
 use super::ending::PIPELINE_GAP;
 use super::{COMMAND_TURN_BYTES, Connection, End, TURN_BYTES, reply_size};
@@ -12,8 +14,6 @@ use crate::commands::{Command, Kind};
 use crate::error::{causes_resend, without_resend};
 use crate::phpredis::{Name, last_queued};
 use crate::transaction::QUEUED;
-use torc_shell::memory_budget::SMALL;
-use torc_shell::service::keys::{Access, KeyError};
 
 /// A shorter pipeline arrives in one packet.
 pub(super) const PACKET_BYTES_MIN: usize = 1 << 10;

@@ -20,7 +20,6 @@ use torc_protocol::record::Record;
 use torc_protocol::version::Digest;
 use torc_redis::{Blocked, Kind};
 use torc_ring::BucketId;
-
 use torc_shell::fair_pool::Lease;
 use torc_shell::memory_budget::Share;
 use torc_shell::metrics::Shed;

@@ -23,6 +23,10 @@ use torc_redis::Error;
 use torc_redis::glob::Glob;
 use torc_ring::Feature;
 use torc_ring::auth::Role;
+use torc_shell::runtime::RuntimeHandle;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::keys::turns::{Turn, Turns};
+use torc_shell::service::keys::{Access, KeyError, authorize_channel};
 
 pub(crate) use self::inbox::Inbox;
 use self::inbox::{Inboxes, Message};
@@ -33,10 +37,6 @@ use self::peers::{Answer, Blob, Item, Peers};
 pub(crate) use self::subscriber::{Subscriber, is_keyspace_channel};
 use self::topics::{Topic, Topics};
 use super::scripts::Scripts;
-use torc_shell::runtime::RuntimeHandle;
-use torc_shell::service::auth::Caller;
-use torc_shell::service::keys::turns::{Turn, Turns};
-use torc_shell::service::keys::{Access, KeyError, authorize_channel};
 
 /// Maximum total length of the names that one node reports, in bytes.
 const NAMES_BYTES_MAX: usize = 512 << 10;

@@ -16,12 +16,12 @@ use torc_protocol::client::ClientError;
 use torc_redis::{Db, Error, SCRIPT_BYTES_MAX, Script, registry};
 use torc_ring::Feature;
 use torc_ring::auth::Role;
-
-use super::channels::Channels;
 use torc_shell::service::auth::Caller;
 use torc_shell::service::keys::{
     Access, KeyError, KeySet, Keys, ModeError, Need, OpenBucket, Request,
 };
+
+use super::channels::Channels;
 
 /// The bounds of the memory for one bucket's compiled scripts, in bytes.
 const CACHE_BYTES: (u64, u64) = (2 << 20, 16 << 20);

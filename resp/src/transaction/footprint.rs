@@ -10,7 +10,6 @@ use torc_protocol::io::program::{
 };
 use torc_protocol::transaction::InvalidTransaction;
 use torc_redis::{Db, Error, Op, Set, Stop};
-
 use torc_shell::service::Keys;
 use torc_shell::service::keys::{Allowance, KeyError};
 

@@ -83,8 +83,9 @@ fn print<'a>(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn units_are_read_and_required() {

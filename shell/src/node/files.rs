@@ -4,10 +4,10 @@
 //! descriptor. The usual soft limit of 1,024 is a relic (systemd.io, "File Descriptor Limits"): programs that need more
 //! are expected to raise it to the hard limit themselves.
 
-use crate::logs::warn;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::NodeError;
+use crate::logs::warn;
 
 /// Descriptors reserved for everything but client connections and SST files: logs, peers, side services, temporary use.
 const FILES_RESERVED: usize = 256;

@@ -5,8 +5,9 @@ use std::io::Write as _;
 use std::path::Path;
 use std::time::UNIX_EPOCH;
 
-use crate::logs::warn;
 use torc_protocol::hlc::Hlc;
+
+use crate::logs::warn;
 
 /// Returns this run's generation, in tenths of a second. It is recorded in the data directory, because the
 /// clock may be ahead now and is then kept out of the durable `bound`.

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use crate::logs::warn;
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use torc_protocol::io::journal::Extent;
@@ -13,6 +12,7 @@ use torc_storage::{Committer, States, StorageError, Store};
 
 use super::NodeError;
 use crate::config::Settings;
+use crate::logs::warn;
 use crate::runtime::cluster_task::ClusterMail;
 
 /// Loads the Merkle trees saved at the last graceful shutdown. They are deleted before this run writes anything, so

@@ -5,10 +5,9 @@
 use std::fs::File;
 use std::path::Path;
 
-use crate::logs::warn;
-
 use super::NodeError;
 use crate::config::Settings;
+use crate::logs::warn;
 
 /// [`NodeError::SecondCluster`] names it too.
 const FILE: &str = "SECOND_CLUSTER";

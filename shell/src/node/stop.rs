@@ -3,13 +3,13 @@
 use std::future::Future;
 use std::time::Duration;
 
-use crate::logs::{info, warn};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use torc_protocol::shard_io::Input;
 use torc_storage::Store;
 
 use super::NodeError;
+use crate::logs::{info, warn};
 use crate::runtime::shard_task::{Mail, ShardSenders};
 use crate::service::Handle;
 use crate::transport::Transport;

@@ -5,12 +5,12 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 
-use crate::logs::warn;
 use rcgen::KeyPair;
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 
 use super::PkiError;
+use crate::logs::warn;
 
 /// Maximum size of a certificate or key file in bytes.
 const FILE_LEN_MAX: u64 = 1 << 20;

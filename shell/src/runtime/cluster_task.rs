@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::logs::{debug, info, warn};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use torc_protocol::cluster::Cluster;
@@ -19,6 +18,7 @@ use torc_ring::{Config, ConfigVersion, Member, NodeId};
 use torc_storage::{Committer, Store};
 
 use crate::error::NodeError;
+use crate::logs::{debug, info, warn};
 use crate::runtime::RuntimeHandle;
 use crate::runtime::findings::Detector;
 use crate::runtime::identity;

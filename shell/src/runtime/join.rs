@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::logs::warn;
 use tokio::sync::mpsc;
 use torc_protocol::cluster_io::ClusterInput;
 use torc_ring::NodeId;
 
 use crate::error::NodeError;
+use crate::logs::warn;
 use crate::runtime::RuntimeHandle;
 use crate::runtime::cluster_task::ClusterMail;
 use crate::transport::{Reason, Transport, TransportError};

@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::logs::warn;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use torc_protocol::changes::Lane;
 use torc_protocol::store::{Batch, CommitId, StateKey, Write};
 use torc_storage::{Committer, StorageError, Store};
 
+use crate::logs::warn;
 use crate::metrics::Metrics;
 
 /// A node's unpublished change feed entries.

@@ -11,7 +11,6 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::logs::warn;
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
@@ -32,6 +31,7 @@ use torc_storage::{Committer, Outcome, Store};
 
 use super::backpressure::Signals;
 use crate::log_rate_limiter::LogRateLimiter;
+use crate::logs::warn;
 use crate::memory_budget::SMALL;
 use crate::monitor::slow_log::Stopwatch;
 use crate::runtime::activity::ReplyContext;

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use crate::logs::{info, warn};
 use tokio::time::{sleep, timeout};
 use torc_client::api::{CreatedToken, TokenRequest, TokenSecret, TokenUpdate, UpdatedToken};
 use torc_protocol::cluster_admin::AdminError;
@@ -14,6 +13,7 @@ use super::config_update::update_extensions_by;
 use super::{Handle, Requester, admin};
 use crate::config::parse_duration;
 use crate::error::NodeError;
+use crate::logs::{info, warn};
 
 /// Generated secrets start with this, so that secret scanners can recognize them.
 pub const SECRET_PREFIX: &str = "torc_";

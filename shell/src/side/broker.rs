@@ -12,7 +12,6 @@ use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::logs::warn;
 use lapin::options::{
     BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, QueueDeclareOptions,
 };
@@ -30,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::SideError;
 use crate::config;
+use crate::logs::warn;
 
 /// The queue of new writes.
 pub(super) const WRITES: &str = "torc.writes";

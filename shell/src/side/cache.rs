@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::logs::{info, warn};
 use bytes::{BufMut, Bytes};
 use parking_lot::{Mutex, RwLock};
 use redis::aio::MultiplexedConnection;
@@ -33,6 +32,7 @@ use self::doubts::StaleKeys;
 use self::finder::MasterLookup;
 use super::SideError;
 use crate::config;
+use crate::logs::{info, warn};
 use crate::metrics::{CacheResult, Metrics};
 pub use crate::status::CacheState;
 use crate::status::Condition;

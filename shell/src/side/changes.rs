@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::logs::{debug, error};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -37,6 +36,7 @@ use torc_storage::{Committer, Store};
 
 use super::broker::CHANGES;
 use super::queue::{PublishError, Queue};
+use crate::logs::{debug, error};
 use crate::runtime::RuntimeHandle;
 pub use crate::runtime::outbox::Outbox;
 

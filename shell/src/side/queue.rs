@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::logs::{info, warn};
 use bytes::Bytes;
 use lapin::options::{BasicPublishOptions, ConfirmSelectOptions};
 use lapin::protocol::AMQPSoftError;
@@ -22,6 +21,7 @@ use super::SideError;
 use super::broker::{self, Brokers, Line, PERSISTENT, WAITING, WRITES};
 use super::envelope::{Envelope, time_after};
 use crate::config;
+use crate::logs::{info, warn};
 use crate::memory_budget::MemoryBudget;
 pub use crate::status::QueueState;
 use crate::status::{Condition, QueueFault};

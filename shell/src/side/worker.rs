@@ -16,7 +16,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::logs::{info, warn};
 use futures_util::StreamExt as _;
 use http::{StatusCode, header};
 use lapin::Channel;
@@ -34,6 +33,7 @@ use super::SideError;
 use super::broker::{self, Brokers, Line, WAITING, WRITES};
 use super::queue::Queue;
 use crate::config;
+use crate::logs::{info, warn};
 use crate::metrics::Counter;
 
 /// A worker's settings.

@@ -6,11 +6,11 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
-use crate::logs::{info, warn};
 use tokio::time::Instant;
 
 use super::connection::HANDSHAKE_TIME;
 use super::{Reason, Transport, TransportError, tls};
+use crate::logs::{info, warn};
 use crate::pki::Identity;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -12,13 +12,13 @@ use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
+use torc_shell::memory_budget::SMALL;
+use torc_shell::service::keys::{OpenBucket, Written};
 
 use super::Completed;
 use crate::render::header_values::etag_text;
 use crate::render::lines::are_text;
 use crate::render::problem::Problem;
-use torc_shell::memory_budget::SMALL;
-use torc_shell::service::keys::{OpenBucket, Written};
 
 static NO_KEY: LazyLock<Box<RawValue>> =
     LazyLock::new(|| to_raw_value(&Problem::no_key().to_json()).expect("JSON values serialize"));
@@ -126,11 +126,11 @@ mod tests {
     use torc_protocol::hlc::Hlc;
     use torc_protocol::record::{Parts, Record};
     use torc_protocol::version::Version;
+    use torc_shell::service::fake;
+    use torc_shell::service::keys::Found;
 
     use super::*;
     use crate::handlers::batch::json_line;
-    use torc_shell::service::fake;
-    use torc_shell::service::keys::Found;
 
     fn any_bytes() -> impl Strategy<Value = Vec<u8>> {
         prop_oneof![

@@ -10,6 +10,9 @@ use serde_json::json;
 use tokio::time::Instant;
 use torc_client::api;
 use torc_protocol::client::ScanItem;
+use torc_shell::service::keys::scan::{Page, ScanQuery};
+use torc_shell::service::keys::{KeyError, OpenBucket};
+use torc_shell::service::views;
 
 use super::{LIMIT_DEFAULT, Listing, MEDIA, cursor_text};
 use crate::context::{Call, Streamed};
@@ -18,9 +21,6 @@ use crate::render::body::Body;
 use crate::render::listing::{encode, scan_key};
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, reserve};
-use torc_shell::service::keys::scan::{Page, ScanQuery};
-use torc_shell::service::keys::{KeyError, OpenBucket};
-use torc_shell::service::views;
 
 pub(super) async fn serve(call: &Call<'_>, listing: &Listing) -> Reply {
     let (keys, bucket, scan) = (call.keys(), &listing.bucket, listing.scan()?);

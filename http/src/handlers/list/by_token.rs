@@ -16,6 +16,7 @@ use torc_protocol::register::is_internal_name;
 use torc_protocol::scan::ListedPage;
 use torc_protocol::wire::Blob;
 use torc_ring::{BucketId, Token};
+use torc_shell::service::keys::{ITEM_WORK, TokenScan};
 
 use super::{LIMIT_DEFAULT, Listing, MEDIA};
 use crate::context::{Call, Streamed};
@@ -23,7 +24,6 @@ use crate::render::body::Body;
 use crate::render::listing::listed_key;
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::json_text;
-use torc_shell::service::keys::{ITEM_WORK, TokenScan};
 
 /// Keys of one chunk of a stream.
 const CHUNK: usize = 256;

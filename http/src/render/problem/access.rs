@@ -2,10 +2,10 @@
 
 use http::StatusCode;
 use torc_ring::auth::AuthError;
-
-use super::{Problem, Refused};
 use torc_shell::service::auth::Denial;
 use torc_shell::service::tokens::TokenError;
+
+use super::{Problem, Refused};
 
 impl From<Denial> for Refused {
     fn from(denial: Denial) -> Self {

@@ -4,9 +4,9 @@ use http::StatusCode;
 use torc_protocol::client::ClientError;
 use torc_protocol::siblings::{SIBLINGS_BYTES_MAX, SIBLINGS_REFUSE};
 use torc_ring::Quorum;
+use torc_shell::service::keys::{Access, KeyError, ModeError};
 
 use super::{Problem, Refused};
-use torc_shell::service::keys::{Access, KeyError, ModeError};
 
 impl Problem {
     /// Returns the problem of a cursor or an upload that no longer fits its key.

@@ -4,11 +4,11 @@ use http::StatusCode;
 use torc_protocol::cluster_admin::AdminError;
 use torc_ring::ConfigError;
 use torc_ring::change::StageError;
-
-use super::{Problem, Refused, shorten};
 use torc_shell::service::admin::Failure;
 use torc_shell::service::auth::Denial;
 use torc_shell::service::plan_space;
+
+use super::{Problem, Refused, shorten};
 
 impl From<Failure> for Refused {
     fn from(failure: Failure) -> Self {

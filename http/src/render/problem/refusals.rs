@@ -7,10 +7,10 @@ use http::StatusCode;
 use torc_protocol::context::{CONTEXT_TEXT_MAX, ContextError};
 use torc_protocol::record::{CONTENT_TYPE_MAX, KEY_LEN_MAX};
 use torc_ring::Quorum;
-
-use super::{Problem, Refused, TARGET_MAX, shorten};
 use torc_shell::service::keys::PublishError;
 use torc_shell::status::NotReady;
+
+use super::{Problem, Refused, TARGET_MAX, shorten};
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {

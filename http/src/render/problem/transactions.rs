@@ -6,10 +6,10 @@ use torc_protocol::transaction::{
     FailureCause, InvalidTransaction, KEPT_VALUE_BYTES_MAX, TXN_KEY_BYTES_MAX, TXN_KEYS_MAX,
     TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_WRITE_BYTES_MAX, TxnFailure,
 };
+use torc_shell::service::views;
 
 use super::{Problem, Refused};
 use crate::render::header_values::etag_text;
-use torc_shell::service::views;
 
 #[allow(clippy::unnecessary_box_returns)] // see `Refused`
 impl Problem {

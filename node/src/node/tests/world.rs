@@ -9,13 +9,13 @@ use tokio::runtime::{Builder, Runtime};
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, advance, sleep_until};
 use torc_e2e::ports;
+use torc_shell::config::parse_config;
+use torc_shell::node::{PausedClock, run};
+use torc_shell::{pki, random};
 use torc_storage::Committer;
 
 use super::super::{NodeError, attach};
 use super::network::Network;
-use torc_shell::config::parse_config;
-use torc_shell::node::{PausedClock, run};
-use torc_shell::{pki, random};
 
 /// The time that passes in a step. A datagram takes about that long.
 const STEP: Duration = Duration::from_millis(1);

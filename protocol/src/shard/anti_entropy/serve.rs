@@ -536,7 +536,6 @@ impl Requester {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::fixture::{local_cx, tombstone};
     use crate::io::store::ReadId;
     use crate::shard::anti_entropy::AntiEntropy;

@@ -594,7 +594,6 @@ impl EmptyGains {
 #[cfg(test)]
 mod tests {
     use super::*;
-
     use crate::fixture::{START, events, local_cx, outputs};
 
     /// Builds a coverage from tuples of partition, bucket, source node and urgency.

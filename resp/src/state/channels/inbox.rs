@@ -16,7 +16,6 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use torc_redis::Output;
 use torc_ring::auth::ApiToken;
-
 use torc_shell::memory_budget::{MemoryBudget, SMALL, Share};
 use torc_shell::service::keys::turns::Turns;
 

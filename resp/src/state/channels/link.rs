@@ -11,12 +11,12 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use torc_ring::{Feature, NodeId};
+use torc_shell::fair_pool::{Account, Lease};
+use torc_shell::transport::{Activity, QueryError, Transport};
 
 use super::leases::HeldLease;
 use super::notices::Losses;
 use super::peers::{Answer, BATCH_BYTES, Batch, Item, TAG};
-use torc_shell::fair_pool::{Account, Lease};
-use torc_shell::transport::{Activity, QueryError, Transport};
 
 /// Once a member has been unreachable for this long, its items are dropped until it is back.
 pub(crate) const RESEND_MAX: Duration = Duration::from_secs(30);

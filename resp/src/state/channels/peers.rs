@@ -21,13 +21,13 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use torc_ring::{ConfigVersion, Feature, NodeId};
+use torc_shell::fair_pool::Account;
+use torc_shell::transport::{Query, Transport};
 
 use super::Channels;
 use super::leases::{Fingerprint, HeldLease, Revocation};
 use super::link::{Health, Link, RESEND_PAUSE};
 use super::notices::{self, Notice};
-use torc_shell::fair_pool::Account;
-use torc_shell::transport::{Query, Transport};
 
 /// The first byte of a batch. Queries for monitoring are JSON.
 pub(super) const TAG: u8 = 1;

@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use torc_redis::Error;
+use torc_shell::memory_budget::{SMALL, Share};
+use torc_shell::runtime::tenants::Tally;
+use torc_shell::service::auth::Caller;
+use torc_shell::service::keys::{KeyError, Keys};
 
 use super::Channels;
 use super::inbox::Inbox;
 use super::leases::Revocation;
 use super::topics::Topic;
-use torc_shell::memory_budget::{SMALL, Share};
-use torc_shell::runtime::tenants::Tally;
-use torc_shell::service::auth::Caller;
-use torc_shell::service::keys::{KeyError, Keys};
 
 /// The memory of a subscription besides [`Topic::bytes`], in bytes.
 const SUBSCRIPTION_BYTES: usize = 512;

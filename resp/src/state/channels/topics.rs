@@ -13,11 +13,11 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 use torc_redis::Error;
 use torc_redis::glob::Glob;
+use torc_shell::fair_pool::{Account, Lease};
 
 use super::ENTRY_WORK;
 use super::inbox::{Inbox, Message};
 use super::leases::{Fingerprint, TOPICS_MAX};
-use torc_shell::fair_pool::{Account, Lease};
 
 /// A channel or a pattern, and the only bucket whose messages are compared with it. That is empty for all buckets.
 type Id = (Bytes, Box<str>);

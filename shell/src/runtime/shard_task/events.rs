@@ -2,12 +2,12 @@
 
 use std::fmt;
 
-use crate::logs::{debug, error, warn};
 use torc_protocol::cluster_admin::Progress;
 use torc_protocol::shard_io::Event;
 use torc_ring::RingVersion;
 
 use super::{ShardNotice, Task};
+use crate::logs::{debug, error, warn};
 
 /// Displays a request id in logs.
 struct Printed<'a>(&'a [u8]);

@@ -8,7 +8,6 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::logs::{debug, warn};
 use lapin::options::{BasicAckOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions};
 use lapin::protocol::AMQPSoftError;
 use lapin::types::{AMQPValue, FieldTable};
@@ -17,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{POLL_INTERVAL, TIMEOUT, Worker, WorkerError};
 use crate::config;
+use crate::logs::{debug, warn};
 use crate::side::broker::{self, Brokers, DEAD, FAILED, Line, WAITING, WRITES};
 use crate::side::envelope::{Envelope, header};
 

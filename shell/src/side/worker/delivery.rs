@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::logs::warn;
 use bytes::Bytes;
 use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicNackOptions};
@@ -15,6 +14,7 @@ use tokio::time::{Instant, timeout};
 
 use super::link::Answer;
 use super::{TIMEOUT, Worker};
+use crate::logs::warn;
 use crate::side::envelope::{Envelope, time_after};
 
 /// Initial and maximum delay between attempts while the worker holds a message.

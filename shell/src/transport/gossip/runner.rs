@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::logs::{debug, warn};
 use chitchat::NodeState;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -17,6 +16,7 @@ use super::detector::Detector;
 use super::message::{DecodeError, EMPTY_DELTA, Encoding, Entry, Message};
 use super::reconciler::Reconciler;
 use super::{Arrivals, GossipSettings, GossipView, News, RESTART_BITS};
+use crate::logs::{debug, warn};
 use crate::status::Load;
 use crate::transport::Transport;
 

@@ -493,10 +493,9 @@ fn first_resend(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> Resend {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use torc_ring::ConfigVersion;
 
+    use super::*;
     use crate::fixture::{START, asked, key, need, op_cx, outputs, requested, tombstone};
     use crate::io::shard::Output;
     use crate::shard::coordinator::context::OpKind;

@@ -259,10 +259,9 @@ impl List {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-
     use torc_ring::ConfigVersion;
 
+    use super::*;
     use crate::fixture::{START, asked, need, op_cx, requested};
     use crate::shard::coordinator::context::OpKind;
     use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;

@@ -4,7 +4,7 @@
 //! - it serves only under a ring version above all that were on its disk at startup, in a config
 //!   that lists it as recovering. This voids its earlier acknowledgements and responses;
 //! - it is removed from that list only after it reports, for the newest ring version, that it has
-//!   merged from the other replicas (`shard/repair/transfer.rs`).
+//!   merged from the other replicas (`shard/anti_entropy/transfer.rs`).
 //!
 //! Each run that may have lost records requests its own ring version. A member that is listed as
 //! recovering needlessly, because of a late duplicate request, still merges from the others and is

@@ -1,4 +1,4 @@
-//! Gossip: liveness and a few dozen bytes of status per node. It makes no decisions (protocol, section 4).
+//! Gossip: liveness and a few dozen bytes of status per node. No safety rule depends on it (protocol, section 4).
 //!
 //! chitchat (Scuttlebutt reconciliation) spreads heartbeats and status. Its messages use streams of the authenticated
 //! peer connections, never plain UDP, and pass only between members (docs/internals/adr/0003). `runner` runs the

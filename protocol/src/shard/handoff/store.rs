@@ -27,6 +27,28 @@ pub(super) struct NewHint {
     fallback: Option<StandIn>,
 }
 
+/// The limit that keeps a hint from being stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Limit {
+    /// The bucket's data must stay in other regions.
+    Residency,
+    RemoteBacklog,
+    TargetBytes,
+    DiskSpace,
+}
+
+impl Limit {
+    /// Returns its reason in [`Event::HintsDropped`].
+    fn label(self) -> &'static str {
+        match self {
+            Self::Residency => "residency",
+            Self::RemoteBacklog => "region",
+            Self::TargetBytes => "bytes",
+            Self::DiskSpace => "full",
+        }
+    }
+}
+
 impl Hints {
     /// Stores a hint for a replica that missed a write, within the limits. With `fallback` it is a
     /// counted hint: no limit drops it later, and the coordinator gets an ack once it is durable.
@@ -45,14 +67,16 @@ impl Hints {
             record,
             counted: fallback.is_some(),
         };
-        if let Some(reason) = self.refusal(cx, target, &hint) {
+        if let Some(limit) = self.exceeded_limit(cx, target, &hint) {
+            let reason = limit.label();
             cx.fx
                 .tracer
                 .on_hint_result((target, partition, written), Some(reason));
             match fallback {
-                Some(asker) if reason == "full" => asker.refuse(cx, Refusal::DiskFull),
+                Some(asker) if limit == Limit::DiskSpace => asker.refuse(cx, Refusal::DiskFull),
                 Some(asker) => asker.refuse(cx, Refusal::Overloaded),
-                None if reason == "bytes" && cx.topo.has(Mutant::HintDroppedSilently) => {}
+                None if limit == Limit::TargetBytes && cx.topo.has(Mutant::HintDroppedSilently) => {
+                }
                 None => cx.fx.event(Event::HintsDropped {
                     target,
                     count: 1,
@@ -99,19 +123,18 @@ impl Hints {
         self.report(cx, target);
     }
 
-    /// Returns why a hint cannot be stored, as a reason of [`Event::HintsDropped`].
-    fn refusal(&self, cx: &Cx<'_>, target: NodeId, hint: &Hint) -> Option<&'static str> {
+    fn exceeded_limit(&self, cx: &Cx<'_>, target: NodeId, hint: &Hint) -> Option<Limit> {
         let settings = &cx.topo.settings;
         let bytes = self.targets.get(&target).map_or(0, |it| it.bytes) + hint.weight();
         let remote_max = REMOTE_BACKLOG_MAX / u64::from(settings.count);
         if !hint.counted && cx.topo.is_kept_out(hint.key.bucket) {
-            Some("residency")
+            Some(Limit::Residency)
         } else if !hint.counted && bytes > remote_max && cx.topo.is_remote(target) {
-            Some("region")
+            Some(Limit::RemoteBacklog)
         } else if bytes > settings.hint_bytes_max {
-            Some("bytes")
+            Some(Limit::TargetBytes)
         } else if !self.has_space_for(hint.weight()) {
-            Some("full")
+            Some(Limit::DiskSpace)
         } else {
             None
         }

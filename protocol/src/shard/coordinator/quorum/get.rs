@@ -26,8 +26,8 @@ use crate::types::version::Digest;
 use crate::wire::message::{RecordKey, Refusal, ReplyKind, RequestKind};
 
 mod floors;
+mod full_disks;
 mod mutants;
-mod no_room;
 
 /// One replica's response.
 #[derive(Debug)]
@@ -301,7 +301,9 @@ impl Get {
                 let error = no_quorum(tally.required(), tally.received());
                 return self.finish(cx, Err(error));
             }
-            Verdict::Pending if !self.is_content(cx) => return (Step::Wait, None),
+            Verdict::Pending if !mutants::accepts_short_quorum(self, cx) => {
+                return (Step::Wait, None);
+            }
             Verdict::Pending | Verdict::Met => {}
         }
         if let Some(request) = self.header.caller.request

@@ -470,9 +470,9 @@ impl Put {
     }
 }
 
-/// Schedules the first resend. Its interval is short if a replica has never
-/// responded: a joining node drops this node's messages until it learns of it, which happens soon. That does not
-/// apply if another region is awaited: an early resend would send it the value once more for each replica.
+/// Schedules the first resend. Its interval is short if a replica has never responded: a joining node drops this node's
+/// messages until it learns of it, which happens soon. That does not apply if another region is awaited: an early resend
+/// would send it the value once more for each replica.
 fn first_resend(cx: &OpCx<'_>, tally: &Tally, bytes: usize) -> Resend {
     let awaited = || {
         tally

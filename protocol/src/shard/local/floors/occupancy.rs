@@ -2,7 +2,7 @@
 //!
 //! Invariant: a *vacant* tree has no record on disk or in a commit, and no floor. A tree becomes *occupied* before its
 //! first write is submitted, and stays so until the node restarts. The records of earlier runs are found by a survey
-//! (`repair/survey.rs`). A tree that it has not passed yet is not vacant.
+//! (`anti_entropy/survey.rs`). A tree that it has not passed yet is not vacant.
 
 use std::collections::{BTreeMap, BTreeSet};
 

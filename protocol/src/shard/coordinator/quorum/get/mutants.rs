@@ -6,18 +6,16 @@ use crate::shard::coordinator::quorum::get::Get;
 use crate::types::quorum::Verdict;
 use crate::types::version::Digest;
 
-impl Get {
-    /// A deliberate bug: accepts one response fewer than the quorum.
-    pub(super) fn is_content(&self, cx: &OpCx<'_>) -> bool {
-        if !cx.topo.has(Mutant::ReadQuorumShort) {
-            return false;
-        }
-        let mut tally = self.plan.need.clone().lessened().tally();
-        for (node, _) in self.fanout.responses() {
-            tally.ack(node);
-        }
-        tally.verdict() == Verdict::Met
+/// Returns false, unless the mutant is active and only one response is missing.
+pub(super) fn accepts_short_quorum(get: &Get, cx: &OpCx<'_>) -> bool {
+    if !cx.topo.has(Mutant::ReadQuorumShort) {
+        return false;
     }
+    let mut tally = get.plan.need.clone().lessened().tally();
+    for (node, _) in get.fanout.responses() {
+        tally.ack(node);
+    }
+    tally.verdict() == Verdict::Met
 }
 
 /// Returns the part of a digest that is compared: all of it, unless the mutant is active.

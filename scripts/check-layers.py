@@ -177,6 +177,19 @@ def find(root: Path, files: list[Path], pattern: re.Pattern[str], problem: str) 
             yield f"{file.relative_to(root)}:{line}: `{match[0]}` {problem}"
 
 
+def runtime_only_calls(root: Path) -> re.Pattern[str]:
+    """Returns a pattern for calls of the runtime's methods that `Handle` offers only through its `Deref`."""
+
+    def methods(directory: str, name: str, declaration: str) -> set[str]:
+        files = (root / "shell/src" / directory).rglob("*.rs")
+        code = "".join(TEXT.sub(blank, file.read_text(encoding="utf-8")) for file in files)
+        blocks = re.findall(rf"^impl {name} \{{.*?^\}}", code, re.DOTALL | re.MULTILINE)
+        return set(re.findall(rf"{declaration} (\w+)", "".join(blocks)))
+
+    names = methods("runtime", "RuntimeHandle", r"pub (?:async )?fn") - methods("service", "(?:Handle|Keys)", "fn")
+    return re.compile(rf"\.(?:{'|'.join(sorted(names))})\(")
+
+
 def check_server(root: Path) -> Iterator[str]:
     """Yields one message for each violation of the boundaries between the shell and the front ends."""
     for crate in ("shell", *FRONT_ENDS):
@@ -185,7 +198,7 @@ def check_server(root: Path) -> Iterator[str]:
         yield from find(root, files, OWN_TARGET, "has another log target; use the shell's `logs`")
         if crate in FRONT_ENDS:
             files = [file for file in files if not str(file.relative_to(root)).startswith(FRONT_END_STATE)]
-            for pattern in (BEHIND_SERVICE, BYPASS):
+            for pattern in (BEHIND_SERVICE, BYPASS, runtime_only_calls(root)):
                 yield from find(root, files, pattern, "bypasses `service::Keys`")
 
 

@@ -1,5 +1,5 @@
 //! The torc server. It assembles the I/O shell ([`torc_shell`]) and its front ends ([`torc_http`] and [`torc_resp`]), and
-//! re-exports what other programs may use of them.
+//! re-exports what other programs may use of them. Items that the documentation hides are only for the front ends.
 
 pub mod node;
 

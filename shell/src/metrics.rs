@@ -148,6 +148,7 @@ impl Shed {
 
 /// The `op` labels of `torc_resp_seconds`, in their order.
 #[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
 pub enum CommandClass {
     Read,
     Write,
@@ -332,6 +333,7 @@ impl Metrics {
     }
 
     /// Returns the counters of a route; keep them, because this takes a lock.
+    #[doc(hidden)]
     pub fn route(&self, label: &'static str) -> Arc<RouteCounts> {
         self.http.of(label)
     }
@@ -354,6 +356,7 @@ impl Metrics {
     }
 
     /// Counts a request that touches no keys.
+    #[doc(hidden)]
     pub fn on_other_request(
         &self,
         route: &RouteCounts,
@@ -375,28 +378,34 @@ impl Metrics {
         self.connections.series[usize::from(admin)].inc_by(change);
     }
 
+    #[doc(hidden)]
     pub fn on_resp_command(&self, command: &'static str, outcome: &'static str) {
         self.resp_commands.add(command, 0, outcome);
     }
 
     /// Returns the number of Redis commands so far.
+    #[doc(hidden)]
     pub fn resp_commands(&self) -> u64 {
         let counts = self.resp_commands.snapshot();
         counts.iter().map(|&(.., count)| count).sum()
     }
 
+    #[doc(hidden)]
     pub fn on_resp_retry(&self) {
         self.resp_retries.add(1);
     }
 
+    #[doc(hidden)]
     pub fn on_resp_duration(&self, class: CommandClass, took: Duration) {
         self.resp_seconds.series[class as usize].observe(took.as_micros() as u64);
     }
 
+    #[doc(hidden)]
     pub fn on_resp_connections(&self, change: i64) {
         self.resp_connections.inc_by(change as f64);
     }
 
+    #[doc(hidden)]
     pub fn resp_connections(&self) -> i64 {
         self.resp_connections.get() as i64
     }

@@ -47,6 +47,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 const CA_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 const NODE_LIFETIME: Duration = Duration::from_secs(2 * 365 * 24 * 3600);
 /// With less validity left, a certificate is renewed if the CA's key is present, and warned about otherwise.
+#[doc(hidden)]
 pub const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// A certificate or key error.
@@ -408,6 +409,7 @@ impl Identity {
 }
 
 /// Returns the crypto provider for peer TLS: *ring*, with the cheapest cipher first.
+#[doc(hidden)]
 pub fn provider() -> Arc<CryptoProvider> {
     let mut provider = rustls::crypto::ring::default_provider();
     // AES-128 costs a fifth less than AES-256, and neither has a known practical attack.

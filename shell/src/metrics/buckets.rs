@@ -16,6 +16,7 @@ use super::scrape::{Out, Scrape, counter};
 
 /// The requests to one bucket name. A re-created bucket may continue the counts of its predecessor.
 #[derive(Debug, Default)]
+#[doc(hidden)]
 pub struct BucketCounts {
     requests: Counter,
     client_errors: Counter,
@@ -45,6 +46,7 @@ impl BucketCounts {
     }
 
     /// A missing key and a failed condition are ordinary results.
+    #[doc(hidden)]
     pub fn is_error(status: u16) -> bool {
         !matches!(status, ..400 | 404 | 412)
     }

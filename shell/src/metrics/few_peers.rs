@@ -25,6 +25,7 @@ fn successors(own: NodeId, members: impl Iterator<Item = NodeId>) -> BTreeSet<No
 
 impl Scrape {
     /// Bounds the number of series, whatever the cluster's size.
+    #[doc(hidden)]
     pub fn limit_peers(&mut self) {
         let members = self.view.iter().flat_map(|it| it.config.all_members());
         let members: Vec<NodeId> = members.map(|it| it.id).collect();

@@ -79,6 +79,7 @@ impl Process {
 }
 
 /// Returns the CPU seconds that this process has used, and its resident bytes.
+#[doc(hidden)]
 pub fn process_usage() -> Option<(f64, u64)> {
     let process = Process::read();
     Some((process.cpu_seconds?, process.resident_bytes? as u64))

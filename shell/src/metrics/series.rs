@@ -363,6 +363,7 @@ impl HttpCounts {
 
 /// Requests of one route by method and status: a table of atomics.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct RouteCounts([AtomicU64; METHODS.len() * STATUSES.len()]);
 
 impl Default for RouteCounts {

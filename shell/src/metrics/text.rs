@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 /// Converts OpenMetrics text to the older format.
+#[doc(hidden)]
 pub fn prometheus(openmetrics: &str) -> String {
     let is_counter = |line: &&str| line.starts_with("# TYPE ") && line.ends_with(" counter");
     let name = |line: &'_ str| line.split(' ').nth(2).map(str::to_owned);

@@ -58,6 +58,7 @@ pub(super) fn hosts_of(path: &Path) -> Option<Vec<SanType>> {
 }
 
 /// Reads a certificate that is valid now and the key that belongs to it; also returns when it expires.
+#[doc(hidden)]
 pub fn read_server_key(files: &TlsFiles) -> Result<(CertifiedKey, SystemTime), PkiError> {
     let malformed = |what, path: &Path| PkiError::Malformed {
         what,

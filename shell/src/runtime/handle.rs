@@ -247,6 +247,7 @@ impl RuntimeHandle {
         &self.0.values
     }
 
+    #[doc(hidden)]
     pub fn tenants(&self) -> &Tenants {
         &self.0.tenants
     }

@@ -225,6 +225,7 @@ impl RuntimeHandle {
     }
 
     /// Returns the longest round trip to another region.
+    #[doc(hidden)]
     pub fn wan_round_trip(&self) -> Duration {
         Duration::from_micros(self.published().wan_round_trip.load(Ordering::Relaxed))
     }

@@ -27,6 +27,7 @@ const WAITING_MAX: usize = 1_024;
 
 /// The origin of a config change. The default is the node itself.
 #[derive(Clone, Copy, Debug, Default)]
+#[doc(hidden)]
 pub struct Requester {
     /// Each attempt is authorized against the config that it changes.
     pub credential: Option<Credential>,

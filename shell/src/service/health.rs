@@ -22,11 +22,13 @@ impl Handle {
         state
     }
 
+    #[doc(hidden)]
     pub fn cache_state(&self) -> Option<CacheState> {
         self.side().cache.as_ref().map(|cache| cache.state())
     }
 
     /// Returns the status of every component.
+    #[doc(hidden)]
     pub fn health(&self) -> Health {
         let state = self.state();
         let store = if self.keys().runtime().is_disk_stalled() {

@@ -106,6 +106,7 @@ impl Handle {
         }))
     }
 
+    #[doc(hidden)]
     pub fn keys(&self) -> &Keys {
         &self.0.keys
     }
@@ -119,6 +120,7 @@ impl Handle {
         Ok(())
     }
 
+    #[doc(hidden)]
     pub fn trace_exporter(&self) -> Option<&Exporter> {
         self.0.trace_exporter.get()
     }

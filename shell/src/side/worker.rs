@@ -313,6 +313,7 @@ fn classify(status: StatusCode, superseded: bool, kind: &str, detail: String) ->
 }
 
 /// Media type of a queued write.
+#[doc(hidden)]
 pub const MEDIA_TYPE: &str = "application/vnd.torc.write";
 
 fn content_type() -> (header::HeaderName, header::HeaderValue) {

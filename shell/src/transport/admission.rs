@@ -20,6 +20,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A member that this node has no connection with, because dialling it ended in a refusal.
 #[derive(Clone, Debug)]
+#[doc(hidden)]
 pub struct Refusal {
     pub(crate) member: String,
     pub(crate) reason: Reason,
@@ -57,6 +58,7 @@ impl Transport {
         }
     }
 
+    #[doc(hidden)]
     pub fn supports(&self, feature: Feature) -> bool {
         self.0.state.read().version >= feature.version()
     }

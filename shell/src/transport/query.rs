@@ -28,10 +28,12 @@ const QUEUED_MAX: usize = 64;
 const SILENCE_CHECKS: u32 = 10;
 
 /// A request, and the channel for its response. An empty response means that the request is not understood.
+#[doc(hidden)]
 pub type Query = (Bytes, oneshot::Sender<Bytes>);
 
 /// The reason that a query has no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub enum QueryError {
     Unreachable,
     Timeout,
@@ -40,6 +42,7 @@ pub enum QueryError {
 
 /// Changes whenever a datagram arrives from a peer. A process that runs acknowledges every packet, however busy it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[doc(hidden)]
 pub struct Activity {
     link: u64,
     datagrams: u64,
@@ -47,12 +50,14 @@ pub struct Activity {
 
 impl Transport {
     /// Returns whether there is a connection on which a query could reach this peer.
+    #[doc(hidden)]
     pub fn is_linked(&self, node: NodeId) -> bool {
         let peer = self.0.peer(node);
         peer.is_some_and(|peer| !peer.is_cut() && peer.chosen.borrow().is_some())
     }
 
     /// Returns a peer's activity and round trip; `None` without a connection.
+    #[doc(hidden)]
     pub fn activity(&self, node: NodeId) -> Option<(Activity, Duration)> {
         let link = self.0.peer(node)?.chosen.borrow().clone()?;
         let stats = link.connection.stats();
@@ -65,6 +70,7 @@ impl Transport {
 
     /// Resolves once nothing has arrived from a connected peer for `patience` and two round trips, and returns its
     /// activity then. The caller must have sent it something. A pause of this process does not count as silence.
+    #[doc(hidden)]
     pub async fn silence(&self, node: NodeId, patience: Duration) -> Activity {
         let (mut last, mut silent_for) = (None, Duration::ZERO);
         let interval = patience / SILENCE_CHECKS;
@@ -90,6 +96,7 @@ impl Transport {
     }
 
     /// Sends a query to a member, or to this node itself.
+    #[doc(hidden)]
     pub async fn query(&self, to: NodeId, request: Bytes) -> Result<Bytes, QueryError> {
         let inner = &self.0;
         let exchange = async {

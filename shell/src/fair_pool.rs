@@ -94,7 +94,7 @@ impl Account {
         is_taken
     }
 
-    /// Like [`Self::take`], until the result is dropped.
+    /// Like `take`, until the result is dropped.
     pub fn lease(self: &Arc<Self>, amount: usize) -> Option<Lease> {
         self.take(amount).then(|| Lease(Arc::clone(self), amount))
     }

@@ -33,7 +33,7 @@ pub fn is_initial(handle: &Handle, config: &Config, bucket: &Bucket) -> bool {
         && config.extensions.quotas.of(id).is_none()
 }
 
-/// Like [`admin::put_bucket`], but first deletes an unused initial bucket if `update` is meant to create it.
+/// Like `admin::put_bucket`, but first deletes an unused initial bucket if `update` is meant to create it.
 pub async fn put(
     handle: &Handle,
     client: Requester,

@@ -1,8 +1,8 @@
 //! Sets the quotas of buckets, and tracks their sizes.
 //!
 //! Each node counts its own part of a bucket, and gossips it. A sample would be cheaper, but it misses a few large
-//! values among many small ones, and the large groups of a colocated bucket. The [parts](parts) add up to the bucket's
-//! size while nodes are down or the ring changes too. Where a count takes long, its [latest steps](density) show whether
+//! values among many small ones, and the large groups of a colocated bucket. The `parts` add up to the bucket's
+//! size while nodes are down or the ring changes too. Where a count takes long, its latest steps (`density`) show whether
 //! the bucket has grown since.
 
 mod density;

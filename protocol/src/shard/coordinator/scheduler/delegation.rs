@@ -10,7 +10,7 @@ use crate::io::program::{DELEGATED_BYTES_MAX, Decoder, Program};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::op::Ops;
 use crate::shard::coordinator::procedure::Procedure;
-use crate::shard::coordinator::transaction::origin::{self, Delegated};
+use crate::shard::coordinator::transaction::origin;
 use crate::shard::coordinator::transaction::task::{Task, Wake};
 use crate::shard::coordinator::transaction::work::{Member, Origin, Work, home_patience};
 use crate::shard::effects::RequestHeader;
@@ -34,7 +34,7 @@ impl Scheduler {
         if cx.topo.clock_fit && !member.work.is_read_only() {
             member.priority = cx.fx.clock.mint(cx.now.wall).ok();
         }
-        let Some(delegated) = self.route(cx, &member) else {
+        let Some(delegated) = self.shared.route(cx, &member) else {
             return self.enqueue(cx, ops, member);
         };
         let id = member.header.request.op;
@@ -47,27 +47,6 @@ impl Scheduler {
         self.members.insert(id, member);
         let task = self.add_task(Procedure::new(cx, task, |it| origin::run(it, delegated)));
         self.run(cx, ops, task, None);
-    }
-
-    fn route(&mut self, cx: &OpCx<'_>, member: &Member) -> Option<Delegated> {
-        let (busy, bucket) = (&mut self.shared.busy, member.header.bucket);
-        let (Work::Program(program), Some(queue)) = (&member.work, member.queue) else {
-            return None;
-        };
-        if busy.is_empty() || queue.is_read_only || !queue.is_small {
-            return None;
-        }
-        let keys = cx.tokens(bucket, program.keys.keys());
-        let label = busy.unite(&keys)?;
-        let home = cx.other_home(bucket, label)?;
-        let encoded = program.encode.as_ref()?().filter(|it| it.len() <= DELEGATED_BYTES_MAX)?;
-        Some(Delegated {
-            job: member.job(),
-            encoded,
-            keys,
-            label,
-            home,
-        })
     }
 
     pub(in crate::shard::coordinator) fn on_home_request(

@@ -37,6 +37,8 @@ pub(super) enum Method {
     LockAll,
     /// Validates the keys that it only reads. Needs [`Feature::BusyKeys`].
     Validate,
+    /// The same, from the state that the previous group has left. Its locks are unlikely to wait.
+    ValidateRecent,
     /// As one update of its only key. Its result has only the digest.
     Update,
     /// It has failed already, and only records that under its idempotency key.
@@ -74,6 +76,8 @@ struct Commit<'a, 'task> {
     /// The same for all attempts. The first one sets it, unless the group has.
     priority: Option<Hlc>,
     pauses: u32,
+    /// The passes that its validations have repeated.
+    unsure_passes: u32,
     /// It has waited for another transaction, or was aborted by one.
     has_conflicted: bool,
     /// The last fence that an attempt has met.
@@ -106,13 +110,17 @@ pub(super) async fn commit(
     let idempotency_key = transaction.idempotency_key.filter(|_| !is_read_only);
     let mut commit = Commit {
         task: group.task,
-        keys: Keys::new(transaction, method == Method::Validate),
+        keys: Keys::new(
+            transaction,
+            matches!(method, Method::Validate | Method::ValidateRecent),
+        ),
         is_read_only,
         idempotency: idempotency_key.map(|key| (key, fingerprint(ops))),
         method,
         deadlines: group.deadlines,
         priority: group.priority,
         pauses: 0,
+        unsure_passes: 0,
         has_conflicted: false,
         fence: 0,
         current: Current::default(),
@@ -317,7 +325,7 @@ impl Commit<'_, '_> {
     ) -> Result<Option<TxnFailure>, Setback> {
         let (first, count) = (self.keys.first_locked(), self.keys.groups.len());
         // Reads wait once the primary is locked, so that is the last lock, unless the others are unlikely to wait.
-        let split = first.max((self.method == Method::Validate && !self.group.uses_recent).into());
+        let split = first.max((self.method == Method::Validate).into());
         for tags in [split..count, first..split] {
             if let Some(failure) = self.lock(attempt, tags).await? {
                 return Ok(Some(failure));
@@ -368,7 +376,7 @@ impl Commit<'_, '_> {
         while !tags.is_empty() && !self.task.has(Mutant::ValidationSkipped) {
             match group.pass(tags.clone()).await? {
                 Pass::Same => break,
-                Pass::Unsure if group.failed_passes < PASSES_MAX => group.failed_passes += 1,
+                Pass::Unsure if self.unsure_passes < PASSES_MAX => self.unsure_passes += 1,
                 Pass::Unsure | Pass::Changed => return Err(Halt::Conflict),
             }
         }

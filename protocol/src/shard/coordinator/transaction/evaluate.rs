@@ -1,4 +1,4 @@
-//! Evaluates the members of a group, and reads the keys and pages that its programs ask for meanwhile.
+//! Evaluates the members of a group on what it has read, and reads the pages that its programs ask for.
 
 use std::sync::Arc;
 
@@ -11,69 +11,61 @@ use super::reads::Reads;
 use super::task::Wake;
 use super::work::Work;
 use crate::io::client::ClientError;
-use crate::io::program::{Draft, Evaluation, KeyUse, Missing, Need};
+use crate::io::program::{Draft, Evaluation, KeyUse, Need};
 use crate::io::shard::Output;
 use crate::io::transaction::InvalidTransaction;
 use crate::mutant::Mutant;
 use crate::types::time::MS;
 
 impl Group<'_> {
-    /// Evaluates the members in order. Programs run again until they lack no key or page.
-    pub(super) async fn evaluate(&mut self) -> Result<Plan, Halt> {
-        let (mut transactions, mut programs) = (Vec::new(), Vec::new());
-        for job in &self.jobs {
-            match &job.work {
-                Work::Transaction(transaction) => transactions.push(&**transaction),
-                Work::Program(program) => programs.push(Arc::clone(program)),
-            }
-        }
-        if programs.is_empty() {
-            return Ok(Plan::of_transactions(&transactions, &self.reads));
-        }
-        assert!(transactions.is_empty(), "a group has one kind of member");
-        let mut pages = Reads::default();
-        loop {
-            let ttl_ms = self.task.default_ttl_ms();
-            self.task.with(|cx, task| {
-                let draft = Draft::new(self.reads.all_stored(), cx.topo.physical.0 / MS, ttl_ms);
-                cx.fx.emit(Output::Evaluate(Box::new(Evaluation {
-                    bucket: task.header.bucket,
-                    task: task.header.request.op,
-                    draft: draft.with_pages(pages.all_stored()),
-                    programs: programs.clone(),
-                    outputs: Vec::new(),
-                    may_use_reserve: cx.topo.supports(Feature::CollectionUpkeep),
-                    keeps_failed_writes: cx.topo.has(Mutant::FailedProgramWrites),
-                })));
-            });
-            // A running evaluation counts as progress, however long it takes.
-            self.progress_at = self.deadlines.prepare;
-            let mut done = match self.wait(Some(self.deadlines.prepare)).await? {
-                Wake::Evaluated(done) if !done.outputs.is_empty() => done,
-                _ => return Err(Halt::Failed(ClientError::Overloaded)),
-            };
-            let is_checked = !(self.task.has(Mutant::GroupCommitsUnchecked)
-                || (self.uses_recent && self.task.has(Mutant::RecentStateUnchecked)));
-            if !done.draft.is_incomplete() || self.task.has(Mutant::IncompleteEvaluationCommits) {
-                return Ok(Plan::of_programs(*done, is_checked));
-            }
-            let may_be_valid = self.is_portable && done.draft.is_valid_if_absent();
-            let missing = done.draft.take_missing();
-            let kept = may_be_valid
-                .then_some(done)
-                .map(|done| (done, missing.keys.keys().cloned().collect()));
-            self.load(missing, &mut pages).await?;
-            if let Some((mut done, keys)) = kept
-                && self.is_narrow()
-                && self.add_absent_keys(&mut done.draft, keys)
-            {
-                return Ok(Plan::of_programs(*done, is_checked));
-            }
+    /// Evaluates the members in order. Returns `None` if they are programs.
+    pub(super) fn evaluate_transactions(&self) -> Option<Plan> {
+        let transactions = self.jobs.iter().map(|job| match &job.work {
+            Work::Transaction(transaction) => Some(&**transaction),
+            Work::Program(_) => None,
+        });
+        let transactions: Vec<_> = transactions.collect::<Option<_>>()?;
+        Some(Plan::of_transactions(&transactions, &self.reads))
+    }
+
+    /// Has the shell run the programs once, in order.
+    pub(super) async fn evaluate_programs(
+        &mut self,
+        pages: &Reads,
+    ) -> Result<Box<Evaluation>, Halt> {
+        let programs = self.jobs.iter().map(|job| match &job.work {
+            Work::Program(program) => Arc::clone(program),
+            Work::Transaction(_) => unreachable!("a group has one kind of member"),
+        });
+        let programs = programs.collect();
+        let ttl_ms = self.task.default_ttl_ms();
+        self.task.with(|cx, task| {
+            let draft = Draft::new(self.reads.all_stored(), cx.topo.physical.0 / MS, ttl_ms);
+            cx.fx.emit(Output::Evaluate(Box::new(Evaluation {
+                bucket: task.header.bucket,
+                task: task.header.request.op,
+                draft: draft.with_pages(pages.all_stored()),
+                programs,
+                outputs: Vec::new(),
+                may_use_reserve: cx.topo.supports(Feature::CollectionUpkeep),
+                keeps_failed_writes: cx.topo.has(Mutant::FailedProgramWrites),
+            })));
+        });
+        // A running evaluation counts as progress, however long it takes.
+        self.progress_at = self.deadlines.prepare;
+        match self.wait(Some(self.deadlines.prepare)).await? {
+            Wake::Evaluated(done) if !done.outputs.is_empty() => Ok(done),
+            _ => Err(Halt::Failed(ClientError::Overloaded)),
         }
     }
 
+    /// Returns whether the programs have lacked no key or page.
+    pub(super) fn is_complete(&self, done: &Evaluation) -> bool {
+        !done.draft.is_incomplete() || self.task.has(Mutant::IncompleteEvaluationCommits)
+    }
+
     /// Adds the keys that an evaluation has taken for absent to its draft. Returns whether it was right.
-    fn add_absent_keys(&self, draft: &mut Draft, keys: Vec<Bytes>) -> bool {
+    pub(super) fn add_absent_keys(&self, draft: &mut Draft, keys: Vec<Bytes>) -> bool {
         keys.into_iter().all(|key| {
             let stored = self.reads.stored(&key).expect("it has been read");
             draft.add_stored(key, stored.clone())
@@ -81,23 +73,18 @@ impl Group<'_> {
         })
     }
 
-    /// Reads what an evaluation has lacked. Keys join the group's reads, so the commit or a pass confirms them like
-    /// declared ones. Pages are not confirmed: their programs recognize a wrong version.
-    async fn load(&mut self, mut missing: Missing, pages: &mut Reads) -> Result<(), Halt> {
-        self.check_time()?;
-        for key_use in missing.keys.values_mut() {
-            key_use.writes &= !self.is_read_only;
-        }
+    /// Reads the pages that an evaluation has lacked, unless the programs then exceed their limits. Pages are not
+    /// confirmed: their programs recognize a wrong version.
+    pub(super) async fn read_pages(
+        &mut self,
+        missing: impl IntoIterator<Item = Bytes>,
+        pages: &mut Reads,
+    ) -> Result<(), Halt> {
         let value = KeyUse {
             need: Need::Value,
             writes: false,
         };
-        let wanted = missing.pages.into_iter().map(|it| (it, value)).collect();
-        self.reads.extend(missing.keys);
-        if self.uses_recent {
-            self.reads.take_recent(self.task, 1);
-        }
-        pages.extend(wanted);
+        pages.extend(missing.into_iter().map(|it| (it, value)).collect());
         let checked = self.reads.check_keys(self.limits());
         checked.map_err(|error| Halt::Failed(error.into()))?;
         if pages.len() > self.limits().pages {
@@ -105,16 +92,12 @@ impl Group<'_> {
         }
         pages.read(self.task, pages.unread(), None, self.deadlines.prepare);
         while self.task.has_calls() {
-            let (tag, result) = self.next_result().await?;
-            pages.on_response(self.task, tag, result.map_err(|error| self.halt(error))?);
+            let (tag, response) = self.next_response().await?;
+            pages.on_response(self.task, tag, response);
             if pages.bytes() > self.limits().page_read_bytes {
                 return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
             }
         }
-        if self.is_read_only && !self.reads.unread().is_empty() {
-            self.read_snapshot().await
-        } else {
-            self.read_missing().await
-        }
+        Ok(())
     }
 }

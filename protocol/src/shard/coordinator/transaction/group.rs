@@ -1,4 +1,6 @@
-//! The state of a group, and its waits. Every wait renews its lease, and ends when a member is withdrawn.
+//! What readers and writers have in common: their members, their keys, and their waits.
+//!
+//! Every wait renews the lease of a writer, and ends when a member is withdrawn.
 
 use std::sync::Arc;
 
@@ -10,16 +12,15 @@ use super::holder::Holder;
 use super::offers::Offers;
 use super::reads::{Pass, Reads};
 use super::task::{TaskCx, Wake};
-use super::work::{Batch, Job, Work, uses_of};
+use super::work::{Batch, Cause, Job, Work, uses_of};
 use crate::io::client::{ClientError, ClientReply};
+use crate::io::program::ProgramLimits;
 use crate::io::transaction::{NARROW_KEYS_MAX, Transaction, TxnEvent};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::register::Response;
 use crate::shard::coordinator::register::intent::Deadlines;
 use crate::types::hlc::Hlc;
 use crate::types::time::{MS, Mono};
-use crate::wire::delegation::{HomeRequest, HomeRequestKind};
-use crate::wire::message::RequestKind;
 
 /// How often a pass is repeated without holds, within one lease, or in a validation.
 pub(super) const PASSES_MAX: u32 = 3;
@@ -28,6 +29,9 @@ const CONSENT_TIMEOUT: u64 = 200 * MS;
 
 /// A response, and the event that counts it.
 pub(super) type Ending = (TxnEvent, ClientReply);
+
+/// The responses of a group's first members. Any others did not fit into its commit.
+pub(super) type Replies = Result<Vec<ClientReply>, Halt>;
 
 /// The reason that a group has no results for its members. Only with `Ended` may it have written anything.
 pub(super) enum Halt {
@@ -44,41 +48,27 @@ pub(super) enum Halt {
 pub(super) struct Group<'a> {
     pub(super) task: &'a TaskCx,
     pub(super) jobs: Vec<Job>,
-    pub(super) is_read_only: bool,
-    /// See [`Batch`].
-    pub(super) is_doubtful: bool,
-    pub(super) uses_all_time: bool,
+    pub(super) cause: Cause,
     pub(super) reads: Reads,
     pub(super) deadlines: Deadlines,
     /// That of a writer, for all its holds and attempts. It is its oldest member's, so that time in a queue counts.
     pub(super) priority: Option<Hlc>,
-    /// That of a narrow snapshot, from its start. Its short holds would otherwise end while it waits for older writers.
-    pub(super) read_priority: Option<Hlc>,
     pub(super) holder: Option<Holder>,
     /// That of its running commit.
     pub(super) primary: Option<Bytes>,
     /// How often it has started again because a key had changed.
     pub(super) retries: u32,
-    /// The passes since then that have found a change.
-    pub(super) failed_passes: u32,
-    /// The duration of the fastest pass without holds, in microseconds.
-    pub(super) pass_time: u64,
     /// When a call last ended.
     pub(super) progress_at: Mono,
-    /// All members are [portable](Work::is_portable) programs that write.
-    pub(super) is_portable: bool,
-    /// It has started from the state that earlier groups have left, without holds.
-    pub(super) uses_recent: bool,
     pub(super) offers: Offers,
 }
 
 impl<'a> Group<'a> {
-    pub(super) fn new(task: &'a TaskCx, batch: Batch) -> Self {
+    pub(super) fn new(task: &'a TaskCx, batch: Batch, is_read_only: bool) -> Self {
         let (jobs, now) = (batch.jobs, task.now());
         let deadline = jobs.iter().map(|job| job.deadline).min();
         let mut deadlines = Deadlines::new(now, deadline.expect("a group has a member"));
-        let is_read_only = jobs.iter().all(|job| job.work.is_read_only());
-        if jobs.len() > 1 && !batch.uses_all_time {
+        if jobs.len() > 1 && batch.cause != Cause::FailedKey {
             // One member's key may be unavailable. The others then need time to run without it.
             deadlines.prepare = now.plus(deadlines.end.since(now) * 3 / 5);
         } else if is_read_only {
@@ -86,24 +76,15 @@ impl<'a> Group<'a> {
         }
         Self {
             task,
-            is_read_only,
-            is_doubtful: batch.is_doubtful,
-            uses_all_time: batch.uses_all_time,
+            cause: batch.cause,
             reads: Reads::new(uses_of(&jobs)),
             deadlines,
             priority: jobs.iter().filter_map(|job| job.priority).min(),
-            is_portable: !is_read_only
-                && jobs.iter().all(|job| job.work.is_portable())
-                && task.supports(Feature::LargeClusters),
-            uses_recent: false,
             offers: Offers::default(),
             jobs,
-            read_priority: None,
             holder: None,
             primary: None,
             retries: 0,
-            failed_passes: 0,
-            pass_time: u64::MAX,
             progress_at: now,
         }
     }
@@ -124,7 +105,14 @@ impl<'a> Group<'a> {
     /// Returns the only member, if it has an outcome to record or look up under an idempotency key.
     pub(super) fn keyed_transaction(&self) -> Option<Arc<Transaction>> {
         self.only_transaction()
-            .filter(|it| it.idempotency_key.is_some() && !self.is_read_only)
+            .filter(|it| it.idempotency_key.is_some() && !it.is_read_only())
+    }
+
+    pub(super) fn limits(&self) -> &ProgramLimits {
+        match self.jobs.first().map(|job| &job.work) {
+            Some(Work::Program(program)) if self.jobs.len() == 1 => &program.limits,
+            _ => &ProgramLimits::SHARED,
+        }
     }
 
     /// Returns whether it has so few keys that its holds cost the others little.
@@ -182,43 +170,11 @@ impl<'a> Group<'a> {
         self.check_withdrawn()
     }
 
-    /// Marks the keys for which it has had to wait as busy, and agrees on their label with their other users.
-    fn mark_busy(&self, tags: &[usize]) {
-        self.task.with(|cx, task| {
-            let (bucket, shared, now) = (task.header.bucket, &mut task.shared, cx.now.mono);
-            let keys = cx.tokens(bucket, (0..self.reads.len()).map(|tag| self.reads.key(tag)));
-            for &tag in tags {
-                shared.recent.mark_shared(bucket, self.reads.key(tag), now);
-                shared.busy.mark(keys[tag], keys[tag], now);
-            }
-            let lowest = tags.iter().map(|&tag| keys[tag]).min();
-            if let Some((token, label)) = lowest.zip(shared.busy.unite(&keys))
-                && let Some(home) = cx.other_home(bucket, token)
-            {
-                let kind = HomeRequestKind::MergeLabel(label);
-                let request = RequestKind::Home(Box::new(HomeRequest {
-                    bucket,
-                    token,
-                    kind,
-                }));
-                cx.fx.request(cx.now, home, &task.header.request, request);
-            }
-        });
-    }
-
     /// Ends its holds.
     pub(super) fn release(&mut self) {
         if let Some(holder) = self.holder.take() {
             holder.release(self.task);
         }
-    }
-
-    pub(super) fn mark_contended(&self) {
-        self.task.with(|cx, task| {
-            task.shared
-                .contended
-                .insert(task.header.bucket, self.reads.key(0), cx.now.mono);
-        });
     }
 
     /// Waits for a call, an evaluation or the time `until`. Every call ends by its deadline, so it needs no timer.
@@ -233,16 +189,18 @@ impl<'a> Group<'a> {
 
     async fn wait_for_any(&mut self, until: Option<Mono>) -> Result<Wake, Halt> {
         loop {
-            let lease = self.holder.as_mut().filter(|_| !self.is_read_only);
-            let due = lease.iter().map(|it| it.due).chain(until).min();
+            let renew_at = self.holder.as_ref().and_then(|it| it.renew_at);
+            let due = renew_at.into_iter().chain(until).min();
             self.task.with(|cx, task| match due {
                 Some(at) => task.header.arm(cx, at),
                 None => task.header.disarm(cx),
             });
             match (self.task.next().await, self.task.now()) {
                 (Wake::Timer, now) => {
-                    if let Some(lease) = lease.filter(|it| it.due <= now) {
-                        lease.renew(self.task, self.primary.as_ref(), self.progress_at);
+                    if let Some(holder) = &mut self.holder
+                        && renew_at.is_some_and(|at| at <= now)
+                    {
+                        holder.renew(self.task, self.primary.as_ref(), self.progress_at);
                     }
                     if until.is_some_and(|at| at <= now) {
                         return Ok(Wake::Timer);
@@ -288,12 +246,24 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Returns the reason to stop after a call has failed.
-    pub(super) fn halt(&self, error: ClientError) -> Halt {
-        Halt::Failed(match error {
-            ClientError::Quorum { .. } if self.retries > 0 && self.is_late() => timeout(true),
-            error => error,
-        })
+    /// Like [`Self::next_result`], but the group stops if the call has failed.
+    pub(super) async fn next_response(&mut self) -> Result<(usize, Response), Halt> {
+        match self.next_result().await? {
+            (tag, Ok(response)) => Ok((tag, response)),
+            (_, Err(ClientError::Quorum { .. })) if self.retries > 0 && self.is_late() => {
+                Err(Halt::Failed(timeout(true)))
+            }
+            (_, Err(error)) => Err(Halt::Failed(error)),
+        }
+    }
+
+    /// Takes the response to a call that `reads` has started.
+    pub(super) fn on_response(&mut self, tag: usize, response: Response) -> Result<Pass, Halt> {
+        let pass = self.reads.on_response(self.task, tag, response);
+        if self.reads.is_too_large(self.limits()) {
+            return Err(Halt::TooLarge(tag));
+        }
+        Ok(pass)
     }
 
     /// Reads these keys once.
@@ -301,47 +271,35 @@ impl<'a> Group<'a> {
         &mut self,
         tags: impl IntoIterator<Item = usize>,
     ) -> Result<Pass, Halt> {
-        let (began, deadline) = (self.task.now(), self.deadlines.prepare);
         // A writer's commit would wait for the same intents.
         let priority = self.priority.filter(|_| self.holder.is_some());
-        self.reads.read(self.task, tags, priority, deadline);
-        let pass = self.collect(false).await?;
-        if self.retries == 0 {
-            self.pass_time = self.pass_time.min(self.task.now().since(began));
-        }
-        Ok(pass)
+        self.reads
+            .read(self.task, tags, priority, self.deadlines.prepare);
+        self.collect().await
     }
 
-    /// Asks for holds on all its keys, and waits for them.
-    pub(super) async fn hold(&mut self, deadline: Mono) -> Result<(), Halt> {
-        if let Some(holder) = &self.holder {
-            self.reads.hold(self.task, holder.lease, deadline);
+    pub(super) async fn read_missing(&mut self) -> Result<(), Halt> {
+        let unread = self.reads.unread();
+        if !unread.is_empty() {
+            self.pass(unread).await?;
         }
-        // A reader may succeed without its hold.
-        self.collect(self.is_read_only).await.map(drop)
+        Ok(())
+    }
+
+    /// Deletes the values whose expiry another key has reached. Returns whether there were any.
+    pub(super) async fn expire(&mut self) -> Result<bool, Halt> {
+        let has_any = self.task.supports(Feature::TransactionReplay)
+            && self.reads.expire(self.task, self.deadlines.prepare);
+        self.collect().await?;
+        Ok(has_any)
     }
 
     /// Waits for the calls that `reads` has started.
-    pub(super) async fn collect(&mut self, ignores_errors: bool) -> Result<Pass, Halt> {
-        let (mut pass, mut busy) = (Pass::Same, Vec::new());
+    async fn collect(&mut self) -> Result<Pass, Halt> {
+        let mut pass = Pass::Same;
         while self.task.has_calls() {
-            let (tag, response) = match self.next_result().await? {
-                (tag, Ok(response)) => (tag, response),
-                _ if ignores_errors => continue,
-                (_, Err(error)) => return Err(self.halt(error)),
-            };
-            // Holds prevent the conflicts that would show that they are still needed.
-            if matches!(response, Response::Held(_, true)) && !self.is_read_only {
-                self.mark_contended();
-                busy.push(tag);
-            }
-            pass = pass.max(self.reads.on_response(self.task, tag, response));
-            if self.reads.is_too_large(self.limits()) {
-                return Err(Halt::TooLarge(tag));
-            }
-        }
-        if self.is_portable && self.is_narrow() && !busy.is_empty() {
-            self.mark_busy(&busy);
+            let (tag, response) = self.next_response().await?;
+            pass = pass.max(self.on_response(tag, response)?);
         }
         Ok(pass)
     }

@@ -22,8 +22,8 @@ const PASSES_PER_LEASE: u64 = 4;
 #[derive(Debug)]
 pub(super) struct Holder {
     pub(super) lease: Lease,
-    /// When a reader's lease ends, or a writer's is to be renewed.
-    pub(super) due: Mono,
+    /// Only a writer renews its lease.
+    pub(super) renew_at: Option<Mono>,
 }
 
 /// Returns the duration of the lease of a reader whose pass takes `pass` microseconds, and whose earlier leases were
@@ -44,29 +44,29 @@ pub(super) fn wait_for_slot(wall_us: u64, lease: u64) -> u64 {
 impl Holder {
     pub(super) fn for_reader(task: &TaskCx, priority: Option<Hlc>, duration: u64) -> Self {
         let priority = priority.unwrap_or_else(|| task.with(|cx, _| cx.fx.clock.peek(cx.now.wall)));
-        Self::new(task, priority, duration, duration)
+        Self::new(task, priority, duration, None)
     }
 
     pub(super) fn for_writer(task: &TaskCx, priority: Hlc, key: &Bytes) -> Self {
         let acceptors = task.acceptors(key);
         let crossing = task.with(|cx, _| cx.latency.crossing(acceptors.nodes().to_vec(), 0));
-        Self::new(task, priority, WRITER_LEASE + 2 * crossing, RENEW_INTERVAL)
+        let renew_at = task.now().plus(RENEW_INTERVAL);
+        Self::new(task, priority, WRITER_LEASE + 2 * crossing, Some(renew_at))
     }
 
-    fn new(task: &TaskCx, priority: Hlc, duration: u64, due_in: u64) -> Self {
+    fn new(task: &TaskCx, priority: Hlc, duration: u64, renew_at: Option<Mono>) -> Self {
         let lease = Lease {
             op: task.id(),
             priority,
             for_us: duration as u32,
         };
-        let due = task.now().plus(due_in);
-        Self { lease, due }
+        Self { lease, renew_at }
     }
 
     /// Renews a writer's lease, also on the replicas of its primary, unless it has made no progress for a whole lease.
     pub(super) fn renew(&mut self, task: &TaskCx, primary: Option<&Bytes>, progress_at: Mono) {
         let now = task.now();
-        self.due = now.plus(RENEW_INTERVAL);
+        self.renew_at = Some(now.plus(RENEW_INTERVAL));
         if now.since(progress_at) < self.lease.for_us.into() {
             let acceptors = primary.map(|key| task.acceptors(key)).unwrap_or_default();
             send(task, acceptors.nodes(), self.lease);

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::commit::{Method, commit, failed, not_applied};
 use super::group::{Ending, Group, Halt};
 use super::task::TaskCx;
-use super::work::Batch;
+use super::work::{Batch, Cause};
 use crate::conflict::register::{FailureCause, TxnFailure};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::transaction::{TxnEvent, TxnOutcome};
@@ -17,7 +17,7 @@ use crate::types::time::MS;
 const DEADLINE_SLACK: u64 = 100 * MS;
 
 /// Answers the first members, and returns the others.
-pub(super) fn succeed(mut group: Group<'_>, replies: Vec<ClientReply>) -> Batch {
+pub(super) fn succeed(mut group: Group<'_>, replies: Vec<ClientReply>, success: TxnEvent) -> Batch {
     assert!(
         !replies.is_empty() || group.jobs.is_empty(),
         "each round answers a member"
@@ -28,10 +28,7 @@ pub(super) fn succeed(mut group: Group<'_>, replies: Vec<ClientReply>) -> Batch 
             ClientReply::Transacted(TxnOutcome::Failed { .. }) | ClientReply::Failed(_) => {
                 TxnEvent::Aborted { cause: "condition" }
             }
-            _ if group.is_read_only => TxnEvent::Snapshot {
-                locked: group.retries > 0,
-            },
-            _ => TxnEvent::Committed,
+            _ => success,
         };
         group.task.answer(job.member, event, reply);
     }
@@ -96,7 +93,8 @@ fn end(group: &mut Group<'_>, (event, reply): &Ending) {
     for job in group.jobs.drain(..) {
         let uses = |failed: &Bytes| job.work.uses().any(|(key, _)| key == failed);
         let is_affected = failed_key.as_ref().map(uses);
-        let has_no_time = is_affected == Some(true) && group.uses_all_time && job.deadline <= end;
+        let has_no_time =
+            is_affected == Some(true) && group.cause == Cause::FailedKey && job.deadline <= end;
         match is_affected {
             _ if is_final || has_no_time => task.answer(job.member, *event, reply.clone()),
             Some(true) => affected.push(job),
@@ -112,6 +110,6 @@ fn end(group: &mut Group<'_>, (event, reply): &Ending) {
     }
     restart(task, others.into());
     let mut stuck = Batch::from(affected);
-    stuck.uses_all_time = true;
+    stuck.cause = Cause::FailedKey;
     restart(task, stuck);
 }

@@ -174,11 +174,13 @@ impl Reads {
             .result(action)
     }
 
-    pub(super) fn is_fresh(&self, tag: usize) -> bool {
-        self.slots[tag]
-            .seen
-            .as_ref()
-            .is_some_and(|seen| seen.is_fresh)
+    /// Returns whether these keys had their values at one moment of the request, even without another pass.
+    pub(super) fn are_confirmed(&self, tags: &[usize]) -> bool {
+        match *tags {
+            [] => true,
+            [only] => self.slots[only].seen.as_ref().is_some_and(|it| it.is_fresh),
+            _ => false,
+        }
     }
 
     pub(super) fn is_too_large(&self, limits: &ProgramLimits) -> bool {

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a task gets exactly one result for each call that it has not cancelled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use torc_ring::{BucketId, Feature, NodeId, Token};
@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::calls::{Call, CallResult, Calls};
 use super::homes::BusyKeys;
 use super::lanes::Lanes;
+use super::policy::{ChangingKeys, ContendedKeys};
 use super::recent::Recent;
 use super::work::Batch;
 use crate::conflict::register::UpdateId;
@@ -28,7 +29,7 @@ use crate::shard::coordinator::register::intent::{Settle, Verdict};
 use crate::shard::effects::{Notice, RequestHeader};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::Need;
-use crate::types::time::{Mono, SECOND};
+use crate::types::time::Mono;
 use crate::types::version::Version;
 use crate::wire::delegation::Delegation;
 use crate::wire::message::OpId;
@@ -226,56 +227,6 @@ impl TaskCx {
                 .map_err(|_| cx.fx.notify(Notice::ClockBoundNeeded))
                 .ok()
         })
-    }
-}
-
-/// How long a snapshot's keys count as changing, in microseconds.
-const CHANGING_FOR: u64 = SECOND;
-
-/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
-const CONTENDED_FOR: u64 = 2 * SECOND;
-
-const CONTENDED_SLOTS: usize = 1_024;
-
-/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
-/// identified by their lowest key, and have the duration of a pass in microseconds.
-#[derive(Debug, Default)]
-pub(super) struct ChangingKeys(BTreeMap<(BucketId, Bytes), (Mono, u64)>);
-
-impl ChangingKeys {
-    pub(super) fn insert(&mut self, bucket: BucketId, key: &Bytes, now: Mono, pass: u64) {
-        self.0.retain(|_, (at, _)| now.since(*at) < CHANGING_FOR);
-        self.0
-            .insert((bucket, Bytes::copy_from_slice(key)), (now, pass));
-    }
-
-    pub(super) fn pass_time(&self, bucket: BucketId, key: &Bytes, now: Mono) -> Option<u64> {
-        let &(at, pass) = self.0.get(&(bucket, key.clone()))?;
-        (now.since(at) < CHANGING_FOR).then_some(pass)
-    }
-}
-
-/// The transactions that have recently had a conflict, by their lowest key. Keys share slots, because a mistake only costs
-/// a round trip.
-#[derive(Debug, Default)]
-pub(super) struct ContendedKeys {
-    until: BTreeMap<usize, Mono>,
-}
-
-impl ContendedKeys {
-    pub(super) fn insert(&mut self, bucket: BucketId, key: &[u8], now: Mono) {
-        self.until
-            .insert(Self::slot(bucket, key), now.plus(CONTENDED_FOR));
-    }
-
-    pub(super) fn contains(&self, bucket: BucketId, key: &[u8], now: Mono) -> bool {
-        self.until
-            .get(&Self::slot(bucket, key))
-            .is_some_and(|&until| now < until)
-    }
-
-    fn slot(bucket: BucketId, key: &[u8]) -> usize {
-        xxh3_64_with_seed(key, bucket.0.into()) as usize % CONTENDED_SLOTS
     }
 }
 

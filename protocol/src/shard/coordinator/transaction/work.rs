@@ -58,10 +58,18 @@ pub(crate) struct Job {
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) jobs: Vec<Job>,
+    pub(crate) cause: Cause,
+}
+
+/// Why members are in one group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Cause {
+    #[default]
+    Queued,
     /// They have been split off from another group, because their conditions seemed to fail.
-    pub(crate) is_doubtful: bool,
+    FailedConditions,
     /// They all use a key that has failed before, so the group keeps no time for running them apart.
-    pub(crate) uses_all_time: bool,
+    FailedKey,
 }
 
 impl From<Vec<Job>> for Batch {

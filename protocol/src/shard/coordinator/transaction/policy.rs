@@ -1,0 +1,130 @@
+//! What a shard remembers of its busy keys, by which a group holds them early, or a program runs at their home.
+//!
+//! Invariant: this affects only speed. A commit or a pass confirms every result, whatever is remembered here.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use torc_ring::BucketId;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::group::Group;
+use super::origin::Delegated;
+use super::task::Shared;
+use super::work::{Member, Work};
+use crate::io::program::DELEGATED_BYTES_MAX;
+use crate::shard::coordinator::context::OpCx;
+use crate::types::time::{Mono, SECOND};
+use crate::wire::delegation::{HomeRequest, HomeRequestKind};
+use crate::wire::message::RequestKind;
+
+/// How long a snapshot's keys count as changing, in microseconds.
+const CHANGING_FOR: u64 = SECOND;
+
+/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
+const CONTENDED_FOR: u64 = 2 * SECOND;
+
+const CONTENDED_SLOTS: usize = 1_024;
+
+/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
+/// identified by their lowest key, and have the duration of a pass in microseconds.
+#[derive(Debug, Default)]
+pub(super) struct ChangingKeys(BTreeMap<(BucketId, Bytes), (Mono, u64)>);
+
+/// The transactions that have recently had a conflict, by the slot of their lowest key, and until when they count. Keys
+/// share slots, because a mistake only costs a round trip.
+#[derive(Debug, Default)]
+pub(super) struct ContendedKeys(BTreeMap<usize, Mono>);
+
+impl Group<'_> {
+    /// Records that a snapshot of its keys has needed holds.
+    pub(super) fn mark_changing(&self, pass_time: u64) {
+        self.task.with(|cx, task| {
+            let (ChangingKeys(changing), now) = (&mut task.shared.changing, cx.now.mono);
+            changing.retain(|_, (at, _)| now.since(*at) < CHANGING_FOR);
+            let key = Bytes::copy_from_slice(self.reads.key(0));
+            changing.insert((task.header.bucket, key), (now, pass_time));
+        });
+    }
+
+    pub(super) fn pass_time_if_changing(&self) -> Option<u64> {
+        self.task.with(|cx, task| {
+            let place = (task.header.bucket, self.reads.key(0).clone());
+            let &(at, pass_time) = task.shared.changing.0.get(&place)?;
+            (cx.now.mono.since(at) < CHANGING_FOR).then_some(pass_time)
+        })
+    }
+
+    /// Records that a writer of its keys has had a conflict, or has waited for a hold.
+    pub(super) fn mark_contended(&self) {
+        self.task.with(|cx, task| {
+            let (slot, until) = (
+                self.slot(task.header.bucket),
+                cx.now.mono.plus(CONTENDED_FOR),
+            );
+            task.shared.contended.0.insert(slot, until);
+        });
+    }
+
+    /// Returns whether a writer that reads nothing should hold its keys anyway.
+    pub(super) fn expects_rivals(&self) -> bool {
+        self.jobs.len() > 1
+            || (self.is_narrow()
+                && self.task.with(|cx, task| {
+                    let until = task.shared.contended.0.get(&self.slot(task.header.bucket));
+                    until.is_some_and(|&until| cx.now.mono < until)
+                }))
+    }
+
+    fn slot(&self, bucket: BucketId) -> usize {
+        xxh3_64_with_seed(self.reads.key(0), bucket.0.into()) as usize % CONTENDED_SLOTS
+    }
+
+    /// Marks the keys for which it has had to wait as busy, and agrees on their label with their other users.
+    pub(super) fn mark_busy(&self, tags: &[usize]) {
+        self.task.with(|cx, task| {
+            let (bucket, shared, now) = (task.header.bucket, &mut task.shared, cx.now.mono);
+            let keys = cx.tokens(bucket, (0..self.reads.len()).map(|tag| self.reads.key(tag)));
+            for &tag in tags {
+                shared.recent.mark_shared(bucket, self.reads.key(tag), now);
+                shared.busy.mark(keys[tag], keys[tag], now);
+            }
+            let lowest = tags.iter().map(|&tag| keys[tag]).min();
+            if let Some((token, label)) = lowest.zip(shared.busy.unite(&keys))
+                && let Some(home) = cx.other_home(bucket, token)
+            {
+                let kind = HomeRequestKind::MergeLabel(label);
+                let request = RequestKind::Home(Box::new(HomeRequest {
+                    bucket,
+                    token,
+                    kind,
+                }));
+                cx.fx.request(cx.now, home, &task.header.request, request);
+            }
+        });
+    }
+}
+
+impl Shared {
+    /// Returns the home at which a program is to run, unless it runs here.
+    pub(crate) fn route(&mut self, cx: &OpCx<'_>, member: &Member) -> Option<Delegated> {
+        let (busy, bucket) = (&mut self.busy, member.header.bucket);
+        let (Work::Program(program), Some(queue)) = (&member.work, member.queue) else {
+            return None;
+        };
+        if busy.is_empty() || queue.is_read_only || !queue.is_small {
+            return None;
+        }
+        let keys = cx.tokens(bucket, program.keys.keys());
+        let label = busy.unite(&keys)?;
+        let home = cx.other_home(bucket, label)?;
+        let encoded = program.encode.as_ref()?().filter(|it| it.len() <= DELEGATED_BYTES_MAX)?;
+        Some(Delegated {
+            job: member.job(),
+            encoded,
+            keys,
+            label,
+            home,
+        })
+    }
+}

@@ -247,12 +247,12 @@ impl Effects {
         self.send(to, PeerBody::Request(header.request(now, kind)));
     }
 
-    pub(crate) fn answer(&mut self, to: NodeId, op: OpId, ring: RingVersion, kind: ReplyKind) {
-        self.answer_at(to, op, ring, Hlc(0), kind);
+    pub(crate) fn respond(&mut self, to: NodeId, op: OpId, ring: RingVersion, kind: ReplyKind) {
+        self.respond_at(to, op, ring, Hlc(0), kind);
     }
 
     /// Sends a response with data that was read at `floor`.
-    pub(crate) fn answer_at(
+    pub(crate) fn respond_at(
         &mut self,
         to: NodeId,
         op: OpId,

@@ -84,11 +84,12 @@ impl LocalCx<'_> {
     /// Commits a batch. All records go through here, which keeps version bounds, index, journals, change feed
     /// and change logs complete.
     pub(crate) fn commit(&mut self, owner: Owner, writes: Vec<Write>, sync: Sync) -> CommitId {
-        self.commit_copies(owner, writes, sync, Hlc(0))
+        self.commit_with_floor(owner, writes, sync, Hlc(0))
     }
 
-    /// Commits records that may be copies. Those up to `floor`, which a replica has reached, get no change log entry.
-    pub(crate) fn commit_copies(
+    /// Commits records that may come from other replicas. Those up to `floor`, which a replica has reached, get no
+    /// change log entry.
+    pub(crate) fn commit_with_floor(
         &mut self,
         owner: Owner,
         mut writes: Vec<Write>,

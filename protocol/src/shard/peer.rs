@@ -180,7 +180,7 @@ impl Shard {
         if self.topo.serving && self.topo.is_settled() && !is_busy {
             let (shard, shards) = (self.topo.settings.index, self.topo.settings.count);
             let reply = ReplyKind::Quiesced { shard, shards };
-            self.fx.answer(from, request.op, request.ring, reply);
+            self.fx.respond(from, request.op, request.ring, reply);
         }
     }
 

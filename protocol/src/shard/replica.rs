@@ -187,7 +187,7 @@ impl Replica {
                     return accept(cx, &from, name, kind);
                 }
                 let tree = cx.topo.tree_of(&key);
-                self.look(
+                self.start_read(
                     cx,
                     from,
                     ReadPurpose::Read { digest_only },
@@ -216,7 +216,7 @@ impl Replica {
                     prefix: prefix.0,
                     limit: limit.clamp(1, LIST_MAX) as usize,
                 };
-                self.look(cx, from, ReadPurpose::List, (bucket, partition), query);
+                self.start_read(cx, from, ReadPurpose::List, (bucket, partition), query);
             }
             RequestKind::Mint { key, write } => self.minter.on_request(cx, from, key, write),
             RequestKind::Acceptor { key, request } => {
@@ -246,7 +246,7 @@ impl Replica {
         }
     }
 
-    fn look(
+    fn start_read(
         &mut self,
         cx: &mut LocalCx<'_>,
         from: Requester,
@@ -302,7 +302,7 @@ impl Replica {
         }
         if floor != cx.floors.floor(tree) {
             // The floor changed during the read, so the result is stale.
-            self.look(cx, from, why, tree, query);
+            self.start_read(cx, from, why, tree, query);
             return;
         }
         match (result, why) {
@@ -596,7 +596,7 @@ fn did(cx: &mut LocalCx<'_>, from: &Requester, floor: Hlc, op: &'static str, kin
         from: from.node,
         trace: from.trace.clone(),
     });
-    cx.fx.answer_at(from.node, from.op, from.ring, floor, kind);
+    cx.fx.respond_at(from.node, from.op, from.ring, floor, kind);
 }
 
 fn refuse(cx: &mut LocalCx<'_>, from: &Requester, op: &'static str, refusal: Refusal) {
@@ -608,7 +608,7 @@ fn refuse(cx: &mut LocalCx<'_>, from: &Requester, op: &'static str, refusal: Ref
         trace: from.trace.clone(),
     });
     cx.fx
-        .answer(from.node, from.op, from.ring, ReplyKind::Refused(refusal));
+        .respond(from.node, from.op, from.ring, ReplyKind::Refused(refusal));
 }
 
 /// Refuses a request on behalf of another component of this shard.

@@ -20,7 +20,7 @@ use torc_storage::{Committer, Store};
 use crate::error::NodeError;
 use crate::logs::{debug, info, warn};
 use crate::runtime::RuntimeHandle;
-use crate::runtime::findings::Detector;
+use crate::runtime::findings::FindingChecks;
 use crate::runtime::identity;
 use crate::runtime::load::Meter;
 use crate::runtime::ring_findings::RingFindings;
@@ -101,7 +101,7 @@ pub(crate) async fn run(
         next_operator: 0,
         left: None,
         dialled: Vec::new(),
-        detector: Detector::new(),
+        checks: FindingChecks::new(),
         ring_findings: RingFindings::default(),
     };
     let mut beat = tokio::time::interval(Duration::from_millis(500));
@@ -191,7 +191,7 @@ struct ClusterTask {
     left: Option<Left>,
     /// The members as the transport knows them.
     dialled: Vec<Member>,
-    detector: Detector,
+    checks: FindingChecks,
     ring_findings: RingFindings,
 }
 
@@ -418,7 +418,7 @@ impl ClusterTask {
             if self.meter.should_gossip(load, view.config.current.len()) {
                 gossip.set_load(load);
             }
-            self.detector.on_load(load, &seen);
+            self.checks.on_load(load, &seen);
         }
         seen.loads.extend(self.meter.load().map(|load| (own, load)));
         self.tools.handle.set_loads(seen.loads);
@@ -469,7 +469,7 @@ impl ClusterTask {
     /// Decides which members this node must do without, for the shards and for everything that reads the state.
     fn judge_peers(&mut self, config: &Config, silent: &[NodeId], sick: &[NodeId]) {
         let (handle, transport) = (&self.tools.handle, &self.tools.transport);
-        let unreachable = self.detector.unreachable(handle, transport, config, silent);
+        let unreachable = self.checks.unreachable(handle, transport, config, silent);
         let dead = fitness::down(config, handle.node(), silent, sick);
         if dead == self.dead && unreachable == self.unreachable {
             return;
@@ -490,7 +490,7 @@ impl ClusterTask {
         (self.dead, self.unreachable) = (dead, unreachable);
     }
 
-    /// Tells the state machine which members to ping in every round, and the detector when each was last reached.
+    /// Tells the state machine which members to ping in every round, and the checks when each was last reached.
     fn check_links(&mut self, silent: &[NodeId]) {
         let (now, instant) = (self.tools.handle.now().mono, Instant::now());
         let (own, mut suspects) = (self.tools.handle.node(), Vec::new());
@@ -501,7 +501,7 @@ impl ClusterTask {
             let silence = self.cluster.reached_at(id).map(|at| now.since(at));
             if let Some(at) = silence.and_then(|it| instant.checked_sub(Duration::from_micros(it)))
             {
-                self.detector.heard(id, at);
+                self.checks.heard(id, at);
             }
         }
         if suspects != self.suspects {
@@ -573,7 +573,7 @@ impl ClusterTask {
         let mut own = Report {
             peer: Some(handle.settings().advertise_peer.clone()),
             findings: self
-                .detector
+                .checks
                 .check(handle, &self.tools.transport, &view.config, &reports),
             region_lag: lag.filter(|(_, seconds)| *seconds > 0).collect(),
             bucket_parts: state.bucket_parts.clone(),

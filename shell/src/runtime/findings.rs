@@ -69,14 +69,14 @@ const LOGGED_KINDS: [&str; 11] = [
 ];
 
 /// The state that detection keeps between checks.
-pub(super) struct Detector {
+pub(super) struct FindingChecks {
     /// When this node was last ready, or started.
     ready_at: Instant,
     links: LinkMonitor,
     disk: SlowDisk,
 }
 
-impl Detector {
+impl FindingChecks {
     pub(super) fn new() -> Self {
         Self {
             ready_at: Instant::now(),

@@ -145,7 +145,9 @@ impl SessionCx<'_, '_> {
         } else {
             self.local.floors.logged_up_to(tree, floor)
         };
-        let id = self.local.commit_copies(Owner::Repair, writes, sync, floor);
+        let id = self
+            .local
+            .commit_with_floor(Owner::Repair, writes, sync, floor);
         self.shared.commits.insert(
             id,
             Storing {

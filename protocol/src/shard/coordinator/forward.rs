@@ -13,7 +13,7 @@ use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::quorum::fanout::{Fanout, Query, RETRY_OLDER};
-use crate::shard::coordinator::quorum::plan::WriteOptions;
+use crate::shard::coordinator::quorum::plan::PutOptions;
 use crate::shard::coordinator::quorum::put::Put;
 use crate::shard::effects::Step;
 use crate::types::hlc::Hlc;
@@ -56,7 +56,7 @@ pub(super) struct Forward {
     pub(super) header: OpHeader,
     pub(super) key: RecordKey,
     write: SiblingWrite,
-    options: WriteOptions,
+    options: PutOptions,
     required: u8,
     /// The probes of the current attempt.
     probes: Fanout<Probe>,
@@ -78,7 +78,7 @@ impl Forward {
         bucket: &Bucket,
         key: RecordKey,
         write: SiblingWrite,
-        options: WriteOptions,
+        options: PutOptions,
     ) -> Result<Box<Self>, ClientError> {
         let plan = cx.put_plan(bucket, &key, options);
         cx.check_available(&plan.need, &plan.fallbacks)?;

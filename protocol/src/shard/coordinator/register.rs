@@ -42,7 +42,7 @@ const PROBE_AFTER: u64 = 50 * MS;
 /// Minimum timeout of a probe, in microseconds. A probe involves no disk I/O.
 const PROBE_TIMEOUT: u64 = 100 * MS;
 /// A proposer that responds but decides nothing is replaced after this many microseconds.
-const PATIENCE: u64 = 1_000 * MS;
+const PROPOSER_TIMEOUT: u64 = 1_000 * MS;
 
 /// Whether the operation is over, and the result of a read for its watch.
 pub(super) type Progress = (Step, Option<get::Outcome>);
@@ -344,7 +344,7 @@ impl RegisterOp {
                     Outcome::ReadOnly => ClientReply::Failed(ClientError::ReadOnly),
                     other => ClientReply::Updated(other),
                 };
-                self.answer(cx, reply);
+                self.respond(cx, reply);
                 (Step::Done, None)
             }
             (ReplyKind::Register(RegisterReply::Transaction(reply)), _) => {
@@ -447,7 +447,7 @@ impl RegisterOp {
         }
         // Forwarding, preparing and accepting may each cross regions.
         let acceptors = self.acceptors.nodes().iter().copied();
-        let patience = PATIENCE
+        let timeout = PROPOSER_TIMEOUT
             + cx.latency.farthest(acceptors.clone())
             + cx.latency.crossing(acceptors, self.request.weight());
         match self.phase {
@@ -460,7 +460,7 @@ impl RegisterOp {
                 cx.latency.mark_silent(to);
                 return self.forward(cx);
             }
-            Phase::Forwarded { since, .. } if now.since(since) >= patience => {
+            Phase::Forwarded { since, .. } if now.since(since) >= timeout => {
                 return self.forward(cx);
             }
             Phase::Forwarded {
@@ -480,7 +480,7 @@ impl RegisterOp {
 
     fn found(&mut self, cx: &mut OpCx<'_>, value: Option<Record>) -> Progress {
         let now_micros = cx.expiry_time(&self.key, value.as_ref(), cx.topo.physical.0);
-        self.answer(
+        self.respond(
             cx,
             ClientReply::Found {
                 record: value.clone(),
@@ -503,7 +503,7 @@ impl RegisterOp {
             },
             None => self.error(received, false),
         };
-        self.answer(cx, ClientReply::Failed(error));
+        self.respond(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))
     }
 
@@ -513,7 +513,7 @@ impl RegisterOp {
         ClientError::shortfall(required, received, maybe_applied, disk_full)
     }
 
-    fn answer(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
+    fn respond(&mut self, cx: &mut OpCx<'_>, reply: ClientReply) {
         self.header
             .respond(cx, self.acceptors.tally().required(), reply);
     }

@@ -16,7 +16,7 @@ use crate::shard::coordinator::context::{Caller, OpCx, OpHeader, OpKind, ReadRec
 use crate::shard::coordinator::forward::Forward;
 use crate::shard::coordinator::op::Op;
 use crate::shard::coordinator::procedure::Procedure;
-use crate::shard::coordinator::quorum::plan::WriteOptions;
+use crate::shard::coordinator::quorum::plan::PutOptions;
 use crate::shard::coordinator::quorum::put::Put;
 use crate::shard::coordinator::range::list::{List, ListParams};
 use crate::shard::coordinator::range::watch::RangeWatch;
@@ -321,7 +321,7 @@ impl OpCx<'_> {
             } => {
                 let key = self.record_key(bucket.id, key.clone());
                 let record = self.mint(bucket, header.caller.started, value.as_ref(), *context)?;
-                let options = WriteOptions {
+                let options = PutOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
@@ -347,7 +347,7 @@ impl OpCx<'_> {
                     fsync: *fsync,
                     limit: *limit,
                 };
-                let options = WriteOptions {
+                let options = PutOptions {
                     w: *w,
                     sloppy: *sloppy,
                     fsync: *fsync,
@@ -363,7 +363,7 @@ impl OpCx<'_> {
                 let key = self.record_key(bucket.id, key.clone());
                 // Advance the HLC as for a peer message, so that later local writes order after this record.
                 self.fx.clock.observe(record.version().hlc, self.now.wall);
-                let options = WriteOptions {
+                let options = PutOptions {
                     w: *w,
                     sloppy: None,
                     fsync: false,
@@ -472,7 +472,7 @@ impl OpCx<'_> {
         key: RecordKey,
         record: Record,
         bucket: &Bucket,
-        options: WriteOptions,
+        options: PutOptions,
     ) -> Result<Op, ClientError> {
         let plan = self.put_plan(bucket, &key, options);
         self.check_available(&plan.need, &plan.fallbacks)?;

@@ -171,7 +171,7 @@ impl Watch {
         (self.found, self.found_by, self.found_at) = (record, self.reads, time);
         if !is_awaited && !is_known {
             let read = self.reads;
-            self.answer(cx, |waiter| waiter.arrived_after < read);
+            self.respond(cx, |waiter| waiter.arrived_after < read);
             self.read_by(cx.now.mono);
         } else if digest != self.expected {
             self.expected = digest;
@@ -197,7 +197,7 @@ impl Watch {
         }
     }
 
-    fn answer(&mut self, cx: &mut OpCx<'_>, is_due: impl Fn(&Waiter) -> bool) {
+    fn respond(&mut self, cx: &mut OpCx<'_>, is_due: impl Fn(&Waiter) -> bool) {
         // A clock that steps back must not revive an expired value, whose content may have been dropped.
         let time = cx.topo.physical.0.max(self.found_at);
         for mut waiter in self.waiters.extract_if(.., |waiter| is_due(waiter)) {
@@ -219,7 +219,7 @@ impl Watch {
 
     /// Responds to every client with the last read result.
     pub(super) fn finish(&mut self, cx: &mut OpCx<'_>) {
-        self.answer(cx, |_| true);
+        self.respond(cx, |_| true);
     }
 
     pub(super) fn fail(&mut self, cx: &mut OpCx<'_>, error: ClientError) {
@@ -230,7 +230,7 @@ impl Watch {
     /// Runs any work that is due and sets the timer. Returns whether a read has to start now.
     pub(super) fn advance(&mut self, cx: &mut OpCx<'_>) -> bool {
         let now = cx.now.mono;
-        self.answer(cx, |waiter| waiter.end() <= now);
+        self.respond(cx, |waiter| waiter.end() <= now);
         let Some(first_end) = self.waiters.iter().map(Waiter::end).min() else {
             return false;
         };

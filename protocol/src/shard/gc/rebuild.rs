@@ -181,7 +181,7 @@ impl TombstoneGc {
         }
         if doom.overflowed || is_busy || !unwatched.is_empty() {
             if !writes.is_empty() {
-                let id = cx.commit_copies(Owner::Gc, writes, Sync::Policy, floor);
+                let id = cx.commit_with_floor(Owner::Gc, writes, Sync::Policy, floor);
                 self.pending.insert(id, Pending::Drop(tree, keys));
             }
             self.fail_rebuild(cx, tree, if doom.overflowed { "session" } else { "busy" });

@@ -21,7 +21,7 @@ impl StandIn {
     pub(super) fn refuse(&self, cx: &mut Cx<'_>, refusal: Refusal) {
         self.tell(cx, replica::outcome_of(refusal));
         let kind = ReplyKind::Refused(refusal);
-        cx.fx.answer(self.node, self.ask.op, self.ask.ring, kind);
+        cx.fx.respond(self.node, self.ask.op, self.ask.ring, kind);
     }
 
     pub(super) fn tell(&self, cx: &mut Cx<'_>, outcome: &'static str) {

@@ -168,7 +168,7 @@ impl Hints {
         if let Some(asker) = new.fallback {
             asker.tell(cx, "ok");
             cx.fx
-                .answer(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
+                .respond(asker.node, asker.ask.op, asker.ask.ring, ReplyKind::StoodIn);
         }
         let index_max = latest::BYTES_MAX / usize::from(cx.topo.settings.count);
         let replaced = new.entry.and_then(|it| self.latest.insert(it, index_max));

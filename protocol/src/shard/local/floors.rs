@@ -630,7 +630,7 @@ impl LocalCx<'_> {
             key: StateKey::Floor(bucket, partition),
             value: Mark { floor, ..mark }.encode(),
         });
-        self.commit_copies(Owner::Gc, writes, Sync::Fsync, mark.floor)
+        self.commit_with_floor(Owner::Gc, writes, Sync::Fsync, mark.floor)
     }
 
     /// Checks whether a version may be accepted for `purpose` from a sender at `floor`.

@@ -163,7 +163,7 @@ impl LogServer {
             (Some(Read::Wait(wait_id)), page) => {
                 if let Some(Wait { from, .. }) = self.waits.remove(&wait_id) {
                     let reply = page.map_or_else(ReplyKind::Refused, |_| ReplyKind::Changed);
-                    cx.fx.answer(from.node, from.op, from.ring, reply);
+                    cx.fx.respond(from.node, from.op, from.ring, reply);
                 }
             }
             (None, _) => {}
@@ -186,7 +186,7 @@ impl LogServer {
         }
         for Wait { from, .. } in ended.iter().filter_map(|id| self.waits.remove(id)) {
             cx.fx
-                .answer(from.node, from.op, from.ring, ReplyKind::Changed);
+                .respond(from.node, from.op, from.ring, ReplyKind::Changed);
         }
     }
 

@@ -104,7 +104,7 @@ impl Minter {
                 ReplyKind::Refused(stale(cx))
             }
         };
-        cx.fx.answer(from, probe.op, probe.ring, reply);
+        cx.fx.respond(from, probe.op, probe.ring, reply);
     }
 
     /// Begins graceful shutdown. Writes are still served, for coordinators that have no other replica left.

@@ -173,7 +173,7 @@ impl Scanner {
         let fired: Vec<_> = fired.map(|(id, _)| *id).collect();
         for (from, _) in fired.iter().filter_map(|id| self.watches.remove(id)) {
             cx.fx
-                .answer(from.node, from.op, from.ring, ReplyKind::Changed);
+                .respond(from.node, from.op, from.ring, ReplyKind::Changed);
         }
     }
 

@@ -36,7 +36,7 @@ impl Replica {
         self.watch_count += 1;
         let tree = cx.topo.tree_of(&key);
         let query = Query::Record(key.clone());
-        self.look(cx, from, ReadPurpose::Watch { key, known }, tree, query);
+        self.start_read(cx, from, ReadPurpose::Watch { key, known }, tree, query);
     }
 
     /// Notifies and removes the key's watches whose known state differs from `now`.
@@ -55,7 +55,7 @@ impl Replica {
             let changed = watch.known != now;
             if changed {
                 cx.fx
-                    .answer(watch.from.node, watch.from.op, ring, ReplyKind::Changed);
+                    .respond(watch.from.node, watch.from.op, ring, ReplyKind::Changed);
             }
             !changed
         });

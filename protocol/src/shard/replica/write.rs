@@ -43,7 +43,7 @@ impl Replica {
                 fsync,
                 floor,
             };
-            self.look(cx, from, why, tree, query);
+            self.start_read(cx, from, why, tree, query);
         }
     }
 
@@ -177,7 +177,7 @@ impl Replica {
             WritePurpose::Repair => cx.floors.logged_up_to(tree, floor),
             WritePurpose::Client | WritePurpose::Hint => floor,
         };
-        let id = cx.commit_copies(Owner::Replica, vec![Write::merge(key, record)], sync, floor);
+        let id = cx.commit_with_floor(Owner::Replica, vec![Write::merge(key, record)], sync, floor);
         self.committing.insert(request, id);
         self.commits.insert(id, commit);
     }

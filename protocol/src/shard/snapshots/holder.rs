@@ -53,7 +53,7 @@ pub(crate) struct Sender {
 
 impl Sender {
     fn answer(self, cx: &mut LocalCx<'_>, kind: ReplyKind) {
-        cx.fx.answer(self.node, self.op, self.ring, kind);
+        cx.fx.respond(self.node, self.op, self.ring, kind);
     }
 
     fn reply(self, cx: &mut LocalCx<'_>, reply: SnapshotReply) {

@@ -167,7 +167,7 @@ impl Get {
     }
 
     /// Tallies the responses received so far.
-    fn answered(&self) -> Tally {
+    fn responded(&self) -> Tally {
         assert!(
             self.floors.len() <= self.fanout.asked().len(),
             "each floor comes with a response"
@@ -295,7 +295,7 @@ impl Get {
     }
 
     fn settle_collect(&mut self, cx: &mut OpCx<'_>) -> (Step, Option<Outcome>) {
-        let tally = self.answered();
+        let tally = self.responded();
         match tally.verdict() {
             Verdict::Unreachable => {
                 let error = no_quorum(tally.required(), tally.received());
@@ -401,7 +401,7 @@ impl Get {
             Ok(Some(record)) => record,
             Ok(None) => return self.finish(cx, Ok(None)),
             Err(Unmergeable) => {
-                let error = no_quorum(self.answered().required(), 0);
+                let error = no_quorum(self.responded().required(), 0);
                 return self.finish(cx, Err(error));
             }
         };
@@ -448,7 +448,7 @@ impl Get {
                 },
                 Err(error) => ClientReply::Failed(*error),
             };
-            let required = self.answered().required();
+            let required = self.responded().required();
             self.header.respond(cx, required, reply);
         }
         (Step::Done, Some(outcome))
@@ -471,7 +471,7 @@ impl Get {
                 return self.fail_undecided(cx);
             }
             let tally = match &self.phase {
-                Phase::Collect | Phase::All => self.answered(),
+                Phase::Collect | Phase::All => self.responded(),
                 Phase::WriteBack(write_back) => write_back.tally.clone(),
             };
             let required = match self.phase {
@@ -509,7 +509,7 @@ impl Get {
                 cx.latency.waited(node, waited);
             }
         }
-        let (header, tally) = (&self.header.request, self.answered());
+        let (header, tally) = (&self.header.request, self.responded());
         let delay = if let Some(node) = self.fanout.ask_next(cx, header, &tally) {
             cx.fx.event(Event::Hedged);
             cx.latency.hedge_after(node)

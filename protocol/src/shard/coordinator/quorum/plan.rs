@@ -21,7 +21,7 @@ pub(crate) struct ReadPlan {
 
 /// Options that a client chose for its write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct WriteOptions {
+pub(crate) struct PutOptions {
     pub(crate) w: Option<Quorum>,
     pub(crate) sloppy: Option<bool>,
     pub(crate) fsync: bool,
@@ -48,7 +48,7 @@ impl OpCx<'_> {
         &self,
         bucket: &Bucket,
         key: &RecordKey,
-        options: WriteOptions,
+        options: PutOptions,
     ) -> WritePlan {
         let partition = self.topo.partition(key);
         let w = options.w.unwrap_or(bucket.w);

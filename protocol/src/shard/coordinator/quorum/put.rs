@@ -10,7 +10,7 @@ use crate::io::client::{ClientError, ClientReply};
 use crate::mutant::Mutant;
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
-use crate::shard::coordinator::quorum::plan::{WriteOptions, WritePlan};
+use crate::shard::coordinator::quorum::plan::{PutOptions, WritePlan};
 use crate::shard::effects::{Notice, Step};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Tally, Verdict};
@@ -30,7 +30,7 @@ pub(crate) struct Put {
     pub(crate) header: OpHeader,
     pub(crate) key: RecordKey,
     pub(crate) record: Record,
-    pub(crate) options: WriteOptions,
+    pub(crate) options: PutOptions,
     tally: Tally,
     /// Dead replicas, each with its fallback replica.
     fallbacks: Vec<(NodeId, NodeId)>,
@@ -79,7 +79,7 @@ impl Put {
         key: RecordKey,
         record: Record,
         plan: WritePlan,
-        options: WriteOptions,
+        options: PutOptions,
     ) -> Self {
         let mut put = Self::new(cx, header, key, record, &plan, options);
         put.send_all(cx, plan.fallbacks, None);
@@ -110,7 +110,7 @@ impl Put {
         key: RecordKey,
         record: Record,
         plan: &WritePlan,
-        options: WriteOptions,
+        options: PutOptions,
     ) -> Self {
         let hint_at = cx
             .now
@@ -507,7 +507,7 @@ mod tests {
             need: need(2),
             fallbacks: cx.topo.dead.iter().map(|&dead| (dead, NodeId(4))).collect(),
         };
-        let options = WriteOptions {
+        let options = PutOptions {
             w: None,
             sloppy: None,
             fsync: false,

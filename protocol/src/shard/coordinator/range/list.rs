@@ -104,7 +104,7 @@ impl List {
     }
 
     /// Tallies the pages and refusals received so far.
-    fn answered(&self) -> Tally {
+    fn responded(&self) -> Tally {
         let mut tally = self.fanout.tally(&self.need);
         for (node, ..) in &self.pages {
             tally.ack(*node);
@@ -132,7 +132,7 @@ impl List {
             ReplyKind::Refused(_) if self.fanout.on_refusal(from) => self.ask_enough(cx),
             _ => {}
         }
-        let tally = self.answered();
+        let tally = self.responded();
         match tally.verdict() {
             Verdict::Met => {
                 let reply = self.merge(cx);
@@ -145,7 +145,7 @@ impl List {
     }
 
     fn fail(&mut self, cx: &mut OpCx<'_>) -> Step {
-        let tally = self.answered();
+        let tally = self.responded();
         let reply = ClientReply::Failed(no_quorum(tally.required(), tally.received()));
         self.header.respond(cx, tally.required(), reply);
         Step::Done
@@ -237,7 +237,7 @@ impl List {
         let header = &self.header.request;
         self.fanout.send_retries(cx, header);
         if now >= self.fanout.hedge_at {
-            let tally = self.answered();
+            let tally = self.responded();
             if self.fanout.ask_next(cx, header, &tally).is_none() {
                 for &node in self.fanout.candidates() {
                     self.fanout.send(cx, header, node, true);

@@ -143,7 +143,7 @@ impl Proposer {
             self.put_back(cx, proposal);
             return self.end_leases(cx);
         };
-        cx.fx.answer(node, op, ring, reply);
+        cx.fx.respond(node, op, ring, reply);
     }
 
     /// Extends or ends a coordinator's lease.

@@ -82,7 +82,7 @@ impl RegisterOp {
             }
             _ => ClientError::Contended { maybe_applied },
         };
-        self.answer(cx, ClientReply::Failed(error));
+        self.respond(cx, ClientReply::Failed(error));
         (Step::Done, Some(Err(error)))
     }
 }

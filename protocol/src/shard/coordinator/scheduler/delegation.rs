@@ -12,7 +12,7 @@ use crate::shard::coordinator::op::Ops;
 use crate::shard::coordinator::procedure::Procedure;
 use crate::shard::coordinator::transaction::origin;
 use crate::shard::coordinator::transaction::task::{Task, Wake};
-use crate::shard::coordinator::transaction::work::{Member, Origin, Work, home_patience};
+use crate::shard::coordinator::transaction::work::{Member, Origin, Work, home_timeout};
 use crate::shard::effects::RequestHeader;
 use crate::wire::delegation::{Delegation, HomeRequest, HomeRequestKind};
 use crate::wire::message::{OpId, Request, RequestKind};
@@ -101,7 +101,7 @@ impl Scheduler {
         (header.caller.may_write, header.caller.overtime) = (true, overtime);
         let mut member = Member::new(header, Work::Program(Arc::new(program)));
         member.priority = cx.fx.clock.mint(cx.now.wall).ok();
-        let offer_by = now.plus(home_patience(time) * 2 / 3);
+        let offer_by = now.plus(home_timeout(time) * 2 / 3);
         member.origin = Some(Origin {
             address,
             offer_by,

@@ -100,6 +100,6 @@ impl OpCx<'_> {
     /// Sends a message to an operation of an origin or a home.
     pub(crate) fn tell(&mut self, (node, op): (NodeId, OpId), message: Delegation) {
         let kind = ReplyKind::Delegation(Box::new(message));
-        self.fx.answer(node, op, self.topo.ring_version(), kind);
+        self.fx.respond(node, op, self.topo.ring_version(), kind);
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use torc_ring::{NodeId, Token};
 
 use super::task::{TaskCx, Wake};
-use super::work::{Job, home_patience};
+use super::work::{Job, home_timeout};
 use crate::conflict::register::{Action, Decision, Outcome, Tags, TxnReply, TxnRequest, Update};
 use crate::io::client::{ClientError, ClientReply};
 use crate::io::program::ProgramOutput;
@@ -118,7 +118,7 @@ impl Exchange<'_> {
             cx.fx
                 .request(cx.now, home, &header, RequestKind::Home(Box::new(request)));
         });
-        let wait_from = |now: Mono| now.plus(home_patience(deadline.since(now)));
+        let wait_from = |now: Mono| now.plus(home_timeout(deadline.since(now)));
         let (mut until, mut has_consented) = (wait_from(self.task.now()), false);
         while !self.is_closed {
             // An abort would cost all members of the group their attempt.

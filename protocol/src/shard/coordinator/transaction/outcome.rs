@@ -30,7 +30,7 @@ pub(super) fn succeed(mut group: Group<'_>, replies: Vec<ClientReply>, success: 
             }
             _ => success,
         };
-        group.task.answer(job.member, event, reply);
+        group.task.respond(job.member, event, reply);
     }
     group.jobs.into()
 }
@@ -78,7 +78,7 @@ fn withdraw(group: &mut Group<'_>) {
     let (task, cause, maybe_applied) = (group.task, "withdrawn", false);
     for job in group.jobs.extract_if(.., |job| job.is_withdrawn) {
         let reply = ClientReply::Failed(ClientError::Contended { maybe_applied });
-        task.answer(job.member, TxnEvent::Aborted { cause }, reply);
+        task.respond(job.member, TxnEvent::Aborted { cause }, reply);
     }
     restart(task, std::mem::take(&mut group.jobs).into());
 }
@@ -96,7 +96,7 @@ fn end(group: &mut Group<'_>, (event, reply): &Ending) {
         let has_no_time =
             is_affected == Some(true) && group.cause == Cause::FailedKey && job.deadline <= end;
         match is_affected {
-            _ if is_final || has_no_time => task.answer(job.member, *event, reply.clone()),
+            _ if is_final || has_no_time => task.respond(job.member, *event, reply.clone()),
             Some(true) => affected.push(job),
             Some(false) => others.push(job),
             None => task.with(|_, task| task.actions.members.push((job.member, None))),

@@ -172,7 +172,7 @@ impl TaskCx {
         assert!(earlier.is_none(), "each event ends at most one attempt");
     }
 
-    pub(super) fn answer(&self, member: OpId, event: TxnEvent, reply: ClientReply) {
+    pub(super) fn respond(&self, member: OpId, event: TxnEvent, reply: ClientReply) {
         self.event(event);
         self.with(|_, task| task.actions.members.push((member, Some(reply))));
     }

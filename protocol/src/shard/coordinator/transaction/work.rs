@@ -36,7 +36,7 @@ pub(crate) struct Origin {
 pub(crate) struct AlreadyReported;
 
 /// Returns how long an origin waits for the home, if its request has this much time. Both are in microseconds.
-pub(crate) fn home_patience(time: u64) -> u64 {
+pub(crate) fn home_timeout(time: u64) -> u64 {
     (time / 2).min(750 * MS)
 }
 

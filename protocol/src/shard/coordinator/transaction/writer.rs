@@ -44,7 +44,7 @@ impl<'a, 'task> Writer<'a, 'task> {
             self.group.read_missing().await?;
             for (job, failure) in self.take_failing() {
                 let (event, reply) = failed(failure);
-                self.group.task.answer(job.member, event, reply);
+                self.group.task.respond(job.member, event, reply);
             }
             if self.group.jobs.is_empty() {
                 return Ok(Vec::new());

@@ -147,7 +147,7 @@ impl Holder {
                     .unwrap_or_default()
                     .floor;
                 let kind = ReplyKind::Full { record };
-                cx.fx.answer_at(from.node, from.op, from.ring, floor, kind);
+                cx.fx.respond_at(from.node, from.op, from.ring, floor, kind);
             }
             Pinned::Scanned(Some(mut page)) => match read.share.as_deref() {
                 Some(ShareRequest { scan, share }) => {

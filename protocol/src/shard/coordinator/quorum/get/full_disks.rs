@@ -39,7 +39,7 @@ impl Get {
         let owners = self.plan.need.nodes().len();
         let is_dead = |node| cx.topo.dead.contains(&node);
         if self.fanout.has_refusals() || self.fanout.pending().any(is_dead) {
-            let error = no_quorum(owners as u8, self.answered().received());
+            let error = no_quorum(owners as u8, self.responded().received());
             return self.finish(cx, Err(error));
         }
         let judged = self.judged(cx);

@@ -21,9 +21,9 @@ use crate::wire::change_log::{LogPage, LogRequest};
 use crate::wire::message::{Refusal, ReplyKind, RequestKind};
 
 /// How long a poll that has its majorities waits for another member, in microseconds.
-const PATIENCE: u64 = 500 * MS;
+const MEMBER_TIMEOUT: u64 = 500 * MS;
 /// The same for a member that is still applying the config.
-const PATIENCE_BEHIND: u64 = 100 * MS;
+const BEHIND_TIMEOUT: u64 = 100 * MS;
 
 #[derive(Debug)]
 struct PolledMember {
@@ -91,7 +91,7 @@ impl Poll {
         let share = (2 * op.limit * usize::from(bucket.n)).div_ceil(cursor.positions.len());
         let now = cx.now.mono;
         let round_trip = cx.latency.farthest(reachable(cx.topo, cursor));
-        let patience = (PATIENCE + round_trip).min(header.deadline.since(now) / 2);
+        let timeout = (MEMBER_TIMEOUT + round_trip).min(header.deadline.since(now) / 2);
         let members = reachable(cx.topo, cursor).map(|node| {
             let request = LogRequest {
                 bucket: bucket.id,
@@ -100,7 +100,7 @@ impl Poll {
                 limit: share.min(op.limit) as u32,
             };
             let is_awaited = is_first || !cx.latency.is_silent(node);
-            let awaited_until = now.plus(if is_awaited { patience } else { 0 });
+            let awaited_until = now.plus(if is_awaited { timeout } else { 0 });
             (
                 node,
                 PolledMember {
@@ -139,8 +139,11 @@ impl Poll {
             }
             ReplyKind::Refused(Refusal::RingVersion { .. } | Refusal::Expired) => {
                 // A member without a position is worth the full wait: it would count as lost.
-                let patience = member.request.after.map_or(PATIENCE, |_| PATIENCE_BEHIND);
-                member.awaited_until = self.started.plus(patience).min(member.awaited_until);
+                let timeout = member
+                    .request
+                    .after
+                    .map_or(MEMBER_TIMEOUT, |_| BEHIND_TIMEOUT);
+                member.awaited_until = self.started.plus(timeout).min(member.awaited_until);
             }
             ReplyKind::Refused(_) => _ = self.fanout.on_refusal(from),
             _ => {}
@@ -169,7 +172,7 @@ impl Poll {
             let tallies = self.quorums.tallies(&self.fanout);
             if tallies.iter().all(|it| it.verdict() == Verdict::Met) {
                 for node in self.fanout.pending() {
-                    if self.awaited_until(node).since(self.started) >= PATIENCE {
+                    if self.awaited_until(node).since(self.started) >= MEMBER_TIMEOUT {
                         cx.latency.mark_silent(node);
                     }
                 }

@@ -22,7 +22,7 @@ use crate::wire::scan::ScanPage;
 const ROUNDS: &[usize] = &[usize::MAX];
 const COLOCATED_ROUNDS: &[usize] = &[3, 6, 18, usize::MAX];
 /// A round waits this many microseconds longer than the request has taken so far.
-const PATIENCE: u64 = 100 * MS;
+const EXTRA_WAIT: u64 = 100 * MS;
 
 pub(crate) async fn refill(
     request: &RequestCx,
@@ -128,7 +128,7 @@ async fn ask(
             cx.fx.request(cx.now, *node, header, kind);
         }
         let now = cx.now.mono;
-        let wait = PATIENCE + now.since(own.header.caller.started);
+        let wait = EXTRA_WAIT + now.since(own.header.caller.started);
         now.plus(wait.min(header.deadline.since(now) / 2))
     });
     let mut pages = BTreeMap::new();

@@ -623,7 +623,7 @@ impl Proposal {
             let Some(reply) = waiter.reply.take() else {
                 return true;
             };
-            cx.fx.answer(
+            cx.fx.respond(
                 waiter.node,
                 waiter.op,
                 self.header.ring,
@@ -708,7 +708,7 @@ impl Proposal {
     pub(super) fn abort(&mut self, cx: &mut OpCx<'_>, reply: &ReplyKind) {
         for waiter in self.waiters.drain(..) {
             cx.fx
-                .answer(waiter.node, waiter.op, self.header.ring, reply.clone());
+                .respond(waiter.node, waiter.op, self.header.ring, reply.clone());
         }
         self.chosen = None;
         self.has_waiters(cx);

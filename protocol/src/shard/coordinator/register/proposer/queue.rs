@@ -296,7 +296,7 @@ impl Holds {
                 Ok(reply) => {
                     let ring = cx.topo.ring_version();
                     cx.fx
-                        .answer(waiter.node, waiter.op, ring, ReplyKind::Register(reply));
+                        .respond(waiter.node, waiter.op, ring, ReplyKind::Register(reply));
                     false
                 }
                 Err(until) => {

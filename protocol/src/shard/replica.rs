@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use torc_ring::{BucketId, NodeId, RingVersion};
 
+use self::write::IncomingWrite;
 use crate::io::shard::Event;
 use crate::io::store::{CommitId, Found, Query, ReadId, StoreError};
 use crate::mutant::Mutant;
@@ -90,13 +91,7 @@ enum ReadPurpose {
         digest_only: bool,
     },
     /// Read before writing, because a newer version may be stored.
-    BeforeWrite {
-        key: RecordKey,
-        record: Record,
-        purpose: WritePurpose,
-        fsync: bool,
-        floor: Hlc,
-    },
+    BeforeWrite(IncomingWrite),
     /// See whether a watched key has changed already.
     Watch {
         key: RecordKey,
@@ -173,14 +168,14 @@ impl Replica {
                 fsync,
                 floor,
             } => {
-                let why = ReadPurpose::BeforeWrite {
+                let write = IncomingWrite {
                     key,
                     record,
                     purpose,
                     fsync,
                     floor,
                 };
-                self.write(cx, from, why);
+                self.write(cx, from, write);
             }
             RequestKind::Read { key, digest_only } => {
                 if let Some(kind) = self.mutant.read(&key, digest_only) {
@@ -312,10 +307,10 @@ impl Replica {
             {
                 refuse(cx, &from, name, Refusal::Overloaded);
             }
-            (Ok(Found::Record(found)), why @ ReadPurpose::BeforeWrite { .. })
+            (Ok(Found::Record(found)), ReadPurpose::BeforeWrite(write))
                 if cx.topo.has_siblings(tree.0) =>
             {
-                self.merge_siblings(cx, from, why, found.as_ref());
+                self.merge_siblings(cx, from, write, found.as_ref());
             }
             (Ok(Found::Record(found)), ReadPurpose::Read { digest_only }) => {
                 let found = cx.alive(tree, found);
@@ -328,8 +323,8 @@ impl Replica {
                 };
                 accept_at(cx, &from, tree, name, kind);
             }
-            (Ok(Found::Record(found)), why @ ReadPurpose::BeforeWrite { .. }) => {
-                self.write_over(cx, from, why, found.as_ref());
+            (Ok(Found::Record(found)), ReadPurpose::BeforeWrite(write)) => {
+                self.write_over(cx, from, write, found.as_ref());
             }
             (Ok(Found::Record(found)), ReadPurpose::Watch { key, known }) => {
                 let found = cx.alive(tree, found);
@@ -415,7 +410,7 @@ impl Replica {
             || self
                 .reads
                 .values()
-                .any(|read| matches!(read.why, ReadPurpose::BeforeWrite { .. }))
+                .any(|read| matches!(read.why, ReadPurpose::BeforeWrite(_)))
     }
 }
 
@@ -424,7 +419,7 @@ impl ReadPurpose {
         match self {
             Self::Read { digest_only: false } => "read",
             Self::Read { digest_only: true } => "digest",
-            Self::BeforeWrite { purpose, .. } => purpose_name(*purpose),
+            Self::BeforeWrite(write) => purpose_name(write.purpose),
             Self::Watch { .. } => "watch",
             Self::List => "list",
         }

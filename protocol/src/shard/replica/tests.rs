@@ -87,13 +87,13 @@ fn write_is_in_flight_from_read_to_commit() {
     let below = [3, 4].map(|ring| replica.has_commits_below(RingVersion(ring)));
     assert_eq!(below, [false, true]);
     replica.commits.clear();
-    let why = ReadPurpose::BeforeWrite {
+    let why = ReadPurpose::BeforeWrite(IncomingWrite {
         key: key(0),
         record: tombstone(1),
         purpose: WritePurpose::Client,
         fsync: false,
         floor: Hlc(0),
-    };
+    });
     let read = Read {
         from,
         why,

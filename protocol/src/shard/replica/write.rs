@@ -8,42 +8,30 @@ use crate::shard::effects::Owner;
 use crate::shard::local::LocalCx;
 use crate::types::hlc::Hlc;
 use crate::types::record::Record;
-use crate::wire::message::{Refusal, ReplyKind, WritePurpose};
+use crate::types::version::Version;
+use crate::wire::message::{RecordKey, Refusal, ReplyKind, WritePurpose};
+
+/// A record that another node has sent for a key.
+#[derive(Debug)]
+pub(super) struct IncomingWrite {
+    pub(super) key: RecordKey,
+    pub(super) record: Record,
+    pub(super) purpose: WritePurpose,
+    pub(super) fsync: bool,
+    pub(super) floor: Hlc,
+}
 
 impl Replica {
     /// Commits at once if the version is certainly the newest; otherwise reads the stored record first.
-    pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: Requester, why: ReadPurpose) {
-        let ReadPurpose::BeforeWrite {
-            key,
-            record,
-            purpose,
-            fsync,
-            floor,
-        } = why
-        else {
-            return;
-        };
-        let tree = cx.topo.tree_of(&key);
-        let stored = record.version();
-        if cx.known.newest.is_above(&key, &record) {
-            let commit = Commit {
-                from,
-                key,
-                digest: record.digest(),
-                stored,
-                purpose,
-            };
-            self.commit(cx, commit, record, fsync, floor);
+    pub(super) fn write(&mut self, cx: &mut LocalCx<'_>, from: Requester, write: IncomingWrite) {
+        if cx.known.newest.is_above(&write.key, &write.record) {
+            self.commit(cx, from, write.record.version(), write);
         } else {
-            let query = Query::Record(key.clone());
-            let why = ReadPurpose::BeforeWrite {
-                key,
-                record,
-                purpose,
-                fsync,
-                floor,
-            };
-            self.start_read(cx, from, why, tree, query);
+            let (tree, query) = (
+                cx.topo.tree_of(&write.key),
+                Query::Record(write.key.clone()),
+            );
+            self.start_read(cx, from, ReadPurpose::BeforeWrite(write), tree, query);
         }
     }
 
@@ -52,40 +40,24 @@ impl Replica {
         &mut self,
         cx: &mut LocalCx<'_>,
         from: Requester,
-        why: ReadPurpose,
+        write: IncomingWrite,
         found: Option<&Record>,
     ) {
-        let ReadPurpose::BeforeWrite {
-            key,
-            record,
-            purpose,
-            fsync,
-            floor,
-        } = why
-        else {
-            return;
-        };
-        let (tree, name) = (cx.topo.tree_of(&key), purpose_name(purpose));
+        let (purpose, version) = (write.purpose, write.record.version());
+        let (tree, name) = (cx.topo.tree_of(&write.key), purpose_name(purpose));
         let before = found.map(Record::digest);
-        let newer = before.filter(|digest| conflict::supersedes(*digest, &record));
-        let stored = newer.map_or(record.version(), |digest| digest.version);
+        let newer = before.filter(|digest| conflict::supersedes(*digest, &write.record));
+        let stored = newer.map_or(version, |digest| digest.version);
         if purpose == WritePurpose::Client && cx.topo.is_from_future(stored.hlc, cx.now.wall) {
             // No write can win until the offset is raised, so reporting success would be wrong.
             refuse(cx, &from, name, Refusal::ClockDrift);
-        } else if newer.is_some() && !fsync {
+        } else if newer.is_some() && !write.fsync {
             // The stored record may not be fsynced, so a write that asks for an fsync is still committed.
             accept(cx, &from, name, ReplyKind::Written { stored });
-        } else if let Err(refusal) = admit_write(cx, tree, record.version(), purpose, floor) {
+        } else if let Err(refusal) = admit_write(cx, tree, version, purpose, write.floor) {
             refuse(cx, &from, name, refusal);
         } else {
-            let commit = Commit {
-                from,
-                key,
-                digest: record.digest(),
-                stored,
-                purpose,
-            };
-            self.commit(cx, commit, record, fsync, floor);
+            self.commit(cx, from, stored, write);
         }
     }
 
@@ -94,54 +66,40 @@ impl Replica {
         &mut self,
         cx: &mut LocalCx<'_>,
         from: Requester,
-        why: ReadPurpose,
+        write: IncomingWrite,
         found: Option<&Record>,
     ) {
-        let ReadPurpose::BeforeWrite {
-            key,
-            record,
-            purpose,
-            fsync,
-            floor,
-        } = why
-        else {
-            return;
-        };
-        let (tree, name, stored) = (
-            cx.topo.tree_of(&key),
-            purpose_name(purpose),
-            record.version(),
-        );
-        let merged = admit_write(cx, tree, record.version(), purpose, floor).and_then(|()| {
-            cx.merge_siblings(tree, found, &record, floor)
+        let (tree, name) = (cx.topo.tree_of(&write.key), purpose_name(write.purpose));
+        let stored = write.record.version();
+        let merged = admit_write(cx, tree, stored, write.purpose, write.floor).and_then(|()| {
+            cx.merge_siblings(tree, found, &write.record, write.floor)
                 .ok_or(Refusal::Inheriting)
         });
         match merged {
             Err(refusal) => refuse(cx, &from, name, refusal),
-            Ok(merged) if Some(&merged) == found && !fsync => {
+            Ok(merged) if Some(&merged) == found && !write.fsync => {
                 accept(cx, &from, name, ReplyKind::Written { stored });
             }
-            Ok(merged) => {
-                let commit = Commit {
-                    from,
-                    key,
-                    digest: merged.digest(),
-                    stored,
-                    purpose,
-                };
-                self.commit(cx, commit, merged, fsync, floor);
-            }
+            Ok(record) => self.commit(cx, from, stored, IncomingWrite { record, ..write }),
         }
     }
 
-    pub(super) fn commit(
+    /// Starts the commit of a write, whose acknowledgement will name the version `stored`.
+    fn commit(
         &mut self,
         cx: &mut LocalCx<'_>,
-        commit: Commit,
-        record: Record,
-        fsync: bool,
-        floor: Hlc,
+        from: Requester,
+        stored: Version,
+        write: IncomingWrite,
     ) {
+        let (record, fsync, floor) = (write.record, write.fsync, write.floor);
+        let commit = Commit {
+            from,
+            key: write.key,
+            digest: record.digest(),
+            stored,
+            purpose: write.purpose,
+        };
         let is_same = |open: &Commit| open.digest == commit.digest && open.key == commit.key;
         // The open commit will respond. Writing every retransmission would multiply the load on a slow disk.
         let request = (commit.from.node, commit.from.op);

@@ -10,6 +10,7 @@ pub(crate) mod collections;
 pub mod compaction;
 pub mod config_update;
 pub mod databases;
+#[cfg(any(test, feature = "fake"))]
 pub mod fake;
 mod health;
 pub mod initial_buckets;

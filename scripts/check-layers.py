@@ -46,7 +46,7 @@ LAYERS = {
     "protocol/src/shard/coordinator/range": "list watch merge scan changes self",
     "protocol/src/shard/coordinator/transaction": (
         "work keys pace calls homes lanes recent task holder reads plan offers group"
-        " commit outcome evaluate run origin settle self"
+        " origin policy commit outcome evaluate reader writer run settle self"
     ),
     "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",
     "cli/src": "support commands main self",

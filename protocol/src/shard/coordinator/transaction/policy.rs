@@ -2,19 +2,17 @@
 //!
 //! Invariant: this affects only speed. A commit or a pass confirms every result, whatever is remembered here.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use torc_ring::BucketId;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::group::Group;
 use super::origin::Delegated;
-use super::task::Shared;
+use super::task::{ChangingKeys, Shared};
 use super::work::{Member, Work};
 use crate::io::program::DELEGATED_BYTES_MAX;
 use crate::shard::coordinator::context::OpCx;
-use crate::types::time::{Mono, SECOND};
+use crate::types::time::SECOND;
 use crate::wire::delegation::{HomeRequest, HomeRequestKind};
 use crate::wire::message::RequestKind;
 
@@ -25,16 +23,6 @@ const CHANGING_FOR: u64 = SECOND;
 const CONTENDED_FOR: u64 = 2 * SECOND;
 
 const CONTENDED_SLOTS: usize = 1_024;
-
-/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
-/// identified by their lowest key, and have the duration of a pass in microseconds.
-#[derive(Debug, Default)]
-pub(super) struct ChangingKeys(BTreeMap<(BucketId, Bytes), (Mono, u64)>);
-
-/// The transactions that have recently had a conflict, by the slot of their lowest key, and until when they count. Keys
-/// share slots, because a mistake only costs a round trip.
-#[derive(Debug, Default)]
-pub(super) struct ContendedKeys(BTreeMap<usize, Mono>);
 
 impl Group<'_> {
     /// Records that a snapshot of its keys has needed holds.

@@ -10,10 +10,11 @@ use torc_e2e::http::{Client, Request};
 use torc_e2e::shim;
 use torc_e2e::workload::is_long;
 
-const DISK_BYTES_PER_SECOND: usize = 1 << 20;
-const VALUE_BYTES: usize = 256 << 10;
+/// The largest group commit, of 4 MiB, takes 0.5 s. At 2 s the node would count as sick, and `r=all` would be refused.
+const DISK_BYTES_PER_SECOND: usize = 8 << 20;
+const VALUE_BYTES: usize = 1 << 20;
 /// Together they keep 12 s of disk time outstanding, against a deadline of 8 s.
-const WRITERS: usize = 48;
+const WRITERS: usize = 96;
 /// The slow gossip keeps a node that waits for its disk from being marked down.
 const CONFIG: &str = "partition_bits = 4\ndeadline = \"8s\"\n[gossip]\ninterval = \"500ms\"\n";
 

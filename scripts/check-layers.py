@@ -45,7 +45,7 @@ LAYERS = {
     "protocol/src/shard/coordinator/quorum": "plan fanout relay put read_repair get self",
     "protocol/src/shard/coordinator/range": "list watch merge scan changes self",
     "protocol/src/shard/coordinator/transaction": (
-        "work keys pace calls homes lanes recent task holder reads plan offers group"
+        "work keys pace calls homes lanes recent contention task holder reads plan offers group"
         " origin policy commit outcome evaluate reader writer run settle self"
     ),
     "protocol/src/shard/snapshots": "quorums poll readers key page survey holder take self",

@@ -6,6 +6,7 @@
 
 pub(super) mod calls;
 mod commit;
+mod contention;
 mod evaluate;
 mod group;
 mod holder;

@@ -85,8 +85,6 @@ impl Group<'_> {
             writes: false,
         };
         pages.extend(missing.into_iter().map(|it| (it, value)).collect());
-        let checked = self.reads.check_keys(self.limits());
-        checked.map_err(|error| Halt::Failed(error.into()))?;
         if pages.len() > self.limits().pages {
             return Err(Halt::Failed(InvalidTransaction::ValuesTooLarge.into()));
         }

@@ -131,6 +131,12 @@ impl<'a> Group<'a> {
         Ok(())
     }
 
+    /// Fails if the keys that its programs have asked for exceed their limits.
+    pub(super) fn check_keys(&self) -> Result<(), Halt> {
+        let checked = self.reads.check_keys(self.limits());
+        checked.map_err(|error| Halt::Failed(error.into()))
+    }
+
     pub(super) fn check_withdrawn(&self) -> Result<(), Halt> {
         if self.jobs.iter().any(|job| job.is_withdrawn) {
             return Err(Halt::Withdrawn);
@@ -276,14 +282,6 @@ impl<'a> Group<'a> {
         self.reads
             .read(self.task, tags, priority, self.deadlines.prepare);
         self.collect().await
-    }
-
-    pub(super) async fn read_missing(&mut self) -> Result<(), Halt> {
-        let unread = self.reads.unread();
-        if !unread.is_empty() {
-            self.pass(unread).await?;
-        }
-        Ok(())
     }
 
     /// Deletes the values whose expiry another key has reached. Returns whether there were any.

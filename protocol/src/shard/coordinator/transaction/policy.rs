@@ -2,55 +2,36 @@
 //!
 //! Invariant: this affects only speed. A commit or a pass confirms every result, whatever is remembered here.
 
-use bytes::Bytes;
-use torc_ring::BucketId;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
-
 use super::group::Group;
 use super::origin::Delegated;
-use super::task::{ChangingKeys, Shared};
+use super::task::Shared;
 use super::work::{Member, Work};
 use crate::io::program::DELEGATED_BYTES_MAX;
 use crate::shard::coordinator::context::OpCx;
-use crate::types::time::SECOND;
 use crate::wire::delegation::{HomeRequest, HomeRequestKind};
 use crate::wire::message::RequestKind;
-
-/// How long a snapshot's keys count as changing, in microseconds.
-const CHANGING_FOR: u64 = SECOND;
-
-/// How long a key counts as contended after a conflict or a wait for a hold, in microseconds.
-const CONTENDED_FOR: u64 = 2 * SECOND;
-
-const CONTENDED_SLOTS: usize = 1_024;
 
 impl Group<'_> {
     /// Records that a snapshot of its keys has needed holds.
     pub(super) fn mark_changing(&self, pass_time: u64) {
         self.task.with(|cx, task| {
-            let (ChangingKeys(changing), now) = (&mut task.shared.changing, cx.now.mono);
-            changing.retain(|_, (at, _)| now.since(*at) < CHANGING_FOR);
-            let key = Bytes::copy_from_slice(self.reads.key(0));
-            changing.insert((task.header.bucket, key), (now, pass_time));
+            let (changing, bucket) = (&mut task.shared.changing, task.header.bucket);
+            changing.mark(bucket, self.reads.key(0), pass_time, cx.now.mono);
         });
     }
 
     pub(super) fn pass_time_if_changing(&self) -> Option<u64> {
         self.task.with(|cx, task| {
-            let place = (task.header.bucket, self.reads.key(0).clone());
-            let &(at, pass_time) = task.shared.changing.0.get(&place)?;
-            (cx.now.mono.since(at) < CHANGING_FOR).then_some(pass_time)
+            let (changing, bucket) = (&task.shared.changing, task.header.bucket);
+            changing.pass_time(bucket, self.reads.key(0), cx.now.mono)
         })
     }
 
     /// Records that a writer of its keys has had a conflict, or has waited for a hold.
     pub(super) fn mark_contended(&self) {
         self.task.with(|cx, task| {
-            let (slot, until) = (
-                self.slot(task.header.bucket),
-                cx.now.mono.plus(CONTENDED_FOR),
-            );
-            task.shared.contended.0.insert(slot, until);
+            let (contended, bucket) = (&mut task.shared.contended, task.header.bucket);
+            contended.mark(bucket, self.reads.key(0), cx.now.mono);
         });
     }
 
@@ -59,13 +40,9 @@ impl Group<'_> {
         self.jobs.len() > 1
             || (self.is_narrow()
                 && self.task.with(|cx, task| {
-                    let until = task.shared.contended.0.get(&self.slot(task.header.bucket));
-                    until.is_some_and(|&until| cx.now.mono < until)
+                    let (contended, bucket) = (&task.shared.contended, task.header.bucket);
+                    contended.contains(bucket, self.reads.key(0), cx.now.mono)
                 }))
-    }
-
-    fn slot(&self, bucket: BucketId) -> usize {
-        xxh3_64_with_seed(self.reads.key(0), bucket.0.into()) as usize % CONTENDED_SLOTS
     }
 
     /// Marks the keys for which it has had to wait as busy, and agrees on their label with their other users.

@@ -187,6 +187,7 @@ impl<'a, 'task> Reader<'a, 'task> {
             }
             self.group.check_time()?;
             self.group.reads.extend(missing.keys);
+            self.group.check_keys()?;
             self.group.read_pages(missing.pages, &mut pages).await?;
             if !self.group.reads.unread().is_empty() {
                 self.read_snapshot().await?;

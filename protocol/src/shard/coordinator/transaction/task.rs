@@ -5,13 +5,14 @@
 //!
 //! Invariant: a task gets exactly one result for each call that it has not cancelled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use torc_ring::{BucketId, Feature, NodeId, Token};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::calls::{Call, CallResult, Calls};
+use super::contention::{ChangingKeys, ContendedKeys};
 use super::homes::BusyKeys;
 use super::lanes::Lanes;
 use super::recent::Recent;
@@ -228,16 +229,6 @@ impl TaskCx {
         })
     }
 }
-
-/// The snapshots that have recently needed holds, so that the next ones on their keys waste no passes. They are
-/// identified by their lowest key, and have the duration of a pass in microseconds.
-#[derive(Debug, Default)]
-pub(super) struct ChangingKeys(pub(super) BTreeMap<(BucketId, Bytes), (Mono, u64)>);
-
-/// The transactions that have recently had a conflict, by the slot of their lowest key, and until when they count. Keys
-/// share slots, because a mistake only costs a round trip.
-#[derive(Debug, Default)]
-pub(super) struct ContendedKeys(pub(super) BTreeMap<usize, Mono>);
 
 const WIDE_COMMITS_MAX: usize = 32;
 

@@ -41,7 +41,7 @@ impl<'a, 'task> Writer<'a, 'task> {
     pub(super) async fn run(&mut self) -> Replies {
         if self.group.cause == Cause::FailedConditions && self.group.reads.needs_any() {
             // A transaction that fails on a value that its key had during the request fails at that moment.
-            self.group.read_missing().await?;
+            read_missing(self.group).await?;
             for (job, failure) in self.take_failing() {
                 let (event, reply) = failed(failure);
                 self.group.task.respond(job.member, event, reply);
@@ -94,7 +94,7 @@ impl<'a, 'task> Writer<'a, 'task> {
         if holds && !self.uses_recent {
             self.hold().await?;
         }
-        self.group.read_missing().await?;
+        read_missing(self.group).await?;
         if self.group.cause != Cause::FailedConditions && self.group.keyed_transaction().is_none() {
             self.split_off_failing();
         }
@@ -180,8 +180,9 @@ impl<'a, 'task> Writer<'a, 'task> {
             if self.uses_recent {
                 group.reads.take_recent(group.task, 1);
             }
+            group.check_keys()?;
             group.read_pages(missing.pages, &mut pages).await?;
-            group.read_missing().await?;
+            read_missing(group).await?;
             if let Some((mut done, keys)) = kept
                 && group.is_narrow()
                 && group.add_absent_keys(&mut done.draft, keys)
@@ -291,4 +292,13 @@ impl<'a, 'task> Writer<'a, 'task> {
         }
         Ok(replies)
     }
+}
+
+/// Reads the keys that the group needs and has not read yet.
+async fn read_missing(group: &mut Group<'_>) -> Result<(), Halt> {
+    let unread = group.reads.unread();
+    if !unread.is_empty() {
+        group.pass(unread).await?;
+    }
+    Ok(())
 }

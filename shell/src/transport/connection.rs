@@ -98,9 +98,6 @@ pub(super) async fn dial(
             }
         }
     }
-    if let TransportError::Refused { reason, .. } = &last {
-        inner.metrics.refused(reason.label());
-    }
     Err(last)
 }
 
@@ -114,23 +111,13 @@ async fn dial_one(
         .endpoint
         .connect_with(config, addr, PEER_DNS_NAME)
         .map_err(|source| TransportError::Connect { addr, source })?;
-    let lost = |source| TransportError::of(addr, source);
+    let lost = |source| handshake_error(inner, addr, source);
     let connection = connecting.await.map_err(lost)?;
     let (mut out, mut from) = connection.open_bi().await.map_err(lost)?;
     if inner.hello(expected).send(&mut out).await.is_err() {
         return Err(lost(connection.closed().await));
     }
-    let hello = match Hello::receive(&mut from).await {
-        Some(Ok(hello)) => hello,
-        Some(Err(reason)) => {
-            return Err(refuse(
-                &connection,
-                addr,
-                (reason, "cannot decode its handshake".to_owned()),
-            ));
-        }
-        None => return Err(lost(connection.closed().await)),
-    };
+    let hello = receive_hello(inner, &connection, &mut from).await?;
     if let Some(expected) = expected
         && expected != hello.node
         && !inner.is_missing(hello.node)
@@ -142,11 +129,11 @@ async fn dial_one(
             found: hello.node,
         });
     }
-    check_hello(inner, &hello, &connection)
-        .map_err(|refused| refuse(&connection, addr, refused))?;
+    let refused = |refused| refuse(inner, &connection, refused);
+    check_hello(inner, &hello, &connection).map_err(refused)?;
     let node = hello.node;
-    admit(inner, hello, connection.clone(), out, from)
-        .map_err(|refused| refuse(&connection, addr, refused))?;
+    let link = new_link(inner, hello, connection.clone(), out);
+    admit(inner, node, &link, from).map_err(refused)?;
     Ok(node)
 }
 
@@ -161,44 +148,67 @@ pub(super) async fn receive(inner: &Arc<Inner>, incoming: quinn::Incoming) {
             seconds: HANDSHAKE_TIME.as_secs(),
         },
     };
-    if let TransportError::Refused { reason, .. } = &error {
-        inner.metrics.refused(reason.label());
-    }
     // Key by IP: a peer dials from its listener's port, but an unknown sender's port may change each time.
     inner.log_failure(&addr.ip().to_string(), &error);
 }
 
+/// Sends its hello only once it has admitted the peer, so that a refused dial never reports success.
 async fn receive_one(inner: &Arc<Inner>, incoming: quinn::Incoming) -> Result<(), TransportError> {
     let addr = incoming.remote_address();
-    let lost = |source| TransportError::of(addr, source);
+    let lost = |source| handshake_error(inner, addr, source);
     let connection = incoming.accept().map_err(lost)?.await.map_err(lost)?;
-    let (mut out, mut from) = connection.accept_bi().await.map_err(lost)?;
-    let hello = match Hello::receive(&mut from).await {
-        Some(Ok(hello)) => hello,
-        Some(Err(reason)) => {
-            return Err(refuse(
-                &connection,
-                addr,
-                (reason, "cannot decode its handshake".to_owned()),
-            ));
-        }
-        None => return Err(lost(connection.closed().await)),
-    };
-    check_hello(inner, &hello, &connection)
-        .map_err(|refused| refuse(&connection, addr, refused))?;
-    inner
-        .check_incoming(&hello, addr)
-        .await
-        .map_err(|refused| refuse(&connection, addr, refused))?;
+    let (out, mut from) = connection.accept_bi().await.map_err(lost)?;
+    let hello = receive_hello(inner, &connection, &mut from).await?;
+    let refused = |refused| refuse(inner, &connection, refused);
+    check_hello(inner, &hello, &connection).map_err(refused)?;
+    inner.check_incoming(&hello, addr).await.map_err(refused)?;
+    let node = hello.node;
+    let link = new_link(inner, hello, connection.clone(), out);
+    // The lock keeps queued messages behind the hello.
+    let mut out = link.out.lock().await;
+    admit(inner, node, &link, from).map_err(refused)?;
     if inner.hello(None).send(&mut out).await.is_err() {
         return Err(lost(connection.closed().await));
     }
-    admit(inner, hello, connection.clone(), out, from)
-        .map_err(|refused| refuse(&connection, addr, refused))
+    Ok(())
 }
 
-fn refuse(connection: &Connection, addr: SocketAddr, (reason, what): Refused) -> TransportError {
+async fn receive_hello(
+    inner: &Inner,
+    connection: &Connection,
+    from: &mut RecvStream,
+) -> Result<Hello, TransportError> {
+    match Hello::receive(from).await {
+        Some(Ok(hello)) => Ok(hello),
+        Some(Err(reason)) => {
+            let what = "cannot decode its handshake".to_owned();
+            Err(refuse(inner, connection, (reason, what)))
+        }
+        None => {
+            let source = connection.closed().await;
+            Err(handshake_error(inner, connection.remote_address(), source))
+        }
+    }
+}
+
+/// Describes a connection that ended during its handshake, and counts it if this node's TLS refused it.
+fn handshake_error(inner: &Inner, addr: SocketAddr, source: ConnectionError) -> TransportError {
+    let error = TransportError::of(addr, source);
+    if let TransportError::Refused { reason, .. } = &error {
+        inner.metrics.refused(reason.label());
+    }
+    error
+}
+
+/// Counts a refusal, and then tells the peer.
+pub(super) fn refuse(
+    inner: &Inner,
+    connection: &Connection,
+    (reason, what): Refused,
+) -> TransportError {
+    inner.metrics.refused(reason.label());
     connection.close(reason.code(), what.as_bytes());
+    let addr = connection.remote_address();
     TransportError::Refused { addr, reason, what }
 }
 
@@ -247,17 +257,10 @@ fn check_hello(inner: &Inner, hello: &Hello, connection: &Connection) -> Result<
     state.check(hello.node, &Build::of_peer(hello.tail.build.as_ref()))
 }
 
-/// Puts the connection into use.
-fn admit(
-    inner: &Arc<Inner>,
-    hello: Hello,
-    connection: Connection,
-    out: SendStream,
-    from: RecvStream,
-) -> Result<(), Refused> {
+fn new_link(inner: &Inner, hello: Hello, connection: Connection, out: SendStream) -> Arc<Link> {
     // Small frames have priority; large values use the remaining bandwidth.
     let _ = out.set_priority(1);
-    let link = Arc::new(Link {
+    Arc::new(Link {
         id: inner.next_link.fetch_add(1, Ordering::Relaxed),
         dialled: connection.side().is_client(),
         connection,
@@ -270,19 +273,28 @@ fn admit(
         active_ms: AtomicU64::new(inner.clock_ms()),
         counted: parking_lot::Mutex::default(),
         watchdog: parking_lot::Mutex::default(),
-    });
+    })
+}
+
+/// Puts a connection with `node` into use.
+fn admit(
+    inner: &Arc<Inner>,
+    node: NodeId,
+    link: &Arc<Link>,
+    from: RecvStream,
+) -> Result<(), Refused> {
     let peer = loop {
-        let peer = inner.peer_for(hello.node, &link)?;
-        match peer.add(inner.settings.node, &link) {
+        let peer = inner.peer_for(node, link)?;
+        match peer.add(inner.settings.node, link) {
             Ok(()) => break peer,
             Err(NotAdded::Retired) => {}
             Err(NotAdded::Former) => {
-                return Err((Reason::DuplicateId, format!("node id {}", hello.node)));
+                return Err((Reason::DuplicateId, format!("node id {node}")));
             }
         }
     };
     inner.state.read().apply_cut();
-    tokio::spawn(receive_all(inner.clone(), peer, link, from));
+    tokio::spawn(receive_all(inner.clone(), peer, link.clone(), from));
     Ok(())
 }
 

@@ -522,10 +522,8 @@ impl Inner {
 
     /// Closes a connection because the peer misbehaved, and counts and logs the refusal.
     fn refuse_link(&self, link: &Link, reason: Reason, what: String) {
-        self.metrics.refused(reason.label());
-        link.close(reason, &what);
-        let addr = link.connection.remote_address();
-        self.log_failure(&link.name, &TransportError::Refused { addr, reason, what });
+        let error = connection::refuse(self, &link.connection, (reason, what));
+        self.log_failure(&link.name, &error);
     }
 
     /// Logs a failed connection, rate-limited per peer and kind.

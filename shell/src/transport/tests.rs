@@ -420,24 +420,6 @@ async fn refusal(from: &Node, to: &Node) -> Reason {
         .unwrap_or_else(|| panic!("no typed reason: {error}"))
 }
 
-/// Like `refusal`, for a peer that sends its hello before refusing. The hello may arrive first, and then the dial
-/// briefly succeeds.
-async fn late_refusal(from: &Node, to: &Node) -> Reason {
-    let refused = async {
-        loop {
-            match from.transport.dial(&to.member.peer).await {
-                Ok(_) => sleep(Duration::from_millis(5)).await,
-                Err(error) => {
-                    return error
-                        .reason()
-                        .unwrap_or_else(|| panic!("no typed reason: {error}"));
-                }
-            }
-        }
-    };
-    timeout(PATIENCE, refused).await.expect("a refusal in time")
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_of_another_ca_is_refused() {
     let (ours, theirs) = (Cluster::new(), Cluster::new());
@@ -485,8 +467,7 @@ async fn a_copied_data_directory_is_noticed() {
     // The copy dials the original node.
     let copy = cluster.node(1);
     assert_eq!(refusal(&copy, &a).await, Reason::OwnId);
-    // It closes the connection first, and counts the refusal afterwards.
-    eventually("it is counted", || a.refused(Reason::OwnId) == 1).await;
+    assert_eq!(a.refused(Reason::OwnId), 1);
     // Both dial a third node: the first keeps its connection for as long as it runs.
     a.transport.dial(&b.member.peer).await.unwrap();
     b.link(1, true).await;
@@ -495,15 +476,13 @@ async fn a_copied_data_directory_is_noticed() {
     copy.transport.dial(&b.member.peer).await.unwrap();
     b.link(1, false).await;
     b.link(1, true).await;
-    assert_eq!(
-        late_refusal(&cluster.node(1), &b).await,
-        Reason::DuplicateId
-    );
+    assert_eq!(refusal(&cluster.node(1), &b).await, Reason::DuplicateId);
     // A node that dials itself gets `SelfDial`.
     assert_eq!(refusal(&b, &b).await, Reason::SelfDial);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Runs on one thread, so that it never sees a message that is dropped but not yet counted.
+#[tokio::test]
 async fn a_full_queue_drops_and_counts() {
     let cluster = Cluster::new();
     let mut settings = cluster.settings(1);
@@ -675,11 +654,8 @@ async fn invalid_hellos_are_refused() {
         let (mut out, _from) = connection.open_bi().await.unwrap();
         out.write_all(&bytes).await.unwrap();
         assert_eq!(closed_for(&connection).await, Some(reason));
-        let all = || victim.counts.refused.lock().values().sum::<u64>();
-        eventually("it is counted", || {
-            all() == before + 1 && victim.refused(reason) > 0
-        })
-        .await;
+        let all: u64 = victim.counts.refused.lock().values().sum();
+        assert!(all == before + 1 && victim.refused(reason) > 0);
     }
     assert!(victim.transport.peers().is_empty());
 }
@@ -708,7 +684,8 @@ async fn alpn_mismatch_is_refused_on_both_sides() {
     assert_eq!(error.reason(), Some(Reason::WireVersion), "{error}");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+/// Runs on one thread, so that it never heals the link while a message is counted but not yet dropped.
+#[tokio::test]
 async fn cut_link_drops_messages_until_healed() {
     let cluster = Cluster::new();
     let mut nodes = cluster.nodes(2);

@@ -4,7 +4,7 @@ mod growth;
 mod traffic;
 
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use torc_e2e::cluster::{Cluster, Formation, Node, Options, READY_MAX, STOP_MAX};
@@ -16,6 +16,8 @@ use self::traffic::{BUCKETS, Listeners, Traffic};
 use crate::settings::{delay_detection, options};
 
 const ZONES: [&str; 3] = ["a", "b", "c"];
+/// A node whose disk has hung for this long counts as down.
+const DISK_STALLED_AFTER: Duration = Duration::from_secs(2);
 
 struct Zones {
     cluster: Cluster,
@@ -182,14 +184,19 @@ fn siblings_writes_do_not_wait_for_a_hanging_disk() {
     for key in 0..16 {
         node.put(&format!("/kv/carts/before-{key}?w=all"), "v");
     }
+    let hung = Instant::now();
     fs::write(switch(&zones.cluster), "").expect("hang the disk");
     for key in 0..16 {
         let first = Request::put(&format!("/kv/carts/onset-{key}?deadline=500ms"), "v");
         node.ask(&first).expect("a response");
     }
     for key in 0..16 {
-        // The node with that disk still responds to reads, so it does not count as silent.
-        assert_eq!(node.get(&format!("/kv/carts/after-{key}?r=all")), None);
+        // Until it counts as down, the node with that disk responds to reads, so it does not count as silent.
+        let read = Request::get(&format!("/kv/carts/after-{key}?r=all"));
+        let read = node.ask(&read).expect("a response");
+        let is_down = hung.elapsed() >= DISK_STALLED_AFTER
+            && read.json()["type"] == "urn:torc:problem:unavailable";
+        assert!(read.status == 404 || is_down, "{}", read.text());
         node.put(&format!("/kv/carts/after-{key}"), "v");
     }
 }

@@ -22,7 +22,7 @@ use torc_ring::NodeId;
 use super::error::{Reason, TransportError, printable};
 use super::frame::{PREFIX_LEN, Splitter, TooLong};
 use super::hello::Hello;
-use super::peer::{Link, NotAdded, Peer};
+use super::peer::{Link, Peer};
 use super::queue::SMALL_LEN_MAX;
 use super::{Build, Inner, query, tls};
 use crate::logs::debug;
@@ -283,17 +283,7 @@ fn admit(
     link: &Arc<Link>,
     from: RecvStream,
 ) -> Result<(), Refused> {
-    let peer = loop {
-        let peer = inner.peer_for(node, link)?;
-        match peer.add(inner.settings.node, link) {
-            Ok(()) => break peer,
-            Err(NotAdded::Retired) => {}
-            Err(NotAdded::Former) => {
-                return Err((Reason::DuplicateId, format!("node id {node}")));
-            }
-        }
-    };
-    inner.state.read().apply_cut();
+    let peer = inner.add_link(node, link)?;
     tokio::spawn(receive_all(inner.clone(), peer, link.clone(), from));
     Ok(())
 }

@@ -471,11 +471,12 @@ impl Inner {
         peer
     }
 
-    /// Returns the peer of a new connection, adding it as a guest if it is unknown.
-    fn peer_for(
+    /// Adds a connection to its peer, which becomes a guest if it is unknown. One lock covers the checks and the
+    /// addition, so that [`Transport::set_members`] cannot miss the connection of an impostor.
+    fn add_link(
         self: &Arc<Self>,
         node: NodeId,
-        link: &Link,
+        link: &Arc<Link>,
     ) -> Result<Arc<Peer>, (Reason, String)> {
         let mut state = self.state.write();
         if state.stopped {
@@ -505,6 +506,9 @@ impl Inner {
             state.peers.insert(node, peer.clone());
             peer
         };
+        peer.add(self.settings.node, link)
+            .map_err(|peer::Replaced| (Reason::DuplicateId, format!("node id {node}")))?;
+        state.apply_cut();
         Ok(peer)
     }
 

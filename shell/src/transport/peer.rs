@@ -103,17 +103,11 @@ struct Links {
     all: Vec<Arc<Link>>,
     /// Processes that a later one has replaced.
     former: VecDeque<u64>,
-    retired: bool,
 }
 
-/// The reason that a link was not added.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum NotAdded {
-    /// The peer was forgotten meanwhile; look it up again.
-    Retired,
-    /// Another process with this node id has replaced this one and is connected.
-    Former,
-}
+/// A link was not added, because another process with its node id has replaced its own and is connected.
+#[derive(Debug)]
+pub(super) struct Replaced;
 
 impl Peer {
     pub(super) fn new(node: NodeId, role: Role, bounds: Bounds) -> Self {
@@ -181,15 +175,12 @@ impl Peer {
     }
 
     /// Adds a new connection.
-    pub(super) fn add(&self, own: NodeId, link: &Arc<Link>) -> Result<(), NotAdded> {
+    pub(super) fn add(&self, own: NodeId, link: &Arc<Link>) -> Result<(), Replaced> {
         let mut links = self.links.lock();
-        if links.retired {
-            return Err(NotAdded::Retired);
-        }
         let current = links.all.first().map(|link| link.process);
         if current.is_some_and(|current| current != link.process) {
             if links.former.contains(&link.process) {
-                return Err(NotAdded::Former);
+                return Err(Replaced);
             }
             links.take_over();
         }
@@ -219,12 +210,9 @@ impl Peer {
 
     /// Marks a peer without connections as forgotten; false when it has one again.
     pub(super) fn retire(&self) -> bool {
-        let mut links = self.links.lock();
-        if !links.all.is_empty() {
+        if !self.links.lock().all.is_empty() {
             return false;
         }
-        links.retired = true;
-        drop(links);
         self.set_role(Role::Retired);
         true
     }

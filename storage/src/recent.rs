@@ -11,8 +11,10 @@
 //! Between those two moments, some readers see the write and others do not. So a reader's result is merged into
 //! an existing entry, and only the first of several concurrent readers may insert a new one, whether or not its
 //! result stays cached. Once the newer state has been returned, the older one cannot reappear.
+//!
+//! Dropping a range makes the entries of its bucket stale in constant time. They stay until they are read or evicted.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use quick_cache::Weighter;
@@ -20,6 +22,7 @@ use quick_cache::unsync::Cache;
 use torc_protocol::message::RecordKey;
 use torc_protocol::record::Record;
 use torc_protocol::store::Write;
+use torc_ring::BucketId;
 
 /// Number of separately locked slots, to reduce contention.
 const SLOTS: usize = 16;
@@ -27,6 +30,8 @@ const SLOTS: usize = 16;
 const RECORD_BYTES_MAX: usize = 64 << 10;
 /// Number of key groups per slot, each with its own count of completed reads.
 const GROUPS: usize = 256;
+/// Number of bucket groups per slot, each with its own count of dropped ranges.
+const BUCKET_GROUPS: usize = 1_024;
 /// Overhead of an entry besides its key and record: hash table entries and their allocations.
 const ENTRY_BYTES: u64 = 160;
 /// A full slot admits the record of one miss in this many. Most misses are of cold keys, whose entries would be evicted
@@ -38,8 +43,6 @@ const RECORD_BYTES_TYPICAL: usize = 1 << 10;
 /// A bounded cache of records. With zero capacity it caches nothing.
 pub(crate) struct RecordCache {
     slots: Box<[Mutex<Slot>]>,
-    hits: AtomicU64,
-    misses: AtomicU64,
     was_absent: AtomicBool,
 }
 
@@ -48,7 +51,17 @@ struct Slot {
     writes: u64,
     /// Number of completed RocksDB reads per key group; wraps around.
     shown: Box<[u32; GROUPS]>,
-    records: Cache<RecordKey, Record, Weight>,
+    /// Number of dropped ranges per bucket group.
+    drops: Box<[u64; BUCKET_GROUPS]>,
+    records: Cache<RecordKey, Entry, Weight>,
+    hits: u64,
+    misses: u64,
+}
+
+struct Entry {
+    record: Record,
+    /// The count of its bucket group when it was inserted. With any other count, the entry is stale.
+    drops: u64,
 }
 
 /// The result of a cache lookup.
@@ -71,12 +84,20 @@ fn group(key: &RecordKey) -> usize {
     key.token.0 as usize / SLOTS % GROUPS
 }
 
+fn bucket_group(bucket: BucketId) -> usize {
+    bucket.0 as usize % BUCKET_GROUPS
+}
+
+fn weight(key: &RecordKey, record: &Record) -> u64 {
+    (key.key.len() + record.len()) as u64 + ENTRY_BYTES
+}
+
 #[derive(Clone, Copy)]
 struct Weight;
 
-impl Weighter<RecordKey, Record> for Weight {
-    fn weight(&self, key: &RecordKey, record: &Record) -> u64 {
-        (key.key.len() + record.len()) as u64 + ENTRY_BYTES
+impl Weighter<RecordKey, Entry> for Weight {
+    fn weight(&self, key: &RecordKey, entry: &Entry) -> u64 {
+        weight(key, &entry.record)
     }
 }
 
@@ -89,13 +110,14 @@ impl RecordCache {
             Mutex::new(Slot {
                 writes: 0,
                 shown: Box::new([0; GROUPS]),
+                drops: Box::new([0; BUCKET_GROUPS]),
                 records: Cache::with_weighter(each / RECORD_BYTES_TYPICAL, each as u64, Weight),
+                hits: 0,
+                misses: 0,
             })
         };
         Self {
             slots: (0..slots).map(|_| slot()).collect(),
-            hits: AtomicU64::new(0),
-            misses: AtomicU64::new(0),
             was_absent: AtomicBool::new(false),
         }
     }
@@ -109,12 +131,14 @@ impl RecordCache {
         let Some(slot) = self.slot(key) else {
             return Lookup::Miss(Ticket::default());
         };
-        let slot = slot.lock();
-        if let Some(record) = slot.records.get(key) {
-            let record = record.clone();
-            drop(slot);
-            self.hits.fetch_add(1, Ordering::Relaxed);
-            return Lookup::Hit(record);
+        let mut slot = slot.lock();
+        if let Some(entry) = slot.records.get(key) {
+            if entry.drops == slot.drops[bucket_group(key.bucket)] {
+                let record = entry.record.clone();
+                slot.hits += 1;
+                return Lookup::Hit(record);
+            }
+            slot.records.remove(key);
         }
         let (writes, shown) = (slot.writes, slot.shown[group(key)]);
         Lookup::Miss(Ticket { writes, shown })
@@ -123,10 +147,13 @@ impl RecordCache {
     /// Counts the miss and caches RocksDB's result, unless the slot was written since `ticket`. If another read
     /// completed since then, it may have seen a newer record, so the result is only merged into an existing entry.
     pub(crate) fn keep(&self, key: &RecordKey, found: Option<&Record>, ticket: Ticket) {
-        self.was_absent.store(found.is_none(), Ordering::Relaxed);
+        // A store would take the cache line from all other threads.
+        if self.was_absent() != found.is_none() {
+            self.was_absent.store(found.is_none(), Ordering::Relaxed);
+        }
         let Some(slot) = self.slot(key) else { return };
-        self.misses.fetch_add(1, Ordering::Relaxed);
         let mut slot = slot.lock();
+        slot.misses += 1;
         let shown = &mut slot.shown[group(key)];
         let is_first = *shown == ticket.shown;
         // Count the read even if nothing is cached, because its result is still returned.
@@ -137,7 +164,8 @@ impl RecordCache {
         if slot.records.peek(key).is_some() {
             slot.merge(key, Some(record));
         } else if is_first && is_small(record) && slot.admits(key, record, ticket) {
-            slot.records.insert(key.detached(), record.clone());
+            let (record, drops) = (record.clone(), slot.drops[bucket_group(key.bucket)]);
+            slot.records.insert(key.detached(), Entry { record, drops });
         }
     }
 
@@ -147,12 +175,11 @@ impl RecordCache {
         match write {
             Write::Merge { key, record, .. } => self.change(key, taken.then_some(record)),
             Write::Remove { key } => self.change(key, None),
-            // Range drops are too rare to search for their records, so clear the whole cache.
-            Write::Drop(_) => {
+            Write::Drop(range) => {
                 for slot in &self.slots {
                     let mut slot = slot.lock();
                     slot.writes += 1;
-                    slot.records.clear();
+                    slot.drops[bucket_group(range.bucket)] += 1;
                 }
             }
             Write::HintPut { .. }
@@ -187,8 +214,10 @@ impl RecordCache {
 
     /// Returns the numbers of hits and misses.
     pub(crate) fn hits_and_misses(&self) -> (u64, u64) {
-        let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
-        (count(&self.hits), count(&self.misses))
+        self.slots.iter().fold((0, 0), |(hits, misses), slot| {
+            let slot = slot.lock();
+            (hits + slot.hits, misses + slot.misses)
+        })
     }
 
     /// Bytes in use.
@@ -200,23 +229,24 @@ impl RecordCache {
 
 impl Slot {
     fn admits(&self, key: &RecordKey, record: &Record, ticket: Ticket) -> bool {
-        self.records.weight() + Weight.weight(key, record) <= self.records.capacity()
+        self.records.weight() + weight(key, record) <= self.records.capacity()
             || ticket.shown.is_multiple_of(ADMIT_ONE_IN)
     }
 
     /// Merges `news` into the key's entry, if there is one. Evicts the entry if `news` is `None`, or the merge
     /// fails or is too large.
     fn merge(&mut self, key: &RecordKey, news: Option<&Record>) {
-        let Some(mut known) = self.records.peek_mut(key) else {
+        let Some(mut entry) = self.records.peek_mut(key) else {
             return;
         };
+        let known = &mut entry.record;
         let merged = news.and_then(|news| known.clone().merge(news.clone()).ok());
         match merged.filter(is_small) {
             // A stub has the digest of its value.
             Some(merged) if (merged.digest(), merged.len()) == (known.digest(), known.len()) => {}
             Some(merged) => *known = merged.detached(),
             None => {
-                drop(known);
+                drop(entry);
                 self.records.remove(key);
             }
         }
@@ -380,6 +410,30 @@ mod tests {
             recent.written(&write, taken);
             assert_eq!(known(&recent, &key(5)), None, "{write:?}");
         }
+    }
+
+    #[test]
+    fn dropped_range_affects_only_its_bucket() {
+        let recent = RecordCache::new(1 << 20);
+        let of_other_bucket = RecordKey {
+            bucket: BucketId(2),
+            ..key(5)
+        };
+        let (old, new) = (record(1, 10), record(9, 10));
+        keep(&recent, &key(5), &new);
+        keep(&recent, &of_other_bucket, &new);
+        let range = Leftover {
+            bucket: BucketId(1),
+            first: Token(0),
+            last: Token(u64::MAX),
+        };
+        recent.written(&Write::Drop(range), true);
+        assert_eq!(known(&recent, &of_other_bucket), Some(new));
+
+        // The range returns to this node, with an older record.
+        recent.written(&merge(&key(5), &old), true);
+        keep(&recent, &key(5), &old);
+        assert_eq!(known(&recent, &key(5)), Some(old));
     }
 
     #[test]

@@ -28,6 +28,10 @@ pub const BOUND_LEAD: u64 = SECOND / 2;
 /// time that a starting node waits for the physical clock to pass the previous run's bound.
 pub const SLOW_AHEAD_MAX: u64 = SECOND * 5 / 2;
 
+/// A lazy clock keeps renewing its bound for this many microseconds after its last use. A write that finds the bound
+/// behind the clock waits for two fsyncs in a row.
+const LINGER: u64 = 600 * SECOND;
+
 /// Delay before retrying a failed bound write, in microseconds.
 const RETRY_AFTER: u64 = SECOND / 4;
 
@@ -37,7 +41,7 @@ pub struct Pace {
     /// Distance of a new bound ahead of the clock, in microseconds; it is renewed halfway. It is
     /// extended to twice the duration of the last renewal, up to [`SLOW_AHEAD_MAX`].
     pub ahead: u64,
-    /// Renew only while timestamps are being requested.
+    /// Renew only while timestamps are being requested, and for ten minutes afterwards.
     pub lazy: bool,
     /// After a restart, mint nothing until the physical clock has passed the previous run's bound.
     /// Minting above it immediately would be unique too, but ahead of the physical clock, so the
@@ -113,6 +117,10 @@ pub struct HlcClock {
     took: u64,
     /// A timestamp was requested since the last renewal.
     wanted: bool,
+    /// The time of the last renewal that was `wanted`.
+    wanted_at: Option<Wall>,
+    /// A renewal was started in this run.
+    is_renewed: bool,
     /// A timestamp was requested in this run.
     in_use: bool,
     /// Maximum lead of an observed timestamp over the physical clock, in microseconds.
@@ -146,8 +154,9 @@ impl HlcClock {
             pending: None,
             failed: None,
             took: 0,
-            // Persist the first bound eagerly, so that the first write need not wait.
-            wanted: true,
+            wanted: false,
+            is_renewed: false,
+            wanted_at: None,
             in_use: false,
             drift_max,
         };
@@ -248,8 +257,11 @@ impl HlcClock {
     /// The bound that should be made durable now, if any; call [`Self::on_bound_durable`] when it is.
     pub fn renewal(&mut self, wall: Wall) -> Option<Hlc> {
         let paused = |at: Wall| at.0.abs_diff(wall.0) < RETRY_AFTER;
+        let lingers = |at: Wall| at.0.abs_diff(wall.0) < LINGER;
+        // The first bound is persisted eagerly, so that the first write need not wait.
+        let is_needed = self.wanted || !self.is_renewed || self.wanted_at.is_some_and(lingers);
         if self.pending.is_some()
-            || (self.pace.lazy && !self.wanted)
+            || (self.pace.lazy && !is_needed)
             || self.failed.is_some_and(paused)
         {
             return None;
@@ -262,8 +274,10 @@ impl HlcClock {
             return None;
         }
         let next = Hlc::from_micros((now + ahead).max(last + lead));
-        self.pending = Some((next, wall));
-        self.wanted = false;
+        (self.pending, self.is_renewed) = (Some((next, wall)), true);
+        if std::mem::take(&mut self.wanted) {
+            self.wanted_at = Some(wall);
+        }
         Some(next)
     }
 
@@ -314,6 +328,26 @@ mod tests {
         );
         clock.on_bound_durable(Wall(0));
         assert!(clock.mint(Wall(1_000)).expect("minted") < bound);
+    }
+
+    #[test]
+    fn write_after_a_pause_finds_the_bound_ahead() {
+        let mut clock = HlcClock::new(0, Hlc(0), 60 * SECOND, Pace::WRITES);
+        let mut wall = Wall(100 * SECOND);
+        // Returns the number of renewals during a pause, and whether a write must then wait for one.
+        let mut write_after = |pause: u64| {
+            let mut renewals = 0;
+            for _ in 0..pause / (SECOND / 4) {
+                wall.0 += SECOND / 4;
+                renewals += u64::from(clock.renewal(wall).is_some());
+                clock.on_bound_durable(wall);
+            }
+            (renewals, clock.mint(wall).is_err())
+        };
+        assert_eq!(write_after(60 * SECOND), (1, true));
+        assert_eq!(write_after(2 * SECOND), (4, false));
+        assert_eq!(write_after(LINGER - SECOND), (1_198, false));
+        assert_eq!(write_after(2 * LINGER), (1_200, true));
     }
 
     #[test]

@@ -314,3 +314,23 @@ fn unconfirmed_clock_writes_but_expires_nothing() {
     };
     assert_eq!(now_micros, right.wall_at(cluster.now.mono).0);
 }
+
+#[test]
+fn write_after_a_pause_waits_for_one_commit() {
+    let mut cluster = Cluster::new(3);
+    cluster.advance(2 * SECOND);
+    cluster.write(A, KEY, b"first");
+    for pause in [1_500 * MS, 60 * SECOND] {
+        cluster.advance(pause);
+        cluster.hold_commits(&[A]);
+        let write = cluster.client(A, put(KEY, b"later"));
+        cluster.settle();
+        let reply = cluster.reply(write);
+        assert!(
+            matches!(reply, Some(ClientReply::Stored { .. })),
+            "{reply:?}"
+        );
+        cluster.release_commits(A);
+        cluster.settle();
+    }
+}

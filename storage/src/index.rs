@@ -12,12 +12,14 @@ use torc_ring::BucketId;
 pub(crate) use self::gaps::Gaps;
 use self::reader::Reader;
 pub(crate) use self::reader::seek;
+pub(crate) use self::timer::PageTimer;
 use crate::read::{KEYS_CHUNK, ReadFailure, corrupt, uncached_options};
 use crate::rocks::Inner;
 use crate::schema::{self, Arena, INDEX};
 
 mod gaps;
 mod reader;
+mod timer;
 
 /// A scan is short if it asks for at most this many keys, or its range has no more.
 const SHORT_LIMIT: u32 = 64;

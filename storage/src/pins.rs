@@ -20,7 +20,7 @@ use torc_protocol::wire::scan::ScanRequest;
 use torc_protocol::wire::snapshot::slot_of;
 use torc_ring::BucketId;
 
-use crate::index::{current_entry, seek};
+use crate::index::{PageTimer, current_entry, seek};
 use crate::read::KEYS_CHUNK;
 use crate::rocks::Inner;
 use crate::schema::{self, Arena, INDEX, RECORDS};
@@ -174,6 +174,7 @@ impl Pin {
                 .db
                 .raw_iterator_cf_opt(inner.db.family(INDEX), bounded),
             arena: Arena::with_chunk_size(KEYS_CHUNK),
+            timer: PageTimer::start(),
         };
         index::scan(&mut reader, request, QUERY_KEYS_MAX)
     }
@@ -185,6 +186,7 @@ struct Reader<'a> {
     options: ReadOptions,
     entries: DBRawIterator<'a>,
     arena: Arena,
+    timer: PageTimer,
 }
 
 impl IndexReader for Reader<'_> {
@@ -203,6 +205,10 @@ impl IndexReader for Reader<'_> {
             self.entries.next();
         }
         current_entry(self.inner, &self.entries, &mut self.arena)
+    }
+
+    fn is_overdue(&mut self) -> bool {
+        self.timer.check()
     }
 
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {

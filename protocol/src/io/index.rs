@@ -39,6 +39,11 @@ pub trait IndexReader {
     /// Notes that scans from this time on, in microseconds since 1970, need not see the current entry until
     /// its key is written again.
     fn mark_dead(&mut self, _since_micros: u64) {}
+
+    /// Returns whether the page should end with the current entry, because a slow disk has used up its time.
+    fn is_overdue(&mut self) -> bool {
+        false
+    }
 }
 
 /// Returns whether scans must see the record, as far as its replica can tell.
@@ -101,6 +106,7 @@ pub fn scan(
             || examined >= entries_max.min(QUERY_KEYS_MAX)
             || page_bytes >= PAGE_BYTES_MAX
             || read_bytes >= READ_BYTES_MAX
+            || reader.is_overdue()
         {
             range.pass_key(&key.key);
             page.next = range.position().map(Blob);

@@ -492,3 +492,24 @@ fn index_sweep_resumes_after_a_crash_and_runs_only_after_a_loss() {
     cluster.advance(20 * SECOND);
     assert_eq!(cluster.swept(A), 0);
 }
+
+#[test]
+fn resent_scan_does_not_read_a_slow_disk_again() {
+    let mut cluster = ordered(3, 0);
+    cluster.write(A, b"k", b"v");
+    for node in cluster.ids() {
+        cluster.hold_reads(node);
+    }
+    let request = cluster.client(A, ClientOp::Scan(Box::new(prefix(""))));
+    cluster.advance(SECOND);
+    for node in cluster.ids() {
+        assert_eq!(cluster.waiting_scans(node), 1, "{node}");
+        cluster.release_reads(node);
+    }
+    cluster.settle();
+    let reply = cluster.reply(request);
+    assert!(
+        matches!(&reply, Some(ClientReply::Scanned { items, .. }) if items.len() == 1),
+        "{reply:?}"
+    );
+}

@@ -15,8 +15,8 @@ use torc_protocol::time::MS;
 use torc_protocol::wire::scan::ScanRequest;
 use torc_ring::BucketId;
 
-use super::current_entry;
 use super::gaps::{Contents, Ticket};
+use super::{PageTimer, current_entry};
 use crate::read::KEYS_CHUNK;
 use crate::rocks::Inner;
 use crate::schema::{self, Arena, INDEX};
@@ -49,6 +49,7 @@ pub(super) struct Reader<'a> {
     arena: Arena,
     /// The bytes that a short scan may still read.
     budget: Option<Cell<usize>>,
+    timer: PageTimer,
 }
 
 /// The keys since the last seek or live entry.
@@ -77,6 +78,7 @@ impl<'a> Reader<'a> {
             counters: PerfContext::default(),
             arena: Arena::with_chunk_size(KEYS_CHUNK),
             budget: None,
+            timer: PageTimer::start(),
         }
     }
 
@@ -224,6 +226,10 @@ impl IndexReader for Reader<'_> {
             budget.set(budget.get().checked_sub(cost).ok_or(StoreError::Failed)?);
         }
         Ok(record)
+    }
+
+    fn is_overdue(&mut self) -> bool {
+        self.timer.check()
     }
 
     fn mark_dead(&mut self, since_micros: u64) {

@@ -57,6 +57,15 @@ impl Scanner {
         request: Box<ScanRequest>,
         share: Option<Share>,
     ) {
+        // A coordinator resends its request while the disk is slow. Reading the page again would only slow that further.
+        let id = |it: &Requester| (it.node, it.op, it.ring);
+        if self
+            .reads
+            .values()
+            .any(|(other, ..)| id(other) == id(&from))
+        {
+            return;
+        }
         if !self.has_room(request.bucket) {
             return refuse(cx, &from, "scan", Refusal::Overloaded);
         }

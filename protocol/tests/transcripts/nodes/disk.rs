@@ -91,6 +91,14 @@ impl Cluster {
         true
     }
 
+    /// Counts the node's pending scans of its index.
+    pub fn waiting_scans(&self, id: NodeId) -> usize {
+        let reads = self.peek(id).reads.iter();
+        reads
+            .filter(|(_, query, _)| matches!(query, Query::Scan(_)))
+            .count()
+    }
+
     /// Counts the node's pending digest scans.
     pub fn waiting_digests(&self, id: NodeId) -> usize {
         let reads = self.peek(id).reads.iter();

@@ -14,6 +14,7 @@ use torc_protocol::time::{Mono, Now, Wall};
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId};
 use torc_storage::Store;
 
+use super::affinity::Affinity;
 use super::backpressure::{Permit, Signals};
 use super::cluster_task::ClusterMail;
 use super::published::Published;
@@ -61,6 +62,7 @@ struct Inner {
     wall_start: OnceLock<SystemTime>,
     /// Spreads scans over the shards.
     scans: AtomicU16,
+    affinity: Affinity,
     published: Published,
     tenants: Tenants,
     values: Values,
@@ -133,6 +135,7 @@ impl RuntimeHandle {
             published: Published::new(mailboxes.requests.len()),
             mailboxes,
             scans: AtomicU16::new(0),
+            affinity: Affinity::default(),
             parts: parts.map_or_else(OnceLock::new, OnceLock::from),
         }))
     }
@@ -327,7 +330,8 @@ impl RuntimeHandle {
         let Some(partition) = self.partition_of(&request) else {
             return ClientReply::Failed(ClientError::NotReady);
         };
-        let shard = usize::from(partition.0) & (self.0.mailboxes.requests.len() - 1);
+        let shards = self.0.mailboxes.requests.len();
+        let shard = usize::from(partition.0) & (shards - 1);
         let (received, is_write) = (self.mono(), request.op.is_write());
         let left = Duration::from_micros(request.deadline.since(received));
         let reach = |quorum| self.reach(request.bucket, is_write, quorum);
@@ -350,6 +354,13 @@ impl RuntimeHandle {
         if (!is_write || permit.is_some()) && self.declines(is_write, left) {
             return ClientReply::Failed(ClientError::NotReady);
         }
+        let route = match &request.op {
+            ClientOp::Transact(transaction) if is_write && shards > 1 => {
+                Some(self.0.affinity.route(request.bucket, transaction, shard))
+            }
+            _ => None,
+        };
+        let shard = route.as_ref().map_or(shard, |it| it.shard);
         let (reply, answer) = oneshot::channel();
         let Some(queue) = self.0.mailboxes.requests.get(shard) else {
             return ClientReply::Failed(ClientError::NotReady);
@@ -434,7 +445,7 @@ impl RuntimeHandle {
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. }
             | ClientOp::Verify { key } => ring.partition(ring.token(request.bucket, key)),
-            // Any shard would do. The primary's saves its Decide a hop.
+            // Unless its keys are busy, any shard would do. The primary's saves its Decide a hop.
             ClientOp::Transact(transaction) => {
                 let primary = transaction.ops.first().map_or(&[][..], |op| &op.key);
                 ring.partition(ring.token(request.bucket, primary))

@@ -1,6 +1,7 @@
 //! The tasks that drive the protocol's state machines, their mailboxes and their published status.
 
 mod activity;
+mod affinity;
 mod background;
 mod backpressure;
 mod clock;

@@ -23,8 +23,8 @@ if [[ -v ROCKSDB_STATIC ]]; then
   [ -n "$found" ] || fail "no rocksdb/version.h is near $directory; set ROCKSDB_INCLUDE_DIR"
   # Otherwise the last step of the build would fail, with thousands of undefined symbols.
   needed=$(nm --undefined-only "$directory/librocksdb.a" 2>/dev/null || true)
-  ! grep -qE ' (ZSTD_|BZ2_|deflate|_ZN6snappy|io_uring_)' <<<"$needed" ||
-    fail "$directory/librocksdb.a needs a library other than LZ4; use the shared library"
+  ! grep -qE ' (BZ2_|deflate|_ZN6snappy|io_uring_)' <<<"$needed" ||
+    fail "$directory/librocksdb.a needs a library other than LZ4 and zstd; use the shared library"
 else
   [ -e "$directory/librocksdb.so" ] || fail "$directory has no librocksdb.so (for librocksdb.a, set ROCKSDB_STATIC=1)"
   library=$(basename "$(realpath "$directory/librocksdb.so")")
@@ -32,3 +32,5 @@ else
   found=${library#librocksdb.so.}.
 fi
 [[ $found == "$wanted".* ]] || fail "$directory has RocksDB ${found%.}"
+# Without it, a node would take its own files for damaged.
+grep -qa ZSTD_decompress "$directory/${library:-librocksdb.a}" || fail "$directory has a RocksDB that was built without zstd"

@@ -64,6 +64,7 @@ fn limit_compactions(inner: &Inner, bytes: u64) {
 
 fn flush_and_compact(inner: &Inner, scope: Scope, rewrite: bool) -> Result<(), CompactError> {
     inner.db.flush_all()?;
+    inner.last_level.update(inner);
     // The binding discards a compaction's status.
     let errors = || inner.db.property_int_value(properties::BACKGROUND_ERRORS);
     let before = errors()?;

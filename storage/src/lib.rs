@@ -33,6 +33,7 @@ mod hints;
 mod index;
 mod journal;
 mod key_list;
+mod last_level;
 mod level0;
 mod log_file;
 mod lookup;

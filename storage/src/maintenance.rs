@@ -1,5 +1,5 @@
 //! The store's maintenance thread. It syncs the mark and, under [`Durability::Interval`], the WAL. It also
-//! probes the disk, detects stuck compactions, and resizes the memtable and level 0.
+//! probes the disk, detects stuck compactions, resizes the memtable and level 0, and chooses the last level's compression.
 
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -111,6 +111,7 @@ fn run(stop: &Stop, inner: &Weak<Inner>) {
             look_due = Instant::now() + LOOK_EVERY;
             backlog.look(&inner);
             resizer.sample(&inner);
+            inner.last_level.update(&inner);
         }
         resizer.update(&inner);
     }

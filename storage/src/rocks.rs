@@ -25,6 +25,7 @@ use crate::database::Database;
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::heal::{self, Healing};
 use crate::index::Gaps;
+use crate::last_level::LastLevel;
 use crate::level0::Slowdown;
 use crate::lookup::Lookups;
 use crate::maintenance::MaintenanceThread;
@@ -96,6 +97,7 @@ pub(crate) struct Inner {
     pub(crate) space: Space,
     pub(crate) stall: Stall,
     pub(crate) slowdown: Slowdown,
+    pub(crate) last_level: LastLevel,
     pub(crate) reclaimer: Reclaimer,
     pub(crate) options: Options,
     /// Set by a [`Fatal`] that did not exit the process. All further writes fail.
@@ -159,6 +161,7 @@ impl Store {
             pending: PendingWrites::new(),
             stall: Stall::default(),
             slowdown: Slowdown::new(),
+            last_level: LastLevel::default(),
             reclaimer: Reclaimer::default(),
             mark,
             space: Space::new(options.path.clone(), options.reserve),

@@ -100,6 +100,7 @@ features! {
     SiblingCopies => "copying a key that has more siblings than a write may create",
     LargeNodes => "repair from journals, and background work that resumes",
     Healing => "healing damaged files",
+    Compression => "compressing values between zones, and with zstd on disk",
 }
 
 impl Feature {
@@ -146,8 +147,8 @@ impl Config {
     /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
     /// a record in a new format before it has applied this config.
     ///
-    /// A step that adds only features from [`Feature::SiblingCopies`] to [`Feature::Healing`] has no such format. It keeps
-    /// the ring version, because a new one ends the change stream cursors that have skipped a zone.
+    /// A step that adds only features from [`Feature::SiblingCopies`] to [`Feature::Compression`] has no such format.
+    /// It keeps the ring version, because a new one ends the change stream cursors that have skipped a zone.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
         let mut next = Self {
@@ -156,7 +157,7 @@ impl Config {
         };
         if self.supports(Feature::LargeClusters)
             && cluster_version > self.cluster_version
-            && cluster_version <= Feature::Healing.version()
+            && cluster_version <= Feature::Compression.version()
         {
             next.ring_version = self.ring_version;
         }

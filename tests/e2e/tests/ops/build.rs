@@ -128,10 +128,11 @@ fn a_prebuilt_rocksdb_must_be_the_right_release() {
     assert!(fail(&mut check("")).contains("has no librocksdb.so"));
     assert!(fail(&mut check("ROCKSDB_STATIC=1")).contains("has no librocksdb.a"));
 
-    let install = |major: u8, minor: u8| {
+    let install = |major: u8, minor: u8, symbol: &str| {
         let library = format!("librocksdb.so.{major}.{minor}.1");
         fs::create_dir_all(path.join("include/rocksdb")).expect("create the directory");
-        let header = format!("#define ROCKSDB_MAJOR {major}\n#define ROCKSDB_MINOR {minor}\n");
+        let header =
+            format!("#define ROCKSDB_MAJOR {major}\n#define ROCKSDB_MINOR {minor}\n{symbol}");
         for name in [&library, "librocksdb.a", "include/rocksdb/version.h"] {
             fs::write(path.join(name), &header).expect("write the file");
         }
@@ -139,10 +140,12 @@ fn a_prebuilt_rocksdb_must_be_the_right_release() {
         fs::rename(path.join("link"), path.join("librocksdb.so")).expect("rename");
     };
     for variables in ["", "ROCKSDB_STATIC=1"] {
-        install(7, 8);
+        install(7, 8, "ZSTD_decompress");
         let error = fail(&mut check(variables));
         assert!(error.contains("has RocksDB 7.8"), "{error}");
-        install(11, 8);
+        install(11, 8, "");
+        assert!(fail(&mut check(variables)).contains("built without zstd"));
+        install(11, 8, "ZSTD_decompress");
         succeed(&mut check(variables));
     }
 

@@ -2,6 +2,7 @@
 
 pub mod change_cursor;
 pub mod context;
+pub mod excerpt;
 pub mod hidden;
 pub mod hlc;
 pub mod key_range;

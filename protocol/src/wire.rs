@@ -10,6 +10,7 @@ use torc_ring::{BucketId, ClusterVersion, Config, ConfigError, Token};
 use crate::codec::{
     self, BorrowDecode, BorrowDecoder, Decode, DecodeError, Encode, EncodeError, Encoder,
 };
+use crate::types::excerpt::Excerpt;
 use crate::types::record::{KEY_LEN_MAX, Record, VALUE_LEN_MAX};
 use crate::types::siblings::SiblingLimit;
 use crate::wire::message::{PeerMessage, RecordKey, SiblingWrite};
@@ -276,6 +277,28 @@ impl<'de> BorrowDecode<'de, Frame> for Record {
         let bytes = Blob::borrow_decode(decoder)?.0;
         Self::parse(bytes)
             .map_err(|_| DecodeError::Other("record is malformed or fails its checksum"))
+    }
+}
+
+impl Encode for Excerpt {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        (self.digest, self.extent, &self.record).encode(encoder)
+    }
+}
+
+impl<'de> BorrowDecode<'de, Frame> for Excerpt {
+    fn borrow_decode<D: BorrowDecoder<'de, Context = Frame>>(
+        decoder: &mut D,
+    ) -> Result<Self, DecodeError> {
+        let excerpt = Self {
+            digest: Decode::decode(decoder)?,
+            extent: Decode::decode(decoder)?,
+            record: Record::borrow_decode(decoder)?,
+        };
+        if !excerpt.is_consistent() {
+            return Err(DecodeError::Other("an excerpt does not match its record"));
+        }
+        Ok(excerpt)
     }
 }
 

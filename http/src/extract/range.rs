@@ -2,6 +2,7 @@
 //! units get the whole value, as the RFC permits.
 
 use http::HeaderValue;
+use torc_protocol::types::excerpt::ByteRange;
 
 /// The part of a value that a `Range` header requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,37 +17,30 @@ pub(crate) enum RangeRequest {
 
 /// Reads a `Range` header against a value of `len` bytes.
 pub(crate) fn parse(value: &HeaderValue, len: u64) -> RangeRequest {
-    let Ok(text) = value.to_str() else {
-        return RangeRequest::Whole;
-    };
-    let Some((unit, set)) = text.split_once('=') else {
-        return RangeRequest::Whole;
-    };
-    if !unit.trim().eq_ignore_ascii_case("bytes") || set.contains(',') {
-        return RangeRequest::Whole;
+    match requested(value).map(|range| range.within(len)) {
+        None => RangeRequest::Whole,
+        Some(range) if range.is_empty() => RangeRequest::Unsatisfiable,
+        Some(range) => RangeRequest::Part {
+            first: range.start,
+            last: range.end - 1,
+        },
     }
-    let Some((first, last)) = set.trim().split_once('-') else {
-        return RangeRequest::Whole;
-    };
-    let (Some(first), Some(last)) = (Number::read(first), Number::read(last)) else {
-        return RangeRequest::Whole;
-    };
-    match (first, last) {
-        (Number::Absent, Number::Absent) => RangeRequest::Whole,
-        (Number::Given(first), Number::Given(last)) if last < first => RangeRequest::Whole,
-        (Number::Absent, Number::Given(suffix)) if suffix > 0 && len > 0 => RangeRequest::Part {
-            first: len.saturating_sub(suffix),
-            last: len - 1,
-        },
-        (Number::Given(first), Number::Absent) if first < len => RangeRequest::Part {
-            first,
-            last: len - 1,
-        },
-        (Number::Given(first), Number::Given(last)) if first < len => RangeRequest::Part {
-            first,
-            last: last.min(len - 1),
-        },
-        _ => RangeRequest::Unsatisfiable,
+}
+
+/// Reads a `Range` header; `None` if it is to be ignored.
+pub(crate) fn requested(value: &HeaderValue) -> Option<ByteRange> {
+    let (unit, set) = value.to_str().ok()?.split_once('=')?;
+    if !unit.trim().eq_ignore_ascii_case("bytes") || set.contains(',') {
+        return None;
+    }
+    let (first, last) = set.trim().split_once('-')?;
+    match (Number::read(first)?, Number::read(last)?) {
+        (Number::Absent, Number::Absent) => None,
+        (Number::Absent, Number::Given(suffix)) => Some(ByteRange::Suffix(suffix)),
+        (Number::Given(first), Number::Absent) => Some(ByteRange::Span(first, u64::MAX)),
+        (Number::Given(first), Number::Given(last)) => {
+            (first <= last).then_some(ByteRange::Span(first, last.saturating_add(1)))
+        }
     }
 }
 

@@ -14,6 +14,7 @@ use torc_protocol::client::Value;
 use torc_protocol::context::Context;
 use torc_protocol::record::{CONTENT_TYPE_MAX, Record};
 use torc_protocol::register::Outcome;
+use torc_protocol::types::excerpt::Extent;
 use torc_protocol::version::Digest;
 use torc_shell::service::keys::{
     Change, Delivery, Found, KeyError, OpenBucket, ReadFrom, WatchUntil, WriteOptions, Written,
@@ -24,7 +25,7 @@ use crate::context::Call;
 use crate::extract::conditions::{self, Known, Tags};
 use crate::extract::path::parse_escaped_path;
 use crate::extract::query::{self, KeyQuery};
-use crate::extract::range::{self, RangeRequest};
+use crate::extract::range::RangeRequest;
 use crate::extract::resource::refuse_path;
 use crate::extract::{body, headers};
 use crate::openapi::{Binary, params};
@@ -33,6 +34,8 @@ use crate::render::header_values::{self, HeaderBuffer, RESPOND_ASYNC, SUPERSEDED
 use crate::render::problem::{Problem, Refused};
 use crate::render::response::{Reply, json_response, no_content, reserve};
 use crate::render::siblings;
+
+mod part;
 
 /// The default `limit` of a collection's items.
 const ITEMS_DEFAULT: usize = 1_000;
@@ -156,12 +159,15 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
             call.request(target.timeout),
             ReadFrom::Replicas(query.quorum),
         );
-        let mut found = keys.get(request, bucket, key, from).await?;
+        let (mut found, extent) = match part::wanted(call, tags.as_ref()) {
+            Some(part) => Box::pin(part::read(call, &target, part, tags.as_ref())).await?,
+            None => (keys.get(request, bucket, key, from).await?, None),
+        };
         if found.is_cached {
             trace::mark("cache", "served by Redis");
         }
         let items = target.items(call, &mut found).await?;
-        return render(call, &target, (found, items), tags.as_ref(), None);
+        return render(call, &target, (found, extent, items), tags.as_ref(), None);
     };
     let known = match tags.as_ref().map_or(Known::NotOne, Tags::single) {
         Known::State(digest) => Some(digest),
@@ -176,7 +182,7 @@ pub(crate) async fn get(call: &Call<'_>) -> Reply {
     if found.record.as_ref().map(Record::digest) != known {
         items = target.items(call, &mut found).await?;
     }
-    render(call, &target, (found, items), tags.as_ref(), known)
+    render(call, &target, (found, None, items), tags.as_ref(), known)
 }
 
 /// Delete a key
@@ -200,11 +206,12 @@ pub(crate) async fn delete(call: &Call<'_>) -> Reply {
     write(call, &target, Change::Delete, context).await
 }
 
-/// Responds to a read. A collection is shown as its `items`. `watched` is the state that a watch waited on.
+/// Responds to a read. With an `extent`, only that part of the value was read. A collection is shown as its `items`.
+/// `watched` is the state that a watch waited on.
 fn render(
     call: &Call<'_>,
     target: &KeyRequest,
-    (found, items): (Found, Option<Record>),
+    (found, extent, items): (Found, Option<Extent>, Option<Record>),
     known: Option<&Tags<'_>>,
     watched: Option<Digest>,
 ) -> Reply {
@@ -216,13 +223,8 @@ fn render(
         return if is_unchanged {
             Ok(target.unchanged(&digest))
         } else if record.is_visible(now_micros) {
-            render_value(
-                call,
-                target,
-                items.as_ref().unwrap_or(&record),
-                digest,
-                known,
-            )
+            let value = items.as_ref().map_or((&record, extent), |it| (it, None));
+            render_value(call, target, value, digest, known)
         } else {
             Ok(target.gone(&digest))
         };
@@ -233,7 +235,7 @@ fn render(
         [] => target.gone(&digest),
         [value] => {
             value.share(reserve(call, value.as_bytes().clone())?);
-            render_value(call, target, value, digest, known)?
+            render_value(call, target, (value, extent), digest, known)?
         }
         values => {
             let as_json = headers::accepts(call.heads.accept, &siblings::MEDIA) == Some(1);
@@ -249,7 +251,7 @@ fn render(
 fn render_value(
     call: &Call<'_>,
     target: &KeyRequest,
-    record: &Record,
+    (record, extent): (&Record, Option<Extent>),
     digest: Digest,
     known: Option<&Tags<'_>>,
 ) -> Result<Response<Body>, Refused> {
@@ -272,24 +274,12 @@ fn render_value(
         return Ok(target.unchanged(&digest));
     }
     let value = record.value_bytes();
-    let len = value.len() as u64;
+    let (offset, len) = extent.map_or((0, value.len() as u64), |it| (it.start, it.value_len));
     let is_get = call.parts.method == Method::GET;
-    let asked = match call.heads.range {
-        Some(range)
-            if is_get
-                && call
-                    .heads
-                    .if_range
-                    .is_none_or(|tag| conditions::if_range_matches(tag, &digest)) =>
-        {
-            range::parse(range, len)
-        }
-        _ => RangeRequest::Whole,
-    };
-    let (status, part, content_range) = match asked {
+    let (status, part, content_range) = match part::range_of(call, &digest, len) {
         RangeRequest::Whole => (StatusCode::OK, value, None),
         RangeRequest::Part { first, last } => {
-            let part = value.slice(first as usize..=last as usize);
+            let part = value.slice((first - offset) as usize..=(last - offset) as usize);
             (StatusCode::PARTIAL_CONTENT, part, Some((first, last)))
         }
         RangeRequest::Unsatisfiable => return Err(Problem::range(len)),

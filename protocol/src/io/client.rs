@@ -12,6 +12,7 @@ use crate::io::program::{Program, ProgramOutput};
 use crate::io::snapshot::{SnapshotOp, SnapshotResult};
 use crate::io::stream::{ChangePage, ChangesOp};
 use crate::io::transaction::{InvalidTransaction, Transaction, TxnOutcome};
+use crate::types::excerpt::{Extent, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::{Parts, Record};
@@ -85,6 +86,15 @@ pub enum ClientOp {
         key: Bytes,
         /// Replicas to wait for; the bucket's default otherwise.
         r: Option<Quorum>,
+    },
+    /// Like [`Self::Get`], where a part of the value suffices. The reply may be [`ClientReply::FoundPart`].
+    GetPart {
+        /// 1..=1024 bytes.
+        key: Bytes,
+        /// Replicas to wait for; the bucket's default otherwise.
+        r: Option<Quorum>,
+        /// The part.
+        part: Box<ValuePart>,
     },
     /// Read a key once its digest differs from `known`, or at the deadline. A large value whose
     /// digest is `known` is returned without its content.
@@ -320,6 +330,7 @@ impl ClientOp {
                     | MultiStepOp::PutIfMissing { .. }
             ),
             Self::Get { .. }
+            | Self::GetPart { .. }
             | Self::Watch { .. }
             | Self::Verify { .. }
             | Self::List { .. }
@@ -423,6 +434,21 @@ pub fn record_with_offset(
     })
 }
 
+impl ClientReply {
+    /// Returns the reply to a read. With an `extent`, the record has only that part of its value.
+    #[must_use]
+    pub fn found(record: Option<Record>, extent: Option<Extent>, now_micros: u64) -> Self {
+        match (record, extent) {
+            (Some(record), Some(extent)) => Self::FoundPart {
+                record,
+                extent,
+                now_micros,
+            },
+            (record, _) => Self::Found { record, now_micros },
+        }
+    }
+}
+
 /// Returns the unconditional update that stores a value, or deletes the key where there is none.
 #[must_use]
 pub fn update_of(value: Option<Value>) -> Update {
@@ -461,6 +487,15 @@ pub enum ClientReply {
         /// May be a tombstone or an expired value, which the front end uses only for its context.
         record: Option<Record>,
         /// Microseconds since 1970 by the coordinator's clock, against which expiry is judged.
+        now_micros: u64,
+    },
+    /// Like [`Self::Found`], with only a part of the value.
+    FoundPart {
+        /// See [`Excerpt::shown`](crate::types::excerpt::Excerpt::shown).
+        record: Record,
+        /// The place of the part in the value.
+        extent: Extent,
+        /// As in [`Self::Found`].
         now_micros: u64,
     },
     /// Each replica's state: current replicas in preference order, then those of the target ring.

@@ -113,7 +113,7 @@ impl ClientOp {
     pub fn at(self, snapshot: Option<SnapshotId>) -> Self {
         let Some(id) = snapshot else { return self };
         let read = match self {
-            Self::Get { key, .. } => SnapshotRead::Key(key),
+            Self::Get { key, .. } | Self::GetPart { key, .. } => SnapshotRead::Key(key),
             Self::Scan(op) => SnapshotRead::Scan(*op),
             Self::List {
                 partition,

@@ -19,6 +19,7 @@ use crate::shard::local::LocalCx;
 use crate::shard::local::trees::{self};
 use crate::shard::settings::ShardSettings;
 use crate::shard::topology::TreeId;
+use crate::types::excerpt::ValuePart;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Outline, Record};
 use crate::types::time::{Mono, SECOND};
@@ -90,6 +91,8 @@ enum ReadPurpose {
     Read {
         digest_only: bool,
     },
+    /// Respond with a part of the value.
+    ReadPart(Box<ValuePart>),
     /// Read before writing, because a newer version may be stored.
     BeforeWrite(IncomingWrite),
     /// See whether a watched key has changed already.
@@ -189,6 +192,10 @@ impl Replica {
                     tree,
                     Query::Record(key),
                 );
+            }
+            RequestKind::ReadPart { key, part } => {
+                let (tree, why) = (cx.topo.tree_of(&key), ReadPurpose::ReadPart(part));
+                self.start_read(cx, from, why, tree, Query::Record(key));
             }
             RequestKind::Watch { key, known } => self.watch(cx, &from, &key, known),
             RequestKind::List {
@@ -302,7 +309,7 @@ impl Replica {
         }
         match (result, why) {
             (Err(error), _) => refuse(cx, &from, name, refusal_of(error)),
-            (_, ReadPurpose::Read { digest_only: false })
+            (_, ReadPurpose::Read { digest_only: false } | ReadPurpose::ReadPart(_))
                 if cx.topo.over_budget && from.node != cx.topo.node() =>
             {
                 refuse(cx, &from, name, Refusal::Overloaded);
@@ -320,6 +327,14 @@ impl Replica {
                     }
                 } else {
                     ReplyKind::Full { record: found }
+                };
+                accept_at(cx, &from, tree, name, kind);
+            }
+            (Ok(Found::Record(found)), ReadPurpose::ReadPart(part)) => {
+                let record = cx.alive(tree, found);
+                let kind = match record.as_ref().and_then(|it| part.cut(it)) {
+                    Some(excerpt) => ReplyKind::Excerpt(Box::new(excerpt)),
+                    None => ReplyKind::Full { record },
                 };
                 accept_at(cx, &from, tree, name, kind);
             }
@@ -417,7 +432,7 @@ impl Replica {
 impl ReadPurpose {
     fn name(&self) -> &'static str {
         match self {
-            Self::Read { digest_only: false } => "read",
+            Self::Read { digest_only: false } | Self::ReadPart(_) => "read",
             Self::Read { digest_only: true } => "digest",
             Self::BeforeWrite(write) => purpose_name(write.purpose),
             Self::Watch { .. } => "watch",
@@ -440,7 +455,8 @@ fn name_of(kind: &RequestKind) -> &'static str {
         RequestKind::StandIn { .. } => "stand_in",
         RequestKind::Read {
             digest_only: false, ..
-        } => "read",
+        }
+        | RequestKind::ReadPart { .. } => "read",
         RequestKind::Read {
             digest_only: true, ..
         } => "digest",
@@ -474,6 +490,7 @@ fn admit(cx: &mut LocalCx<'_>, from: &Requester, kind: &RequestKind) -> Result<(
     let (bucket, partition) = match kind {
         RequestKind::Write { key, .. }
         | RequestKind::Read { key, .. }
+        | RequestKind::ReadPart { key, .. }
         | RequestKind::Mint { key, .. }
         | RequestKind::Acceptor { key, .. }
         | RequestKind::Proposer { key, .. }

@@ -284,6 +284,7 @@ fn requests<K: Ord + Clone>(index: &BTreeSet<(K, RequestId)>, key: K) -> Vec<Req
 /// Returns the placement of a request on one key.
 fn locate(topo: &Topology, request: &ClientRequest) -> Option<TraceEvent> {
     let (ClientOp::Get { key, .. }
+    | ClientOp::GetPart { key, .. }
     | ClientOp::Put { key, .. }
     | ClientOp::Replace { key, .. }
     | ClientOp::Store { key, .. }

@@ -195,6 +195,13 @@ impl Record {
         }
     }
 
+    /// Returns a copy whose digest has this hash. Its checksum does not hold either.
+    pub(crate) fn with_hash(&self, hash: u64) -> Self {
+        let mut bytes = BytesMut::from(&self.0[..]);
+        bytes[VERSION.end..DIGEST.end].copy_from_slice(&hash.to_be_bytes());
+        Self(bytes.freeze())
+    }
+
     /// Length of the encoded bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // a record is never empty

@@ -263,6 +263,13 @@ impl Siblings {
             .sum()
     }
 
+    /// Returns the value of the only sibling, if the set has no other and that has one.
+    pub(crate) fn only_value_mut(&mut self) -> Option<&mut Bytes> {
+        let has_one = self.dots.len() == 1;
+        let only = self.dots.values_mut().next().filter(|_| has_one)?;
+        Some(&mut only.content.as_mut()?.value)
+    }
+
     pub(crate) fn has_dot(&self, dot: Dot) -> bool {
         self.dots.contains_key(&dot)
     }

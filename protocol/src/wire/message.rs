@@ -7,6 +7,7 @@ use bytes::Bytes;
 use torc_ring::{BucketId, ConfigVersion, NodeId, PartitionId, RingVersion, Token};
 
 use crate::codec::{BorrowDecode, Decode, Encode};
+use crate::types::excerpt::{Excerpt, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::key_range::KeyRange;
 use crate::types::record::Record;
@@ -263,6 +264,13 @@ pub enum RequestKind {
     Home(Box<HomeRequest>),
     /// The node's part of a page. Replaces [`Self::Scan`] with [`torc_ring::Feature::LargeClusters`].
     ScanShare(Box<ShareRequest>),
+    /// [`Self::Read`] for which a part of the value suffices. Needs [`torc_ring::Feature::PartialReads`].
+    ReadPart {
+        /// The key.
+        key: RecordKey,
+        /// The part.
+        part: Box<ValuePart>,
+    },
 }
 
 impl RequestKind {
@@ -273,6 +281,7 @@ impl RequestKind {
             Self::Write { key, .. }
             | Self::StandIn { key, .. }
             | Self::Read { key, .. }
+            | Self::ReadPart { key, .. }
             | Self::Mint { key, .. }
             | Self::Acceptor { key, .. }
             | Self::Proposer { key, .. }
@@ -404,6 +413,8 @@ pub enum ReplyKind {
     Delegation(Box<Delegation>),
     /// Answers [`RequestKind::ScanShare`].
     ScannedShare(PackedPage),
+    /// Answers [`RequestKind::ReadPart`], unless [`Self::Full`] does.
+    Excerpt(Box<Excerpt>),
 }
 
 /// One page of a replica's keys.
@@ -471,6 +482,24 @@ impl ReplyKind {
     }
 
     /// Returns the record that this reply carries for a read.
+    #[must_use]
+    pub fn value(&self) -> Option<&Record> {
+        match self {
+            Self::Full { record }
+            | Self::Register(
+                RegisterReply::Value(record)
+                | RegisterReply::Held(record, _)
+                | RegisterReply::Promised(record)
+                | RegisterReply::Vote { value: record, .. },
+            ) => record.as_ref(),
+            Self::Excerpt(it) | Self::Register(RegisterReply::ExcerptVote(_, it)) => {
+                Some(&it.record)
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::value`], for a change of its buffer.
     pub fn value_mut(&mut self) -> Option<&mut Record> {
         match self {
             Self::Full { record }
@@ -480,6 +509,9 @@ impl ReplyKind {
                 | RegisterReply::Promised(record)
                 | RegisterReply::Vote { value: record, .. },
             ) => record.as_mut(),
+            Self::Excerpt(it) | Self::Register(RegisterReply::ExcerptVote(_, it)) => {
+                Some(&mut it.record)
+            }
             _ => None,
         }
     }

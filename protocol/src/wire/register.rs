@@ -10,6 +10,7 @@ use crate::codec::{
 use crate::conflict::register::{
     ArchiveRequest, KeyedReceipt, Outcome, TxnReply, TxnRequest, Update, UpdateId,
 };
+use crate::types::excerpt::{Excerpt, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
 use crate::types::version::{Digest, Version};
@@ -115,6 +116,8 @@ pub enum AcceptorRequest {
         /// The proposer's time.
         clock: Hlc,
     },
+    /// [`Self::Read`] for which a part of the value suffices. Needs [`torc_ring::Feature::PartialReads`].
+    ReadPart(Box<ValuePart>),
 }
 
 /// A request from a coordinator to the replica that proposes for it.
@@ -217,6 +220,8 @@ pub enum RegisterReply {
     Queued,
     /// Answers [`AcceptorRequest::QuickPrepare`] if only a durable promise is possible.
     NotQuickly,
+    /// A [`Self::Vote`] for this ballot with a part of the value, in response to [`AcceptorRequest::ReadPart`].
+    ExcerptVote(Version, Box<Excerpt>),
 }
 
 impl AcceptorRequest {
@@ -224,7 +229,7 @@ impl AcceptorRequest {
     #[must_use]
     pub fn ballot(&self) -> Option<Version> {
         match self {
-            Self::Read { .. } | Self::Deleted(_) => None,
+            Self::Read { .. } | Self::ReadPart(_) | Self::Deleted(_) => None,
             Self::Accept { record, .. } | Self::AcceptInReserve { record, .. } => {
                 Some(record.version())
             }

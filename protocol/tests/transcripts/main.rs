@@ -27,6 +27,7 @@ mod live_merge;
 mod many_buckets;
 mod multi_step;
 mod nodes;
+mod parts;
 mod pings;
 mod queued;
 mod quick_prepare;

@@ -58,6 +58,7 @@ impl Stopwatch {
             | ClientOp::Prepare { key, .. }
             | ClientOp::Store { key, .. }
             | ClientOp::Get { key, .. }
+            | ClientOp::GetPart { key, .. }
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. } => Some(key),
             ClientOp::Transact(transaction) => transaction.ops.first().map(|op| &op.key),

@@ -23,7 +23,9 @@ impl RuntimeHandle {
             });
         };
         match &request.op {
-            ClientOp::Get { key, .. } | ClientOp::Watch { key, .. } => count(key, false),
+            ClientOp::Get { key, .. }
+            | ClientOp::GetPart { key, .. }
+            | ClientOp::Watch { key, .. } => count(key, false),
             ClientOp::Put { key, .. }
             | ClientOp::Store { key, .. }
             | ClientOp::Update { key, .. }

@@ -441,6 +441,7 @@ impl RuntimeHandle {
             | ClientOp::Prepare { key, .. }
             | ClientOp::Store { key, .. }
             | ClientOp::Get { key, .. }
+            | ClientOp::GetPart { key, .. }
             | ClientOp::Watch { key, .. }
             | ClientOp::Update { key, .. }
             | ClientOp::Replace { key, .. }

@@ -154,7 +154,7 @@ impl Backend {
     /// Returns the operation of the most recent request.
     pub fn last_op(&self) -> Received {
         match self.last().op {
-            ClientOp::Get { key, r } => Received::Get { key, r },
+            ClientOp::Get { key, r } | ClientOp::GetPart { key, r, .. } => Received::Get { key, r },
             ClientOp::Put {
                 value,
                 w,
@@ -224,6 +224,7 @@ async fn run(mut submissions: mpsc::Receiver<Submission>, shared: Arc<Shared>, h
             ClientOp::Put { key, .. }
             | ClientOp::Prepare { key, .. }
             | ClientOp::Store { key, .. }
+            | ClientOp::GetPart { key, .. }
             | ClientOp::Get { key, .. } => key.starts_with(HELD),
             ClientOp::Watch { .. } => true,
             ClientOp::List { .. }
@@ -336,6 +337,15 @@ fn answer(shared: &Shared, handle: &Handle, op: ClientOp, bucket: BucketId) -> C
             ClientReply::Found {
                 record: records.get(&at).cloned(),
                 now_micros,
+            }
+        }
+        // Even the smallest value is cut, so that the tests of front ends meet excerpts.
+        ClientOp::GetPart { key, mut part, .. } => {
+            part.slack = 0;
+            let whole = records.get(&(bucket, Token::of(SEED, bucket, &key), key));
+            match whole.and_then(|it| part.cut(it)) {
+                Some(it) => ClientReply::found(Some(it.shown()), Some(it.extent), now_micros),
+                None => ClientReply::found(whole.cloned(), None, now_micros),
             }
         }
         ClientOp::Update { .. } | ClientOp::Replace { .. } | ClientOp::Execute(_) => {

@@ -48,6 +48,7 @@ use torc_protocol::scan::{Hide, RecentCursors};
 use torc_protocol::shard_io::View;
 use torc_protocol::siblings::Causal;
 use torc_protocol::time::Mono;
+use torc_protocol::types::excerpt::{Extent, ValuePart};
 use torc_protocol::version::{Digest, Version};
 pub use torc_redis::KeySet;
 use torc_ring::auth::Role;
@@ -499,6 +500,46 @@ impl Keys {
         let (reply, is_cached) = self.submit_with(request, prefers_cache).await;
         self.found(reply, is_cached)
             .map_err(|error| self.name_regions(error, bucket, each))
+    }
+
+    /// Reads a key of which `part` suffices. If it returns an extent, the record has only that part of its value, and
+    /// must not be stored. That may be a collection's head too.
+    pub async fn get_part(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        (key, part): (Bytes, ValuePart),
+        r: Option<Quorum>,
+    ) -> Result<(Found, Option<Extent>), KeyError> {
+        let (cache, known) = (self.side().cache.as_ref(), bucket.view.bucket(bucket.id()));
+        if cache
+            .zip(known)
+            .is_some_and(|(cache, known)| cache.allows(known, r))
+        {
+            let found = self.get(request, bucket, key, ReadFrom::Replicas(r));
+            return Ok((found.await?, None));
+        }
+        bucket.authorize_key(request.caller, Access::Read, &key)?;
+        bucket.check_quorum(Access::Read, r)?;
+        let (each, part) = (
+            bucket.partition_if_each(Access::Read, r, &key),
+            Box::new(part),
+        );
+        let op = ClientOp::GetPart { key, r, part }.at(bucket.snapshot);
+        let (reply, extent) = match self.run(request, bucket.id(), op).await {
+            ClientReply::FoundPart {
+                record,
+                extent,
+                now_micros,
+            } => (
+                ClientReply::found(Some(record), None, now_micros),
+                Some(extent),
+            ),
+            reply => (reply, None),
+        };
+        let found = self.found(reply, false);
+        let found = found.map_err(|error| self.name_regions(error, bucket, each))?;
+        Ok((found, extent))
     }
 
     /// Reads a key at the end of a wait. The request's slot becomes a watch slot. The first read may take the request's

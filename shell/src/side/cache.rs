@@ -592,6 +592,7 @@ impl Written {
             ClientOp::Store { key, record, .. } => (key, Payload::Record(record.clone())),
             ClientOp::Prepare { .. }
             | ClientOp::Get { .. }
+            | ClientOp::GetPart { .. }
             | ClientOp::Watch { .. }
             | ClientOp::Update { .. }
             | ClientOp::Transact(_)

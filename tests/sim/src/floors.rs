@@ -364,7 +364,10 @@ impl World {
             }
             PeerBody::Relay(_) => self.faults.write_loss,
             PeerBody::Request(request) if self.faults.again > 0 => {
-                let reads = matches!(request.kind, RequestKind::Read { .. });
+                let reads = matches!(
+                    request.kind,
+                    RequestKind::Read { .. } | RequestKind::ReadPart { .. }
+                );
                 let life = self.nodes[node].life;
                 let again = reads && !self.asked.insert((node, life, request.op, to));
                 if again { self.faults.again } else { 0 }

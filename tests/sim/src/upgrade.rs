@@ -131,6 +131,7 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
             SiblingLimit::Copy => Feature::SiblingCopies,
         },
         RequestKind::Scan(_) | RequestKind::WatchRange { .. } => Feature::OrderedKeys,
+        RequestKind::ReadPart { .. } => Feature::PartialReads,
         RequestKind::Quiesce(_) => Feature::ReadOnly,
         RequestKind::ReadLog(_) | RequestKind::AwaitLog(_) => Feature::ChangeStream,
         RequestKind::Renew(_) => Feature::BusyKeys,
@@ -145,6 +146,7 @@ fn feature_of_request(kind: &RequestKind) -> Option<Feature> {
             | AcceptorRequest::Accept { .. }
             | AcceptorRequest::Confirm { .. } => Feature::Linearizable,
             AcceptorRequest::AcceptInReserve { .. } => Feature::CollectionUpkeep,
+            AcceptorRequest::ReadPart(_) => Feature::PartialReads,
             AcceptorRequest::Deleted(_) => Feature::ChosenDeletions,
             AcceptorRequest::Archive { .. } => Feature::ReceiptArchive,
             AcceptorRequest::QuickPrepare { .. } => Feature::QuickPrepare,

@@ -100,6 +100,7 @@ impl Coordinator {
             return;
         };
         let (key, r, ring) = (watch.key.clone(), watch.r, cx.topo.ring_version());
+        let part = watch.needed_part();
         let (deadline, trace) = (cx.now.mono.plus(RENEW), watch.header.request.trace.clone());
         let Some(bucket) = cx
             .topo
@@ -118,7 +119,7 @@ impl Coordinator {
         };
         let (read, recipient) = (request.op, ReadRecipient::Watch(op));
         let header = OpHeader::internal(request, key.bucket, cx.now.mono);
-        match cx.start_get(header, key, recipient, &bucket, r) {
+        match cx.start_get_part(header, (key, part), recipient, &bucket, r) {
             Ok(get) => self.insert(cx, read, get.into()),
             Err(error) => self.on_read_outcome(cx, read, recipient, Err(error)),
         }

@@ -20,6 +20,7 @@ use crate::shard::coordinator::quorum::fanout::RETRY_OLDER;
 use crate::shard::coordinator::quorum::get::{self};
 use crate::shard::coordinator::register::intent::Settle;
 use crate::shard::effects::{RequestHeader, Step};
+use crate::types::excerpt::{Extent, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, PerReplica};
 use crate::types::record::Record;
@@ -124,6 +125,8 @@ pub(crate) struct RegisterOp {
     pub(super) key: RecordKey,
     pub(super) destination: ReadRecipient,
     request: ProposerRequest,
+    /// Set for a read for which a part of the value suffices.
+    part: Option<Box<ValuePart>>,
     acceptors: Need,
     phase: Phase,
     tried: PerReplica<NodeId>,
@@ -160,6 +163,7 @@ impl RegisterOp {
             key,
             destination,
             request: ProposerRequest::Read,
+            part: None,
             acceptors,
             phase: Phase::Paused,
             tried: PerReplica::new(),
@@ -179,10 +183,11 @@ impl RegisterOp {
     pub(super) fn read(
         cx: &mut OpCx<'_>,
         header: OpHeader,
-        key: RecordKey,
+        (key, part): (RecordKey, Option<Box<ValuePart>>),
         destination: ReadRecipient,
     ) -> Result<Box<Self>, ClientError> {
         let mut op = Self::new(cx, header, key, destination)?;
+        op.part = part;
         op.begin(cx);
         Ok(op)
     }
@@ -248,7 +253,8 @@ impl RegisterOp {
         self.tried.clear();
         self.failure = None;
         if self.request == ProposerRequest::Read {
-            let votes = Votes::start(cx, &self.header.request, &self.key, &self.acceptors);
+            let target = (self.key.clone(), self.part.clone());
+            let votes = Votes::start(cx, &self.header.request, target, &self.acceptors);
             self.arm(cx, votes.due());
             self.phase = Phase::Voting(votes);
         } else {
@@ -323,7 +329,7 @@ impl RegisterOp {
         kind: ReplyKind,
     ) -> Progress {
         match (kind, &mut self.phase) {
-            (ReplyKind::Register(RegisterReply::Value(value)), _) => self.found(cx, value),
+            (ReplyKind::Register(RegisterReply::Value(value)), _) => self.found(cx, value, None),
             (ReplyKind::Register(RegisterReply::Outcome(None)), _) => self.fail(cx),
             (ReplyKind::Register(RegisterReply::Held(value, has_waited)), _) => {
                 self.result = Some(Response::Held(value, has_waited));
@@ -393,11 +399,11 @@ impl RegisterOp {
             (Count::Absent(absence), _) => {
                 cx.fx.event(Event::Consensus { step: "fast_read" });
                 self.absence = Some(absence);
-                self.found(cx, None)
+                self.found(cx, None, None)
             }
-            (Count::Chosen(value), _) if value.expiry().is_none_or(is_unexpired) => {
+            (Count::Chosen((value, extent)), _) if value.expiry().is_none_or(is_unexpired) => {
                 cx.fx.event(Event::Consensus { step: "fast_read" });
-                self.found(cx, Some(value))
+                self.found(cx, Some(value), extent)
             }
             _ => {
                 cx.fx.event(Event::Consensus { step: "slow_read" });
@@ -478,15 +484,14 @@ impl RegisterOp {
         WAIT
     }
 
-    fn found(&mut self, cx: &mut OpCx<'_>, value: Option<Record>) -> Progress {
+    fn found(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        value: Option<Record>,
+        extent: Option<Extent>,
+    ) -> Progress {
         let now_micros = cx.expiry_time(&self.key, value.as_ref(), cx.topo.physical.0);
-        self.respond(
-            cx,
-            ClientReply::Found {
-                record: value.clone(),
-                now_micros,
-            },
-        );
+        self.respond(cx, ClientReply::found(value.clone(), extent, now_micros));
         (Step::Done, Some(Ok(value)))
     }
 

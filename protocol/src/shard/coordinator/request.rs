@@ -1,6 +1,6 @@
 //! The procedures that serve one client request: what they wait for, and the reads that they start.
 
-use torc_ring::{Bucket, NodeId, Quorum};
+use torc_ring::{Bucket, Feature, NodeId, Quorum};
 
 use crate::io::client::{ClientError, ClientReply};
 use crate::shard::coordinator::context::{OpCx, OpHeader, ReadRecipient};
@@ -10,6 +10,7 @@ use crate::shard::coordinator::range_quorums::QuorumCache;
 use crate::shard::coordinator::register::RegisterOp;
 use crate::shard::coordinator::register::acceptors::has_registers;
 use crate::shard::effects::RequestHeader;
+use crate::types::excerpt::ValuePart;
 use crate::types::time::Mono;
 use crate::wire::message::{OpId, RecordKey, Reply};
 
@@ -136,12 +137,25 @@ impl OpCx<'_> {
         bucket: &Bucket,
         r: Option<Quorum>,
     ) -> Result<Read, ClientError> {
+        self.start_get_part(header, (key, None), destination, bucket, r)
+    }
+
+    /// Starts a read whose result may have only the given part of the value.
+    pub(super) fn start_get_part(
+        &mut self,
+        header: OpHeader,
+        (key, part): (RecordKey, Option<Box<ValuePart>>),
+        destination: ReadRecipient,
+        bucket: &Bucket,
+        r: Option<Quorum>,
+    ) -> Result<Read, ClientError> {
+        let part = part.filter(|_| self.topo.supports(Feature::PartialReads));
         if has_registers(bucket) {
-            return RegisterOp::read(self, header, key, destination).map(Read::Register);
+            return RegisterOp::read(self, header, (key, part), destination).map(Read::Register);
         }
         let plan = self.get_plan(bucket, &key, r, destination);
         self.check_available(&plan.need, &[])?;
-        let get = Get::start(self, header, key, destination, plan, r);
+        let get = Get::start(self, header, (key, part), destination, plan, r);
         Ok(Read::Get(Box::new(get)))
     }
 }

@@ -170,6 +170,7 @@ impl Coordinator {
             }
             ClientOp::Store { .. }
             | ClientOp::Get { .. }
+            | ClientOp::GetPart { .. }
             | ClientOp::Watch { .. }
             | ClientOp::Verify { .. }
             | ClientOp::Scan(_)
@@ -222,9 +223,10 @@ fn reads_lost_keys(view: &View, bucket: &Bucket, op: &ClientOp) -> bool {
     };
     let is_lost = |key: &Bytes| config.is_lost(bucket.id, partition(key));
     match op {
-        ClientOp::Get { key, .. } | ClientOp::Watch { key, .. } | ClientOp::Update { key, .. } => {
-            is_lost(key)
-        }
+        ClientOp::Get { key, .. }
+        | ClientOp::GetPart { key, .. }
+        | ClientOp::Watch { key, .. }
+        | ClientOp::Update { key, .. } => is_lost(key),
         ClientOp::Put { key, .. } => has_registers(bucket) && is_lost(key),
         ClientOp::Transact(transaction) => transaction.ops.iter().any(|it| is_lost(&it.key)),
         ClientOp::Execute(program) => program.keys.keys().any(is_lost),
@@ -240,9 +242,10 @@ fn quorum_of(op: &ClientOp, bucket: &Bucket) -> Quorum {
         ClientOp::Put { w, .. } | ClientOp::Replace { w, .. } | ClientOp::Store { w, .. } => {
             w.unwrap_or(bucket.w)
         }
-        ClientOp::Get { r, .. } | ClientOp::Watch { r, .. } | ClientOp::List { r, .. } => {
-            r.unwrap_or(bucket.r)
-        }
+        ClientOp::Get { r, .. }
+        | ClientOp::GetPart { r, .. }
+        | ClientOp::Watch { r, .. }
+        | ClientOp::List { r, .. } => r.unwrap_or(bucket.r),
         ClientOp::Scan(scan) => scan.r.unwrap_or(bucket.r),
         ClientOp::Prepare { .. }
         | ClientOp::Update { .. }
@@ -267,7 +270,7 @@ fn kind_of(op: &ClientOp) -> OpKind {
         ClientOp::Store { .. } => OpKind::Store,
         ClientOp::Update { .. } => OpKind::Update,
         ClientOp::Transact(_) | ClientOp::Execute(_) => OpKind::Transact,
-        ClientOp::Get { .. } => OpKind::Get,
+        ClientOp::Get { .. } | ClientOp::GetPart { .. } => OpKind::Get,
         ClientOp::Watch { .. } => OpKind::Watch,
         ClientOp::Verify { .. } => OpKind::Verify,
         ClientOp::List { .. } => OpKind::List,
@@ -373,6 +376,11 @@ impl OpCx<'_> {
             ClientOp::Get { key, r } => {
                 let key = self.record_key(bucket.id, key.clone());
                 self.start_get(header, key, ReadRecipient::Client, bucket, *r)?
+                    .into()
+            }
+            ClientOp::GetPart { key, r, part } => {
+                let target = (self.record_key(bucket.id, key.clone()), Some(part.clone()));
+                self.start_get_part(header, target, ReadRecipient::Client, bucket, *r)?
                     .into()
             }
             ClientOp::Watch { key, r, known } => {

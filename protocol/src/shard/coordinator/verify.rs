@@ -79,6 +79,7 @@ impl Verify {
             }
             ReplyKind::Refused(_)
             | ReplyKind::Written { .. }
+            | ReplyKind::Excerpt(_)
             | ReplyKind::StoodIn
             | ReplyKind::Listed(_)
             | ReplyKind::Scanned(_)

@@ -13,6 +13,7 @@ use torc_ring::{NodeId, Quorum};
 use crate::io::client::{ClientError, ClientReply, RequestId};
 use crate::shard::coordinator::context::{OpCx, OpHeader};
 use crate::shard::coordinator::quorum::get::Outcome;
+use crate::types::excerpt::{ByteRange, ValuePart};
 use crate::types::record::Record;
 use crate::types::time::{MS, Mono, SECOND};
 use crate::types::version::Digest;
@@ -101,6 +102,15 @@ impl Watch {
 
     pub(super) fn clients(&self) -> usize {
         self.waiters.len()
+    }
+
+    /// Returns what its reads need: nothing of a large value that the clients have.
+    pub(super) fn needed_part(&self) -> Option<Box<ValuePart>> {
+        Some(Box::new(ValuePart {
+            range: ByteRange::ALL,
+            known: Some(self.known?),
+            slack: KEPT_BYTES_MAX as u32,
+        }))
     }
 
     /// Takes over the clients of a new watch of the same key, if they wait for the same change.

@@ -65,7 +65,7 @@ struct Load {
 
 pub(super) fn name_of(request: &AcceptorRequest) -> &'static str {
     match request {
-        AcceptorRequest::Read { with_value: true } => "read",
+        AcceptorRequest::Read { with_value: true } | AcceptorRequest::ReadPart(_) => "read",
         AcceptorRequest::Read { .. } | AcceptorRequest::Confirm(_) => "digest",
         AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => "promise",
         AcceptorRequest::Accept { .. }
@@ -229,7 +229,9 @@ impl Acceptor {
             let is_shed = match request {
                 // This node's own coordinator sheds the read when it gets the value.
                 AcceptorRequest::Read { with_value } => *with_value && from.node != cx.topo.node(),
-                AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => true,
+                AcceptorRequest::ReadPart(_)
+                | AcceptorRequest::Prepare { .. }
+                | AcceptorRequest::QuickPrepare { .. } => true,
                 _ => false,
             };
             if is_shed {
@@ -277,7 +279,12 @@ impl Acceptor {
         let tree = cx.topo.tree_of(&key);
         let mut queue = self.take_queue(&key);
         // Reads go first, so that they see only what is durable.
-        queue.sort_by_key(|(_, request)| !matches!(request, AcceptorRequest::Read { .. }));
+        queue.sort_by_key(|(_, request)| {
+            !matches!(
+                request,
+                AcceptorRequest::Read { .. } | AcceptorRequest::ReadPart(_)
+            )
+        });
         let may_be_unsynced = register.is_some()
             && self.unsynced_copy.is_some()
             && !cx.topo.has(Mutant::CopyVotesUnsynced);
@@ -313,7 +320,7 @@ impl Acceptor {
                 Err(stale(cx))
             };
             let waits = |reply: &RegisterReply| match reply {
-                RegisterReply::Vote { .. } => may_be_unsynced,
+                RegisterReply::Vote { .. } | RegisterReply::ExcerptVote(..) => may_be_unsynced,
                 _ => writes && (batch.new_register || batch.new_promise.is_some()),
             };
             match decided {

@@ -11,6 +11,7 @@ use crate::shard::effects::Notice;
 use crate::shard::local::LocalCx;
 use crate::shard::local::promises::last_ballot;
 use crate::shard::topology::TreeId;
+use crate::types::excerpt::ValuePart;
 use crate::types::hidden::Reference;
 use crate::types::hlc::Hlc;
 use crate::types::record::{Kind, Record};
@@ -55,6 +56,20 @@ pub(super) fn admit_round(cx: &LocalCx<'_>, tree: TreeId, clock: Hlc) -> Result<
     admit_write(cx, tree, last_ballot(clock), WritePurpose::Client, Hlc(0))
 }
 
+/// Reduces the value in a vote to a part, if that is worth it.
+fn with_part(vote: RegisterReply, part: &ValuePart) -> RegisterReply {
+    if let RegisterReply::Vote {
+        ballot: Some(ballot),
+        value: Some(value),
+        ..
+    } = &vote
+        && let Some(excerpt) = part.cut(value)
+    {
+        return RegisterReply::ExcerptVote(*ballot, Box::new(excerpt));
+    }
+    vote
+}
+
 impl Batch {
     pub(super) fn client_digest(&self) -> Option<Digest> {
         self.register.as_ref().and_then(Record::client_digest)
@@ -83,10 +98,13 @@ impl Batch {
         // Closing a partition promises all ballots up to the close, so their records can be collected.
         let closed = last_ballot(cx.floors.ballot_close(tree));
         let stored = self.promised.map_or(closed, |it| it.max(closed));
-        if let AcceptorRequest::Read { with_value } = request {
-            return Ok(self
-                .vote(cx, with_value)
-                .unwrap_or(RegisterReply::Rejected(stored)));
+        let or_rejected = |vote: Option<_>| Ok(vote.unwrap_or(RegisterReply::Rejected(stored)));
+        match &request {
+            AcceptorRequest::Read { with_value } => return or_rejected(self.vote(cx, *with_value)),
+            AcceptorRequest::ReadPart(part) => {
+                return or_rejected(self.vote(cx, true).map(|vote| with_part(vote, part)));
+            }
+            _ => {}
         }
         let forgotten = last_ballot(cx.known.promises.forgotten());
         let quick = cx.known.promises.quick(&self.key).unwrap_or(forgotten);

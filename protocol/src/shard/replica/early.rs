@@ -93,6 +93,7 @@ fn weight(request: &Request) -> usize {
         RequestKind::Acceptor { request, .. } => request.weight(),
         RequestKind::Proposer { request, .. } => request.weight(),
         RequestKind::Read { .. }
+        | RequestKind::ReadPart { .. }
         | RequestKind::Watch { .. }
         | RequestKind::List { .. }
         | RequestKind::Scan(_)

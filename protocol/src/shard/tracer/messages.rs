@@ -14,7 +14,7 @@ pub(super) fn action(kind: &RequestKind) -> Option<Action> {
         RequestKind::Read {
             digest_only: true, ..
         } => Action::Digest,
-        RequestKind::Read { .. } => Action::Read,
+        RequestKind::Read { .. } | RequestKind::ReadPart { .. } => Action::Read,
         RequestKind::Write {
             purpose: WritePurpose::Repair,
             ..
@@ -27,7 +27,9 @@ pub(super) fn action(kind: &RequestKind) -> Option<Action> {
         } => Action::Probe,
         RequestKind::Proposer { .. } => Action::Forward,
         RequestKind::Acceptor { request, .. } => match request {
-            AcceptorRequest::Read { with_value: true } => Action::Read,
+            AcceptorRequest::Read { with_value: true } | AcceptorRequest::ReadPart(_) => {
+                Action::Read
+            }
             AcceptorRequest::Read { with_value: false } => Action::Digest,
             AcceptorRequest::Prepare { .. } | AcceptorRequest::QuickPrepare { .. } => {
                 Action::Prepare
@@ -52,6 +54,7 @@ pub(super) fn result(action: Action, reply: &ReplyKind) -> Option<CallResult> {
                 .as_ref()
                 .map(|it| state(it.digest(), it.is_deletion())),
         ),
+        (Action::Read, ReplyKind::Excerpt(excerpt)) => State(Some(state(excerpt.digest, false))),
         (Action::Digest, ReplyKind::Digest { digest }) => State(digest.map(|it| state(it, false))),
         (Action::Write, ReplyKind::Full { record }) => {
             Done("stored", record.as_ref().map(Record::version))
@@ -87,6 +90,12 @@ fn register_result(action: Action, reply: &RegisterReply) -> Option<CallResult> 
                 is_deletion,
             }))
         }
+        (Action::Read, RegisterReply::ExcerptVote(ballot, excerpt)) => State(Some(ReplicaState {
+            version: *ballot,
+            value_version: Some(excerpt.digest.version),
+            hash: 0,
+            is_deletion: false,
+        })),
         (Action::Read | Action::Digest, RegisterReply::Rejected(_)) => {
             Done("write in progress", None)
         }

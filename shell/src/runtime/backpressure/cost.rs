@@ -55,7 +55,7 @@ impl Cost {
     /// Returns `None` for an operation that mostly waits, that contacts no replica, or whose steps are charged instead.
     pub(super) fn of(op: &ClientOp) -> Option<Self> {
         let (kind, bytes, quorum) = match op {
-            ClientOp::Get { r, .. } => (Kind::Read, KEY, *r),
+            ClientOp::Get { r, .. } | ClientOp::GetPart { r, .. } => (Kind::Read, KEY, *r),
             ClientOp::Replace {
                 key,
                 value,
@@ -127,6 +127,8 @@ pub(super) fn response_bytes(kind: Kind, reply: &ClientReply) -> Option<usize> {
     let len = |record: &Option<Record>| record.as_ref().map_or(0, Record::len);
     Some(match reply {
         ClientReply::Found { record, .. } => len(record),
+        // A replica has read all of it.
+        ClientReply::FoundPart { extent, .. } => extent.value_len as usize,
         ClientReply::Executed(output) => output.bytes,
         ClientReply::Transacted(TxnOutcome::Committed(results)) => {
             results.iter().map(|it: &TxnResult| len(&it.value)).sum()

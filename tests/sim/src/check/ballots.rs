@@ -43,6 +43,7 @@ impl Ballots {
     ) -> Result<(), Violation> {
         let ballot = match request {
             AcceptorRequest::Read { .. }
+            | AcceptorRequest::ReadPart(_)
             | AcceptorRequest::Confirm(_)
             | AcceptorRequest::Archive { .. }
             | AcceptorRequest::Deleted(_) => None,
@@ -122,14 +123,13 @@ impl Ballots {
             return Ok(());
         };
         let acceptor = (exchange.0, exchange.3, key.clone());
+        let open_promise = || {
+            let promised = self.promised.get(&acceptor).copied();
+            promised.filter(|promised| promised.hlc > close(key))
+        };
         let (vote, promised) = match (reply, *asked) {
-            (RegisterReply::Vote { ballot, .. }, _) => (
-                *ballot,
-                self.promised
-                    .get(&acceptor)
-                    .copied()
-                    .filter(|promised| promised.hlc > close(key)),
-            ),
+            (RegisterReply::Vote { ballot, .. }, _) => (*ballot, open_promise()),
+            (RegisterReply::ExcerptVote(ballot, _), _) => (Some(*ballot), open_promise()),
             (RegisterReply::Promised(record), Some(ballot)) if self.is_quick(exchange) => {
                 let reported = self.quick_reports.entry((key.clone(), ballot)).or_default();
                 *reported = (*reported).max(record.as_ref().map(Record::version));

@@ -227,7 +227,9 @@ impl World {
         }
         let ring = self.applied_at(at);
         let key = match &request.kind {
-            RequestKind::Write { key, .. } | RequestKind::Read { key, .. } => Some(key),
+            RequestKind::Write { key, .. }
+            | RequestKind::Read { key, .. }
+            | RequestKind::ReadPart { key, .. } => Some(key),
             _ => None,
         };
         self.exchanges.asked(exchange, ring, key);
@@ -278,6 +280,7 @@ impl World {
                     ReplyKind::Digest {
                         digest: Some(digest),
                     } => exchanges::served(*digest, stored),
+                    ReplyKind::Excerpt(excerpt) => exchanges::served(excerpt.digest, stored),
                     _ => Ok(()),
                 }
             });

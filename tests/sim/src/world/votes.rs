@@ -39,6 +39,9 @@ impl World {
             (ReplyKind::Register(RegisterReply::Vote { ballot, .. }), Some((key, _))) => {
                 ballot.map(|ballot| (key, ballot)).into_iter().collect()
             }
+            (ReplyKind::Register(RegisterReply::ExcerptVote(ballot, _)), Some((key, _))) => {
+                vec![(key, *ballot)]
+            }
             // A quick promise allows votes for copies; `check_proposal` covers it.
             (ReplyKind::Register(RegisterReply::Promised(record)), Some((key, Some(ballot))))
                 if !self.ballots.is_quick((node, to, reply.op, reply.ring)) =>

@@ -19,6 +19,7 @@ use crate::shard::coordinator::quorum::fanout::{
 use crate::shard::coordinator::quorum::plan::ReadPlan;
 use crate::shard::coordinator::quorum::read_repair::{self, Unmergeable, WriteBack};
 use crate::shard::effects::Step;
+use crate::types::excerpt::{Excerpt, Extent, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{PerReplica, Tally, Verdict};
 use crate::types::record::Record;
@@ -34,6 +35,8 @@ mod mutants;
 enum Response {
     Full(Option<Record>),
     Digest(Option<Digest>),
+    /// Counts as a digest, but can be returned if all responses agree.
+    Excerpt(Box<Excerpt>),
 }
 
 impl Response {
@@ -41,6 +44,7 @@ impl Response {
         match self {
             Self::Full(record) => record.as_ref().map(Record::digest),
             Self::Digest(digest) => *digest,
+            Self::Excerpt(excerpt) => Some(excerpt.digest),
         }
     }
 }
@@ -48,6 +52,8 @@ impl Response {
 #[derive(Debug)]
 struct ReadQuery {
     key: RecordKey,
+    /// Set if a part of the value suffices.
+    part: Option<Box<ValuePart>>,
     /// Digests have differed, so only full records count.
     wants_values: bool,
 }
@@ -68,9 +74,13 @@ impl Query for ReadQuery {
             responses.any(|(_, response)| matches!(response, Response::Full(Some(_))))
         };
         let digest_suffices = cx.topo.is_remote(node) && !fanout.query.wants_values && has_value();
-        RequestKind::Read {
-            key: fanout.query.key.clone(),
-            digest_only: !with_value || digest_suffices,
+        let (key, digest_only) = (fanout.query.key.clone(), !with_value || digest_suffices);
+        match &fanout.query.part {
+            Some(part) if !digest_only && !fanout.query.wants_values && node != cx.topo.node() => {
+                let part = part.clone();
+                RequestKind::ReadPart { key, part }
+            }
+            _ => RequestKind::Read { key, digest_only },
         }
     }
 }
@@ -109,13 +119,14 @@ impl Get {
     pub(crate) fn start(
         cx: &mut OpCx<'_>,
         header: OpHeader,
-        key: RecordKey,
+        (key, part): (RecordKey, Option<Box<ValuePart>>),
         destination: ReadRecipient,
         plan: ReadPlan,
         r: Option<Quorum>,
     ) -> Self {
         let query = ReadQuery {
             key,
+            part,
             wants_values: false,
         };
         let mut get = Self {
@@ -184,7 +195,7 @@ impl Get {
     fn sent_digest(&self) -> impl Iterator<Item = NodeId> {
         let responses = self.fanout.responses();
         responses
-            .filter_map(|(node, response)| matches!(response, Response::Digest(_)).then_some(node))
+            .filter_map(|(node, response)| (!matches!(response, Response::Full(_))).then_some(node))
     }
 
     /// Handles a response. Returns the outcome once the read is complete.
@@ -201,6 +212,9 @@ impl Get {
             }
             ReplyKind::Digest { digest } => {
                 self.on_response(cx, from, floor, Response::Digest(digest));
+            }
+            ReplyKind::Excerpt(excerpt) => {
+                self.on_response(cx, from, floor, Response::Excerpt(excerpt));
             }
             ReplyKind::Written { stored } => {
                 if let Phase::WriteBack(write_back) = &mut self.phase {
@@ -220,8 +234,9 @@ impl Get {
         self.fanout.observe_latency(cx, from);
         match response {
             // A late digest must not replace the value that was fetched meanwhile.
-            Response::Digest(_) if self.sent_value().any(|node| node == from) => {}
-            Response::Digest(_) if self.fanout.query.wants_values => {
+            Response::Digest(_) | Response::Excerpt(_)
+                if self.sent_value().any(|node| node == from) => {}
+            Response::Digest(_) | Response::Excerpt(_) if self.fanout.query.wants_values => {
                 self.fanout.ask(cx, &self.header.request, from);
             }
             _ => {
@@ -321,6 +336,13 @@ impl Get {
             if self.sent_value().next().is_some() {
                 let record = self.fulls(&judged).next();
                 return self.finish(cx, Ok(record));
+            }
+            let excerpt = self.fanout.responses().find_map(|(_, it)| match it {
+                Response::Excerpt(it) if first.is_some() => Some((it.shown(), it.extent)),
+                _ => None,
+            });
+            if let Some((record, extent)) = excerpt {
+                return self.finish_with(cx, Ok(Some(record)), Some(extent));
             }
             // Only digests so far: the replica that was asked for the value is slow. Fetch it elsewhere.
             let other = self.sent_digest().next();
@@ -435,6 +457,16 @@ impl Get {
     }
 
     fn finish(&mut self, cx: &mut OpCx<'_>, outcome: Outcome) -> (Step, Option<Outcome>) {
+        self.finish_with(cx, outcome, None)
+    }
+
+    /// With an `extent`, the record in `outcome` has only that part of its value.
+    fn finish_with(
+        &mut self,
+        cx: &mut OpCx<'_>,
+        outcome: Outcome,
+        extent: Option<Extent>,
+    ) -> (Step, Option<Outcome>) {
         assert!(
             outcome.is_err()
                 || !matches!(&self.phase, Phase::WriteBack(it) if it.tally.verdict() != Verdict::Met),
@@ -442,10 +474,7 @@ impl Get {
         );
         if self.destination == ReadRecipient::Client {
             let reply = match &outcome {
-                Ok(record) => ClientReply::Found {
-                    record: record.clone(),
-                    now_micros: cx.topo.physical.0,
-                },
+                Ok(record) => ClientReply::found(record.clone(), extent, cx.topo.physical.0),
                 Err(error) => ClientReply::Failed(*error),
             };
             let required = self.responded().required();

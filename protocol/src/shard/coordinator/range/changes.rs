@@ -182,7 +182,7 @@ impl Changes {
             && let plan = cx.get_plan(bucket, &key, one, ReadRecipient::Client)
             && !plan.need.is_joint()
         {
-            let get = Get::start(cx, header, key, recipient, plan, one);
+            let get = Get::start(cx, header, (key, None), recipient, plan, one);
             return Ok(Read::Get(Box::new(get)));
         }
         cx.start_get(header, key, recipient, bucket, Some(quorum(bucket)))

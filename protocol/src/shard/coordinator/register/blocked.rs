@@ -115,7 +115,7 @@ impl RegisterOp {
         let passes = verdict == Some(Verdict::Ended)
             || (verdict == Some(Verdict::Undecided) && self.read_priority.is_none());
         match (wait.staged.take(), verdict) {
-            (Some(staged), Some(Verdict::Committed)) => return self.found(cx, Some(staged)),
+            (Some(staged), Some(Verdict::Committed)) => return self.found(cx, Some(staged), None),
             // Either the holder had no place in the serial order yet, or its intent is resolved by now. Any other intent is newer
             // than this read, and so is the moment at which the value under it was current.
             (Some(_), _) if passes => {

@@ -10,6 +10,7 @@ use crate::io::shard::Event;
 use crate::shard::coordinator::context::OpCx;
 use crate::shard::coordinator::quorum::fanout::{Fanout, Query, ValueFrom};
 use crate::shard::effects::RequestHeader;
+use crate::types::excerpt::{Extent, ValuePart};
 use crate::types::hlc::Hlc;
 use crate::types::quorum::{Need, Tally, Verdict};
 use crate::types::record::Record;
@@ -19,18 +20,34 @@ use crate::wire::message::{RecordKey, ReplyKind, RequestKind};
 use crate::wire::register::{AcceptorRequest, RegisterReply};
 
 #[derive(Debug)]
-struct VoteQuery(RecordKey);
+struct VoteQuery {
+    key: RecordKey,
+    /// Set if a part of the value suffices.
+    part: Option<Box<ValuePart>>,
+}
 
 impl Query for VoteQuery {
     type Response = ();
 
-    fn request(fanout: &Fanout<Self>, _: &OpCx<'_>, _: NodeId, with_value: bool) -> RequestKind {
-        RequestKind::Acceptor {
-            key: fanout.query.0.clone(),
-            request: AcceptorRequest::Read { with_value },
-        }
+    fn request(
+        fanout: &Fanout<Self>,
+        cx: &OpCx<'_>,
+        node: NodeId,
+        with_value: bool,
+    ) -> RequestKind {
+        let request = match &fanout.query.part {
+            Some(part) if with_value && node != cx.topo.node() => {
+                AcceptorRequest::ReadPart(part.clone())
+            }
+            _ => AcceptorRequest::Read { with_value },
+        };
+        let key = fanout.query.key.clone();
+        RequestKind::Acceptor { key, request }
     }
 }
+
+/// A value or tombstone. With an extent, it has only that part of its value.
+type Value = (Record, Option<Extent>);
 
 /// The replies of the acceptors so far.
 #[derive(Debug)]
@@ -39,7 +56,7 @@ pub(super) struct Votes {
     fanout: Fanout<VoteQuery>,
     /// The voters for each ballot.
     ballots: SmallVec<[(Option<Version>, Tally); 1]>,
-    values: SmallVec<[(Option<Version>, Option<Record>); 1]>,
+    values: SmallVec<[(Option<Version>, Option<Value>); 1]>,
     replied: Tally,
     /// The highest floor of an acceptor that has no register.
     floor: Hlc,
@@ -59,7 +76,7 @@ pub(crate) enum Absence {
 /// The result of a read so far.
 pub(super) enum Count {
     Pending,
-    Chosen(Record),
+    Chosen(Value),
     Absent(Absence),
     /// A Paxos round is needed to decide.
     Undecided,
@@ -70,10 +87,10 @@ impl Votes {
     pub(super) fn start(
         cx: &mut OpCx<'_>,
         header: &RequestHeader,
-        key: &RecordKey,
+        (key, part): (RecordKey, Option<Box<ValuePart>>),
         acceptors: &Need,
     ) -> Self {
-        let mut fanout = Fanout::new(VoteQuery(key.clone()), cx.best_first(acceptors));
+        let mut fanout = Fanout::new(VoteQuery { key, part }, cx.best_first(acceptors));
         fanout.ask_enough(cx, header, &mut [acceptors.tally()], ValueFrom::First);
         let delays = fanout.asked().map(|node| cx.latency.hedge_after(node));
         fanout.hedge_at = cx.now.mono.plus(delays.max().unwrap_or(0));
@@ -98,12 +115,18 @@ impl Votes {
         self.fanout.observe_latency(cx, from);
         self.fanout.on_response(from, ());
         self.replied.ack(from);
-        if let ReplyKind::Register(RegisterReply::Vote {
-            ballot,
-            with_value,
-            value,
-        }) = reply
-        {
+        let vote = match reply {
+            ReplyKind::Register(RegisterReply::Vote {
+                ballot,
+                with_value,
+                value,
+            }) => Some((ballot, with_value, value.map(|it| (it, None)))),
+            ReplyKind::Register(RegisterReply::ExcerptVote(ballot, it)) => {
+                Some((Some(ballot), true, Some((it.shown(), Some(it.extent)))))
+            }
+            _ => None,
+        };
+        if let Some((ballot, with_value, value)) = vote {
             if ballot.is_none() {
                 self.floor = self.floor.max(floor);
             }

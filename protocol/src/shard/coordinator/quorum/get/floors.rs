@@ -90,6 +90,7 @@ impl Get {
             let held = match self.fanout.response(node)? {
                 Response::Full(held) => held.as_ref(),
                 Response::Digest(digest) => digest.map(|_| merged),
+                Response::Excerpt(_) => Some(merged),
             };
             Some((self.floor_of(node)?, held))
         };

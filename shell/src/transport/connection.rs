@@ -269,6 +269,7 @@ fn new_link(inner: &Inner, hello: Hello, connection: Connection, out: SendStream
         advertise: hello.advertise,
         build: Build::of_peer(hello.tail.build.as_ref()),
         serves_queries: hello.tail.queries,
+        streams: (hello.tail.streams).clamp(tls::UNI_STREAMS_MAX, tls::WAN_UNI_STREAMS_MAX),
         out: tokio::sync::Mutex::new(out),
         active_ms: AtomicU64::new(inner.clock_ms()),
         counted: parking_lot::Mutex::default(),

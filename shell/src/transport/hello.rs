@@ -48,6 +48,9 @@ pub(crate) struct Tail {
     /// Whether the sender responds to queries. Releases before 0.3.0 do not.
     #[serde(default)]
     pub(crate) queries: bool,
+    /// The number of streams that the sender allows a member. Releases before 0.6.0 do not say.
+    #[serde(default)]
+    pub(crate) streams: u32,
 }
 
 impl Hello {
@@ -162,6 +165,7 @@ mod tests {
             build: Some(Build::own()),
             target: Some((NodeId(u64::MAX), "b".into())),
             queries: true,
+            streams: 256,
         };
         let longer = Hello { tail, ..hello() };
         let bytes = longer.encode();

@@ -446,6 +446,7 @@ impl Inner {
                 build: Some(Build::own()),
                 target,
                 queries: true,
+                streams: tls::MEMBER_UNI_STREAMS_MAX,
             },
         }
     }

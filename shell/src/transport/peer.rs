@@ -11,14 +11,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::{Connection, SendStream};
+use quinn::{Connection, SendStream, VarInt};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use torc_ring::NodeId;
 
 use super::error::Reason;
 use super::queue::{Bounds, Queue};
-use super::tls::BULK_WINDOW;
+use super::tls::{BULK_WINDOW, MEMBER_UNI_STREAMS_MAX};
 
 /// Maximum concurrent gossip streams per peer.
 const GOSSIP_STREAMS_MAX: usize = 4;
@@ -60,6 +60,8 @@ pub(super) struct Link {
     pub(super) advertise: SocketAddr,
     pub(super) build: super::Build,
     pub(super) serves_queries: bool,
+    /// The number of streams that the other side allows a member in its region.
+    pub(super) streams: u32,
     /// The stream of small messages.
     pub(super) out: tokio::sync::Mutex<SendStream>,
     /// When data last arrived, in milliseconds since the transport started.
@@ -165,13 +167,26 @@ impl Peer {
     }
 
     pub(super) fn set_role(&self, role: Role) {
-        self.member
-            .store(matches!(role, Role::Member { .. }), Ordering::Release);
+        let is_member = matches!(role, Role::Member { .. });
+        let was_member = self.member.swap(is_member, Ordering::AcqRel);
+        if is_member && !was_member {
+            self.links().iter().for_each(|link| self.tune(link));
+        }
         self.role.send_if_modified(|current| {
             let changed = *current != role;
             *current = role;
             changed
         });
+    }
+
+    /// Lets a member open more streams than a guest.
+    fn tune(&self, link: &Link) {
+        if self.is_remote() {
+            link.tune_for_wan();
+        } else if self.is_member() {
+            let streams = VarInt::from_u32(MEMBER_UNI_STREAMS_MAX);
+            link.connection.set_max_concurrent_uni_streams(streams);
+        }
     }
 
     /// Adds a new connection.
@@ -189,9 +204,7 @@ impl Peer {
             oldest.close(Reason::Replaced, "");
             links.all.retain(|old| old.id != oldest.id);
         }
-        if self.is_remote() {
-            link.tune_for_wan();
-        }
+        self.tune(link);
         // The peer may have dialled because it has closed these.
         links.all.iter().for_each(|old| old.probe());
         links.all.push(link.clone());

@@ -114,14 +114,15 @@ async fn wait_for_other(chosen: &mut watch::Receiver<Option<Arc<Link>>>, link: &
     let _ = timeout(Duration::from_secs(1), other).await;
 }
 
-/// Returns the bytes of [`BULK_WINDOW`] that a message holds until it is acknowledged. Within a region four messages
-/// fill a link; a long round trip takes many. They use at most half of the streams, so that gossip always gets one.
-fn window_share(peer: &Peer, payload: usize) -> usize {
-    let least = if peer.is_remote() {
-        BULK_WINDOW / (WAN_UNI_STREAMS_MAX / 2)
+/// Returns the bytes of [`BULK_WINDOW`] that a message holds until it is acknowledged. Messages use at most half of the
+/// streams that the peer allows, so that gossip always gets one.
+pub(super) fn window_share(peer: &Peer, link: &Link, payload: usize) -> usize {
+    let streams = if peer.is_remote() {
+        WAN_UNI_STREAMS_MAX
     } else {
-        STREAM_WINDOW
+        link.streams
     };
+    let least = BULK_WINDOW / (streams / 2);
     payload.clamp(least as usize, STREAM_WINDOW as usize)
 }
 
@@ -154,7 +155,7 @@ async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
             }
             continue;
         };
-        drop(slot.split(STREAM_WINDOW as usize - window_share(&peer, payload)));
+        drop(slot.split(STREAM_WINDOW as usize - window_share(&peer, &link, payload)));
         let (inner, peer) = (inner.clone(), peer.clone());
         tokio::spawn(async move {
             match send_large(&link, message, payload).await {

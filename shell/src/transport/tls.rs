@@ -35,9 +35,11 @@ const IDLE_MS_MAX: u32 = 60_000;
 pub(super) const STREAM_WINDOW: u32 = 2 << 20;
 /// Bytes that all streams of large messages to one peer may have in flight.
 pub(super) const BULK_WINDOW: u32 = 4 * STREAM_WINDOW;
-/// Streams of single values and gossip that a peer may have open at a time.
+/// Streams of single values and gossip that a guest may have open at a time. Releases up to 0.5.0 allow a member no more.
 pub(super) const UNI_STREAMS_MAX: u32 = 16;
-/// The same for a member in another region, where each stream stays open for a long round trip.
+/// The same for a member. Each stream stays open for a round trip.
+pub(super) const MEMBER_UNI_STREAMS_MAX: u32 = 256;
+/// The same for a member in another region, where that is long.
 pub(super) const WAN_UNI_STREAMS_MAX: u32 = 1_024;
 /// The stream of small frames, and queries. Pub/sub has one query in flight for each bucket.
 const BIDI_STREAMS_MAX: u32 = 8;

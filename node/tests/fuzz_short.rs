@@ -9,6 +9,8 @@ mod collections;
 mod edits;
 #[path = "../../tests/fuzz/src/fetch.rs"]
 mod fetch;
+#[path = "../../tests/fuzz/src/frames.rs"]
+mod frames;
 #[path = "../../tests/fuzz/src/gossip.rs"]
 mod gossip;
 #[path = "../../shell/src/transport/gossip/message.rs"]
@@ -21,6 +23,8 @@ mod request;
 mod resp;
 #[path = "../../tests/fuzz/src/scripts.rs"]
 mod scripts;
+#[path = "../../shell/src/transport/segments.rs"]
+mod segments;
 #[path = "../../tests/fuzz/src/node.rs"]
 mod targets;
 #[path = "../../tests/fuzz/src/transaction.rs"]
@@ -72,6 +76,12 @@ mod aside {
         let seed = include_bytes!("../../tests/fuzz/seeds/fetch_response/two");
         assert!(items::decode(seed[1..].to_vec().into(), 2).is_some());
         edits::feed(&[seed.to_vec()], fetch::response);
+    }
+
+    #[test]
+    fn any_compressed_frame_is_refused_or_has_its_length() {
+        let seeds = [frames::example(b""), frames::example(&b"value".repeat(99))];
+        edits::feed(&seeds, frames::compressed);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The wire format: a version byte, then the message in the [fixed-width format](codec::Fixed), under a length
-//! limit. Values are never copied: a decoded message shares the frame.
+//! limit. A [compact](encode_compact) frame has another first byte, and integers of variable width. Values are never copied: a decoded message shares the frame.
 //!
 //! Invariant: whatever bytes arrive, decoding ends in a message or an error, and allocates no more than
 //! the frame's own length (a hostile length prefix without the limit would abort the process).
@@ -26,9 +26,12 @@ pub mod register;
 pub mod scan;
 pub mod snapshot;
 pub mod sync;
+mod values;
 
 /// Version of this format; a peer that speaks another one is refused.
 pub const WIRE_VERSION: u8 = 3;
+/// The first byte of a compact frame. Needs [`torc_ring::Feature::Compression`].
+const COMPACT: u8 = 0x40 | WIRE_VERSION;
 /// Maximum length of an encoded message, in bytes: the largest value plus overhead.
 pub const MESSAGE_LEN_MAX: usize = VALUE_LEN_MAX + (4 << 20);
 
@@ -104,6 +107,20 @@ pub fn encode(message: &PeerMessage, out: &mut BytesMut) -> Result<usize, WireEr
     }
 }
 
+/// Encodes a message in the [compact format](codec::Compact), and passes the frame to `write` in pieces. Each of
+/// the message's [values](PeerMessage::for_each_value) lies within one piece, at its own address. The caller limits the length.
+///
+/// # Errors
+/// When the message cannot be encoded.
+pub fn encode_compact(
+    message: &PeerMessage,
+    write: &mut dyn FnMut(&[u8]),
+) -> Result<(), WireError> {
+    write(&[COMPACT]);
+    let format = codec::compact::<MESSAGE_LEN_MAX>();
+    Ok(codec::encode_into_writer(message, Pieces(write), format)?)
+}
+
 /// The message in `frame` (without a length prefix), sharing its memory.
 ///
 /// # Errors
@@ -111,7 +128,7 @@ pub fn encode(message: &PeerMessage, out: &mut BytesMut) -> Result<usize, WireEr
 pub fn decode(frame: &Bytes) -> Result<PeerMessage, WireError> {
     match frame.first() {
         None => return Err(WireError::Empty),
-        Some(&WIRE_VERSION) => {}
+        Some(&(WIRE_VERSION | COMPACT)) => {}
         Some(&theirs) => return Err(WireError::Version { theirs }),
     }
     if frame.len() > MESSAGE_LEN_MAX {
@@ -119,7 +136,12 @@ pub fn decode(frame: &Bytes) -> Result<PeerMessage, WireError> {
     }
     let body = frame.slice(1..);
     let context = Frame(body.clone());
-    let (message, used) = codec::borrow_decode_from_slice_with_context(&body, config(), context)?;
+    let (message, used) = if frame[0] == COMPACT {
+        let format = codec::compact::<MESSAGE_LEN_MAX>();
+        codec::borrow_decode_from_slice_with_context(&body, format, context)?
+    } else {
+        codec::borrow_decode_from_slice_with_context(&body, config(), context)?
+    };
     if used < body.len() {
         return Err(WireError::Trailing {
             left: body.len() - used,
@@ -240,6 +262,15 @@ struct Appender<'a>(&'a mut BytesMut);
 impl codec::Writer for Appender<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0.put_slice(bytes);
+        Ok(())
+    }
+}
+
+struct Pieces<'a>(&'a mut dyn FnMut(&[u8]));
+
+impl codec::Writer for Pieces<'_> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+        self.0(bytes);
         Ok(())
     }
 }

@@ -68,6 +68,8 @@ pub struct Settings {
     pub region: Option<String>,
     /// Failure domain.
     pub zone: String,
+    /// The nodes to which this one sends compressed messages.
+    pub peer_compression: PeerCompression,
     /// Relative share of the ring.
     pub weight: u32,
     /// Whether to bootstrap, join or resume. A data directory that already belongs to a cluster just resumes.
@@ -189,6 +191,17 @@ pub enum Durability {
     Interval(Duration),
     /// After the write; the operating system decides.
     Os,
+}
+
+/// The nodes to which a node sends compressed messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerCompression {
+    /// Those in other zones or regions.
+    Zones,
+    /// All.
+    Always,
+    /// None.
+    Off,
 }
 
 /// HTTP server limits.

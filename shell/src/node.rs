@@ -399,6 +399,7 @@ fn start_transport(
     let metrics = Arc::clone(&switchboard.metrics);
     let of_node = TransportSettings {
         advertise,
+        compression: settings.peer_compression,
         queue_bytes: defaults
             .queue_bytes
             .min(MemoryShares::of(settings.memory).peer_queue as usize),

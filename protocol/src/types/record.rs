@@ -202,6 +202,23 @@ impl Record {
         Self(bytes.freeze())
     }
 
+    /// Passes each value in the record to `visit`, without its metadata: a register has up to two, and a set any number.
+    pub(crate) fn for_each_value(&self, visit: &mut dyn FnMut(Bytes)) {
+        match self.kind() {
+            Kind::Value => visit(self.value_bytes()),
+            Kind::Tombstone => {}
+            Kind::Siblings => {
+                let set = siblings::Siblings::read(self).unwrap_or_default();
+                let contents = set.siblings().filter_map(|(_, it)| it.content.as_ref());
+                contents.for_each(|content| visit(content.value.clone()));
+            }
+            Kind::Register => {
+                let records = self.client_view().into_iter().chain(self.staged());
+                records.for_each(|record| record.for_each_value(visit));
+            }
+        }
+    }
+
     /// Length of the encoded bytes.
     #[must_use]
     #[allow(clippy::len_without_is_empty)] // a record is never empty

@@ -58,6 +58,12 @@ mod aside {
         assert!(seeds.len() >= 40, "{} golden frames", seeds.len());
         let config = torc_protocol::wire::encode_config(&crate::config::versioned_config());
         seeds.push(config.unwrap().to_vec());
+        let samples = crate::samples::samples();
+        seeds.extend(
+            samples
+                .iter()
+                .map(|(_, it)| crate::parts::compact(it).to_vec()),
+        );
         edits::feed(&seeds, targets::wire_decode);
     }
 

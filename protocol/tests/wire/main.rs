@@ -10,6 +10,7 @@ mod config;
 mod delegation;
 mod fuzz_short;
 mod journals;
+mod parts;
 mod regions;
 mod released;
 mod samples;

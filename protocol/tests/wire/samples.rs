@@ -885,7 +885,8 @@ pub(crate) fn samples() -> Vec<(&'static str, PeerMessage)> {
         .chain(crate::shares::samples())
         .chain(crate::absent::samples())
         .chain(removals_on_full_disks())
-        .chain(crate::journals::samples());
+        .chain(crate::journals::samples())
+        .chain(crate::parts::samples());
     bodies
         .map(|(name, body)| {
             (

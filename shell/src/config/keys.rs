@@ -98,6 +98,9 @@ keys! {
     REGION: OptionalKey<String> = ("region", kind::REGION, "\"eu\"");
     /// Failure domain: the replicas of a key are placed in distinct zones.
     ZONE: Key<String> = ("zone", kind::NAME, "\"default\"");
+    /// The nodes to which this node sends values compressed: those in other zones and regions (zones), all (always),
+    /// or none (off).
+    PEER_COMPRESSION: Key<String> = ("peer_compression", Word(&["zones", "always", "off"]), "\"zones\"");
     /// Relative share of the ring.
     WEIGHT: Key<u32> = ("weight", Number(1..=10_000), "100");
     /// Create a new cluster with this node as its first member. A data directory that already belongs to a cluster

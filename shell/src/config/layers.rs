@@ -15,7 +15,7 @@ use super::keys::{self, Key, OptionalKey};
 use super::kind::Raw;
 use super::memory::{MemoryShares, default_memory};
 use super::units::format_duration;
-use super::{AntiEntropy, Durability, Hints, Limits, Settings, Start, Storage};
+use super::{AntiEntropy, Durability, Hints, Limits, PeerCompression, Settings, Start, Storage};
 
 /// Maximum size of a configuration file in bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
@@ -225,6 +225,11 @@ impl Layers {
                 .unwrap_or_else(|| http.to_string()),
             region: self.optional(&keys::REGION)?,
             zone: self.get(&keys::ZONE)?,
+            peer_compression: match self.get(&keys::PEER_COMPRESSION)?.as_str() {
+                "always" => PeerCompression::Always,
+                "off" => PeerCompression::Off,
+                _ => PeerCompression::Zones,
+            },
             weight: self.get(&keys::WEIGHT)?,
             start: self.start()?,
             pki: self.optional(&keys::PKI)?,

@@ -39,7 +39,7 @@ use crate::runtime::peer_queue::{PeerBatch, PeerSender};
 use crate::runtime::{RuntimeHandle, Submission};
 use crate::scheduling::yield_to_others;
 use crate::trace::TracedOp;
-use crate::transport::{Transport, payload_len};
+use crate::transport::{RecentValues, Transport, payload_len};
 
 /// Maximum inputs per queue in one turn.
 const BATCH_MAX: usize = 256;
@@ -150,6 +150,7 @@ pub(crate) async fn run(shard: Shard, tools: ShardDependencies, mut outlets: Sha
         looked: Mono(0),
         large_inputs: VecDeque::new(),
         turn_bytes: 0,
+        sent_values: RecentValues::default(),
         commits: Commits::default(),
         hint_warnings: LogRateLimiter::new(1),
         sibling_warnings: LogRateLimiter::new(1),
@@ -272,6 +273,7 @@ struct Task {
     large_inputs: VecDeque<(Input, Option<OwnedSemaphorePermit>)>,
     /// The bytes of values that this turn has read, received or committed.
     turn_bytes: usize,
+    sent_values: RecentValues,
     commits: Commits,
     /// Limits warnings about dropped hints: with a full disk there is one for each write.
     hint_warnings: LogRateLimiter,
@@ -471,6 +473,7 @@ impl Task {
         while let Some(output) = self.shard.next_output() {
             self.perform(now, output);
         }
+        self.sent_values.clear();
     }
 
     fn signals(&self, id: RequestId) -> Option<&Signals> {
@@ -485,7 +488,10 @@ impl Task {
                     self.reply(waiting, reply);
                 }
             }
-            Output::Send(to, message) => self.tools.transport.send(to, message),
+            Output::Send(to, message) => {
+                let transport = &self.tools.transport;
+                transport.send_sharing(to, message, &mut self.sent_values);
+            }
             Output::ToShard(shard, message) => {
                 let (handle, inlet) = (&self.tools.handle, &self.tools.shards[usize::from(shard)]);
                 if !inlet.peers.try_send(handle.node(), vec![message]) {

@@ -24,7 +24,7 @@ use super::frame::{PREFIX_LEN, Splitter, TooLong};
 use super::hello::Hello;
 use super::peer::{Link, Peer};
 use super::queue::SMALL_LEN_MAX;
-use super::{Build, Inner, query, tls};
+use super::{Build, Inner, query, segments, tls};
 use crate::logs::debug;
 use crate::pki::PEER_DNS_NAME;
 
@@ -36,6 +36,10 @@ const RESOLVE_TIME: Duration = Duration::from_secs(2);
 const ADDRESSES_MAX: usize = 4;
 /// Maximum chunks read from a stream at a time.
 const CHUNKS: usize = 64;
+/// Messages are delivered once they have expanded to this many bytes, even if the same read has more.
+const EXPANDED_BYTES_MAX: usize = 256 << 10;
+/// A message that expands to more bytes does so on the blocking pool.
+const EXPAND_INLINE_MAX: usize = 512 << 10;
 /// Maximum time that a single-message stream may stall.
 const STALL_TIME: Duration = Duration::from_secs(10);
 /// Maximum bytes allocated up front on the basis of a message's announced length.
@@ -335,14 +339,19 @@ async fn receive_small(inner: &Inner, peer: &Peer, link: &Link, mut from: RecvSt
         };
         link.active_ms.store(inner.clock_ms(), Ordering::Relaxed);
         let mut messages = Vec::with_capacity(count.saturating_mul(2));
-        let mut bytes = 0;
+        let (mut bytes, mut expanded) = (0, 0);
         let mut bad = None;
         for chunk in &mut chunks[..count] {
             let chunk = std::mem::take(chunk);
             bytes += chunk.len();
             let result = splitter.push(chunk, |frame| {
-                messages.push(wire::decode(&frame)?);
-                Ok::<_, BadFrame>(())
+                expanded += segments::expanded_len(&frame).unwrap_or(0);
+                messages.push(decode(&frame, SMALL_LEN_MAX)?);
+                if expanded >= EXPANDED_BYTES_MAX {
+                    expanded = 0;
+                    deliver(inner, peer, link, std::mem::take(&mut messages))?;
+                }
+                Ok::<_, End>(())
             });
             if let Err(error) = result {
                 bad = Some(error);
@@ -355,7 +364,21 @@ async fn receive_small(inner: &Inner, peer: &Peer, link: &Link, mut from: RecvSt
             return end;
         }
         if let Some(bad) = bad {
-            return bad.into();
+            return bad;
+        }
+    }
+}
+
+/// Decodes a frame, which may expand to `limit` bytes.
+fn decode(frame: &Bytes, limit: usize) -> Result<PeerMessage, End> {
+    match segments::expanded_len(frame) {
+        None => Ok(wire::decode(frame)?),
+        Some(len) if len > limit => Err(TooLong { len }.into()),
+        Some(_) => {
+            let what = || "a compressed frame cannot be expanded".to_owned();
+            let expanded = segments::expand(frame, limit);
+            let expanded = expanded.ok_or_else(|| End::Refused(Reason::MalformedFrame, what()))?;
+            Ok(wire::decode(&expanded)?)
         }
     }
 }
@@ -436,15 +459,23 @@ async fn receive_stream(
                 GUEST_LEN_MAX
             };
             if len > limit {
-                return Err(BadFrame::from(TooLong { len }).into());
+                return Err(TooLong { len }.into());
+            }
+            let head = &mut [0; segments::HEAD_LEN][..len.min(segments::HEAD_LEN)];
+            exact(link, &mut from, head).await?;
+            let expanded = segments::expanded_len(head).unwrap_or(0);
+            if expanded > limit {
+                return Err(TooLong { len: expanded }.into());
             }
             let whole = async {
-                let room = inner.bulk_room.acquire_many(len.div_ceil(1024) as u32);
+                let room = inner
+                    .bulk_room
+                    .acquire_many((len + expanded).div_ceil(1024) as u32);
                 // Closed when this node stops.
                 let Ok(room) = room.await else {
                     return Err(End::Finished);
                 };
-                Ok((room, body(link, &mut from, len).await?))
+                Ok((room, body(link, &mut from, head, len).await?))
             };
             // A member may be slow as long as it makes progress, but a guest must not hold the memory budget for long.
             let (_room, frame) = if peer.is_member() {
@@ -458,7 +489,13 @@ async fn receive_stream(
             inner
                 .metrics
                 .received(peer.counted(), (len + PREFIX_LEN + 1) as u64);
-            let message = wire::decode(&frame).map_err(BadFrame::from)?;
+            let message = if expanded > EXPAND_INLINE_MAX {
+                let decoded = tokio::task::spawn_blocking(move || decode(&frame, limit));
+                // It is cancelled when this node stops.
+                decoded.await.map_err(|_| End::Finished)??
+            } else {
+                decode(&frame, limit)?
+            };
             link.active_ms.store(inner.clock_ms(), Ordering::Relaxed);
             deliver(inner, peer, link, vec![message])
         }
@@ -503,9 +540,11 @@ async fn exact(link: &Link, from: &mut RecvStream, buffer: &mut [u8]) -> Result<
     }
 }
 
-/// Reads exactly `len` bytes. Memory is allocated as data arrives, so announcing a large length alone costs little.
-async fn body(link: &Link, from: &mut RecvStream, len: usize) -> Result<Bytes, End> {
+/// Reads the rest of a frame of `len` bytes. Memory is allocated as data arrives, so announcing a large length alone
+/// costs little.
+async fn body(link: &Link, from: &mut RecvStream, head: &[u8], len: usize) -> Result<Bytes, End> {
     let mut body = BytesMut::with_capacity(len.min(TRUST_LEN));
+    body.extend_from_slice(head);
     while body.len() < len {
         let chunk = match timeout(STALL_TIME, from.read_chunk(len - body.len(), true)).await {
             Ok(Ok(Some(chunk))) => chunk.bytes,
@@ -600,38 +639,19 @@ fn deliver(
     Ok(())
 }
 
-/// A frame that ends its connection.
-enum BadFrame {
-    TooLong(TooLong),
-    Wire(WireError),
-}
-
-impl From<TooLong> for BadFrame {
-    fn from(error: TooLong) -> Self {
-        Self::TooLong(error)
+impl From<TooLong> for End {
+    fn from(TooLong { len }: TooLong) -> Self {
+        Self::Refused(Reason::FrameTooLong, format!("a frame of {len} bytes"))
     }
 }
 
-impl From<WireError> for BadFrame {
+impl From<WireError> for End {
     fn from(error: WireError) -> Self {
-        Self::Wire(error)
-    }
-}
-
-impl From<BadFrame> for End {
-    fn from(bad: BadFrame) -> Self {
-        match bad {
-            BadFrame::TooLong(TooLong { len }) => {
-                Self::Refused(Reason::FrameTooLong, format!("a frame of {len} bytes"))
-            }
-            BadFrame::Wire(error) => {
-                let reason = match &error {
-                    WireError::Version { .. } => Reason::WireVersion,
-                    WireError::TooLong { .. } => Reason::FrameTooLong,
-                    _ => Reason::MalformedFrame,
-                };
-                Self::Refused(reason, error.to_string())
-            }
-        }
+        let reason = match &error {
+            WireError::Version { .. } => Reason::WireVersion,
+            WireError::TooLong { .. } => Reason::FrameTooLong,
+            _ => Reason::MalformedFrame,
+        };
+        Self::Refused(reason, error.to_string())
     }
 }

@@ -4,7 +4,7 @@
 //! Invariants: [`Transport::send`] never blocks; every queue, connection and wait is bounded; only members exchange
 //! messages about keys, and a certificate's name is bound to its member's node id. Delivery is best effort: messages
 //! may be lost or reordered, which the protocol tolerates. See docs/internals/architecture.md for the design. This
-//! module does not interpret messages, except to restrict which ones a non-member may send.
+//! module does not interpret messages, except to compress their values, and to restrict which ones a non-member may send.
 
 mod admission;
 mod build;
@@ -16,10 +16,12 @@ mod frame;
 pub mod gossip;
 mod hello;
 mod listener;
+mod outgoing;
 mod peer;
 mod query;
 mod queue;
 mod renewal;
+mod segments;
 mod sender;
 mod tls;
 mod wan;
@@ -41,17 +43,19 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
 use torc_protocol::message::PeerMessage;
 use torc_protocol::wire::WIRE_VERSION;
-use torc_ring::{ClusterId, ClusterVersion, Member, NodeId};
+use torc_ring::{ClusterId, ClusterVersion, Feature, Member, NodeId};
 
 pub use self::admission::Refusal;
 pub use self::build::Build;
 pub use self::error::{Reason, TransportError};
 use self::hello::Hello;
+use self::outgoing::Outgoing;
+pub(crate) use self::outgoing::{RecentValues, payload_len};
 use self::peer::{Link, Peer, Role};
 pub use self::query::{Activity, Query, QueryError};
-pub(crate) use self::queue::payload_len;
 use self::queue::{Bounds, Rejected};
 pub(crate) use self::wan::Traffic;
+use crate::config::PeerCompression;
 use crate::logs::{error, info, warn};
 use crate::pki::Identity;
 
@@ -96,6 +100,8 @@ pub struct TransportSettings {
     pub handshakes: usize,
     /// Maximum connected non-members.
     pub guests: usize,
+    /// The members to which messages are compressed.
+    pub compression: PeerCompression,
 }
 
 impl TransportSettings {
@@ -114,6 +120,7 @@ impl TransportSettings {
             connections: 4_096,
             handshakes: 64,
             guests: 64,
+            compression: PeerCompression::Zones,
         }
     }
 }
@@ -319,9 +326,18 @@ impl Transport {
                 let peer = inner.new_peer(node, role);
                 state.peers.insert(node, peer);
             }
+            let peer = &state.peers[&node];
             if itself.is_some_and(|itself| itself.region != member.region) {
-                state.peers[&node].set_remote(&member.region);
+                peer.set_remote(&member.region);
             }
+            let compresses = match inner.settings.compression {
+                PeerCompression::Zones => {
+                    peer.is_remote() || itself.is_some_and(|itself| itself.zone != member.zone)
+                }
+                PeerCompression::Always => true,
+                PeerCompression::Off => false,
+            };
+            peer.compresses.store(compresses, Ordering::Relaxed);
         }
         state.apply_cut();
         drop(state);
@@ -345,12 +361,23 @@ impl Transport {
     /// Queues a message for a node. Never blocks: a message is dropped and counted if the queue is full, or if it waits
     /// for longer than [`TransportSettings::queue_age`].
     pub fn send(&self, to: NodeId, message: PeerMessage) {
+        self.send_sharing(to, message, &mut RecentValues::default());
+    }
+
+    /// Like [`Self::send`], but does not compress a value again that the previous message had.
+    pub(crate) fn send_sharing(&self, to: NodeId, message: PeerMessage, recent: &mut RecentValues) {
         let inner = &self.0;
-        let rejected = match inner.state.read().peers.get(&to) {
+        let state = inner.state.read();
+        let may_compress = state.version >= Feature::Compression.version();
+        let rejected = match state.peers.get(&to) {
             Some(peer) if peer.is_cut() => Ok(()),
-            Some(peer) => peer.queue.push(message),
+            Some(peer) if may_compress && peer.compresses.load(Ordering::Relaxed) => {
+                peer.queue.push(Outgoing::compact(message, recent))
+            }
+            Some(peer) => peer.queue.push(Outgoing::plain(message)),
             None => Err(Rejected::Full),
         };
+        drop(state);
         match rejected {
             Ok(()) => {}
             Err(Rejected::Full) => inner.shed(1),

@@ -92,6 +92,8 @@ pub(super) struct Peer {
     pub(super) refusal: Mutex<Option<super::Refusal>>,
     /// Its region, if that is not this node's.
     pub(super) remote_region: OnceLock<String>,
+    /// Whether messages to it are compressed, once the cluster version allows that.
+    pub(super) compresses: AtomicBool,
     member: AtomicBool,
     /// When it was decommissioned.
     pub(super) left_at: OnceLock<Instant>,
@@ -123,6 +125,7 @@ impl Peer {
             gossip: Arc::new(Semaphore::new(GOSSIP_STREAMS_MAX)),
             refusal: Mutex::default(),
             remote_region: OnceLock::new(),
+            compresses: AtomicBool::new(false),
             member: AtomicBool::new(member),
             left_at: OnceLock::new(),
             cut: AtomicBool::new(false),

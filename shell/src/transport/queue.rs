@@ -7,20 +7,16 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use torc_protocol::message::{PeerBody, PeerMessage, ReplyKind, Request, RequestKind};
-use torc_protocol::record::Record;
-use torc_protocol::sync_message::{SyncAnswer, SyncAsk, SyncBody, SyncEntry};
-use torc_protocol::wire::register::RegisterReply;
-use torc_protocol::wire::scan::{PackedPage, ScanEntry};
-use torc_protocol::wire::{self, WireError};
+use torc_protocol::wire::WireError;
 
 use super::frame::PREFIX_LEN;
+use super::outgoing::Outgoing;
 
-/// Messages whose encoding is longer than this many bytes travel on a stream of their own.
+/// Messages that are longer than this many bytes before compression travel on a stream of their own.
 pub(super) const SMALL_LEN_MAX: usize = 16 << 10;
 /// Maximum messages in one write.
 const BATCH_FRAMES_MAX: u32 = 64;
@@ -57,7 +53,7 @@ pub(super) struct Batch {
 #[derive(Debug)]
 pub(super) enum Large {
     /// Still to be encoded, outside of any lock.
-    Message(PeerMessage),
+    Message(Box<Outgoing>),
     /// Encoded, with its prefix.
     Encoded(Bytes),
 }
@@ -105,8 +101,12 @@ impl Queue {
     }
 
     /// Queues a message. Small ones are encoded at once, which is cheaper than moving them twice.
-    pub(super) fn push(&self, message: PeerMessage) -> Result<(), Rejected> {
-        let payload = payload_len(&message);
+    pub(super) fn push(&self, message: Outgoing) -> Result<(), Rejected> {
+        let payload = message.payload;
+        if payload <= SMALL_LEN_MAX {
+            // Outside of the lock.
+            message.compress();
+        }
         let mut state = self.state.lock();
         // Small messages may exceed the byte limit by a quarter, so that large values cannot lock them out.
         let reserve = if payload > SMALL_LEN_MAX {
@@ -120,15 +120,19 @@ impl Queue {
             return Err(Rejected::Full);
         }
         if payload > SMALL_LEN_MAX {
-            state.push_large(Large::Message(message), payload);
+            state.push_large(Large::Message(Box::new(message)), payload);
             drop(state);
             self.large.notify_one();
             return Ok(());
         }
         let was_empty = state.open_frames == 0 && state.full.is_empty();
         let start = state.open.len();
-        let len = state.append(&message).map_err(Rejected::Encode)?;
-        if len > SMALL_LEN_MAX {
+        if state.open.capacity() - start < PREFIX_LEN {
+            state.open.reserve(BATCH_CAPACITY);
+        }
+        let expanded = message.encode(&mut state.open).map_err(Rejected::Encode)?;
+        let len = state.open.len() - start;
+        if PREFIX_LEN + expanded > SMALL_LEN_MAX {
             let encoded = state.open.split_off(start).freeze();
             state.push_large(Large::Encoded(encoded), len);
             drop(state);
@@ -216,25 +220,6 @@ impl Queue {
 }
 
 impl State {
-    /// Appends the encoded message with its prefix to the open batch, and returns its length.
-    fn append(&mut self, message: &PeerMessage) -> Result<usize, WireError> {
-        if self.open.capacity() - self.open.len() < PREFIX_LEN {
-            self.open.reserve(BATCH_CAPACITY);
-        }
-        let start = self.open.len();
-        self.open.put_u32_le(0);
-        match wire::encode(message, &mut self.open) {
-            Ok(len) => {
-                self.open[start..start + PREFIX_LEN].copy_from_slice(&(len as u32).to_le_bytes());
-                Ok(len + PREFIX_LEN)
-            }
-            Err(error) => {
-                self.open.truncate(start);
-                Err(error)
-            }
-        }
-    }
-
     fn commit(&mut self, len: usize) {
         if self.open_frames == 0 {
             self.open_since = Instant::now();
@@ -262,69 +247,5 @@ impl State {
         self.messages += 1;
         self.bytes += weight;
         self.large.push_back((message, weight, Instant::now()));
-    }
-}
-
-/// Estimates a large message's encoded length in bytes from its payload, without encoding it.
-pub(crate) fn payload_len(message: &PeerMessage) -> usize {
-    match &message.body {
-        PeerBody::Request(request) => written_len(request),
-        PeerBody::Relay(relay) => written_len(&relay.request),
-        PeerBody::Reply(reply) => match &reply.kind {
-            ReplyKind::Full {
-                record: Some(record),
-            } => record.as_bytes().len(),
-            ReplyKind::Register(reply) => register_len(reply),
-            ReplyKind::Delegation(message) => message.weight(),
-            ReplyKind::Scanned(page) | ReplyKind::ScannedShare(PackedPage(page)) => {
-                let len =
-                    |it: &ScanEntry| it.key.0.len() + it.record.as_ref().map_or(0, Record::len);
-                page.entries.iter().map(len).sum()
-            }
-            _ => 0,
-        },
-        PeerBody::Sync(message) => match &message.body {
-            SyncBody::Ask {
-                ask: SyncAsk::Push { entries, .. },
-                ..
-            }
-            | SyncBody::Answer(
-                SyncAnswer::Records { entries, .. } | SyncAnswer::Vote { entries, .. },
-            ) => entries.iter().map(SyncEntry::weight).sum(),
-            SyncBody::Answer(
-                SyncAnswer::Digests { entries, .. } | SyncAnswer::Names { entries, .. },
-            ) => 48 * entries.len(),
-            SyncBody::Answer(SyncAnswer::Journal(Some(page))) => 8 * page.fingerprints.len(),
-            SyncBody::Answer(SyncAnswer::Sums { sums, .. }) => 16 * sums.len(),
-            _ => 0,
-        },
-        PeerBody::Cluster(_) | PeerBody::Floor(_) => 0,
-    }
-}
-
-fn written_len(request: &Request) -> usize {
-    match &request.kind {
-        RequestKind::Write { record, .. } | RequestKind::StandIn { record, .. } => {
-            record.as_bytes().len()
-        }
-        RequestKind::Acceptor { request, .. } => request.weight(),
-        RequestKind::Proposer { request, .. } => request.weight(),
-        RequestKind::Mint { write, .. } => write.record.len(),
-        RequestKind::Home(request) => request.weight(),
-        _ => 0,
-    }
-}
-
-fn register_len(reply: &RegisterReply) -> usize {
-    match reply {
-        RegisterReply::Value(Some(record))
-        | RegisterReply::Held(Some(record), _)
-        | RegisterReply::Promised(Some(record))
-        | RegisterReply::Vote {
-            value: Some(record),
-            ..
-        } => record.len(),
-        RegisterReply::Transaction(reply) => reply.value_bytes(),
-        _ => 0,
     }
 }

@@ -4,16 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use quinn::SendStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use torc_protocol::wire;
 
 use super::Inner;
 use super::connection::{self, KIND_GOSSIP, KIND_MESSAGE};
 use super::error::Reason;
-use super::frame::PREFIX_LEN;
 use super::peer::{Link, Peer, Role};
 use super::queue::Large;
 use super::tls::{BULK_WINDOW, STREAM_WINDOW, WAN_UNI_STREAMS_MAX};
@@ -30,8 +28,6 @@ const HEAD_START: Duration = Duration::from_millis(100);
 const DISCARD_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for sending a gossip message; the next one supersedes it.
 const GOSSIP_TIME: Duration = Duration::from_secs(2);
-/// Values longer than this many bytes are encoded on the blocking pool.
-const ENCODE_INLINE_MAX: usize = 1 << 20;
 
 /// Starts a peer's tasks; they end when it is retired.
 pub(super) fn start(inner: &Arc<Inner>, peer: &Arc<Peer>) {
@@ -172,14 +168,12 @@ async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> 
     let bytes = match message {
         Large::Encoded(bytes) => bytes,
         Large::Message(message) => {
+            let is_slow = message.is_slow();
             let encode = move || {
                 let mut out = BytesMut::with_capacity(payload + (payload >> 3));
-                out.put_u32_le(0);
-                let len = wire::encode(&message, &mut out)?;
-                out[..PREFIX_LEN].copy_from_slice(&(len as u32).to_le_bytes());
-                Ok::<_, wire::WireError>(out.freeze())
+                message.encode(&mut out).map(|_| out.freeze())
             };
-            let encoded = if payload > ENCODE_INLINE_MAX {
+            let encoded = if is_slow {
                 tokio::task::spawn_blocking(encode).await.ok()?
             } else {
                 encode()

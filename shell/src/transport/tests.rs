@@ -14,6 +14,7 @@ use torc_ring::RingVersion;
 use super::*;
 use crate::pki;
 
+mod compression;
 mod guests;
 mod queries;
 mod repeated;

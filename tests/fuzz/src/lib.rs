@@ -45,10 +45,13 @@ mod log_file;
 mod records;
 #[path = "../../../resp/src/request.rs"]
 mod request;
+#[path = "../../../shell/src/transport/segments.rs"]
+mod segments;
 
 pub mod backup;
 pub mod collections;
 pub mod fetch;
+pub mod frames;
 pub mod gossip;
 pub mod import;
 pub mod node;

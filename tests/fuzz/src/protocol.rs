@@ -35,7 +35,12 @@ pub fn wire_decode(data: &[u8]) {
         wire::encode(&message, &mut again).expect("a decoded value is within the limit");
         assert_eq!(again, frame);
     }
-    let _ = wire::decode(&frame.slice(1..));
+    // A compact frame may spell a number in several ways.
+    if let Ok(message) = wire::decode(&frame.slice(1..)) {
+        let mut again = Vec::new();
+        wire::encode_compact(&message, &mut |piece| again.extend(piece)).expect("it encodes");
+        assert_eq!(wire::decode(&again.into()).ok(), Some(message));
+    }
 }
 
 /// Checks that parsing records and stored votes never panics, and that a parsed record can be inspected and merged with

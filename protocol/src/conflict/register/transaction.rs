@@ -347,7 +347,7 @@ impl TxnRequest {
     }
 
     /// Returns the operations that the request runs.
-    fn ops(&self) -> &[IndexedAction] {
+    pub(crate) fn ops(&self) -> &[IndexedAction] {
         match self {
             Self::Lock(_, ops) => ops,
             _ => self.decide().map_or(&[], |decide| &decide.ops),

@@ -22,7 +22,7 @@ LAYERS = {
     "http/src": "context openapi render extract audit handlers routes server self",
     "http/src/context": "conn known_headers call self",
     "http/src/openapi": "params transactions self",
-    "http/src/render": "header_values problem body response browser siblings lines listing self",
+    "http/src/render": "header_values problem encoding body response browser siblings lines listing self",
     "http/src/extract": (
         "path syntax range query headers resource conditions body json legacy secrets operation self"
     ),

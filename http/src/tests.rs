@@ -3,6 +3,7 @@
 mod access;
 mod client;
 mod console;
+mod encoding;
 mod keys;
 mod limits;
 mod lists;

@@ -39,6 +39,7 @@ use crate::openapi::{Binary, params};
 use crate::render::body::Body;
 use crate::render::lines::{failed, tagged, value_line, with_key, with_texts};
 use crate::render::problem::{Problem, Refused};
+use crate::render::response::encoded;
 use crate::render::siblings;
 
 mod common;
@@ -158,7 +159,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     response
         .headers_mut()
         .insert(BATCH, HeaderValue::from_static("not-a-transaction"));
-    Ok(response)
+    Ok(encoded(call, response))
 }
 
 /// The operation of a line, or the reason to refuse it.

@@ -22,7 +22,7 @@ use crate::extract::{headers, query};
 use crate::openapi::params;
 use crate::render::listing::warned;
 use crate::render::problem::{Problem, Refused};
-use crate::render::response::{Reply, json_response};
+use crate::render::response::{Reply, encoded, json_response};
 
 mod by_key;
 mod by_token;
@@ -75,7 +75,10 @@ pub(crate) async fn serve(call: &Call<'_>) -> Reply {
         .ok_or_else(|| Problem::not_acceptable("application/json, application/x-ndjson"))?;
     listing.is_streamed = media == 1;
     let warning = listing.warning(call);
-    Ok(warned(in_order(call, listing).await?, warning))
+    Ok(encoded(
+        call,
+        warned(in_order(call, listing).await?, warning),
+    ))
 }
 
 /// Lists in the order that the request asks for and the bucket supports.

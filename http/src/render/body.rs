@@ -3,13 +3,14 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::Stream;
 use http_body::{Frame, SizeHint};
 use torc_shell::memory_budget;
 
+use super::encoding::Encoder;
 use super::problem::Refused;
 use crate::context::Guard;
 use crate::context::conn::{CHUNK_BYTES, SendProgress};
@@ -20,6 +21,7 @@ pub(crate) struct Body {
     content: Content,
     /// A stream ends with an error line once the request's token has ended.
     needs_token: bool,
+    encoder: Option<Box<Encoder>>,
     guard: Option<Guard>,
     /// HTTP/2 only.
     progress: Option<Arc<SendProgress>>,
@@ -36,6 +38,7 @@ impl Body {
         Self {
             content,
             needs_token: false,
+            encoder: None,
             guard: None,
             progress: None,
         }
@@ -70,10 +73,16 @@ impl Body {
     /// Length in bytes where it is known.
     pub(crate) fn len(&self) -> Option<u64> {
         match &self.content {
+            _ if self.encoder.is_some() => None,
             Content::Empty => Some(0),
             Content::Full(bytes) => Some(bytes.len() as u64),
             Content::Stream(_) => None,
         }
+    }
+
+    pub(crate) fn encoded(mut self, encoder: Encoder) -> Self {
+        self.encoder = Some(Box::new(encoder));
+        self
     }
 
     pub(crate) fn guarded(mut self, guard: Guard) -> Self {
@@ -89,14 +98,14 @@ impl Body {
     ///
     /// # Errors
     /// When the memory budget is exhausted.
-    pub(crate) fn budgeted(self, guard: &Guard) -> Result<Self, Refused> {
-        let Content::Full(bytes) = self.content else {
+    pub(crate) fn budgeted(mut self, guard: &Guard) -> Result<Self, Refused> {
+        let Content::Full(bytes) = &mut self.content else {
             return Ok(self);
         };
         let small = bytes.len() <= memory_budget::SMALL;
-        if (small && !guard.conn.is_http2()) || (!small && guard.keys().is_budgeted(&bytes)) {
+        if (small && !guard.conn.is_http2()) || (!small && guard.keys().is_budgeted(bytes)) {
             guard.slot.release();
-            return Ok(Self::full(bytes));
+            return Ok(self);
         }
         // A small response may acknowledge a write, so it must not be replaced with an error.
         let share = if small {
@@ -104,11 +113,48 @@ impl Body {
         } else {
             Some(guard.keys().reserve(bytes.len())?)
         };
-        let Some(share) = share else {
-            return Ok(Self::full(bytes));
-        };
-        guard.slot.release();
-        Ok(Self::full(share.hold(bytes)))
+        if let Some(share) = share {
+            guard.slot.release();
+            *bytes = share.hold(std::mem::take(bytes));
+        }
+        Ok(self)
+    }
+
+    /// Returns the next chunk as it is sent.
+    fn poll_encoded(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        while self.encoder.as_ref().is_none_or(|it| it.input.is_empty()) {
+            match (ready!(self.poll_content(cx)), &mut self.encoder) {
+                (chunk, None) => return Poll::Ready(chunk),
+                (Some(chunk), Some(encoder)) => encoder.input = chunk,
+                (None, encoder) => return Poll::Ready(encoder.take().map(|it| it.finish())),
+            }
+        }
+        Poll::Ready(self.encoder.as_mut().map(|it| it.step()))
+    }
+
+    fn poll_content(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        match std::mem::replace(&mut self.content, Content::Empty) {
+            Content::Empty => Poll::Ready(None),
+            Content::Full(mut bytes) if self.progress.is_some() && bytes.len() > CHUNK_BYTES => {
+                let piece = bytes.split_to(CHUNK_BYTES);
+                self.content = Content::Full(bytes);
+                Poll::Ready(Some(piece))
+            }
+            Content::Full(bytes) => Poll::Ready(Some(bytes)),
+            Content::Stream(mut chunks) => {
+                let guard = self.guard.as_ref().filter(|_| self.needs_token);
+                if let Some(Err(denial)) = guard.map(Guard::reauthenticate) {
+                    // These streams are NDJSON, in chunks of whole lines.
+                    let line = serde_json::json!({"error": Refused::from(denial).to_json()});
+                    return Poll::Ready(Some(format!("{line}\n").into()));
+                }
+                let next = chunks.as_mut().poll_next(cx);
+                if !matches!(next, Poll::Ready(None)) {
+                    self.content = Content::Stream(chunks);
+                }
+                next
+            }
+        }
     }
 }
 
@@ -121,28 +167,7 @@ impl http_body::Body for Body {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         let this = self.get_mut();
-        let next = match std::mem::replace(&mut this.content, Content::Empty) {
-            Content::Empty => Poll::Ready(None),
-            Content::Full(mut bytes) if this.progress.is_some() && bytes.len() > CHUNK_BYTES => {
-                let piece = bytes.split_to(CHUNK_BYTES);
-                this.content = Content::Full(bytes);
-                Poll::Ready(Some(piece))
-            }
-            Content::Full(bytes) => Poll::Ready(Some(bytes)),
-            Content::Stream(mut chunks) => {
-                let guard = this.guard.as_ref().filter(|_| this.needs_token);
-                if let Some(Err(denial)) = guard.map(Guard::reauthenticate) {
-                    // These streams are NDJSON, in chunks of whole lines.
-                    let line = serde_json::json!({"error": Refused::from(denial).to_json()});
-                    return Poll::Ready(Some(Ok(Frame::data(format!("{line}\n").into()))));
-                }
-                let next = chunks.as_mut().poll_next(cx);
-                if !matches!(next, Poll::Ready(None)) {
-                    this.content = Content::Stream(chunks);
-                }
-                next
-            }
-        };
+        let next = this.poll_encoded(cx);
         let next = match (&this.progress, next) {
             (Some(progress), Poll::Ready(Some(bytes))) => Poll::Ready(Some(progress.offer(bytes))),
             (Some(progress), Poll::Pending) => {
@@ -155,7 +180,7 @@ impl http_body::Body for Body {
     }
 
     fn is_end_stream(&self) -> bool {
-        matches!(self.content, Content::Empty)
+        matches!(self.content, Content::Empty) && self.encoder.is_none()
     }
 
     fn size_hint(&self) -> SizeHint {

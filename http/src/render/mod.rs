@@ -2,6 +2,7 @@
 
 pub(crate) mod body;
 pub(crate) mod browser;
+pub(crate) mod encoding;
 pub(crate) mod header_values;
 pub(crate) mod lines;
 pub(crate) mod listing;

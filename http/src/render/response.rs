@@ -1,15 +1,19 @@
 //! Common responses.
 
 use bytes::Bytes;
-use http::header::CONTENT_TYPE;
-use http::{HeaderValue, Response, StatusCode};
+use http::header::{CONTENT_ENCODING, CONTENT_TYPE, VARY};
+use http::{HeaderValue, Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
 use torc_shell::memory_budget;
 
 use super::body::Body;
+use super::encoding::{ENCODER_BYTES, Encoder, Encoding};
 use super::problem::{Problem, Refused};
 use crate::context::Call;
+
+/// A shorter body fits in one packet as it is.
+const ENCODED_BYTES_MIN: u64 = 1 << 10;
 
 /// The result of a handler.
 pub(crate) type Reply = Result<Response<Body>, Refused>;
@@ -48,6 +52,27 @@ pub(crate) fn json_text(status: StatusCode, text: String) -> Response<Body> {
 pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}
+
+/// Compresses a response if the client accepts that, unless a quarter of the memory for bodies is in use. Encoders must
+/// not cause the refusal of other requests.
+pub(crate) fn encoded(call: &Call<'_>, mut response: Response<Body>) -> Response<Body> {
+    let is_long = response
+        .body()
+        .len()
+        .is_none_or(|it| it >= ENCODED_BYTES_MIN);
+    let (headers, budget) = (response.headers_mut(), call.keys().memory());
+    headers.append(VARY, HeaderValue::from_static("accept-encoding"));
+    if is_long
+        && call.parts.method != Method::HEAD
+        && let Some(encoding) = Encoding::negotiate(&call.parts.headers)
+        && budget.used_by_all() < budget.capacity() / 4
+        && let Some(memory) = budget.take(ENCODER_BYTES)
+    {
+        headers.insert(CONTENT_ENCODING, HeaderValue::from_static(encoding.name()));
+        return response.map(|body| body.encoded(Encoder::new(encoding, memory)));
+    }
     response
 }
 

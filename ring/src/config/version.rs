@@ -102,6 +102,7 @@ features! {
     Healing => "healing damaged files",
     Compression => "compressing values between zones, and with zstd on disk",
     PartialReads => "reading a part of a value from another node",
+    SpreadPlacement => "spreading the partitions that nodes have in common",
 }
 
 impl Feature {
@@ -148,7 +149,7 @@ impl Config {
     /// Returns the next config, at `cluster_version`. It has a new ring version, so that no replica accepts
     /// a record in a new format before it has applied this config.
     ///
-    /// A step that adds only features from [`Feature::SiblingCopies`] to [`Feature::PartialReads`] has no such format.
+    /// A step that adds only features from [`Feature::SiblingCopies`] to [`Feature::SpreadPlacement`] has no such format.
     /// It keeps the ring version, because a new one ends the change stream cursors that have skipped a zone.
     #[must_use]
     pub fn finalized(&self, cluster_version: ClusterVersion) -> Self {
@@ -158,7 +159,7 @@ impl Config {
         };
         if self.supports(Feature::LargeClusters)
             && cluster_version > self.cluster_version
-            && cluster_version <= Feature::PartialReads.version()
+            && cluster_version <= Feature::SpreadPlacement.version()
         {
             next.ring_version = self.ring_version;
         }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::Feature;
 use crate::config::region::{Replicas, members_in};
 use crate::config::{Bucket, Config, Member, NodeId};
 use crate::placement::assign::assign;
@@ -84,7 +85,7 @@ pub(crate) fn target_tables(
         } else if !needs_table(&after, n, bits, stored_owners) {
             None
         } else if from == 0 {
-            Some(fresh_table(&after, n, bits, absent))
+            Some(fresh_table(joint, &after, n, absent))
         } else {
             Some(planner.next_table(&region, (&before, from), (&after, n)))
         };
@@ -105,7 +106,7 @@ pub(crate) fn fresh_tables(config: &Config) -> Vec<OwnerTable> {
         let members = members_in(&config.current, &region);
         if needs_table(&members, n, bits, stored_owners) {
             stored_owners += usize::from(n) << bits;
-            tables.push(fresh_table(&members, n, bits, &BTreeSet::new()).in_region(&region));
+            tables.push(fresh_table(config, &members, n, &BTreeSet::new()).in_region(&region));
         }
     }
     tables
@@ -116,8 +117,13 @@ fn needs_table(members: &[Member], n: u8, bits: u8, stored_owners: usize) -> boo
 }
 
 /// Spreads the owners as evenly as possible, since no data is in place. An absent member gets only what no other can take.
-fn fresh_table(members: &[Member], n: u8, bits: u8, absent: &BTreeSet<NodeId>) -> OwnerTable {
-    let mut up = members.to_vec();
+fn fresh_table(
+    config: &Config,
+    members: &[Member],
+    n: u8,
+    absent: &BTreeSet<NodeId>,
+) -> OwnerTable {
+    let (mut up, bits) = (members.to_vec(), config.partition_bits);
     up.retain(|member| !absent.contains(&member.id));
     let (all, up) = (
         sites(members),
@@ -132,6 +138,7 @@ fn fresh_table(members: &[Member], n: u8, bits: u8, absent: &BTreeSet<NodeId>) -
     };
     let constraints = Constraints {
         pinned: all.iter().map(|site| absent.contains(&site.id)).collect(),
+        spreads: config.supports(Feature::SpreadPlacement),
         ..Constraints::default()
     };
     let rows = rebalance(&present, &all, usize::from(n), bits, &constraints);
@@ -175,6 +182,7 @@ impl Planner<'_> {
             pinned: new.iter().map(is_pinned).collect(),
             frozen: self.lacking_sources(&present),
             earlier: self.earlier_target(region, n),
+            spreads: self.joint.supports(Feature::SpreadPlacement),
         };
         let rows = rebalance(&present, &new, usize::from(n), bits, &constraints);
         OwnerTable::pack(n, &rows, new.len())

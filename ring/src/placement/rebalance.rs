@@ -6,7 +6,8 @@
 //!    gaps with the nodes that are furthest below theirs.
 //! 3. Nodes whose fair share grew take the difference from the most loaded nodes. Nodes whose fair share
 //!    shrank, and nodes above their bound, give replicas to the least loaded.
-//! 4. Keep the order of preference, except to put distinct zones first and to spread first owners evenly.
+//! 4. New replicas [exchange](spread) their partitions, so that no two nodes share too many.
+//! 5. Keep the order of preference, except to put distinct zones first and to spread first owners evenly.
 //!
 //! Invariant: the result depends on the current owners and both member sets, but not on the order of the
 //! members. The node that plans a change computes it once; all others read it from the config.
@@ -21,6 +22,8 @@ use crate::config::NodeId;
 use crate::placement::Site;
 use crate::placement::fair::{ONE, fair_shares};
 use crate::placement::walk::node_hash;
+
+mod spread;
 
 /// One replica, in this module's fixed-point format.
 const REPLICA: i64 = 1 << 32;
@@ -54,6 +57,8 @@ pub(crate) struct Constraints {
     pub(crate) frozen: Vec<bool>,
     /// By partition: its owners in the plan that is being amended, which may have copied it already.
     pub(crate) earlier: Vec<Vec<NodeId>>,
+    /// Whether step 4 runs. Until [`crate::Feature::SpreadPlacement`], every member must plan as the older ones do.
+    pub(crate) spreads: bool,
 }
 
 /// The owners of each partition among `sites`, `n` each or as many as there are sites.
@@ -71,6 +76,7 @@ pub(crate) fn rebalance(
     shift.take();
     shift.give();
     shift.relieve();
+    shift.spread();
     shift.zones_first();
     shift.balance_first_owners();
     shift.rows
@@ -481,7 +487,7 @@ impl<'a> Rebalancer<'a> {
         self.levels.insert(self.level(new as usize));
     }
 
-    /// Step 4: moves the first owner of each zone ahead of all other owners.
+    /// Step 5: moves the first owner of each zone ahead of all other owners.
     fn zones_first(&mut self) {
         for row in self.rows.chunks_mut(self.each.max(1)) {
             let zone = |site: u32| self.sites[site as usize].zone;
@@ -494,7 +500,7 @@ impl<'a> Rebalancer<'a> {
         }
     }
 
-    /// Step 4: swaps a node that is first too often with a later owner.
+    /// Step 5: swaps a node that is first too often with a later owner.
     fn balance_first_owners(&mut self) {
         let each = self.each.max(1);
         let firsts = |fair: &i64| -(fair / whole(each));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::support::{History, config, even, id, member};
 use proptest::prelude::*;
 use torc_ring::plan::LayoutPlan;
-use torc_ring::{Config, Member, PartitionId, Ring, RingChange};
+use torc_ring::{ClusterVersion, Config, Member, PartitionId, Ring, RingChange};
 
 #[allow(clippy::disallowed_methods)] // a test's own setting
 fn is_long() -> bool {
@@ -257,7 +257,7 @@ proptest! {
     }
 }
 
-/// Hashes a ring's owners. The placement that a given history produces must never change.
+/// Hashes a ring's owners. The placement that a given history produces at a cluster version must never change.
 fn fingerprint(config: &Config) -> u64 {
     let mut hash = xxhash_rust::xxh3::Xxh3::new();
     for table in &config.tables {
@@ -269,7 +269,7 @@ fn fingerprint(config: &Config) -> u64 {
 
 #[test]
 fn owners_after_changes_are_pinned() {
-    let mut history = History::of(10, 3, even(5, 0..10));
+    let mut history = History::at(ClusterVersion::BASE, 10, 3, even(5, 0..10));
     let mut found = vec![fingerprint(&history.config)];
     history.join(&even(5, 10..12));
     found.push(fingerprint(&history.config));

@@ -5,5 +5,6 @@ mod history;
 mod holes;
 mod placement;
 mod regions;
+mod spread;
 mod support;
 mod targets;

@@ -98,7 +98,7 @@ pub(crate) enum RingCommand {
         #[command(flatten)]
         how: ChangeArgs,
     },
-    /// Even out the nodes' shares, after ring changes during which a node was down
+    /// Even out the nodes' shares, and the partitions that they have in common
     Rebalance {
         #[command(flatten)]
         force: Force,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use torc_ring::change::{follows, stage};
 use torc_ring::plan::LayoutPlan;
-use torc_ring::{ClusterId, Config, Member, NodeId, Plan, RingChange, Secret};
+use torc_ring::{ClusterId, ClusterVersion, Config, Member, NodeId, Plan, RingChange, Secret};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 pub(crate) fn member(id: u64, weight: u32, zone: usize) -> Member {
@@ -48,10 +48,22 @@ pub(crate) struct History {
 impl History {
     /// Bootstraps with the first member, then adds all others in one change.
     pub(crate) fn of(bits: u8, n: u8, members: Vec<Member>) -> Self {
+        Self::at(ClusterVersion::LATEST, bits, n, members)
+    }
+
+    pub(crate) fn at(
+        cluster_version: ClusterVersion,
+        bits: u8,
+        n: u8,
+        members: Vec<Member>,
+    ) -> Self {
         let mut members = members.into_iter();
         let first = members.next().expect("a member");
         let mut history = Self {
-            config: config(bits, n, vec![first]),
+            config: Config {
+                cluster_version,
+                ..config(bits, n, vec![first])
+            },
             plan: None,
         };
         let rest: Vec<Member> = members.collect();

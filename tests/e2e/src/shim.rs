@@ -8,6 +8,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -69,6 +70,13 @@ pub fn slow_reads(switch: &Path) -> [(String, String); 2] {
         ("LD_PRELOAD".to_owned(), library().display().to_string()),
         ("SHIM_SLOW_READS".to_owned(), switch.display().to_string()),
     ]
+}
+
+/// Like [`slow_reads`], with another delay.
+pub fn delayed_reads(switch: &Path, delay: Duration) -> [(String, String); 3] {
+    let [library, switch] = slow_reads(switch);
+    let delay = ("SHIM_READ_MICROS".to_owned(), delay.as_micros().to_string());
+    [library, switch, delay]
 }
 
 /// Returns the environment in which each fsync of a node takes 300 ms longer while the file `switch` exists.

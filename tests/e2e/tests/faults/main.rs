@@ -5,6 +5,7 @@ mod change_logs;
 mod changes;
 mod chaos;
 mod clocks;
+mod costs;
 mod counters;
 mod crowds;
 mod damage;

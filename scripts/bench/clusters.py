@@ -15,7 +15,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
@@ -114,6 +114,11 @@ class Server:
     binary: str
     settings: dict[str, str] = field(default_factory=dict)
     environment: dict[str, str] = field(default_factory=dict)
+
+    def on_machine(self, cores: int | None = None, delay_us: int | None = None) -> "Server":
+        """Returns one whose torc nodes see this many cores, and delay their datagrams: see machine.c."""
+        variables = {"MACHINE_CORES": cores, "MACHINE_DELAY_US": delay_us}
+        return replace(self, environment=self.environment | {name: str(it) for name, it in variables.items() if it})
 
 
 @dataclass
@@ -262,7 +267,18 @@ class Torc(Cluster):
         # The nodes share the cores, as in `torc demo`.
         threads = os.environ.get("TOKIO_WORKER_THREADS", str(max(1, len(os.sched_getaffinity(0)) // len(self.nodes))))
         environment = {"TOKIO_WORKER_THREADS": threads, **self.server.environment}
+        if "MACHINE_CORES" in environment and "TOKIO_WORKER_THREADS" not in self.server.environment:
+            environment["TOKIO_WORKER_THREADS"] = environment["MACHINE_CORES"]
+        if any(name.startswith("MACHINE_") for name in environment):
+            environment["LD_PRELOAD"] = f"{environment.get('LD_PRELOAD', '')} {self.library('machine')}".strip()
         node.process = spawn([*command, *node.flags], self.log(node), self.directory, **environment)
+
+    def library(self, name: str) -> Path:
+        """Compiles a C file of this directory, for preloading."""
+        library, source = self.directory / f"{name}.so", Path(__file__).with_name(f"{name}.c")
+        if not library.exists():
+            subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True, timeout=60)
+        return library
 
     def add_node(self) -> None:
         """Starts one more node without waiting."""

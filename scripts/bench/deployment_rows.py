@@ -4,13 +4,11 @@ import contextlib
 import json
 import re
 import struct
-import subprocess
 import time
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import batches
@@ -31,14 +29,18 @@ class ProbedTorc(Torc):
     """Its nodes run with probe.c."""
 
     def create(self) -> None:
-        library, source = self.directory / "probe.so", Path(__file__).with_name("probe.c")
-        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", library, source], check=True, timeout=60)
-        probe = {"LD_PRELOAD": str(library), "PROBE_DIR": str(self.directory)}
+        probe = {"LD_PRELOAD": str(self.library("probe")), "PROBE_DIR": str(self.directory)}
         self.server = replace(self.server, environment=probe | self.server.environment)
         super().create()
 
     def system_calls(self) -> int:
-        return sum(struct.unpack_from("Q", (self.directory / str(pid)).read_bytes())[0] for pid in self.pids())
+        return self.total(0)
+
+    def datagram_bytes(self) -> int:
+        return self.total(4)
+
+    def total(self, index: int) -> int:
+        return sum(struct.unpack_from("5Q", (self.directory / str(pid)).read_bytes())[index] for pid in self.pids())
 
     def delay_fsyncs(self, millis: int) -> None:
         for pid in self.pids():

@@ -1,7 +1,7 @@
-// Preloaded into a node: counts its system calls, and can make each fsync slower and lose datagrams.
+// Preloaded into a node: counts its system calls and the bytes of its datagrams, and can make each fsync slower and lose datagrams.
 //
-// The file $PROBE_DIR/PID holds four 64-bit numbers that the benchmark shares: the count, the delay in microseconds, a
-// UDP port, and how many of 1,000 sends to that port are lost.
+// The file $PROBE_DIR/PID holds five 64-bit numbers that the benchmark shares: the calls, the delay in microseconds, a
+// UDP port, how many of 1,000 sends to that port are lost, and the bytes.
 // Calls that the C library makes internally, such as the futex calls of its own locks, are not counted.
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -17,7 +17,7 @@ int getpid(void);
 int ftruncate(int, long);
 
 static struct {
-  _Atomic unsigned long calls, fsync_delay_us, lossy_port, lost_permille;
+  _Atomic unsigned long calls, fsync_delay_us, lossy_port, lost_permille, datagram_bytes;
 } unshared, *state = &unshared;
 
 __attribute__((constructor)) static void share(void) {
@@ -48,15 +48,25 @@ struct message {
   size_t part_count;
 };
 
+static long length(const struct message *message) {
+  long bytes = 0;
+  for (size_t at = 0; at < message->part_count; at++) bytes += message->parts[at].bytes;
+  return bytes;
+}
+
+// Includes 28 bytes of IPv4 and UDP headers for each packet. The kernel cuts a message into packets of QUIC's maximum size.
+static void count_datagrams(const struct message *message) {
+  long bytes = message->address ? length(message) : 0;
+  state->datagram_bytes += bytes + (bytes + 1451) / 1452 * 28;
+}
+
 // Returns the length of a message that is to be lost, or else 0.
 static long lost_bytes(const struct message *message) {
   if (!state->lost_permille || !message->address) return 0;
   // IPv4 and IPv6 addresses both have their port here, in network byte order.
   unsigned long port = message->address[2] << 8 | message->address[3];
   if (port != state->lossy_port || (unsigned long)random() % 1000 >= state->lost_permille) return 0;
-  long bytes = 0;
-  for (size_t at = 0; at < message->part_count; at++) bytes += message->parts[at].bytes;
-  return bytes;
+  return length(message);
 }
 
 // On x86-64 and AArch64, integers and pointers are passed alike, so one signature fits all of these functions.
@@ -82,7 +92,7 @@ WRAP(recv, )
 WRAP(recvmsg, )
 WRAP(recvmmsg, )
 WRAP(send, )
-WRAP(sendmsg, long lost = lost_bytes((const void *)b); if (lost) return lost)
+WRAP(sendmsg, count_datagrams((const void *)b); long lost = lost_bytes((const void *)b); if (lost) return lost)
 WRAP(epoll_wait, )
 WRAP(sched_yield, )
 WRAP(getrusage, )

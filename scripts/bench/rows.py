@@ -104,10 +104,10 @@ class Bench:
         self.row_resources = contextlib.ExitStack()
 
     @contextlib.contextmanager
-    def another(self, keys: int, kind: type[Torc] = Torc) -> Iterator["Bench"]:
+    def another(self, keys: int, kind: type[Torc] = Torc, bucket: dict[str, Any] | None = None) -> Iterator["Bench"]:
         """Runs an empty cluster of the same server."""
         with tempfile.TemporaryDirectory(prefix="torc-bench-") as directory:
-            cluster = kind(self.cluster.server, Path(directory), len(self.cluster.nodes))
+            cluster = kind(self.cluster.server, Path(directory), len(self.cluster.nodes), bucket)
             try:
                 cluster.create()
                 yield Bench(cluster, self.generator, self.scale, keys)

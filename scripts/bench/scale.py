@@ -32,6 +32,7 @@ import counters
 import data_rows
 import deployment_rows
 import fault_rows
+import machine_rows
 import partition_rows
 import queue_rows
 import resp_rows
@@ -47,6 +48,7 @@ STAGES += size_rows.STAGES
 STAGES += queue_rows.STAGES
 STAGES += store_rows.STAGES
 STAGES += partition_rows.STAGES
+STAGES += machine_rows.STAGES
 OTHERS: dict[str, type[Cluster]] = {"etcd": Etcd, "nginx": Nginx, "valkey": Valkey}
 # Each row and its group, by name.
 ROWS = {row.name: (row, stage.group) for stage in STAGES for row in stage.rows}
@@ -56,6 +58,12 @@ def positive(text: str) -> float:
     if not 0 < float(text) <= 3600:
         raise argparse.ArgumentTypeError("must be above 0 and at most 3600")
     return float(text)
+
+
+def core_count(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= 1024:
+        raise argparse.ArgumentTypeError("the number of cores must be 1 to 1024")
+    return int(text)
 
 
 def assignment(text: str) -> tuple[str, str]:
@@ -72,13 +80,15 @@ def variant(text: str) -> tuple[str, Server]:
         raise argparse.ArgumentTypeError(f"`{name}` cannot be the name of a variant")
     server = Server("")
     # A value may contain commas.
-    for kind, value in map(assignment, re.split(r",(?=(?:bin|set|env)=)", options) if options else []):
+    for kind, value in map(assignment, re.split(r",(?=(?:bin|cores|set|env)=)", options) if options else []):
         if kind == "bin":
             server = replace(server, binary=value)
+        elif kind == "cores":
+            server = server.on_machine(cores=core_count(value))
         elif kind in ("set", "env"):
             (server.settings if kind == "set" else server.environment).update([assignment(value)])
         else:
-            raise argparse.ArgumentTypeError(f"`{kind}` is not bin, set or env")
+            raise argparse.ArgumentTypeError(f"`{kind}` is not bin, cores, set or env")
     return name, server
 
 
@@ -100,9 +110,10 @@ def parse_arguments() -> argparse.Namespace:
     add("--rows", metavar="NAME,...", help="run these rows, groups or patterns (growth-*-1x) instead of --size")
     add("--turns", type=int, default=1, help="measurements of each row and subject (default: 1)")
     add("--set", metavar="KEY=VALUE", type=assignment, action="append", default=[], help="setting of all torc nodes")
+    add("--cores", metavar="N", type=core_count, help="give all torc nodes the defaults of a machine with N cores")
     add(
         "--variant",
-        metavar="NAME:bin=PATH,set=KEY=VALUE,env=VAR=VALUE",
+        metavar="NAME:bin=PATH,cores=N,set=KEY=VALUE,env=VAR=VALUE",
         type=variant,
         action="append",
         default=[],
@@ -177,8 +188,9 @@ class Run:
         self.results: tables.Results = {}
         self.before: tables.Results = {}
         settings = {"durability": arguments.durability, **dict(arguments.set)}
+        machine = Server("").on_machine(arguments.cores).environment
         self.servers = {
-            name: Server(server.binary or arguments.torc, settings | server.settings, server.environment)
+            name: Server(server.binary or arguments.torc, settings | server.settings, machine | server.environment)
             for name, server in [("torc", Server("")), *arguments.variant]
         }
         self.servers |= {name: Server(binary) for name in OTHERS if (binary := getattr(arguments, name))}

@@ -49,6 +49,8 @@ pub(crate) struct Topology {
     previous: Option<Arc<View>>,
     /// This node's region, which a config no longer says once the node has left.
     region: Option<String>,
+    /// Another member of that region, once this node has left.
+    neighbor: Option<NodeId>,
     /// This shard's trees under `view`.
     pub(crate) own: Placement,
     /// Peers believed to be down.
@@ -87,6 +89,7 @@ impl Topology {
             view: None,
             previous: None,
             region: None,
+            neighbor: None,
             own: Placement::default(),
             dead: BTreeSet::new(),
             clock_fit: true,
@@ -405,9 +408,7 @@ impl Topology {
             }
         }
         self.own = Placement::new(&self.settings, &view, self.view.as_deref());
-        if let Some(region) = view.config.region_of(self.node()) {
-            self.region = Some(region.to_owned());
-        }
+        self.remember_region(&view.config);
         self.previous = self.view.replace(view);
         self.previous.clone()
     }

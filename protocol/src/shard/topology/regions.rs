@@ -3,13 +3,29 @@
 //! Invariant: a `local` quorum counts only this node's region in each ring in which that region has replicas, and a
 //! majority of all replicas in any other ring.
 
-use torc_ring::{Bucket, BucketId, NodeId, Owners, PartitionId, Quorum, Ring};
+use torc_ring::{Bucket, BucketId, Config, NodeId, Owners, PartitionId, Quorum, Ring};
 
 use super::Topology;
 use crate::mutant::Mutant;
 use crate::types::quorum::Need;
 
 impl Topology {
+    /// Keeps track of this node's region. A node that has left still finishes the requests that it has started.
+    pub(super) fn remember_region(&mut self, config: &Config) {
+        self.neighbor = None;
+        if let Some(region) = config.region_of(self.node()) {
+            self.region = Some(region.to_owned());
+        } else if let Some(region) = &self.region {
+            let neighbor = config.all_members().find(|it| it.region == *region);
+            self.neighbor = neighbor.map(|it| it.id);
+        }
+    }
+
+    /// Returns a node by which the ring can identify this node's region.
+    fn local_member(&self) -> NodeId {
+        self.neighbor.unwrap_or(self.node())
+    }
+
     /// Returns the ring if its members are in several regions.
     pub(crate) fn regions(&self) -> Option<&Ring> {
         let ring = &self.view.as_ref()?.ring;
@@ -23,7 +39,7 @@ impl Topology {
 
     /// Whether the node is in another region.
     pub(crate) fn is_remote(&self, node: NodeId) -> bool {
-        !self.same_region(self.node(), node)
+        node != self.node() && !self.same_region(self.local_member(), node)
     }
 
     /// Whether `node`, a fallback replica of the partition with these `owners`, may act for `owner`.
@@ -84,10 +100,10 @@ impl Topology {
             return Some(Need::majorities(owners, parts));
         }
         if self.has(Mutant::LocalCountsRemote) {
-            let local = ring.local_owners(self.node(), owners.current).len();
+            let local = ring.local_owners(self.local_member(), owners.current).len();
             return Some(Need::new(owners, |n| local.min(n) / 2 + 1));
         }
-        let parts = rings.map(|owners| ring.local_owners(self.node(), owners));
+        let parts = rings.map(|owners| ring.local_owners(self.local_member(), owners));
         Some(Need::majorities(owners, parts))
     }
 
@@ -107,7 +123,7 @@ impl Topology {
     }
 
     fn local_part<'a>(&self, ring: &Ring, owners: Owners<'a>) -> Owners<'a> {
-        let local = |owners| ring.local_owners(self.node(), owners);
+        let local = |owners| ring.local_owners(self.local_member(), owners);
         Owners {
             current: local(owners.current),
             target: owners.target.map(local),

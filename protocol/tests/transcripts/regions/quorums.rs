@@ -286,6 +286,22 @@ fn hints_for_another_region_share_round_trips() {
 }
 
 #[test]
+fn node_that_has_left_still_counts_its_own_region() {
+    let mut cluster = three_and_three();
+    let mut config = cluster.view(A).config.reissued();
+    config.current.retain(|member| member.id != A);
+    cut_off(&mut cluster, &[B, C]);
+    let write = cluster.client(A, put_with(b"k", b"v", Quorum::LOCAL));
+    cluster.settle();
+    apply(&mut cluster, config);
+    cluster.advance(10 * SECOND);
+    // The three replicas of `us` are a majority of the five that remain.
+    assert_eq!(US.map(|node| cluster.records(node).len()), [1; 3]);
+    let reply = cluster.reply(write);
+    assert!(matches!(reply, Some(ClientReply::Failed(_))), "{reply:?}");
+}
+
+#[test]
 fn backlog_for_another_region_is_left_to_anti_entropy() {
     let mut cluster = three_and_three();
     let value = vec![7; 30 << 10];

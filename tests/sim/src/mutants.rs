@@ -102,11 +102,12 @@ pub fn broken(mutant: Mutant) -> &'static [Invariant] {
         Mutant::CleanedEarly => &[I::Covered, I::Order, I::Readable, I::Durable, I::Converge],
         Mutant::CountedHintsLeft
         | Mutant::SwitchSkipsGainer
-        | Mutant::SwitchSkipsLoser
         | Mutant::LoserUnread
         | Mutant::ShrinkUnchecked
         | Mutant::AmendmentKeepsReports
         | Mutant::SingleSource => &[I::Covered],
+        // A skipped leaver does not know that it has left, and still acts as a fallback replica.
+        Mutant::SwitchSkipsLoser => &[I::Covered, I::Floors],
         Mutant::CoveredUnsynced => &[I::Covered, I::Floors, I::Durable, I::Order, I::Readable],
         Mutant::LeftoversKept | Mutant::StubAcrossRings => &[I::Cleaned],
         Mutant::AbortNeedsTarget | Mutant::LeaverStopsEarly | Mutant::AbandonedAwaited => {

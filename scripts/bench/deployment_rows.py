@@ -29,8 +29,9 @@ class ProbedTorc(Torc):
     """Its nodes run with probe.c."""
 
     def create(self) -> None:
-        probe = {"LD_PRELOAD": str(self.library("probe")), "PROBE_DIR": str(self.directory)}
-        self.server = replace(self.server, environment=probe | self.server.environment)
+        # A second cluster inherits the environment of the first, but needs its own directory.
+        environment = {"LD_PRELOAD": str(self.library("probe"))} | self.server.environment
+        self.server = replace(self.server, environment=environment | {"PROBE_DIR": str(self.directory)})
         super().create()
 
     def system_calls(self) -> int:

@@ -26,6 +26,11 @@ fn may_show(mutant: Mutant, plan: &Plan) -> bool {
         Mutant::RecoveryIgnoresRegion => {
             plan.faults.power > 0 && plan.faults.changes == 0 && plan.conflict == ConflictMode::Lww
         }
+        // The replicas of a region must have missed writes before the ring changes.
+        Mutant::TransferIgnoresRegion => {
+            let faults = &plan.faults;
+            faults.write_loss > 0 && faults.changes > 0 && plan.conflict == ConflictMode::Lww
+        }
         Mutant::RecoveringCounts | Mutant::NumberReused => plan.faults.power > 0,
         Mutant::HoleCounts | Mutant::HoleKeepsCursors => plan.conflict == ConflictMode::Lww,
         Mutant::EpochSurvivesRestart => plan.rolls_back_unnoticed() && plan.faults.images > 0,

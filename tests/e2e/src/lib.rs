@@ -8,6 +8,7 @@
 pub mod binary;
 pub mod browser;
 pub mod cluster;
+pub mod disk;
 pub mod history;
 pub mod http;
 pub mod linearize;

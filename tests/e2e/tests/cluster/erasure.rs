@@ -1,11 +1,10 @@
 //! The values that transactions keep for retries leave the data directories by themselves.
 
-use std::fs;
-use std::path::Path;
 use std::time::Duration;
 
 use serde_json::json;
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
+use torc_e2e::disk::files_containing;
 use torc_e2e::http::Request;
 use torc_e2e::wait;
 
@@ -14,15 +13,8 @@ const CONFIG: &str = "partition_bits = 3\ndeadline_max = \"10s\"\n\
     [clock]\ndrift_warn = \"1s\"\ndrift_max = \"2s\"\n[floor]\ninterval = \"5s\"\n";
 /// Covers the lifetime of a receipt, and one repeated check.
 const ERASURE_MAX: Duration = Duration::from_secs(150);
-/// Without repetitions, so that compression leaves them as they are.
+/// Without repetitions, so that LZ4 leaves them as they are.
 const SECRETS: [&str; 2] = ["QXJWZKVHYGPMTRNL", "LZGNYTQWHRVJMXPK"];
-
-fn holds(path: &Path, secret: &str) -> bool {
-    match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().any(|it| holds(&it.path(), secret)),
-        Err(_) => fs::read(path).is_ok_and(|it| String::from_utf8_lossy(&it).contains(secret)),
-    }
-}
 
 /// Compacts every node, and returns how many hold each secret.
 fn holders_after_compaction(cluster: &Cluster) -> [usize; 2] {
@@ -32,7 +24,9 @@ fn holders_after_compaction(cluster: &Cluster) -> [usize; 2] {
     }
     SECRETS.map(|secret| {
         let nodes = cluster.nodes.iter();
-        nodes.filter(|it| holds(&it.data, &secret[2..14])).count()
+        nodes
+            .filter(|it| !files_containing(&it.data, &secret.as_bytes()[2..14]).is_empty())
+            .count()
     })
 }
 

@@ -1,6 +1,5 @@
 //! Change logs and cursors while regions lose nodes and buckets.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -23,13 +22,7 @@ fn assert_gap(node: &Node, cursor: &Value) {
 }
 
 fn files_with_name(path: &Path) -> Vec<PathBuf> {
-    if let Ok(entries) = fs::read_dir(path) {
-        let paths = entries.flatten().map(|entry| entry.path());
-        return paths.flat_map(|it| files_with_name(&it)).collect();
-    }
-    let bytes = fs::read(path).unwrap_or_default();
-    let has_name = bytes.windows(NAME.len()).any(|it| it == NAME.as_bytes());
-    Vec::from_iter(has_name.then(|| path.to_owned()))
+    torc_e2e::disk::files_containing(path, NAME.as_bytes())
 }
 
 /// Compacts until only RocksDB's MANIFEST can name the key, and checks that a restart removes that too.

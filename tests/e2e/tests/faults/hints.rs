@@ -1,6 +1,5 @@
 //! Hints for a node that is down take little disk space, yield it to client writes, and expire.
 
-use std::fs;
 use std::path::Path;
 
 use torc_e2e::cluster::{Cluster, Node, Options, READY_MAX};
@@ -36,14 +35,7 @@ fn incompressible(seed: u64, bytes: u64) -> Vec<u8> {
 }
 
 fn is_in_a_file(directory: &Path, bytes: &[u8]) -> bool {
-    let entries = fs::read_dir(directory).expect("list").flatten();
-    entries.map(|entry| entry.path()).any(|path| {
-        if path.is_dir() {
-            return is_in_a_file(&path, bytes);
-        }
-        // RocksDB may have deleted the file meanwhile.
-        fs::read(path).is_ok_and(|file| file.windows(bytes.len()).any(|part| part == bytes))
-    })
+    !torc_e2e::disk::files_containing(directory, bytes).is_empty()
 }
 
 #[track_caller]

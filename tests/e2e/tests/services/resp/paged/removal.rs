@@ -3,19 +3,20 @@
 use std::fs;
 
 use torc_e2e::cluster::{Formation, READY_MAX};
+use torc_e2e::disk::files_containing;
 use torc_e2e::http::Request;
 use torc_e2e::tmpfs::Tmpfs;
 use torc_e2e::wait;
 use torc_e2e::workload::Random;
 
 use super::super::collections::fill_all;
-use super::{Nodes, assert_list, element, export, fails, files, groups, push, run};
+use super::{Nodes, assert_list, element, export, fails, groups, push, run};
 
 #[test]
 fn compaction_erases_the_removed_items_of_collections() {
     let mut nodes = Nodes::start(3, "");
     let (mut client, mut random) = (nodes.client(), Random(1));
-    // Letters that nothing else uses, so that compression leaves them as they are.
+    // Letters that nothing else uses, so that LZ4 leaves them as they are.
     let secrets = [(); 8].map(|()| {
         (0..12)
             .map(|_| char::from(b'G' + random.below(20) as u8))
@@ -46,15 +47,9 @@ fn compaction_erases_the_removed_items_of_collections() {
     let stored_after_compaction = || {
         let node = &nodes.cluster.nodes[0];
         run(&nodes, "compact");
-        let bytes: Vec<u8> = files(&node.data)
-            .iter()
-            .flat_map(fs::read)
-            .collect::<Vec<_>>()
-            .concat();
-        let text = String::from_utf8_lossy(&bytes);
         secrets
             .iter()
-            .filter(|it| text.contains(&it[2..10]))
+            .filter(|it| !files_containing(&node.data, &it.as_bytes()[2..10]).is_empty())
             .collect::<Vec<_>>()
     };
     assert_eq!(stored_after_compaction().len(), secrets.len());

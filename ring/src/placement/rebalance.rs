@@ -6,7 +6,7 @@
 //!    gaps with the nodes that are furthest below theirs.
 //! 3. Nodes whose fair share grew take the difference from the most loaded nodes. Nodes whose fair share
 //!    shrank, and nodes above their bound, give replicas to the least loaded.
-//! 4. New replicas [exchange](spread) their partitions, so that no two nodes share too many.
+//! 4. Owners [exchange](spread) their partitions, so that no two nodes share too many.
 //! 5. Keep the order of preference, except to put distinct zones first and to spread first owners evenly.
 //!
 //! Invariant: the result depends on the current owners and both member sets, but not on the order of the
@@ -100,6 +100,8 @@ struct Rebalancer<'a> {
     /// `each` slots per partition; before step 1, the previous number if that is larger.
     rows: Vec<u32>,
     partitions: usize,
+    /// `rows` before step 1.
+    former: Vec<u32>,
     /// Whether each slot of `rows` has a new owner.
     is_new: Vec<bool>,
     /// Number of slots with a new owner.
@@ -163,6 +165,7 @@ impl<'a> Rebalancer<'a> {
             constraints,
             each,
             zones_each: zones.min(each),
+            former: rows.clone(),
             rows,
             partitions,
             is_new: Vec::new(),

@@ -1,9 +1,10 @@
 //! A node shares its partitions with all others about equally, so that its failure falls on them evenly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use torc_ring::change::stage_around;
 use torc_ring::owner_table::OwnerTable;
-use torc_ring::{Config, Member, PartitionId, Ring, RingChange};
+use torc_ring::{Config, Member, PartitionId, Plan, Ring, RingChange};
 
 use crate::support::{History, id, member};
 
@@ -42,6 +43,31 @@ fn nodes_that_start_together_share_evenly() {
             let most = most_shared(&history.config);
             assert!(most <= EVEN * 3 / 2, "{seed} {zones} {batches:?}: {most}");
         }
+    }
+}
+
+/// This is how nodes that start together usually join.
+#[test]
+fn nodes_that_amend_a_running_change_share_evenly() {
+    for (seed, zones) in (0..12).flat_map(|seed| [(seed, 1), (seed, 3)]) {
+        let mut members = twelve(seed, zones);
+        // The ids are random, and so are the order of arrival and the batches.
+        members.sort_by_key(|member| member.id);
+        let first = members.drain(..=seed as usize % 4).collect();
+        let mut joint = History::of(10, 3, first).config;
+        while let Some(next) = members.first() {
+            let count = members.len().min(1 + (next.id.0 % 5) as usize);
+            let batch: BTreeMap<_, _> = members.drain(..count).map(|it| (it.id, it)).collect();
+            let joins: Vec<_> = batch
+                .keys()
+                .map(|&node| RingChange::Join { node })
+                .collect();
+            joint = stage_around(&joint, &joins, &batch, &BTreeSet::new()).expect("staged");
+        }
+        let plan = Plan::running(&joint).expect("joint");
+        assert!(plan.layouts[0].overhead().expect("moves") <= 1.1);
+        let most = most_shared(&joint.completed().expect("joint"));
+        assert!(most <= EVEN * 3 / 2 + 4, "{seed} {zones}: {most}");
     }
 }
 

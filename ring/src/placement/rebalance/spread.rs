@@ -1,11 +1,12 @@
 //! Spreads the partitions that a node shares over all other nodes, so that its failure falls on them evenly.
 //!
 //! Two partitions exchange an owner if that lowers the sum of the squares of what each pair of nodes shares, relative to
-//! their loads. No load changes. Unless moves are free, both owners are new, so no more data moves either.
+//! their loads. No load changes. Unless moves are free, no more data moves either: both owners are new, or one
+//! of them gives away another of its partitions than it would have.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Rebalancer;
+use super::{NOBODY, Rebalancer};
 
 /// How many exchanges are tried for each replica.
 const ROUNDS: u64 = 24;
@@ -76,52 +77,97 @@ impl Rebalancer<'_> {
         if !self.constraints.spreads || self.each < 2 || self.sites.len() <= self.each {
             return;
         }
-        let slots: Vec<usize> = (0..self.rows.len())
-            .filter(|&slot| self.is_free || (self.is_new[slot] && !self.is_planned(slot)))
-            .collect();
-        if slots.is_empty() {
-            return;
-        }
         let mut shared = Shared::of(self);
-        let tries = (0..ROUNDS).flat_map(|round| slots.iter().map(move |&slot| (round, slot)));
-        for (round, slot) in tries.take(TRIES_MAX.max(slots.len())) {
-            let hash = xxh3_64_with_seed(&(slot as u64).to_le_bytes(), round);
-            let other = slots[(hash % slots.len() as u64) as usize];
-            self.try_exchange(&mut shared, slot, other);
+        self.exchange_all(&mut shared, true);
+        // Joiners that amend a change get the partitions that are left, which are the same ones for all of them.
+        if !self.constraints.earlier.is_empty() {
+            self.exchange_all(&mut shared, false);
         }
+    }
+
+    fn exchange_all(&mut self, shared: &mut Shared, keeps_plan: bool) {
+        let is_open = |this: &Self, slot| !(keeps_plan && this.is_planned(slot));
+        let mut slots: Vec<usize> = (0..self.rows.len())
+            .filter(|&slot| (self.is_free || self.is_gained(slot)) && is_open(self, slot))
+            .collect();
+        let count = slots.len();
+        let tries = (0..ROUNDS).flat_map(|round| (0..count).map(move |at| (round, at)));
+        for (round, at) in tries.take(TRIES_MAX.max(2 * count)) {
+            let slot = slots[at];
+            let hash = xxh3_64_with_seed(&(slot as u64).to_le_bytes(), round) as usize;
+            if self.is_free || round.is_multiple_of(2) {
+                self.try_exchange(shared, slot, slots[hash % count]);
+            } else if let Some(kept) = self.kept_by_donor(slot, hash)
+                && self.try_exchange(shared, kept, slot)
+            {
+                slots[at] = kept;
+            }
+        }
+    }
+
+    fn former_owners(&self, partition: usize) -> &[u32] {
+        let width = self.former.len() / self.partitions;
+        &self.former[partition * width..][..width]
+    }
+
+    fn is_gained(&self, slot: usize) -> bool {
+        !self
+            .former_owners(slot / self.each)
+            .contains(&self.rows[slot])
     }
 
     /// Returns whether the slot's owner may have copied its partition already, under the plan that is being amended.
     fn is_planned(&self, slot: usize) -> bool {
         let earlier = self.constraints.earlier.get(slot / self.each);
-        earlier.is_some_and(|it| it.contains(&self.sites[self.rows[slot] as usize].id))
+        let id = self.sites[self.rows[slot] as usize].id;
+        earlier.is_some_and(|it| it.contains(&id)) && self.is_gained(slot)
     }
 
-    fn try_exchange(&mut self, shared: &mut Shared, slot: usize, other: usize) {
+    /// Returns a slot that a node which loses the partition of `slot` could give away instead.
+    fn kept_by_donor(&self, slot: usize, hash: usize) -> Option<usize> {
+        let (row, former) = (
+            self.row(slot / self.each),
+            self.former_owners(slot / self.each),
+        );
+        let around = former.iter().cycle().skip(hash % former.len());
+        let mut around = around.take(former.len()).copied();
+        let donor = around.find(|site| *site != NOBODY && !row.contains(site))?;
+        let held = &self.held[donor as usize];
+        let partition = *held.get(hash / former.len() % held.len().max(1))? as usize;
+        let owners = self.row(partition);
+        let kept = partition * self.each + owners.iter().position(|&site| site == donor)?;
+        // A partition with an absent replica must not begin to depend on a joiner.
+        let is_intact = owners.iter().all(|&site| !self.is_pinned(site));
+        (is_intact && !self.is_gained(kept)).then_some(kept)
+    }
+
+    /// Returns whether it has exchanged the owners of the two slots.
+    fn try_exchange(&mut self, shared: &mut Shared, slot: usize, other: usize) -> bool {
         let (first, second) = (slot / self.each, other / self.each);
         let (a, b) = (self.rows[slot], self.rows[other]);
-        // A replica that would otherwise stay moves only to part a crowded pair.
+        // A replica that would otherwise stay, or may be copied already, moves only to part a crowded pair.
+        let is_loose = |slot| self.is_gained(slot) && !self.is_planned(slot);
         let parts_crowded_pair = || {
             let is_parted = |&site: &u32| !self.row(second).contains(&site);
             let mut others = self.row(first).iter().copied().filter(is_parted);
             others.any(|site| shared.is_crowded(a, site))
         };
-        let is_allowed = ((self.is_new[slot] && self.is_new[other]) || parts_crowded_pair())
+        let is_allowed = ((is_loose(slot) && is_loose(other)) || parts_crowded_pair())
             && self.may_move(first, a, b)
             && self.may_move(second, b, a);
         if !is_allowed {
-            return;
+            return false;
         }
         let mut exchange = |direction| {
             shared.replace(self.row(first), (a, b), direction)
                 + shared.replace(self.row(second), (b, a), direction)
         };
-        if exchange(1) < 0 {
-            // `held` is needed only for the loads from here on.
-            self.rows.swap(slot, other);
-            (self.is_new[slot], self.is_new[other]) = (true, true);
-        } else {
+        if exchange(1) >= 0 {
             exchange(-1);
+            return false;
         }
+        self.put(first, a, b);
+        self.put(second, b, a);
+        true
     }
 }

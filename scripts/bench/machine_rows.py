@@ -17,7 +17,7 @@ import batches
 import counters
 from clusters import BUCKET, Node, Torc
 from deployment_rows import FSYNC_DELAY_MS, LINEARIZABLE, ProbedTorc, own
-from rows import Bench, Load, Result, Row, Stage, cached, connect, exchange
+from rows import Bench, Load, Result, Row, Stage, cached, connect, exchange, on_companion
 
 SIGNUP_CLIENTS = 96
 SIGNUP_FSYNC_MS = 3
@@ -95,14 +95,6 @@ def signups(bench: Bench) -> Result:
         "cpu_us": used.cpu_seconds * 1e6 / max(1, sum(outcomes)),
         "connections": SIGNUP_CLIENTS,
     }
-
-
-def on_large_machine(measure: Callable[[Bench], Result], bench: Bench) -> Result:
-    """Measures a second cluster, so that it can take turns with the stage's own."""
-    if bench.first_turn or not bench.companion:
-        another = bench.another(bench.keys, LargeTorc, bench.cluster.bucket)
-        bench.companion = bench.row_resources.enter_context(another)
-    return measure(bench.companion)
 
 
 def put_after_pause(bench: Bench) -> Result:
@@ -190,7 +182,7 @@ STAGES = [
             own(
                 "signup-64-cores",
                 "the same with the defaults of 64 cores",
-                partial(on_large_machine, signups),
+                partial(on_companion, LargeTorc, signups, fill=False),
                 "signup",
             ),
         ],

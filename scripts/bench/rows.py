@@ -313,11 +313,13 @@ def warm(load: Load, bench: Bench) -> Result:
     return cached(load, bench)
 
 
-def on_companion(kind: type[Torc], measure: Callable[[Bench], Result], bench: Bench) -> Result:
+def on_companion(kind: type[Torc], measure: Callable[[Bench], Result], bench: Bench, *, fill: bool = True) -> Result:
     """Measures a second cluster with few keys, so that it can take turns with the stage's own."""
     if bench.first_turn or not bench.companion:
-        bench.companion = bench.row_resources.enter_context(bench.another(min(SMALL, bench.scale.keys(SMALL)), kind))
-        bench.companion.fill()
+        another = bench.another(min(SMALL, bench.scale.keys(SMALL)), kind, bench.cluster.bucket)
+        bench.companion = bench.row_resources.enter_context(another)
+        if fill:
+            bench.companion.fill()
     bench.companion.first_turn = bench.first_turn
     return measure(bench.companion)
 

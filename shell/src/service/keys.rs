@@ -479,6 +479,19 @@ impl Keys {
         key: Bytes,
         from: ReadFrom,
     ) -> Result<Found, KeyError> {
+        let read = self.get_part(request, bucket, (key, None), from);
+        Ok(read.await?.0)
+    }
+
+    /// Reads a key of which `part` may suffice. If it returns an extent, the record has only that part of its value, and
+    /// must not be stored. That may be a collection's head too.
+    pub async fn get_part(
+        &self,
+        request: Request<'_>,
+        bucket: &OpenBucket,
+        (key, part): (Bytes, Option<Box<ValuePart>>),
+        from: ReadFrom,
+    ) -> Result<(Found, Option<Extent>), KeyError> {
         bucket.authorize_key(request.caller, Access::Read, &key)?;
         let r = match from {
             ReadFrom::Replicas(r) => bucket.check_quorum(Access::Read, r).map(|()| r)?,
@@ -491,42 +504,20 @@ impl Keys {
             }),
         };
         let each = bucket.partition_if_each(Access::Read, r, &key);
-        let request = self.request(
-            request,
-            bucket.id(),
-            ClientOp::Get { key, r }.at(bucket.snapshot),
-        );
+        // The Redis cache holds whole values.
+        let is_cacheable = || {
+            let cache = self.side().cache.as_ref();
+            let cache = cache.zip(bucket.view.bucket(bucket.id()));
+            cache.is_some_and(|(cache, bucket)| cache.allows(bucket, r))
+        };
+        let op = match part.filter(|_| !is_cacheable()) {
+            Some(part) => ClientOp::GetPart { key, r, part },
+            None => ClientOp::Get { key, r },
+        };
+        let request = self.request(request, bucket.id(), op.at(bucket.snapshot));
         let prefers_cache = matches!(from, ReadFrom::Cache);
         let (reply, is_cached) = self.submit_with(request, prefers_cache).await;
-        self.found(reply, is_cached)
-            .map_err(|error| self.name_regions(error, bucket, each))
-    }
-
-    /// Reads a key of which `part` suffices. If it returns an extent, the record has only that part of its value, and
-    /// must not be stored. That may be a collection's head too.
-    pub async fn get_part(
-        &self,
-        request: Request<'_>,
-        bucket: &OpenBucket,
-        (key, part): (Bytes, ValuePart),
-        r: Option<Quorum>,
-    ) -> Result<(Found, Option<Extent>), KeyError> {
-        let (cache, known) = (self.side().cache.as_ref(), bucket.view.bucket(bucket.id()));
-        if cache
-            .zip(known)
-            .is_some_and(|(cache, known)| cache.allows(known, r))
-        {
-            let found = self.get(request, bucket, key, ReadFrom::Replicas(r));
-            return Ok((found.await?, None));
-        }
-        bucket.authorize_key(request.caller, Access::Read, &key)?;
-        bucket.check_quorum(Access::Read, r)?;
-        let (each, part) = (
-            bucket.partition_if_each(Access::Read, r, &key),
-            Box::new(part),
-        );
-        let op = ClientOp::GetPart { key, r, part }.at(bucket.snapshot);
-        let (reply, extent) = match self.run(request, bucket.id(), op).await {
+        let (reply, extent) = match reply {
             ClientReply::FoundPart {
                 record,
                 extent,
@@ -537,7 +528,7 @@ impl Keys {
             ),
             reply => (reply, None),
         };
-        let found = self.found(reply, false);
+        let found = self.found(reply, is_cached);
         let found = found.map_err(|error| self.name_regions(error, bucket, each))?;
         Ok((found, extent))
     }

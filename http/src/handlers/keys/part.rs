@@ -45,7 +45,8 @@ pub(super) async fn read(
         call.request(target.timeout),
         Instant::now() + target.timeout,
     );
-    let read = keys.get_part(request, bucket, (target.key.clone(), part), r);
+    let key_and_part = (target.key.clone(), Some(Box::new(part)));
+    let read = keys.get_part(request, bucket, key_and_part, ReadFrom::Replicas(r));
     let (found, extent) = read.await?;
     if extent.is_none_or(|extent| suffices(call, &found, extent, tags)) {
         return Ok((found, extent));

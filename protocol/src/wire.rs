@@ -1,5 +1,6 @@
 //! The wire format: a version byte, then the message in the [fixed-width format](codec::Fixed), under a length
-//! limit. A [compact](encode_compact) frame has another first byte, and integers of variable width. Values are never copied: a decoded message shares the frame.
+//! limit. A [compact](encode_compact) frame has another first byte, and integers of variable width.
+//! Values are never copied: a decoded message shares the frame.
 //!
 //! Invariant: whatever bytes arrive, decoding ends in a message or an error, and allocates no more than
 //! the frame's own length (a hostile length prefix without the limit would abort the process).

@@ -6,6 +6,7 @@ use torc_protocol::io::stream::ChangesOp;
 use torc_protocol::message::RequestKind;
 use torc_protocol::register::AcceptorRequest;
 use torc_protocol::siblings::Causal;
+use torc_protocol::types::excerpt::{ByteRange, ValuePart};
 use torc_protocol::types::key_range::KeyRange;
 use torc_ring::PartitionId;
 
@@ -214,6 +215,28 @@ fn value_crosses_to_each_region_once() {
                 .iter()
                 .all(|&node| cluster.stored(node, b"k").is_some())
         );
+    }
+}
+
+#[test]
+fn hedge_does_not_fetch_a_range_from_another_region_again() {
+    const RANGE_LEN: usize = 16 << 10;
+    for silent in [EU, US].concat() {
+        let mut cluster = regions(7, "eu=3,us=3", ConflictMode::Lww);
+        let write = put_with(b"k", &[7; 2 * RANGE_LEN], Quorum::All);
+        assert!(writes(&mut cluster, A, write));
+        cluster.isolate(silent);
+        cluster.traffic = Some(BTreeMap::new());
+        let part = Box::new(ValuePart {
+            range: ByteRange::Suffix(RANGE_LEN as u64),
+            known: None,
+            slack: 0,
+        });
+        let (key, r) = (Bytes::from_static(b"k"), Some(Quorum::Quorum));
+        let reply = run(&mut cluster, NodeId(7), ClientOp::GetPart { key, r, part });
+        assert!(matches!(reply, ClientReply::FoundPart { .. }), "{reply:?}");
+        let bytes = crossed(&cluster);
+        assert!(bytes < RANGE_LEN * 12 / 10, "{silent}: {bytes}");
     }
 }
 

@@ -71,7 +71,7 @@ impl Query for ReadQuery {
     ) -> RequestKind {
         let has_value = || {
             let mut responses = fanout.responses();
-            responses.any(|(_, response)| matches!(response, Response::Full(Some(_))))
+            responses.any(|(_, it)| matches!(it, Response::Full(Some(_)) | Response::Excerpt(_)))
         };
         let digest_suffices = cx.topo.is_remote(node) && !fanout.query.wants_values && has_value();
         let (key, digest_only) = (fanout.query.key.clone(), !with_value || digest_suffices);

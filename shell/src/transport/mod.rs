@@ -15,6 +15,7 @@ mod error;
 mod frame;
 pub mod gossip;
 mod hello;
+mod in_transit;
 mod listener;
 mod outgoing;
 mod peer;

@@ -87,7 +87,7 @@ impl RecentValues {
 /// A message that is not encoded yet.
 #[derive(Debug)]
 pub(super) struct Outgoing {
-    message: PeerMessage,
+    pub(super) message: PeerMessage,
     /// See [`payload_len`].
     pub(super) payload: usize,
     /// The values to compress; `None` for a frame in the plain format.

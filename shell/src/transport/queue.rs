@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use torc_protocol::wire::WireError;
 
 use super::frame::PREFIX_LEN;
+use super::in_transit::{InTransit, Transit};
 use super::outgoing::Outgoing;
 
 /// Messages that are longer than this many bytes before compression travel on a stream of their own.
@@ -53,7 +54,7 @@ pub(super) struct Batch {
 #[derive(Debug)]
 pub(super) enum Large {
     /// Still to be encoded, outside of any lock.
-    Message(Box<Outgoing>),
+    Message(Box<Outgoing>, Transit),
     /// Encoded, with its prefix.
     Encoded(Bytes),
 }
@@ -63,6 +64,7 @@ pub(super) enum Large {
 pub(super) struct Queue {
     state: Mutex<State>,
     bounds: Bounds,
+    in_transit: InTransit,
     /// Notified when a small message enters an empty queue.
     pub(super) small: Notify,
     /// Notified when a large message is queued.
@@ -95,6 +97,7 @@ impl Queue {
         Self {
             state: Mutex::new(state),
             bounds,
+            in_transit: InTransit::default(),
             small: Notify::new(),
             large: Notify::new(),
         }
@@ -120,7 +123,10 @@ impl Queue {
             return Err(Rejected::Full);
         }
         if payload > SMALL_LEN_MAX {
-            state.push_large(Large::Message(Box::new(message)), payload);
+            let Some(transit) = self.in_transit.begin(&message.message) else {
+                return Ok(());
+            };
+            state.push_large(Large::Message(Box::new(message), transit), payload);
             drop(state);
             self.large.notify_one();
             return Ok(());

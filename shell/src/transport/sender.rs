@@ -165,9 +165,9 @@ async fn write_large(inner: Arc<Inner>, peer: Arc<Peer>) {
 
 /// Sends one message on its own stream, and returns the bytes sent.
 async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> {
-    let bytes = match message {
-        Large::Encoded(bytes) => bytes,
-        Large::Message(message) => {
+    let (bytes, _transit) = match message {
+        Large::Encoded(bytes) => (bytes, None),
+        Large::Message(message, transit) => {
             let is_slow = message.is_slow();
             let encode = move || {
                 let mut out = BytesMut::with_capacity(payload + (payload >> 3));
@@ -179,7 +179,7 @@ async fn send_large(link: &Link, message: Large, payload: usize) -> Option<u64> 
                 encode()
             };
             match encoded {
-                Ok(bytes) => bytes,
+                Ok(bytes) => (bytes, Some(transit)),
                 Err(error) => {
                     error!(%error, "dropped a message to a peer");
                     return None;

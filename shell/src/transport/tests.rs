@@ -271,6 +271,30 @@ async fn messages_pass_both_ways_in_order() {
     }
 }
 
+/// With one thread, nothing is sent until the test waits.
+#[tokio::test]
+async fn large_message_is_sent_again_only_after_it_has_arrived() {
+    let cluster = Cluster::new();
+    let (a, mut b) = cluster.connected_pair().await;
+    let (first, mut other) = (value(1, 100_000), value(2, 100_000));
+    if let PeerBody::Reply(reply) = &mut other.body {
+        reply.op = OpId(1);
+    }
+    for message in [&first, &first, &other, &first, &other] {
+        a.transport.send(NodeId(2), message.clone());
+    }
+    assert_eq!(a.queued(), 2);
+    let arrived = [b.message().await.1, b.message().await.1];
+    assert!(arrived.contains(&first) && arrived.contains(&other));
+
+    let is_queued_again = || {
+        a.transport.send(NodeId(2), first.clone());
+        a.queued() == 1
+    };
+    eventually("the first copy is acknowledged", is_queued_again).await;
+    assert!(b.message().await.1 == first);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_messages_do_not_wait_behind_a_large_value() {
     let cluster = Cluster::new();

@@ -223,7 +223,7 @@ fn hedge_does_not_fetch_a_range_from_another_region_again() {
     const RANGE_LEN: usize = 16 << 10;
     for silent in [EU, US].concat() {
         let mut cluster = regions(7, "eu=3,us=3", ConflictMode::Lww);
-        let write = put_with(b"k", &[7; 2 * RANGE_LEN], Quorum::All);
+        let write = put_with(b"k", &vec![7; 2 * RANGE_LEN], Quorum::All);
         assert!(writes(&mut cluster, A, write));
         cluster.isolate(silent);
         cluster.traffic = Some(BTreeMap::new());

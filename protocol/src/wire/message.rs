@@ -122,7 +122,7 @@ pub struct Relay {
 }
 
 /// The two hops of a [`Relay`].
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub enum Route {
     /// From the coordinator: serve the request, and pass it on to these replicas.
     Onward(#[bincode(with_serde)] Vec<NodeId>),

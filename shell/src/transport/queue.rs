@@ -106,9 +106,15 @@ impl Queue {
     /// Queues a message. Small ones are encoded at once, which is cheaper than moving them twice.
     pub(super) fn push(&self, message: Outgoing) -> Result<(), Rejected> {
         let payload = message.payload;
+        let mut transit = None;
         if payload <= SMALL_LEN_MAX {
             // Outside of the lock.
             message.compress();
+        } else {
+            transit = self.in_transit.begin(&message.message);
+            if transit.is_none() {
+                return Ok(());
+            }
         }
         let mut state = self.state.lock();
         // Small messages may exceed the byte limit by a quarter, so that large values cannot lock them out.
@@ -122,10 +128,7 @@ impl Queue {
         if state.messages >= self.bounds.messages || !fits {
             return Err(Rejected::Full);
         }
-        if payload > SMALL_LEN_MAX {
-            let Some(transit) = self.in_transit.begin(&message.message) else {
-                return Ok(());
-            };
+        if let Some(transit) = transit {
             state.push_large(Large::Message(Box::new(message), transit), payload);
             drop(state);
             self.large.notify_one();

@@ -10,6 +10,7 @@ use torc_protocol::wire::scan::ScanRequest;
 use torc_ring::BucketId;
 
 pub(crate) use self::gaps::Gaps;
+pub(crate) use self::read_ahead::Helpers;
 use self::reader::Reader;
 pub(crate) use self::reader::seek;
 pub(crate) use self::timer::PageTimer;
@@ -18,6 +19,7 @@ use crate::rocks::Inner;
 use crate::schema::{self, Arena, INDEX};
 
 mod gaps;
+mod read_ahead;
 mod reader;
 mod timer;
 

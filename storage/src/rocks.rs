@@ -24,7 +24,7 @@ use crate::damage::{Damage, is_missing_file, is_read_error};
 use crate::database::Database;
 use crate::error::{Fatal, FatalStep, StorageError, is_no_space};
 use crate::heal::{self, Healing};
-use crate::index::Gaps;
+use crate::index::{Gaps, Helpers};
 use crate::last_level::LastLevel;
 use crate::level0::Slowdown;
 use crate::lookup::Lookups;
@@ -91,6 +91,7 @@ pub(crate) struct Inner {
     pub(crate) cache: Cache,
     pub(crate) lookups: Lookups,
     pub(crate) gaps: Gaps,
+    pub(crate) read_ahead: Helpers,
     pub(crate) logs: LogHeads,
     pub(crate) pending: PendingWrites,
     pub(crate) mark: Mark,
@@ -158,6 +159,7 @@ impl Store {
             cache,
             lookups: Lookups::new(RecordCache::new(options.record_cache)),
             gaps: Gaps::default(),
+            read_ahead: Helpers::default(),
             pending: PendingWrites::new(),
             stall: Stall::default(),
             slowdown: Slowdown::new(),

@@ -1,6 +1,7 @@
 //! Walks the ordered index for one scan: jumps over known gaps, and reports the ones that it finds.
 
 use std::cell::Cell;
+use std::time::Instant;
 
 use bytes::Bytes;
 use rocksdb::perf::{PerfContext, PerfMetric};
@@ -16,6 +17,7 @@ use torc_protocol::wire::scan::ScanRequest;
 use torc_ring::BucketId;
 
 use super::gaps::{Contents, Ticket};
+use super::read_ahead::ReadAhead;
 use super::{PageTimer, current_entry};
 use crate::read::KEYS_CHUNK;
 use crate::rocks::Inner;
@@ -50,6 +52,8 @@ pub(super) struct Reader<'a> {
     /// The bytes that a short scan may still read.
     budget: Option<Cell<usize>>,
     timer: PageTimer,
+    /// `None` if the scan must not block, or jumps over folders.
+    ahead: Option<ReadAhead>,
 }
 
 /// The keys since the last seek or live entry.
@@ -79,6 +83,8 @@ impl<'a> Reader<'a> {
             arena: Arena::with_chunk_size(KEYS_CHUNK),
             budget: None,
             timer: PageTimer::start(),
+            ahead: (request.range.delimiter.is_empty())
+                .then(|| ReadAhead::new(request.limit as usize)),
         }
     }
 
@@ -86,6 +92,7 @@ impl<'a> Reader<'a> {
     pub(super) fn short(inner: &'a Inner, request: &ScanRequest) -> Self {
         Self {
             budget: Some(Cell::new(SHORT_BYTES_MAX)),
+            ahead: None,
             ..Self::new(inner, request)
         }
     }
@@ -140,16 +147,62 @@ impl<'a> Reader<'a> {
             rest.truncate(&next_gap);
         }
         self.segment = rest.position().map(|_| {
-            let mut options = ReadOptions::default();
-            options.set_iterate_lower_bound(schema::index_key(self.bucket, &rest.start));
-            options.set_iterate_upper_bound(schema::index_key(self.bucket, &rest.end));
-            if self.budget.is_some() {
-                options.set_max_skippable_internal_keys(SHORT_SKIPS_MAX);
-            }
-            let family = self.inner.db.family(INDEX);
-            let mut entries = self.inner.db.raw_iterator_cf_opt(family, options);
-            seek(&mut entries, self.bucket, &rest);
+            let entries = self.entries(&rest, self.budget.is_some());
             (rest, entries)
+        });
+    }
+
+    /// Returns an iterator at the first entry of the range.
+    fn entries(&self, range: &KeyRange, limits_skips: bool) -> DBRawIterator<'a> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_lower_bound(schema::index_key(self.bucket, &range.start));
+        options.set_iterate_upper_bound(schema::index_key(self.bucket, &range.end));
+        if limits_skips {
+            options.set_max_skippable_internal_keys(SHORT_SKIPS_MAX);
+        }
+        let family = self.inner.db.family(INDEX);
+        let mut entries = self.inner.db.raw_iterator_cf_opt(family, options);
+        seek(&mut entries, self.bucket, range);
+        entries
+    }
+
+    /// Returns up to `count` keys of the segment after the current one.
+    pub(super) fn keys_ahead(&mut self, count: usize) -> Vec<RecordKey> {
+        let mut keys = Vec::new();
+        let (Some((segment, _)), Some((current, _))) = (&self.segment, &self.current) else {
+            return keys;
+        };
+        let mut rest = segment.clone();
+        rest.pass_key(current);
+        if rest.position().is_none() {
+            return keys;
+        }
+        let deletions = self.deletions();
+        let mut entries = self.entries(&rest, true);
+        while keys.len() < count
+            && let Some((key, value)) = entries.item()
+            && let Some(entry) = schema::parse_index_entry(key, value, &mut self.arena)
+        {
+            keys.push(entry);
+            if rest.reverse {
+                entries.prev();
+            } else {
+                entries.next();
+            }
+        }
+        // These steps do not belong to the run.
+        self.run.deletions_before += self.deletions().saturating_sub(deletions);
+        keys
+    }
+
+    fn read_ahead(&mut self) {
+        let Some(count) = self.ahead.as_ref().and_then(ReadAhead::next_round) else {
+            return;
+        };
+        let (keys, inner) = (self.keys_ahead(count), self.inner);
+        inner.read_ahead.read_all(&keys, self.timer.due(), |key| {
+            let record = inner.lookups.cached_record(&inner.db, key);
+            record.ok().flatten().map_or(0, |it| it.len())
         });
     }
 
@@ -208,6 +261,7 @@ impl IndexReader for Reader<'_> {
     }
 
     fn next(&mut self, reverse: bool) -> Result<Option<RecordKey>, StoreError> {
+        self.read_ahead();
         if matches!(self.current, Some((_, false))) {
             self.end_run();
         }
@@ -220,9 +274,14 @@ impl IndexReader for Reader<'_> {
     }
 
     fn record(&self, key: &RecordKey) -> Result<Option<Record>, StoreError> {
+        let ahead = self.ahead.as_ref().map(|it| (it, Instant::now()));
         let record = self.inner.lookups.cached_record(&self.inner.db, key)?;
+        let len = record.as_ref().map_or(0, Record::len);
+        if let Some((ahead, began)) = ahead {
+            ahead.on_read(began.elapsed(), len);
+        }
         if let Some(budget) = &self.budget {
-            let cost = record.as_ref().map_or(0, Record::len).max(READ_BYTES_MIN);
+            let cost = len.max(READ_BYTES_MIN);
             budget.set(budget.get().checked_sub(cost).ok_or(StoreError::Failed)?);
         }
         Ok(record)

@@ -72,6 +72,39 @@ fn cost_of_ten_keys(others: u64) -> u64 {
 }
 
 #[test]
+fn keys_ahead_follow_the_current_one_within_the_range() {
+    let (_directory, store, mut writer) = open();
+    let put = |name: &'static str| Write::IndexPut {
+        key: RecordKey {
+            bucket: BucketId(1),
+            token: Token(0),
+            key: name.into(),
+        },
+    };
+    let names = ["a", "m1", "m2", "m3", "m4", "z"];
+    writer.commit(names.map(put).into_iter().collect()).unwrap();
+    for (reverse, expected) in [(false, ["m2", "m3", "m4"]), (true, ["m3", "m2", "m1"])] {
+        let mut range = KeyRange::prefixed("m".into());
+        range.reverse = reverse;
+        let request = ScanRequest {
+            bucket: BucketId(1),
+            range,
+            limit: 1_000,
+            values: false,
+            now_micros: 0,
+        };
+        let mut reader = Reader::new(store.inner(), &request);
+        reader.seek(&request.range).unwrap();
+        for count in [2, 64] {
+            let keys = reader.keys_ahead(count);
+            let keys: Vec<_> = keys.into_iter().map(|it| it.key).collect();
+            assert_eq!(keys, expected[..count.min(3)]);
+        }
+        assert_eq!(reader.next(reverse).unwrap().unwrap().key, expected[0]);
+    }
+}
+
+#[test]
 fn only_short_scans_run_inline() {
     let (_directory, store, mut writer) = open();
     let large = Record::value(Parts {

@@ -23,6 +23,10 @@ impl PageTimer {
         }
     }
 
+    pub(super) fn due(&self) -> Instant {
+        self.due
+    }
+
     /// Returns whether the page should end now.
     pub(crate) fn check(&mut self) -> bool {
         Instant::now() >= self.due

@@ -1,0 +1,147 @@
+//! On a slow disk, reads the next records of a page in parallel. Each key is a random read, and a network disk serves many
+//! at once as quickly as one.
+//!
+//! Invariant: this only fills the caches. The scan reads each record again, and reports any error.
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use crate::blobs::BLOB_BYTES_MIN;
+
+/// A read that takes this long has waited for much longer than the start of a thread takes.
+const SLOW_READ: Duration = Duration::from_micros(500);
+/// The number of slow reads that start a round. A single one may have been preempted.
+const SLOW_READS_MIN: u8 = 2;
+/// Maximum keys of a round.
+const ROUND_KEYS_MAX: usize = 64;
+/// Maximum threads for all scans of a store.
+const THREADS_MAX: usize = 16;
+
+/// Decides when one page reads ahead, and how far.
+pub(super) struct ReadAhead {
+    /// The number of keys that the page needs at least, unless its range ends.
+    wanted: Cell<usize>,
+    slow_reads: Cell<u8>,
+}
+
+impl ReadAhead {
+    pub(super) fn new(wanted: usize) -> Self {
+        Self {
+            wanted: Cell::new(wanted),
+            slow_reads: Cell::new(0),
+        }
+    }
+
+    /// Notes one of the page's own reads. Large values are not read ahead, because they would be outside the memory budget.
+    pub(super) fn on_read(&self, took: Duration, len: usize) {
+        let wanted = self.wanted.get().saturating_sub(1);
+        self.wanted
+            .set(if len < BLOB_BYTES_MIN { wanted } else { 0 });
+        if took >= SLOW_READ {
+            self.slow_reads.update(|count| count.saturating_add(1));
+        }
+    }
+
+    /// Returns the number of keys to read ahead now, if any.
+    pub(super) fn next_round(&self) -> Option<usize> {
+        (self.slow_reads.get() >= SLOW_READS_MIN && self.wanted.get() > 1).then(|| {
+            self.slow_reads.set(0);
+            self.wanted.get().min(ROUND_KEYS_MAX)
+        })
+    }
+}
+
+/// The number of a store's threads that read ahead.
+#[derive(Default)]
+pub(crate) struct Helpers(AtomicUsize);
+
+impl Helpers {
+    /// Calls `read`, which returns a record's length, for each key on as many threads as are free. Begins no further read
+    /// after `due` or after a large record.
+    pub(super) fn read_all<K: Sync>(
+        &self,
+        keys: &[K],
+        due: Instant,
+        read: impl Fn(&K) -> usize + Sync,
+    ) {
+        let mut threads = 0;
+        let _ = self
+            .0
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |busy| {
+                threads = (THREADS_MAX - busy).min(keys.len());
+                Some(busy + threads)
+            });
+        let next = AtomicUsize::new(0);
+        let work = || {
+            while Instant::now() < due
+                && let Some(key) = keys.get(next.fetch_add(1, Ordering::Relaxed))
+            {
+                if read(key) >= BLOB_BYTES_MIN {
+                    next.fetch_max(keys.len(), Ordering::Relaxed);
+                }
+            }
+        };
+        thread::scope(|scope| {
+            for _ in 0..threads {
+                // Without threads, the scan is only slower.
+                let builder = thread::Builder::new().name("torc-read-ahead".into());
+                let _ = builder.spawn_scoped(scope, work);
+            }
+        });
+        self.0.fetch_sub(threads, Ordering::AcqRel);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    fn later() -> Instant {
+        Instant::now() + Duration::from_secs(3_600)
+    }
+
+    #[test]
+    fn only_slow_reads_of_small_records_start_a_round() {
+        let after = |wanted, reads: &[(Duration, usize)]| {
+            let ahead = ReadAhead::new(wanted);
+            for &(took, len) in reads {
+                ahead.on_read(took, len);
+            }
+            [ahead.next_round(), ahead.next_round()]
+        };
+        let (quick, slow) = ((SLOW_READ / 5, 100), (SLOW_READ, 100));
+        assert_eq!(after(1_000, &[quick, slow, quick]), [None; 2]);
+        assert_eq!(after(1_000, &[slow, quick, slow]), [Some(64), None]);
+        assert_eq!(after(10, &[slow, slow]), [Some(8), None]);
+        let large = (SLOW_READ, BLOB_BYTES_MIN);
+        assert_eq!(after(1_000, &[large, slow, slow]), [None; 2]);
+    }
+
+    #[test]
+    fn reads_run_at_once_and_all_scans_share_the_threads() {
+        let (helpers, all_reading) = (Helpers::default(), Barrier::new(THREADS_MAX));
+        let reads = AtomicUsize::new(0);
+        helpers.read_all(&[(); 2 * THREADS_MAX], later(), |()| {
+            all_reading.wait();
+            helpers.read_all(&[()], later(), |()| panic!("a thread too many"));
+            reads.fetch_add(1, Ordering::Relaxed)
+        });
+        assert_eq!(reads.into_inner(), 2 * THREADS_MAX);
+        assert_eq!(helpers.0.into_inner(), 0);
+    }
+
+    #[test]
+    fn round_ends_at_its_time_and_at_large_records() {
+        let (helpers, reads) = (Helpers::default(), AtomicUsize::new(0));
+        helpers.read_all(&[(); 64], Instant::now(), |()| panic!("a late read"));
+        helpers.read_all(&[(); 64], later(), |()| {
+            reads.fetch_add(1, Ordering::Relaxed);
+            BLOB_BYTES_MIN
+        });
+        assert!((1..=THREADS_MAX).contains(&reads.into_inner()));
+    }
+}

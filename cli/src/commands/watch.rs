@@ -23,6 +23,8 @@ const PAGE_MAX: usize = 10_000;
 const PAGE_BYTES: usize = 4 << 20;
 /// The length of each long poll, and so the time that it takes to notice a hung node.
 const WAIT: Duration = Duration::from_secs(10);
+/// The wait for a prefix's first page. It is returned as soon as it is complete, which takes long on a slow disk.
+const FIRST_PAGE_WAIT: Duration = Duration::from_secs(60);
 const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
 
@@ -138,10 +140,10 @@ async fn watch_prefix(client: &Client, args: &WatchArgs) -> anyhow::Result<ExitC
         deadline: None,
     };
     loop {
-        let poll = |etag| client.watch_scan(&args.data.bucket, &options, etag, WAIT);
+        let poll = |etag, wait| client.watch_scan(&args.data.bucket, &options, etag, wait);
         let page = match &etag {
-            None => poll("\"none\"").await?,
-            Some(etag) => reconnecting(|| poll(etag)).await?,
+            None => poll("\"none\"", FIRST_PAGE_WAIT).await?,
+            Some(etag) => reconnecting(|| poll(etag, WAIT)).await?,
         };
         let Some(page) = page else {
             continue;

@@ -3,7 +3,7 @@
 use std::io;
 use std::process::ExitCode;
 
-use torc_client::{Error as ClientError, Problem};
+use torc_client::{Cause, Error as ClientError, Problem};
 use torc_import::Error as ImportError;
 use torc_loadtest::Error as LoadError;
 use torc_node::config::SettingsError;
@@ -162,6 +162,10 @@ fn hint(error: &ClientError) -> Option<&'static str> {
         ClientError::Unreachable { cause, .. } if cause.to_string().contains("certificate") => {
             Some("pass the cluster's CA with --ca, and use an address that the certificate names")
         }
+        ClientError::Unreachable {
+            cause: Cause::Deadline(_),
+            ..
+        } => Some("the node is slow, paused or cut off; `torc status` shows what the others see"),
         ClientError::Unreachable { .. } => Some(
             "is the node running? Select another node with --node for keys, or with --admin for the cluster; \
              if you have no cluster yet, `torc demo` starts one",

@@ -164,7 +164,7 @@ impl From<ModeError> for Refused {
 impl Problem {
     pub(super) fn too_many_siblings() -> Self {
         let detail = format!(
-            "a key can hold at most {SIBLINGS_REFUSE} concurrent values of {} MiB in total; read it, merge the values, and write the result with its X-Torc-Context",
+            "a key can hold at most {SIBLINGS_REFUSE} concurrent values of {} MiB in total; write a smaller value, or read the key, merge its values, and write the result with its X-Torc-Context",
             SIBLINGS_BYTES_MAX >> 20
         );
         Self::new(

@@ -400,6 +400,7 @@ fn start_transport(
     let of_node = TransportSettings {
         advertise,
         compression: settings.peer_compression,
+        has_many_senders: settings.shards > 1,
         queue_bytes: defaults
             .queue_bytes
             .min(MemoryShares::of(settings.memory).peer_queue as usize),

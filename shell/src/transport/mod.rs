@@ -103,6 +103,8 @@ pub struct TransportSettings {
     pub guests: usize,
     /// The members to which messages are compressed.
     pub compression: PeerCompression,
+    /// Whether several tasks send messages, which should then share datagrams.
+    pub has_many_senders: bool,
 }
 
 impl TransportSettings {
@@ -122,6 +124,7 @@ impl TransportSettings {
             handshakes: 64,
             guests: 64,
             compression: PeerCompression::Zones,
+            has_many_senders: false,
         }
     }
 }

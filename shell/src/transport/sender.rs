@@ -16,6 +16,7 @@ use super::peer::{Link, Peer, Role};
 use super::queue::Large;
 use super::tls::{BULK_WINDOW, STREAM_WINDOW, WAN_UNI_STREAMS_MAX};
 use crate::logs::error;
+use crate::scheduling::yield_to_others;
 
 /// Initial and maximum delay between connection attempts.
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
@@ -64,6 +65,10 @@ async fn write_small(inner: Arc<Inner>, peer: Arc<Peer>) {
                 biased;
                 _ = chosen.changed() => break false,
                 () = peer.queue.small.notified() => {}
+            }
+            if inner.settings.has_many_senders {
+                // This task runs right after the shard that woke it, and so before the other runnable ones.
+                yield_to_others().await;
             }
         };
         drop(out);

@@ -32,6 +32,7 @@ enum Event {
 #[derive(Default)]
 struct Counts {
     refused: Mutex<BTreeMap<&'static str, u64>>,
+    writes: AtomicU64,
     received: AtomicU64,
     /// The peers under which received bytes were counted.
     counted: Mutex<BTreeSet<Option<NodeId>>>,
@@ -40,7 +41,9 @@ struct Counts {
 }
 
 impl TransportMetrics for Counts {
-    fn sent(&self, _: Option<NodeId>, _: u64) {}
+    fn sent(&self, _: Option<NodeId>, _: u64) {
+        self.writes.fetch_add(1, Ordering::Relaxed);
+    }
     fn received(&self, peer: Option<NodeId>, bytes: u64) {
         self.received.fetch_add(bytes, Ordering::Relaxed);
         self.counted.lock().insert(peer);
@@ -97,6 +100,7 @@ impl Cluster {
         TransportSettings {
             queue_age: PATIENCE,
             flush_time: PATIENCE,
+            has_many_senders: true,
             ..TransportSettings::new(([127, 0, 0, 1], 0).into(), NodeId(id), identity)
         }
     }
@@ -269,6 +273,24 @@ async fn messages_pass_both_ways_in_order() {
         );
         assert_eq!(a.message().await, (NodeId(2), value(number, 10)));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn messages_of_runnable_tasks_share_one_write() {
+    const SHARDS: u64 = 20;
+    let cluster = Cluster::new();
+    let (a, mut b) = cluster.connected_pair().await;
+    let transport = a.transport.clone();
+    tokio::spawn(async move {
+        for number in 0..SHARDS {
+            let transport = transport.clone();
+            tokio::spawn(async move { transport.send(NodeId(2), value(number, 10)) });
+        }
+    });
+    for _ in 0..SHARDS {
+        b.message().await;
+    }
+    assert_eq!(a.counts.writes.load(Ordering::Relaxed), 1);
 }
 
 /// With one thread, nothing is sent until the test waits.

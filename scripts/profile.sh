@@ -14,7 +14,9 @@ merge=${LLVM_PROFDATA:-$(rustc --print sysroot)/lib/rustlib/$target/bin/llvm-pro
 [ -x "$merge" ] || { echo "profile.sh: no $merge: run 'rustup component add llvm-tools', or set LLVM_PROFDATA" >&2; exit 1; }
 
 raw=$CARGO_TARGET_DIR/profile/raw
+# The counters are inserted before link-time optimization, so this build needs neither that nor line tables.
 RUSTC_WRAPPER=$PWD/scripts/stable-rustc cargo build --release -p torc --target-dir "$CARGO_TARGET_DIR/profile" \
+  --config profile.release.lto=false --config profile.release.debug=false \
   --config "target.$target.rustflags = ['-Cprofile-generate=$raw']"
 # Build scripts were measured too.
 rm -rf "$raw"

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import batches
 import data_rows
+import machine_rows
 import queue_rows
 import resp_rows
 from clusters import BUCKET, Node, Server, Torc
@@ -22,6 +23,14 @@ from rows import Bench, Load, Scale, changes_consumer
 KEYS = 50_000
 # At this rate, most requests meet an idle node.
 LIGHT = "--rate=1500"
+
+
+class ZonedTorc(Torc):
+    """Each node is in a zone of its own, so that it sends compact frames and compressed values."""
+
+    def start_node(self, node: Node) -> None:
+        node.flags = ["--zone", node.name]
+        super().start_node(node)
 
 
 def stop(node: Node) -> None:
@@ -61,6 +70,7 @@ def other_requests(bench: Bench, cluster: Torc) -> None:
     load(bench, Load("get=1,put=1", 3, value_bytes=64 << 10, bucket=bucket(cluster, "large")))
     load(bench, Load("get=1,put=1", 2, bucket=bucket(cluster, "carts", conflict="siblings")))
     load(bench, Load("incr=1", 3, keys=100, bucket=bucket(cluster, "counters", conflict="linearizable")))
+    machine_rows.put_documents(Bench(cluster, bench.generator, Scale(fixed_seconds=2), KEYS))
     batches.write(cluster, range(KEYS), 1024)
     batches.read_everywhere(cluster, KEYS)
     data_rows.restore(bench)
@@ -86,9 +96,9 @@ def membership_changes(bench: Bench, cluster: Torc) -> None:
     load(bench, Load("get=1,put=1", 10), LIGHT)
 
 
-def train(binary: str, settings: dict[str, str], *parts: Callable[[Bench, Torc], None]) -> None:
+def train(kind: type[Torc], binary: str, settings: dict[str, str], *parts: Callable[[Bench, Torc], None]) -> None:
     with tempfile.TemporaryDirectory(prefix="torc-train-") as directory:
-        cluster = Torc(Server(binary, settings), Path(directory), 3)
+        cluster = kind(Server(binary, settings), Path(directory), 3)
         cluster.serves_resp = True
         try:
             cluster.create()
@@ -103,9 +113,10 @@ def train(binary: str, settings: dict[str, str], *parts: Callable[[Bench, Torc],
 def main() -> None:
     if len(sys.argv) != 2:
         raise SystemExit(__doc__)
-    train(sys.argv[1], {"durability": "fsync"}, common_requests, busy_keys)
-    # With this memory, most reads miss the record cache.
-    train(sys.argv[1], {"durability": "os", "memory": "256MiB"}, common_requests, other_requests, membership_changes)
+    train(Torc, sys.argv[1], {"durability": "fsync"}, common_requests, busy_keys)
+    # With this memory, most reads miss the record cache. Larger machines have several shards.
+    settings = {"durability": "os", "memory": "256MiB", "shards": "4"}
+    train(ZonedTorc, sys.argv[1], settings, common_requests, other_requests, membership_changes)
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ use crate::blobs::BLOB_BYTES_MIN;
 
 /// A read that takes this long has waited for much longer than the start of a thread takes.
 const SLOW_READ: Duration = Duration::from_micros(500);
-/// The number of slow reads that start a round. A single one may have been preempted.
+/// The number of slow reads that start a round. The thread must have blocked between them; preemption does not count.
 const SLOW_READS_MIN: u8 = 2;
 /// Maximum keys of a round.
 const ROUND_KEYS_MAX: usize = 64;
@@ -24,6 +24,8 @@ pub(super) struct ReadAhead {
     /// The number of keys that the page needs at least, unless its range ends.
     wanted: Cell<usize>,
     slow_reads: Cell<u8>,
+    /// The thread's count of waits at the last slow read.
+    waits: Cell<Option<i64>>,
 }
 
 impl ReadAhead {
@@ -31,16 +33,20 @@ impl ReadAhead {
         Self {
             wanted: Cell::new(wanted),
             slow_reads: Cell::new(0),
+            waits: Cell::new(None),
         }
     }
 
     /// Notes one of the page's own reads. Large values are not read ahead, because they would be outside the memory budget.
-    pub(super) fn on_read(&self, took: Duration, len: usize) {
+    pub(super) fn on_read(&self, took: Duration, len: usize, waits: impl FnOnce() -> Option<i64>) {
         let wanted = self.wanted.get().saturating_sub(1);
         self.wanted
             .set(if len < BLOB_BYTES_MIN { wanted } else { 0 });
         if took >= SLOW_READ {
-            self.slow_reads.update(|count| count.saturating_add(1));
+            let waits = waits();
+            if self.waits.replace(waits) != waits {
+                self.slow_reads.update(|count| count.saturating_add(1));
+            }
         }
     }
 
@@ -108,8 +114,8 @@ mod tests {
     fn only_slow_reads_of_small_records_start_a_round() {
         let after = |wanted, reads: &[(Duration, usize)]| {
             let ahead = ReadAhead::new(wanted);
-            for &(took, len) in reads {
-                ahead.on_read(took, len);
+            for (waits, &(took, len)) in (0..).zip(reads) {
+                ahead.on_read(took, len, || Some(waits));
             }
             [ahead.next_round(), ahead.next_round()]
         };
@@ -119,6 +125,12 @@ mod tests {
         assert_eq!(after(10, &[slow, slow]), [Some(8), None]);
         let large = (SLOW_READ, BLOB_BYTES_MIN);
         assert_eq!(after(1_000, &[large, slow, slow]), [None; 2]);
+
+        let preempted = ReadAhead::new(1_000);
+        for _ in 0..10 {
+            preempted.on_read(SLOW_READ, 100, || Some(7));
+        }
+        assert_eq!(preempted.next_round(), None);
     }
 
     #[test]

@@ -278,7 +278,7 @@ impl IndexReader for Reader<'_> {
         let record = self.inner.lookups.cached_record(&self.inner.db, key)?;
         let len = record.as_ref().map_or(0, Record::len);
         if let Some((ahead, began)) = ahead {
-            ahead.on_read(began.elapsed(), len);
+            ahead.on_read(began.elapsed(), len, crate::pace::waits);
         }
         if let Some(budget) = &self.budget {
             let cost = len.max(READ_BYTES_MIN);

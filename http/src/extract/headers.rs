@@ -104,22 +104,6 @@ pub(crate) fn require_json(call: &Call<'_>) -> Result<(), Refused> {
     if !kind.trim().eq_ignore_ascii_case(JSON) {
         return Err(Problem::media_type(JSON));
     }
-    refuse_compressed(call)
-}
-
-/// Refuses a compressed body, which would otherwise fail as invalid JSON. Other values of the header are ignored, because
-/// some clients send a character set in it.
-pub(crate) fn refuse_compressed(call: &Call<'_>) -> Result<(), Refused> {
-    const CODINGS: [&str; 5] = ["gzip", "x-gzip", "deflate", "br", "zstd"];
-    let header = call.heads.content_encoding.and_then(|it| it.to_str().ok());
-    let is_known = |coding: &str| {
-        CODINGS
-            .iter()
-            .any(|it| it.eq_ignore_ascii_case(coding.trim()))
-    };
-    if header.is_some_and(|it| it.split(',').any(is_known)) {
-        return Err(Problem::content_encoding());
-    }
     Ok(())
 }
 

@@ -82,7 +82,6 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     else {
         return Err(Problem::media_type(NDJSON));
     };
-    headers::refuse_compressed(call)?;
     let bucket = match open_bucket(call, &name, &query, &mut timeout).await {
         Ok(bucket) => bucket,
         Err(error) => {

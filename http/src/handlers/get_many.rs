@@ -65,7 +65,6 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     call.guard.caller.require_on(Role::Read, &name, None)?;
     let query = KeyQuery::parse(call.parts.uri.query(), &["r", "deadline"])?;
     let mut timeout = headers::timeout(call, query.deadline)?;
-    headers::refuse_compressed(call)?;
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     bucket.check_quorum(Access::Read, query.quorum)?;
     call.warn_of_quorum(&bucket, Access::Read, query.quorum);

@@ -87,24 +87,3 @@ async fn encoder_is_left_out_when_memory_is_scarce() {
         (200, None)
     );
 }
-
-#[tokio::test]
-async fn compressed_requests_are_refused() {
-    let facade = Facade::start().await;
-    let lines = "application/x-ndjson";
-    for (target, media) in [
-        ("/kv/default/_batch", lines),
-        ("/kv/default/_get", "application/json"),
-        ("/kv/default/_txn", "application/json"),
-    ] {
-        let headers = [("content-type", media), ("content-encoding", "GZIP")];
-        let answer = facade.ask("POST", target, &headers, b"\x1f\x8b").await;
-        assert_eq!(answer.status, 415, "{target}");
-    }
-    let headers = [("content-type", lines), ("content-encoding", "utf-8")];
-    let get = br#"{"op":"get","key":"none"}"#;
-    let answer = facade
-        .ask("POST", "/kv/default/_batch", &headers, get)
-        .await;
-    assert_eq!(answer.status, 200);
-}

@@ -435,7 +435,8 @@ impl Problem {
     }
 
     pub(crate) fn content_encoding() -> Refused {
-        let detail = "Content-Encoding is not supported: a body is taken as sent; send it without the header, and any JSON uncompressed";
+        let detail =
+            "Content-Encoding is not supported, because values are stored as sent; omit the header";
         Self::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "content-encoding",

@@ -52,6 +52,8 @@ pub struct Options {
     pub queue_bytes: usize,
     /// Maximum bytes in one group commit, unless a single batch is larger.
     pub group_bytes: usize,
+    /// The expected maximum size of a value. The larger it is, the fewer records a scan reads at once.
+    pub value_bytes: usize,
     /// Called once when a write or fsync fails, except for a full disk or corrupt data. The default logs one
     /// line and aborts the process. If it returns, as in tests, every later commit fails.
     pub on_fatal: Arc<dyn Fn(&Fatal) + Send + Sync>,
@@ -82,6 +84,7 @@ impl Options {
             queue_batches: 16_384,
             queue_bytes: 128 << 20,
             group_bytes: 4 << 20,
+            value_bytes: 1 << 20,
             on_fatal: Arc::new(abort_process),
             inject: None,
             cancel: Arc::default(),

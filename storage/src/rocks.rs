@@ -159,7 +159,7 @@ impl Store {
             cache,
             lookups: Lookups::new(RecordCache::new(options.record_cache)),
             gaps: Gaps::default(),
-            read_ahead: Helpers::default(),
+            read_ahead: Helpers::new(options.value_bytes),
             pending: PendingWrites::new(),
             stall: Stall::default(),
             slowdown: Slowdown::new(),

@@ -16,6 +16,7 @@ pub(super) fn storage(settings: &Settings, open_tables: usize) -> torc_storage::
     };
     options.block_cache = settings.storage.block_cache;
     options.record_cache = settings.storage.record_cache;
+    options.value_bytes = settings.limits.value_bytes;
     options.write_buffer = settings.storage.write_buffer;
     options.write_buffer_grows = settings.storage.write_buffer_grows;
     options.write_buffer_stagger = crate::random::value();

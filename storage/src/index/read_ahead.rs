@@ -18,6 +18,8 @@ const SLOW_READS_MIN: u8 = 2;
 const ROUND_KEYS_MAX: usize = 64;
 /// Maximum threads for all scans of a store.
 const THREADS_MAX: usize = 16;
+/// Maximum bytes of the values that these threads hold. A value's size is known only after it has been read.
+const HELD_BYTES_MAX: usize = 64 << 20;
 
 /// Decides when one page reads ahead, and how far.
 pub(super) struct ReadAhead {
@@ -59,11 +61,15 @@ impl ReadAhead {
     }
 }
 
-/// The number of a store's threads that read ahead.
-#[derive(Default)]
+/// The number of further threads that a store may start to read ahead.
 pub(crate) struct Helpers(AtomicUsize);
 
 impl Helpers {
+    pub(crate) fn new(value_bytes_max: usize) -> Self {
+        let threads = HELD_BYTES_MAX / value_bytes_max.max(1);
+        Self(AtomicUsize::new(threads.min(THREADS_MAX)))
+    }
+
     /// Calls `read`, which returns a record's length, for each key on as many threads as are free. Begins no further read
     /// after `due` or after a large record.
     pub(super) fn read_all<K: Sync>(
@@ -75,9 +81,9 @@ impl Helpers {
         let mut threads = 0;
         let _ = self
             .0
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |busy| {
-                threads = (THREADS_MAX - busy).min(keys.len());
-                Some(busy + threads)
+            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |free| {
+                threads = free.min(keys.len());
+                Some(free - threads)
             });
         let next = AtomicUsize::new(0);
         let work = || {
@@ -96,7 +102,7 @@ impl Helpers {
                 let _ = builder.spawn_scoped(scope, work);
             }
         });
-        self.0.fetch_sub(threads, Ordering::AcqRel);
+        self.0.fetch_add(threads, Ordering::AcqRel);
     }
 }
 
@@ -135,7 +141,7 @@ mod tests {
 
     #[test]
     fn reads_run_at_once_and_all_scans_share_the_threads() {
-        let (helpers, all_reading) = (Helpers::default(), Barrier::new(THREADS_MAX));
+        let (helpers, all_reading) = (Helpers::new(1 << 20), Barrier::new(THREADS_MAX));
         let reads = AtomicUsize::new(0);
         helpers.read_all(&[(); 2 * THREADS_MAX], later(), |()| {
             all_reading.wait();
@@ -143,17 +149,19 @@ mod tests {
             reads.fetch_add(1, Ordering::Relaxed)
         });
         assert_eq!(reads.into_inner(), 2 * THREADS_MAX);
-        assert_eq!(helpers.0.into_inner(), 0);
+        assert_eq!(helpers.0.into_inner(), THREADS_MAX);
     }
 
     #[test]
     fn round_ends_at_its_time_and_at_large_records() {
-        let (helpers, reads) = (Helpers::default(), AtomicUsize::new(0));
-        helpers.read_all(&[(); 64], Instant::now(), |()| panic!("a late read"));
-        helpers.read_all(&[(); 64], later(), |()| {
-            reads.fetch_add(1, Ordering::Relaxed);
-            BLOB_BYTES_MIN
-        });
-        assert!((1..=THREADS_MAX).contains(&reads.into_inner()));
+        for (value_bytes, reads_max) in [(BLOB_BYTES_MIN, THREADS_MAX), (32 << 20, 2)] {
+            let (helpers, reads) = (Helpers::new(value_bytes), AtomicUsize::new(0));
+            helpers.read_all(&[(); 64], Instant::now(), |()| panic!("a late read"));
+            helpers.read_all(&[(); 64], later(), |()| {
+                reads.fetch_add(1, Ordering::Relaxed);
+                value_bytes
+            });
+            assert!((1..=reads_max).contains(&reads.into_inner()));
+        }
     }
 }

@@ -46,6 +46,25 @@ pub(crate) async fn gather(
     Ok(bytes)
 }
 
+/// Like [`gather`], but refuses a compressed body, which would otherwise fail line by line. `Content-Encoding` alone proves
+/// nothing, because a proxy that decompresses requests may leave it.
+pub(crate) async fn gather_text(
+    call: &Call<'_>,
+    body: Incoming,
+    limit: usize,
+) -> Result<Bytes, Refused> {
+    let text = gather(call.guard, body, limit).await?;
+    // The first bytes of gzip, zstd and zlib.
+    let is_compressed = matches!(
+        text[..],
+        [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x78, 0x01 | 0x9c | 0xda, ..]
+    );
+    if is_compressed && call.heads.content_encoding.is_some() {
+        return Err(Problem::content_encoding());
+    }
+    Ok(text)
+}
+
 async fn read_all(
     guard: &Guard,
     body: &mut Incoming,

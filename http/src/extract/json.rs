@@ -25,7 +25,7 @@ const MESSAGE_CHARS_MAX: usize = 600;
 /// Reads an admin body.
 pub(crate) async fn gather(call: &Call<'_>, body: Incoming) -> Result<Bytes, Refused> {
     headers::require_json(call)?;
-    body::gather(call.guard, body, BODY_BYTES_MAX).await
+    body::gather_text(call, body, BODY_BYTES_MAX).await
 }
 
 /// Reads and parses an admin body.

@@ -92,7 +92,7 @@ pub(crate) async fn serve(call: &Call<'_>, mut body: Incoming) -> Result<Respons
     let limits = &call.handle().settings().limits;
     // The limit is raised if necessary to fit a value of the maximum size.
     let limit = memory_budget::BATCH_BYTES_MAX.max(limits.value_bytes.saturating_mul(3) / 2);
-    let text = body::gather(call.guard, body, limit).await?;
+    let text = body::gather_text(call, body, limit).await?;
     // A proxy cannot pass on single lines, so it may pass on the whole batch.
     if call.may_decline() {
         call.handle()

@@ -68,7 +68,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
     bucket.check_quorum(Access::Read, query.quorum)?;
     call.warn_of_quorum(&bucket, Access::Read, query.quorum);
-    let keys = parse(&body::gather(call.guard, body, BODY_BYTES_MAX).await?)?;
+    let keys = parse(&body::gather_text(call, body, BODY_BYTES_MAX).await?)?;
     for key in &keys {
         call.guard.caller.require_on(Role::Read, &name, Some(key))?;
     }

@@ -63,7 +63,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let bucket = call.keys().await_bucket(&name, &mut timeout).await?;
 
     // The body counts against the memory budget until the transaction ends.
-    let text = body::gather(call.guard, body, BATCH_BYTES_MAX).await?;
+    let text = body::gather_text(call, body, BATCH_BYTES_MAX).await?;
     let (keys, deadline) = (call.keys(), Instant::now() + timeout);
     keys.check_backlog(text.len(), timeout)?;
     let parsed = keys.compute(text.len(), timeout, || parse(call, &bucket, &text));

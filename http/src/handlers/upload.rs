@@ -63,7 +63,7 @@ pub(crate) async fn serve(call: &Call<'_>, body: Incoming) -> Reply {
     let bucket = open_bucket(call, &name, &query, &mut timeout).await?;
     let (keys, text) = (
         call.keys(),
-        body::gather(call.guard, body, BATCH_BYTES_MAX).await?,
+        body::gather_text(call, body, BATCH_BYTES_MAX).await?,
     );
     let strings = text.split(|byte| *byte == b',').count();
     let _share = keys.reserve(2 * text.len() + strings * STRING_BYTES)?;

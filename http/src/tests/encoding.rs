@@ -87,3 +87,31 @@ async fn encoder_is_left_out_when_memory_is_scarce() {
         (200, None)
     );
 }
+
+#[tokio::test]
+async fn compressed_requests_are_refused() {
+    let facade = Facade::start().await;
+    let lines = "application/x-ndjson";
+    for (target, media) in [
+        ("/kv/default/_batch", lines),
+        ("/kv/default/_get", "application/json"),
+        ("/kv/default/_txn", "application/json"),
+    ] {
+        for (coding, start) in [
+            ("gzip", &b"\x1f\x8b\x08"[..]),
+            ("zstd", b"\x28\xb5\x2f\xfd"),
+            ("deflate", b"\x78\x9c"),
+        ] {
+            let headers = [("content-type", media), ("content-encoding", coding)];
+            let answer = facade.ask("POST", target, &headers, start).await;
+            assert_eq!(answer.status, 415, "{target} {coding}");
+        }
+    }
+    // A proxy has decompressed this body, and left the header.
+    let headers = [("content-type", lines), ("content-encoding", "gzip")];
+    let get = br#"{"op":"get","key":"none"}"#;
+    let answer = facade
+        .ask("POST", "/kv/default/_batch", &headers, get)
+        .await;
+    assert_eq!(answer.status, 200);
+}

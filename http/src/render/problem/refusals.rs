@@ -435,8 +435,7 @@ impl Problem {
     }
 
     pub(crate) fn content_encoding() -> Refused {
-        let detail =
-            "Content-Encoding is not supported, because values are stored as sent; omit the header";
+        let detail = "Content-Encoding is not supported: a body is taken as sent; send it without the header, and any JSON uncompressed";
         Self::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
             "content-encoding",

@@ -246,6 +246,8 @@ fn keys_that_every_replica_has_lost_are_named_and_never_reported_absent() {
         node,
         "Every replica may have lost keys of bucket `default` (8 of 8 partitions: 0 to 7)",
     );
+    // The status can name the loss before the node serves.
+    node.wait_ready();
     let key = format!("/kv/default/{}", keys.any());
     for target in [&key, "/kv/default"] {
         let refused = node

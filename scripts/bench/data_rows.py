@@ -126,7 +126,10 @@ def restart(bench: Bench) -> Result:
 
 
 def repair(bench: Bench) -> Result:
-    """Kills all nodes, and times the comparison of every replica pair after their start."""
+    """Kills all nodes, and times the comparison of every replica pair after their start.
+
+    The subject that is measured first can take several times as long, so compare two builds in both orders.
+    """
     cluster = bench.cluster
 
     def agreements(method: str) -> list[Result]:

@@ -14,6 +14,8 @@ use crate::blobs::BLOB_BYTES_MIN;
 const SLOW_READ: Duration = Duration::from_micros(500);
 /// The number of slow reads that start a round. The thread must have blocked between them; preemption does not count.
 const SLOW_READS_MIN: u8 = 2;
+/// Minimum keys of a round. For fewer, starting the threads costs a busy node more than they save.
+const ROUND_KEYS_MIN: usize = 32;
 /// Maximum keys of a round.
 const ROUND_KEYS_MAX: usize = 64;
 /// Maximum threads for all scans of a store.
@@ -54,10 +56,12 @@ impl ReadAhead {
 
     /// Returns the number of keys to read ahead now, if any.
     pub(super) fn next_round(&self) -> Option<usize> {
-        (self.slow_reads.get() >= SLOW_READS_MIN && self.wanted.get() > 1).then(|| {
-            self.slow_reads.set(0);
-            self.wanted.get().min(ROUND_KEYS_MAX)
-        })
+        (self.slow_reads.get() >= SLOW_READS_MIN && self.wanted.get() >= ROUND_KEYS_MIN).then(
+            || {
+                self.slow_reads.set(0);
+                self.wanted.get().min(ROUND_KEYS_MAX)
+            },
+        )
     }
 }
 
@@ -128,7 +132,8 @@ mod tests {
         let (quick, slow) = ((SLOW_READ / 5, 100), (SLOW_READ, 100));
         assert_eq!(after(1_000, &[quick, slow, quick]), [None; 2]);
         assert_eq!(after(1_000, &[slow, quick, slow]), [Some(64), None]);
-        assert_eq!(after(10, &[slow, slow]), [Some(8), None]);
+        assert_eq!(after(40, &[slow, slow]), [Some(38), None]);
+        assert_eq!(after(10, &[slow, slow]), [None; 2]);
         let large = (SLOW_READ, BLOB_BYTES_MIN);
         assert_eq!(after(1_000, &[large, slow, slow]), [None; 2]);
 
